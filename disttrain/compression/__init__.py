@@ -20,5 +20,5 @@ from disttrain.compression.feedback import (
     feedbacks as feedbacks,
 )
 from disttrain.compression.power_sgd import PowerSGD as PowerSGD
-from disttrain.compression.quantize import QSGD as QSGD, Int8 as Int8, ScaledSign as ScaledSign
+from disttrain.compression.quantize import QSGD as QSGD, Int8 as Int8, LowBit as LowBit, ScaledSign as ScaledSign
 from disttrain.compression.sparse import BlockTopK as BlockTopK, RandK as RandK, TopK as TopK

@@ -26,6 +26,7 @@ from torch import Tensor
 from disttrain import random
 from disttrain.component import ComponentConfig, Registry
 from disttrain.compression.base import Compressor, Contraction, is_finite
+from disttrain.compression.quantize import LowBit
 from disttrain.parameters import Unit
 from disttrain.worlds.world import World, all_gather_wire_bytes, all_reduce_wire_bytes, transpose_wire_bytes
 
@@ -62,7 +63,7 @@ class Feedback(ComponentConfig):
         bound = compressor.bound(2**20)
         if isinstance(bound, Contraction) and bound.delta > 0:
             return self
-        remedy = "unbiased=false" if getattr(compressor, "unbiased", False) else "another compressor, such as int8 or block_top_k"
+        remedy = "unbiased=false" if getattr(compressor, "unbiased", False) else "another compressor, such as int8 or low_bit"
         kind = type(compressor).__name__
         raise ValueError(f"error feedback needs a contraction, which {kind} is not: take feedback none, or {remedy}")
 
@@ -92,6 +93,9 @@ class NoFeedback(Feedback):
     name: Literal["none"] = "none"
 
     def fitted_to(self, compressor: Compressor) -> Self:
+        values = getattr(compressor, "coder", compressor)
+        if isinstance(values, LowBit) and values.bits == 2:
+            raise ValueError("2-bit values lose too much without error feedback: take 4 bits, or feedback ef14")
         return self
 
 

@@ -212,6 +212,45 @@ class ScaledSign(Blockwise):
         return Contraction(1 / min(self.block, max(d, 1)))
 
 
+NORMAL_SPACING = {2: 0.9957, 4: 0.3352}
+"""By bits, the distance between even levels that round a standard normal variable with the least squared error."""
+
+
+@compressors.register
+class LowBit(Blockwise):
+    """Two or four bits for each entry, and a scale for each block; to be used with error feedback.
+
+    Entries become odd multiples of the scale: ±1 and ±3, or up to ±15. The levels are spaced for normally distributed entries,
+    and outliers are clipped. The scale is then fitted by least squares, so the error is always shorter than the block.
+    """
+
+    name: Literal["low_bit"] = "low_bit"
+    bits: Literal[2, 4] = 4
+    """Bits of an entry."""
+
+    @property
+    def entry_bits(self) -> int:  # type: ignore[override]
+        return self.bits
+
+    def quantize(self, x: Tensor, keys: Tensor | None, start: int) -> tuple[Tensor, Tensor]:
+        sizes, present = self.blocks_of(x, start).abs(), self.blocks_of(x.new_ones(x.shape[-1]), start)
+        largest, half = sizes.amax(-1, keepdim=True), 2 ** (self.bits - 1)
+        sizes /= largest.clamp_min(torch.finfo(torch.float32).tiny)  # squares of 1e30 overflow
+        spacing = NORMAL_SPACING[self.bits] * (sizes.square().sum(-1) / present.sum(-1)).sqrt()
+        steps = (sizes / spacing[..., None]).nan_to_num_(0.0).floor_().clamp_(max=half - 1)
+        odd = (2 * steps + 1) * present
+        scales = largest[..., 0] * ((sizes * odd).sum(-1) / odd.square().sum(-1))
+        steps = steps.flatten(-2)[..., : x.shape[-1]]
+        return scales, pack(torch.where(x >= 0, half + steps, half - 1 - steps), self.bits)
+
+    def expand(self, packed: Tensor, m: int) -> Tensor:
+        return unpack(packed, m, self.bits).float().mul_(2).sub_(2**self.bits - 1)
+
+    def bound(self, d: int) -> Bound:
+        """At worst that of signs. Normally distributed entries have δ = 0.88 with two bits, and 0.99 with four."""
+        return ScaledSign(block=self.block).bound(d)
+
+
 def needed(keys: Tensor | None, compressor: Compressor) -> Tensor:
     """Returns the keys, without which a compressor that draws cannot work."""
     if keys is None:

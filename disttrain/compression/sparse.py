@@ -32,12 +32,12 @@ from disttrain.compression.base import (
     to_bytes,
     unpack,
 )
-from disttrain.compression.quantize import QSGD, Int8, ScaledSign, needed
+from disttrain.compression.quantize import QSGD, Int8, LowBit, ScaledSign, needed
 
 KEY_BYTES = 8
 DRAWN_AT_ONCE = 2**16
 """Random numbers that stay in a CPU's caches."""
-Values = Literal["fp64", "fp32", "bf16", "fp16", "int8", "qsgd", "sign"]
+Values = Literal["fp64", "fp32", "bf16", "fp16", "int8", "qsgd", "4bit", "2bit", "sign"]
 VALUES: dict[Values, Compressor] = {
     "fp64": Cast(dtype="fp64"),
     "fp32": Cast(dtype="fp32"),
@@ -45,6 +45,8 @@ VALUES: dict[Values, Compressor] = {
     "fp16": Cast(dtype="fp16"),
     "int8": Int8(block=64),
     "qsgd": QSGD(bits=8, block=64),
+    "4bit": LowBit(bits=4),
+    "2bit": LowBit(bits=2),
     "sign": ScaledSign(block=1024),
 }
 """The compressors of kept entries."""
@@ -56,8 +58,8 @@ class Sparsifier(Compressor):
     ratio: float = Field(0.01, gt=0, le=1)
     """The share of entries that is kept, at least one entry."""
     values: Values = "bf16"
-    """The encoding of kept entries. int8 and qsgd (unbiased) have a scale for each 64. sign sends one bit for each, and the mean
-    magnitude of each 1,024."""
+    """The encoding of kept entries. int8 and qsgd (unbiased) have a scale for each 64. 4bit and 2bit are those of low_bit.
+    sign sends one bit for each, and the mean magnitude of each 1,024."""
 
     @property
     def coder(self) -> Compressor:

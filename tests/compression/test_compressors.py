@@ -192,7 +192,8 @@ def test_the_sign_of_zero_is_plus():
 
 
 @pytest.mark.parametrize(
-    "name", [name for name in COMPRESSORS if "qsgd" not in name and name not in SPARSE] + ["rand_k", "block_top_k sign"]
+    "name",  # low_bit's levels follow a block's length, which rounding shortens
+    [name for name in COMPRESSORS if not name.startswith(("qsgd", "low_bit", *SPARSE))] + ["rand_k", "block_top_k sign"],
 )
 @few
 @given(data=st.data())
@@ -202,7 +203,7 @@ def test_twice_is_once_but_for_rounding(name, data):
     torch.testing.assert_close(decoded(compressor, once), once, rtol=2e-6, atol=0)
 
 
-@pytest.mark.parametrize("name", [name for name in SPARSE if not {"int8", "qsgd", "sign", "unbiased"} & set(name.split())])
+@pytest.mark.parametrize("name", [name for name in SPARSE if not {"int8", "qsgd", "2bit", "sign", "unbiased"} & set(name.split())])
 @few
 @given(data=st.data())
 def test_a_sparsifier_is_a_projection(name, data):

@@ -6,7 +6,7 @@ import torch
 from hypothesis import given, settings, strategies as st
 
 from disttrain import random
-from disttrain.compression import QSGD, BlockTopK, Cast, Identity, Int8, RandK, ScaledSign, TopK
+from disttrain.compression import QSGD, BlockTopK, Cast, Identity, Int8, LowBit, RandK, ScaledSign, TopK
 from tests.compression.vectors import COMPRESSORS, SEEDS, decoded, gaussian, keys
 from tests.reference import compressors as reference
 
@@ -59,6 +59,21 @@ def test_it_is_the_reference(compressor, expected, d, seed, power):
     assert differ.sum() <= (1 if isinstance(compressor, Int8 | QSGD) else 0)
 
 
+@pytest.mark.parametrize(("bits", "spacing"), [(2, 0.9957), (4, 0.3352)])
+@pytest.mark.parametrize("d", [1, 15, 17, 301])
+def test_few_bits_are_the_reference(bits, spacing, d):
+    """With fixed vectors: an entry that float32 sees on the other side of a border would change its whole block's scale."""
+    x = (gaussian(1, d) ** 3).float()
+    expected = reference.low_bit(x[0].double().numpy(), 2**bits, spacing, 16)
+    np.testing.assert_allclose(decoded(LowBit(bits=bits, block=16), x)[0].numpy(), expected, rtol=1e-5)
+
+
+@pytest.mark.parametrize(("bits", "least"), [(2, 0.1188), (4, 0.01154)])
+def test_few_bits_round_normal_entries_as_well_as_even_levels_can(bits, least):
+    x = gaussian(1, 2**16).float()
+    assert float((decoded(LowBit(bits=bits), x) - x).square().mean()) == pytest.approx(least, rel=0.05)
+
+
 @pytest.mark.parametrize(
     ("compressor", "d", "num_bytes"),
     [
@@ -74,6 +89,7 @@ def test_it_is_the_reference(compressor, expected, d, seed, power):
         (BlockTopK(ratio=5 / 4096, block=4096, values="fp32"), 8193, 1 + 44 + 16),
         (BlockTopK(ratio=6 / 4097, block=4097), 4097, 1 + 12 + 9),
         (RandK(ratio=0.1), 100, 1 + 40 + 8),
+        (LowBit(bits=2), 257, 1 + 2 * 4 + 65),
         (ScaledSign(block=1024), 1025, 1 + 2 * 4 + 129),
         (Int8(block=256), 257, 1 + 2 * 4 + 257),
         (QSGD(bits=2, block=256), 257, 1 + 2 * 4 + 65),

@@ -4,7 +4,7 @@ import torch
 from hypothesis import strategies as st
 
 from disttrain import random
-from disttrain.compression import QSGD, BlockTopK, Cast, Identity, Int8, RandK, ScaledSign, TopK
+from disttrain.compression import QSGD, BlockTopK, Cast, Identity, Int8, LowBit, RandK, ScaledSign, TopK
 
 COMPRESSORS = {
     "identity": Identity(),
@@ -22,6 +22,9 @@ COMPRESSORS = {
     "rand_k unbiased": RandK(ratio=0.2, unbiased=True),
     "sign": ScaledSign(block=16),
     "int8": Int8(block=16),
+    "low_bit 2": LowBit(bits=2, block=16),
+    "low_bit 4": LowBit(bits=4),
+    "block_top_k 2bit": BlockTopK(ratio=4 / 16, block=16, values="2bit"),
     "qsgd 2": QSGD(bits=2, block=16),
     "qsgd 4": QSGD(bits=4),
     "qsgd 8": QSGD(bits=8, block=64),

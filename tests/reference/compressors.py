@@ -54,3 +54,13 @@ def qsgd(x, levels, block, draws):
         if norm > 0:
             out[part] = np.sign(x[part]) * norm / levels * np.floor(np.abs(x[part]) / norm * levels + draws[part])
     return out
+
+
+def low_bit(x, levels, spacing, block):
+    """The nearest of evenly spaced levels, times the factor that leaves the least squared error in the block."""
+    out = []
+    for each in blocks(x, block):
+        grid = (np.arange(levels) - (levels - 1) / 2) * spacing * np.sqrt(np.mean(each**2))
+        nearest = grid[np.abs(each[:, None] - grid).argmin(1)]
+        out.append(nearest * (nearest @ each) / (nearest @ nearest))
+    return np.concatenate(out)

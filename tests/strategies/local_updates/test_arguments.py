@@ -56,6 +56,8 @@ def test_a_setting_that_no_method_allows(tmp_path, name, setting, message):
             ["name=thin_link", "period=4", "delay=13"],
             r"strategy: delay=13 must be at most period=4: one exchange is on its way at a time",
         ),
+        (["name=thin_link", "compressor={name: low_bit, bits: 2}", "feedback.name=none"], "2-bit values .*: take 4 bits"),
+        (["name=thin_link", "compressor={name: top_k, values: 2bit}", "feedback.name=none"], "2-bit values .*: take 4 bits"),
         (["name=co2", "clip=-1"], r"strategy\.clip: must be greater than 0.* \(got -1\)"),
         (["name=co2", "warmup_rounds=-1"], r"strategy\.warmup_rounds: must be at least 0 \(got -1\)"),
         (["name=co2", "outer_momentum=1"], r"strategy\.outer_momentum: must be less than 1 \(got 1\)"),
