@@ -29,13 +29,13 @@ NO_REPORT = "recording.report=false"  # drawing it takes longer than such a run
 @pytest.fixture
 def folder(tmp_path, monkeypatch):
     """Where a reader would be who has saved both; what it registers is gone after the test."""
-    (tmp_path / "elastic.py").write_text(BLOCKS["python"])
-    (tmp_path / "elastic.yaml").write_text(BLOCKS["yaml"])
+    (tmp_path / "easgd.py").write_text(BLOCKS["python"])
+    (tmp_path / "easgd.yaml").write_text(BLOCKS["yaml"])
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*sys.path, str(tmp_path)])
     monkeypatch.setattr(strategies, "_classes", dict(strategies._classes))
     yield tmp_path
-    sys.modules.pop("elastic", None)
+    sys.modules.pop("easgd", None)
 
 
 def run_command(line):
@@ -64,10 +64,10 @@ def test_it_is_about_forty_lines():
 def test_simulated_and_on_two_workers_the_weights_are_the_same_and_learn(folder, launched):
     run_command(f"{COMMANDS[0]} run.directory={folder / 'simulated'}")
     simulated = summary(folder / "simulated")
-    launched(2, train, folder / "elastic.yaml", folder / "real", NO_REPORT, timeout=120)
+    launched(2, train, folder / "easgd.yaml", folder / "real", NO_REPORT, timeout=120)
     real = summary(folder / "real")
     assert real["weights_sha256"] == simulated["weights_sha256"]
-    assert real["strategy"] == "elastic"
+    assert real["strategy"] == "easgd"
     assert real["validation_accuracy"] > 0.8
     assert real["wire_bytes"] > 12 * 4 * 2_000  # a vector in each of the 12 rounds
     last = json.loads((folder / "real" / "metrics.jsonl").read_text().splitlines()[-1])
@@ -76,8 +76,8 @@ def test_simulated_and_on_two_workers_the_weights_are_the_same_and_learn(folder,
 
 def test_stopped_and_continued_it_ends_alike(folder, launched):
     for settings in (["training.stop_after=33"], ["training.resume=auto"]):  # in the middle of a round
-        launched(2, train, folder / "elastic.yaml", folder / "halves", *settings, NO_REPORT, timeout=120)
-    launched(2, train, folder / "elastic.yaml", folder / "whole", NO_REPORT, timeout=120)
+        launched(2, train, folder / "easgd.yaml", folder / "halves", *settings, NO_REPORT, timeout=120)
+    launched(2, train, folder / "easgd.yaml", folder / "whole", NO_REPORT, timeout=120)
     assert summary(folder / "halves")["weights_sha256"] == summary(folder / "whole")["weights_sha256"]
 
 
