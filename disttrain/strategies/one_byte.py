@@ -31,11 +31,9 @@ SIGNS_AT_A_TIME = 2**18
 
 
 class OneByte(Strategy):
+    config: "OneByteConfig"
     replicated = lockstep = forward_only = True
-
-    def __init__(self, config: "OneByteConfig") -> None:
-        self.distance = config.distance
-        self._group: dict[str, Any] = {"lr": 0.0}  # the optimizer's, once there is one
+    _group: dict[str, Any] = {"lr": 0.0}  # noqa: RUF012 - the optimizer's, once there is one
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         super().begin(x, layout, world, seed)
@@ -56,12 +54,13 @@ class OneByte(Strategy):
 
     def probe(self, loss: Callable[[], Tensor]) -> Tensor:
         self.steps += 1
-        self._move(self.distance)
+        distance = self.config.distance
+        self._move(distance)
         ahead = loss()
-        self._move(-2 * self.distance)
+        self._move(-2 * distance)
         behind = loss()
-        self._move(self.distance)
-        self._own = ((ahead - behind) / (2 * self.distance)).cpu().to(BYTE).view(torch.uint8)[:, None]
+        self._move(distance)
+        self._own = ((ahead - behind) / (2 * distance)).cpu().to(BYTE).view(torch.uint8)[:, None]
         return (ahead + behind) / 2
 
     def before_step(self) -> bool:

@@ -169,6 +169,12 @@ def test_a_single_process_learns_through_attach():
     assert losses[-1] < losses[0] / 2
 
 
+def test_finish_returns_the_module():
+    worker = Worker(StackedWorld(1))
+    worker.train(0, 2)
+    assert worker.attached.finish() is worker.module
+
+
 def test_a_loop_with_backward_is_told_what_to_write():
     worker = Worker(StackedWorld(1))
     with pytest.raises(UserError, match=r"instead of loss.backward\(\), call loss = optimizer.step\(closure\)"):
