@@ -13,7 +13,7 @@ stay bitwise equal without a copy. The price: more workers make c more exact, bu
 """
 
 from collections.abc import Callable
-from typing import Any, ClassVar, Literal
+from typing import ClassVar, Literal
 
 import torch
 from pydantic import Field
@@ -33,7 +33,7 @@ SIGNS_AT_A_TIME = 2**18
 class OneByte(Strategy):
     config: "OneByteConfig"
     replicated = lockstep = forward_only = True
-    _group: dict[str, Any] = {"lr": 0.0}  # noqa: RUF012 - the optimizer's, once there is one
+    _optimizer: Optimizer | None = None
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         super().begin(x, layout, world, seed)
@@ -50,7 +50,7 @@ class OneByte(Strategy):
             raise ValueError("one_byte has no gradients: set optimizer.name=sgd, with momentum=0 and weight_decay=0")
         if len({group["lr"] for group in groups}) > 1:
             raise ValueError("strategy.name=one_byte needs the same learning rate for all parameters")
-        self._group = groups[0]
+        self._optimizer = optimizer  # not its groups: load_state_dict() replaces them
 
     def probe(self, loss: Callable[[], Tensor]) -> Tensor:
         self.steps += 1
@@ -69,7 +69,8 @@ class OneByte(Strategy):
         return abs(self.slope) < float("inf")
 
     def after_step(self) -> None:
-        self._move(-self._group["lr"] * self.slope)
+        lr = 0.0 if self._optimizer is None else self._optimizer.param_groups[0]["lr"]
+        self._move(-lr * self.slope)
 
     def _move(self, distance: float) -> None:
         """Moves the parameters along this step's direction. What lies between them stays zero."""

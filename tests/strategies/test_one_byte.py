@@ -28,14 +28,14 @@ STEPS = 1000
 class Worker:
     """A worker that learns a linear map, through a frozen layer, on batches of its own."""
 
-    def __init__(self, world, lr=1e-2, seed=0):
+    def __init__(self, world, lr=1e-2, seed=0, schedule=None):
         torch.manual_seed(0)
         self.module = nn.Sequential(nn.Linear(6, 9), nn.Dropout(0.5), nn.Linear(9, 2))
         self.module[0].requires_grad_(False)
         self.strategy, self.rank = OneByteConfig().build(), world.rank
         self.attached = attach(self.module, self.strategy, world, seed)
         self.optimizer = torch.optim.SGD([p for p in self.module.parameters() if p.requires_grad], lr)
-        self.attached.follow(self.optimizer)
+        self.attached.follow(self.optimizer, schedule)
 
     def loss(self, step):
         inputs = torch.randn(16, 6, generator=torch.Generator().manual_seed(1000 * step + self.rank))
@@ -62,8 +62,9 @@ def test_four_workers_send_a_byte_in_each_step_and_stay_equal(workers):
         assert last < 0.7 * first
 
 
-def test_a_resumed_worker_goes_on_bitwise():
-    whole, saved, resumed = (Worker(StackedWorld(1)) for _ in range(3))
+@pytest.mark.parametrize("schedule", [None, lambda update: 1 / (1 + update)], ids=["constant", "falling"])
+def test_a_resumed_worker_goes_on_bitwise(schedule):
+    whole, saved, resumed = (Worker(StackedWorld(1), schedule=schedule) for _ in range(3))
     whole.train(0, 30)
     saved.train(0, 17)
     snapshot = copy.deepcopy(TrainingState(saved.attached, 0).capture({}, {}))
