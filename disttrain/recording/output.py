@@ -91,7 +91,7 @@ class RunFolder:
             raise UserError(f"run.directory={self.path} cannot be used: {error.strerror}; name another directory") from None
 
     def holds_checkpoints(self) -> bool:
-        return any(self.checkpoints.glob("step_*"))
+        return any(not path.suffix for path in self.checkpoints.glob("step_*"))  # unfinished ones end in .partial-…
 
 
 def step_folder(step: int) -> str:

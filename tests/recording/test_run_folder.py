@@ -52,6 +52,13 @@ def test_a_mistake_that_shows_late_costs_no_checkpoint(tmp_path, saved):
     assert folder.path.exists() == saved
 
 
+def test_a_save_that_crashed_is_no_checkpoint(tmp_path):
+    folder = RunFolder(tmp_path)
+    (folder.checkpoints / "step_00000001.partial-1234").mkdir(parents=True)
+    with pytest.raises(UserError, match="it has no checkpoint"):
+        folder.claim(resume=False)
+
+
 @pytest.mark.parametrize("summary", [b"", b"[]", b"\xc3"])
 def test_a_damaged_summary_does_not_keep_a_run_from_going_on(tmp_path, summary):
     folder = RunFolder(tmp_path)
