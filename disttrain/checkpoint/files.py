@@ -71,10 +71,9 @@ def seal(path: Path) -> dict[str, Any]:
 def read(path: Path, lazily: bool = False) -> dict[str, Any]:
     """Returns what :func:`write` has written; with ``lazily``, tensors are read when they are used."""
     try:
-        content: dict[str, Any] = torch.load(path, map_location="cpu", weights_only=True, mmap=lazily)
+        return torch.load(path, map_location="cpu", weights_only=True, mmap=lazily)
     except Exception as error:  # torch has many for a file that is not its own
         raise CheckpointError(f"{path} is unreadable: {error}") from None
-    return content
 
 
 def _entry(path: Path) -> dict[str, Any]:

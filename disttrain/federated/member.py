@@ -102,8 +102,7 @@ class Member:
 
     def order(self, round: int) -> list[int]:
         there = (self.heard >= round - self._config.forget_after).nonzero()[:, 0]
-        order: list[int] = UniformConfig().cohort(there, there, len(there), self._seed, round).tolist()
-        return order
+        return UniformConfig().cohort(there, there, len(there), self._seed, round).tolist()
 
     def hear(self, now: float, message: Message) -> Iterator[Message]:
         before, self.heard = self.newest, torch.maximum(self.heard, message.heard)

@@ -74,8 +74,7 @@ class RayEngine:
 
 def _result(call: Any, block: Block) -> BlockResult | None:
     try:
-        result: BlockResult = result_of(call)
-        return result
+        return result_of(call)
     except ActorLost:
         return None
     except EngineFailed as error:
@@ -110,8 +109,7 @@ def _engine(job: Any, threads: int) -> BlockEngine:
     import ray
 
     start_cpu(threads, 1)
-    engine: BlockEngine = ray.get(job, timeout=FETCH_SECONDS)
-    return engine
+    return ray.get(job, timeout=FETCH_SECONDS)
 
 
 def _in_words(error: Exception) -> str:

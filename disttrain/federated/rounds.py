@@ -108,8 +108,7 @@ class SerialEngine(BatchedEngine):
     def _compute(self, block: Block) -> tuple[Reply, Vectors, Ledger]:
         rows = [slice(row, row + 1) for row in range(len(block.clients))]
         singles = [replace(block, clients=block.clients[row], state=rows_in(block.state, row)) for row in rows]
-        outcome: tuple[Reply, Vectors, Ledger] = joined([super(SerialEngine, self)._compute(single) for single in singles])
-        return outcome
+        return joined([super(SerialEngine, self)._compute(single) for single in singles])
 
 
 def reduce(block: Block, reply: Reply, state: Vectors, ledger: Ledger) -> BlockResult:

@@ -57,8 +57,7 @@ def ask(address: str, do: str, **message: Any) -> dict[str, Any]:
     line, lines = connect(address)
     with line:
         line.sendall(json.dumps({"do": do, **message}).encode() + b"\n")
-        answer: dict[str, Any] = json.loads(lines.readline())
-        return answer
+        return json.loads(lines.readline())
 
 
 def say_how_to_join(address: str) -> None:

@@ -116,7 +116,6 @@ def out_of(x: Tensor, bases: Bases) -> Tensor:
 
 def eigenvectors(factor: Tensor) -> Tensor:
     """Returns the eigenvectors of symmetric matrices ``[k, n, n]``, by descending eigenvalue."""
-    vectors: Tensor
     try:
         vectors = torch.linalg.eigh(factor).eigenvectors
     except torch.linalg.LinAlgError:  # type: ignore[attr-defined]  # eigh sometimes fails in float32

@@ -81,8 +81,7 @@ class Engine:
         reduced = torch.empty_like(packed) if lanes else self.world.mean(packed)
         for lane in lanes:
             reduced[lane.rows] = lane.mean(packed[lane.rows])
-        parts: tuple[Tensor, ...] = torch.split(reduced, [unit.numel for unit in units], dim=1)
-        return self._lay_out(parts)
+        return self._lay_out(reduced.split([unit.numel for unit in units], dim=1))
 
     def _reduce_units(self, gradients: Tensor) -> Tensor:
         units = self.replicas.layout.units

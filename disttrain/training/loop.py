@@ -183,8 +183,7 @@ def _step(session: Session, objective: Objective, reader: _Reader) -> Tensor | N
         return None
     optimizer: Any = session.attached.optimizer  # torch declares that a closure returns a float
     if session.strategy.forward_only:
-        probed: Tensor = optimizer.step(_loss(session, objective, reader))
-        return probed
+        return optimizer.step(_loss(session, objective, reader))
     loss = _forward_backward(session, objective, reader)
     optimizer.step()
     optimizer.zero_grad()

@@ -65,8 +65,7 @@ def chances(graph: Mixing) -> Floats:
     linked = graph.matrix() > 0
     np.fill_diagonal(linked, False)
     degrees = linked.sum(1)
-    result: Floats = linked / np.maximum(1, degrees[:, None] + degrees - 1)
-    return result
+    return linked / np.maximum(1, degrees[:, None] + degrees - 1)
 
 
 def chis(rates: Floats) -> tuple[float, float]:

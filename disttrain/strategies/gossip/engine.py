@@ -100,9 +100,7 @@ class Gossip(InRounds):
         return self.lane.start(self._flows_called_for, x, mixing, self.trigger, self.trigger.known)
 
     def land(self, flight: InFlight) -> Tensor:
-        result = flight.take()
-        flow: Tensor = result[0]
-        distance, *known = result[1:]
+        flow, distance, *known = flight.take()
         if self.trigger is not None:
             self.trigger.land(distance >= 0, *known)
         self.measured(distance)
