@@ -148,8 +148,8 @@ class RowOptimizer:
 
     def _step_all(self, optimizer: Optimizer, gradients: Tensor) -> None:
         everybodys = gradients.expand(len(self._replicas), -1)
-        for unit, parameter in zip(self._replicas.layout.units, self._parameters, strict=True):
-            parameter.grad = unit.of(everybodys)
+        for name, gradient in self._replicas.layout.named(everybodys):
+            self._parameters[name].grad = gradient
         self._set_rates(optimizer, int(self.updates[0]))
         optimizer.step()
 
@@ -161,10 +161,9 @@ class RowOptimizer:
     def _stack(self, optimizer: Optimizer) -> Optimizer:
         """Replaces the template's parameters in ``optimizer`` by all workers' stacked parameters, in the same groups."""
         names = {id(p): name for name, p in self._replicas.template.named_parameters()}
-        stacked = {unit.name: nn.Parameter(unit.of(self._replicas.x)) for unit in self._replicas.layout.units}
+        self._parameters = {name: nn.Parameter(rows) for name, rows in self._replicas.layout.named(self._replicas.x)}
         for group in optimizer.param_groups:
-            group["params"] = [stacked[names[id(p)]] for p in group["params"] if p.requires_grad]
-        self._parameters = list(stacked.values())
+            group["params"] = [self._parameters[names[id(p)]] for p in group["params"] if p.requires_grad]
         return optimizer
 
     def _build_single(self) -> list[Optimizer]:
@@ -173,8 +172,7 @@ class RowOptimizer:
     def _split(self) -> None:
         """Replaces the common optimizer by one for each worker, each with its part of the state."""
         assert self._stacked is not None
-        names = [unit.name for unit in self._replicas.layout.units]
-        states = {name: self._stacked.state[p] for name, p in zip(names, self._parameters, strict=True)}
+        states = {name: self._stacked.state[p] for name, p in self._parameters.items()}
         self._single = self._build_single()
         for worker, optimizer in enumerate(self._single):
             parameters = dict(self._replicas.module(worker).named_parameters())

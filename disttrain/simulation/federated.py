@@ -34,7 +34,7 @@ from disttrain.process.start import start_cpu
 from disttrain.recording.output import RunFolder
 from disttrain.recording.weights import load_weights
 from disttrain.simulation.evaluation import measure
-from disttrain.simulation.gradients import Method, ModuleLoss, WorkerGradients
+from disttrain.simulation.gradients import Method, ModuleLoss, WorkerGradients, stacked_batches
 from disttrain.simulation.in_process import Diverged, InProcessRun, cpu_only
 from disttrain.simulation.replicas import Replicas
 from disttrain.training.accounts import LossMean
@@ -64,11 +64,12 @@ class ModelProblem:
         self._objective, self._dataset, self._parts, self._seed = objective, dataset, parts, seed
         self.sizes = torch.tensor([len(part) for part in parts])
         self._samples = torch.from_numpy(np.concatenate(parts))
+        self._own = self._samples.split(self.sizes.tolist())
         self._starts = self.sizes.cumsum(0) - self.sizes
         self.replicas = Replicas(module, rows, alignment=1)
         self._evaluated, self._scores_at_once = ModuleLoss(self.replicas.fresh_module(), objective).eval(), True
         self._gradients = WorkerGradients(self.replicas, objective, seed, rows, nullcontext)
-        inputs, targets = self._batch(self._samples[:2].repeat(rows, 1))
+        inputs, targets = stacked_batches(dataset, self._samples[:2].repeat(rows, 1))
         self.reason = self._gradients.choose(inputs, targets, method)
         self.method = self._gradients.method
         before = {name: buffer.clone() for name, buffer in self.replicas.buffers.items()}
@@ -95,7 +96,7 @@ class ModelProblem:
         return self._at(y, self._samples[self._starts[clients, None] + draws % self.sizes[clients, None]], draws[:, 0])
 
     def sample_losses(self, y: Tensor, clients: Tensor) -> list[Tensor]:
-        pieces = [self._own(int(client)).split(PIECE) for client in clients]
+        pieces = [self._own[client].split(PIECE) for client in clients]
         return [torch.cat([self._losses(x, piece) for piece in own]) for x, own in zip(y, pieces, strict=True)]
 
     @torch.no_grad()
@@ -116,13 +117,9 @@ class ModelProblem:
             torch.manual_seed(0)
             return torch.stack([loss(*sample) for sample in zip(*batch, strict=True)])
 
-    def _own(self, client: int) -> Tensor:
-        start = int(self._starts[client])
-        return self._samples[start : start + int(self.sizes[client])]
-
     def _on_all(self, y: Tensor, client: int) -> tuple[Tensor, Tensor]:
         self._gradients.method = "loop"
-        own, loss, gradient = self._own(client), torch.zeros(()), torch.zeros_like(y)
+        own, loss, gradient = self._own[client], torch.zeros(()), torch.zeros_like(y)
         for number, piece in enumerate(own.split(PIECE)):
             key = torch.tensor([random.key(self._seed, random.Stream.LARGE_BATCH, number, client)])
             losses, gradients = self._at(y, piece[None], key)
@@ -137,13 +134,8 @@ class ModelProblem:
             losses, gradients = self._at(y.expand(2, -1), samples.expand(2, -1), keys.expand(2))
             return losses[:1], gradients[:1]
         self._gradients.reseed(keys)
-        losses, gradients = self._gradients.at(y, *self._batch(samples))
+        losses, gradients = self._gradients.at(y, *stacked_batches(self._dataset, samples))
         return losses.detach(), gradients
-
-    def _batch(self, samples: Tensor) -> tuple[Tensor, Tensor]:
-        inputs, targets = self._dataset.batch(samples.flatten())
-        shape = samples.shape
-        return inputs.view(*shape, *inputs.shape[1:]), targets.view(*shape, *targets.shape[1:])
 
 
 VALIDATION_BATCH = 512

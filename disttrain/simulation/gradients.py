@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.func import functional_call, grad_and_value, vmap
 
 from disttrain.component import UserError
+from disttrain.data import Dataset
 from disttrain.objectives import Objective
 from disttrain.parameters import training_mode
 from disttrain.random import Stream, key
@@ -90,12 +91,8 @@ class WorkerGradients:
         if self.method == "loop":
             self._replicas.x[: len(x)] = x
             return self(inputs, targets), self._replicas.g[: len(x)].clone()
-        losses, flat = [], []
-        for rows in chunks(len(inputs), self._chunk):
-            loss, gradients = self._at_once(x[rows], rows, inputs[rows], targets[rows])
-            losses.append(loss)
-            flat.append(torch.cat([gradients[unit.name].flatten(1) for unit in self._replicas.layout.units], 1))
-        return (torch.cat(losses), torch.cat(flat)) if len(flat) > 1 else (losses[0], flat[0])
+        losses, gradients = self._at_once(x, slice(len(x)), inputs, targets)
+        return losses, torch.cat([gradients[unit.name].flatten(1) for unit in self._replicas.layout.units], 1)
 
     @torch.no_grad()
     def losses(self, inputs: Tensor, targets: Tensor) -> Tensor:
@@ -193,6 +190,12 @@ class WorkerGradients:
             if parameter.requires_grad and parameter.grad is None:
                 raise UserError(f"a simulation needs a gradient for every trainable parameter, and {name} got none: freeze it")
         return draws
+
+
+def stacked_batches(dataset: Dataset, samples: Tensor) -> tuple[Tensor, Tensor]:
+    """Returns inputs and targets ``[L, b, ...]`` of each worker's samples, int64 ``[L, b]``."""
+    inputs, targets = dataset.batch(samples.flatten())
+    return inputs.unflatten(0, samples.shape), targets.unflatten(0, samples.shape)
 
 
 def _other_generators() -> tuple[object, ...]:

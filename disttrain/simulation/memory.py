@@ -91,8 +91,7 @@ def activation_bytes(
         return tensor
 
     with torch.autograd.graph.saved_tensors_hooks(keep, lambda tensor: tensor), autocast():
-        loss = objective(module, *batch)
-    del loss
+        objective(module, *batch)
     return sum(kept.values())
 
 

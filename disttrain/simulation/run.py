@@ -22,7 +22,7 @@ from disttrain.process.start import start_cpu
 from disttrain.recording.output import RunFolder, readable_bytes, to_json
 from disttrain.simulation.engine import Engine
 from disttrain.simulation.evaluation import measure, validate
-from disttrain.simulation.gradients import Method, WorkerGradients
+from disttrain.simulation.gradients import Method, WorkerGradients, stacked_batches
 from disttrain.simulation.in_process import Diverged, InProcessRun, cpu_only
 from disttrain.simulation.memory import MemoryForecast, activation_bytes, available_bytes, forecast
 from disttrain.simulation.replicas import Replicas
@@ -152,8 +152,7 @@ class Simulation(InProcessRun):
         """Returns inputs and targets ``[N, b, ...]`` of each forward and backward pass of a step."""
         indices = self._order.batch(step, self.config.training.batch_size, self._world.ids)
         parts = indices.chunk(self.config.training.gradient_accumulation, dim=1)
-        batches = [(part.shape, *self.corpus.train.batch(part.flatten())) for part in parts]
-        return [(inputs.unflatten(0, shape), targets.unflatten(0, shape)) for shape, inputs, targets in batches]
+        return [stacked_batches(self.corpus.train, part) for part in parts]
 
     # --- records and result ------------------------------------------------------------------------------------------
 
