@@ -45,8 +45,7 @@ def work(arguments: Sequence[str], stop_request: StopRequest, place: RankInfo | 
         code = STOPPED if session.stopping.interrupted and not session.completed else DONE
         del session  # its module must not outlive the process group
     except BaseException as error:
-        report_failure(error, info, folder)
-        return Outcome.of(error)
+        return report_failure(error, info, folder)
     if not info.meeting_point:  # otherwise connections to lost workers may be left, which never close
         leave_world()
     return Outcome(code)

@@ -98,6 +98,15 @@ def leave(code: int) -> NoReturn:
     os._exit(code)
 
 
+@dataclass(frozen=True)
+class Outcome:
+    """How a worker ended: its exit code, and after a failure the kind and reason of :func:`describe`."""
+
+    code: int
+    kind: str = ""
+    reason: str = ""
+
+
 def report_failure(
     error: BaseException,
     info: RankInfo,
@@ -105,7 +114,7 @@ def report_failure(
     show: ExceptionHook = sys.__excepthook__,
     place: str = "",
     left_to_launcher: Container[str] = (),
-) -> None:
+) -> Outcome:
     """Prints the reason once, before the traceback, and writes it to the run folder, if there is one, for the launcher.
 
     ``show`` prints the traceback. ``place`` is the line of a user's script that failed. Kinds that are ``left_to_launcher`` are
@@ -130,6 +139,7 @@ def report_failure(
             path.write_text(json.dumps(failure | {"traceback": traceback.format_exception(error)}, indent=1))
         except OSError as unwritable:
             print(f"disttrain: {path} could not be written: {unwritable}", file=sys.stderr)
+    return Outcome(USERS_MISTAKE if kind == "mistake" else FAILED, kind, reason)
 
 
 def leave_on_errors() -> None:
@@ -139,16 +149,16 @@ def leave_on_errors() -> None:
     def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         # Torch's init_process_group() wraps this hook and captures sys.stderr until it returns; this hook never does.
         sys.stderr = sys.__stderr__
-        mistake, info = isinstance(error, UserError), RankInfo()
+        info = RankInfo()
         with suppress(UserError):  # the launcher's variables may themselves be the mistake
             info = RankInfo.from_environment()
         folder = os.environ.get(SCRIPTS_FOLDER)
         left = ("mistake", "peer") if folder else ()
-        report_failure(error, info, Path(folder) if folder else None, show, _place(trace), left)
+        outcome = report_failure(error, info, Path(folder) if folder else None, show, _place(trace), left)
         import torch.distributed as dist
 
-        if mistake or dist.is_initialized():
-            leave(USERS_MISTAKE if mistake else FAILED)  # without destroying the group, which would wait for peers
+        if outcome.kind == "mistake" or dist.is_initialized():
+            leave(outcome.code)  # without destroying the group, which would wait for peers
 
     sys.excepthook = hook
 
@@ -159,19 +169,6 @@ def _place(trace: TracebackType | None) -> str:
     others = (str(Path(__file__).parents[1]), libraries["stdlib"], libraries["purelib"], libraries["platlib"])
     frames = [frame for frame in traceback.extract_tb(trace) if not frame.filename.startswith(others)]
     return f" ({frames[-1].filename}, line {frames[-1].lineno})" if frames else ""
-
-
-@dataclass(frozen=True)
-class Outcome:
-    """How a worker ended: its exit code, and after a failure the kind and reason of :func:`describe`."""
-
-    code: int
-    kind: str = ""
-    reason: str = ""
-
-    @classmethod
-    def of(cls, error: BaseException) -> Self:
-        return cls(USERS_MISTAKE if isinstance(error, UserError) else FAILED, *describe(error))
 
 
 def describe(error: BaseException) -> tuple[str, str]:
