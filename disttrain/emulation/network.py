@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
 from disttrain.component import UserError, format_bit_rate, parse_bit_rate
-from disttrain.launch.supervision import Processes, starter
+from disttrain.launch.supervision import Processes, start_workers
 from disttrain.process.shutdown import FAILED, STOP_SIGNALS, StopRequest, leave, stop_with_parent
 from disttrain.worlds.store import serve_store
 
@@ -190,8 +190,7 @@ class Network:
 
     def start(self, command: Sequence[str], folder: Path, restarts: int = 0) -> Processes:
         self._store = serve_store(one_host=False)  # the workers meet in it, at the bridge; must live as long as they do
-        size = len(self._holders)
-        return Processes(starter(command, folder, size, self._store.port, BRIDGE, self.inside, restarts=restarts), size)
+        return start_workers(command, folder, len(self._holders), self._store.port, BRIDGE, self.inside, restarts)
 
     def workers_connect(self) -> bool:
         """Whether a started worker has begun to connect to the others, as torch's ``init_process_group`` does."""

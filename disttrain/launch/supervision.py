@@ -70,7 +70,7 @@ class Processes:
             process.wait()
 
 
-def starter(
+def start_workers(
     command: Sequence[str],
     folder: Path,
     size: int,
@@ -78,8 +78,8 @@ def starter(
     address: str = "127.0.0.1",
     inside: Callable[[int, Sequence[str]], Sequence[str]] = lambda rank, command: command,
     restarts: int = 0,
-) -> Callable[[int], subprocess.Popen[bytes]]:
-    """Returns the function that starts a rank on this host.
+) -> Processes:
+    """Starts all ranks of a run on this host.
 
     ``inside`` returns the command line that runs another one in the rank's network namespace.
     """
@@ -87,11 +87,10 @@ def starter(
 
     def start(rank: int) -> subprocess.Popen[bytes]:
         info = RankInfo(rank, size, rank, size, restarts=restarts)
-        return start_worker(
-            inside(rank, [sys.executable, "-u", *command]), folder, info.variables(address, port), stems[rank], rank == 0
-        )
+        python = inside(rank, [sys.executable, "-u", *command])
+        return start_worker(python, folder, info.variables(address, port), stems[rank], on_terminal=rank == 0)
 
-    return start
+    return Processes(start, size)
 
 
 def start_worker(
@@ -235,8 +234,7 @@ def train(command: Sequence[str], folder: Path, workers: int, max_restarts: int)
 
     def start(restarts: int) -> Ending:
         store = serve_store(one_host=True)
-        start_one = starter(command, folder, workers, store.port, restarts=restarts)
-        processes = Processes(start_one, workers)
+        processes = start_workers(command, folder, workers, store.port, restarts=restarts)
         return supervise(processes, stop, folder, partial(all_or_none, processes, folder))
 
     return start_until_final(start, folder, max_restarts)
