@@ -24,7 +24,7 @@ from disttrain.config import load_config
 from disttrain.launch.claimed import claimed_folder, exit_code_of, with_directory
 from disttrain.launch.supervision import GRACE_SECONDS, STOP_SECONDS, Ending, ending_of, log_stems, start_until_final
 from disttrain.process.rank_info import RankInfo, others, refuse_torchrun
-from disttrain.process.ray_cluster import ActorLost, joined, missing, result_of, start_actor
+from disttrain.process.ray_cluster import ActorLost, joined, missing, result_of
 from disttrain.process.shutdown import DONE, FAILED, STOPPED, USERS_MISTAKE, Outcome, StopRequest, leave
 
 app = App("ray_cluster.py", version_flags=(), default_parameter=Parameter(negative=()))
@@ -205,13 +205,14 @@ class Crew:
         )
 
     def _start_actors(self, group: Any) -> list[Any]:
+        """Starts the actors. Ray neither restarts one nor repeats its calls: it would have to be told its job again."""
+        import ray
         from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
         places = [PlacementGroupSchedulingStrategy(group, placement_group_bundle_index=index) for index in range(self.size)]
         cpus, gpus = self.resources["CPU"], self.resources.get("GPU", 0)
-        return [
-            start_actor(RayWorker, num_cpus=cpus, num_gpus=gpus, max_concurrency=2, scheduling_strategy=place) for place in places
-        ]
+        worker = ray.remote(num_cpus=cpus, num_gpus=gpus, max_concurrency=2, max_restarts=0, max_task_retries=0)(RayWorker)
+        return [worker.options(scheduling_strategy=place).remote() for place in places]
 
     def _set_to_work(self, actors: list[Any], restarts: int) -> list[Any]:
         """Sorts the actors by rank and starts training on each; returns the calls, by rank."""

@@ -1,4 +1,4 @@
-"""The way into Ray, for the launcher and for federated clients: connects to a cluster, starts actors, and explains failures.
+"""The way into Ray, for the launcher and for federated clients: connects to a cluster, and explains failures.
 
 Ray itself waits for more than a minute for an address where nobody answers, and then ends the process. So an address is tried
 first: by a plain connection, and then by a process that can be killed.
@@ -92,19 +92,12 @@ def joined(
         yield _cluster(place)
 
 
-def start_actor(kind: type, **options: Any) -> Any:
-    """Starts an actor. Ray neither restarts it nor repeats its calls: it would have to be told its job again."""
-    import ray
-
-    return ray.remote(max_restarts=0, max_task_retries=0, **options)(kind).remote()
-
-
-def result_of(call: Any, timeout: float = FETCH_SECONDS) -> Any:
+def result_of(call: Any) -> Any:
     """The result of an actor's finished call, or the exception that it has raised; :class:`ActorLost` if the actor has died."""
     import ray
 
     try:
-        return ray.get(call, timeout=timeout)
+        return ray.get(call, timeout=FETCH_SECONDS)
     except ray.exceptions.RayTaskError as error:
         raise error.cause from None
     except ray.exceptions.RayError as error:
