@@ -13,8 +13,9 @@ import torch
 from torch import Tensor, nn
 
 from disttrain.checkpoint.files import CheckpointError
+from disttrain.checkpoint.state import parameters_and_buffers
 from disttrain.checkpoint.store import CheckpointStore, members_of
-from disttrain.component import UserError
+from disttrain.component import UserError, users_mistakes
 from disttrain.config import RunConfig, difference, dump, load_config
 from disttrain.consensus import Mergeability, consensus_distance, is_averaged, merge
 from disttrain.data import Corpus, EpochOrder
@@ -68,7 +69,7 @@ def merge_runs(
 
 def _build(models: Sequence["SavedModel"]) -> tuple[Corpus, nn.Module, Evaluate]:
     config = models[0].config
-    try:
+    with users_mistakes():
         config.data.check()
         corpus, objective = config.data.build(config.training.seed), config.objective
         objective.check(corpus.task)
@@ -77,8 +78,6 @@ def _build(models: Sequence["SavedModel"]) -> tuple[Corpus, nn.Module, Evaluate]
         if objective.num_references:
             config.initialise(module)
             objective = objective.begin(module)
-    except ValueError as error:
-        raise UserError(str(error)) from error
     refuse_misfits(models, module)
     return corpus, module, partial(measure, config.training, corpus.validation, objective)
 
@@ -197,10 +196,9 @@ def _config(run: Path) -> RunConfig:
 
 def refuse_misfits(models: Sequence[SavedModel], module: nn.Module) -> None:
     """Raises UserError unless all models have exactly the tensors of ``module``, which was built from the first one's config."""
-    kept = module.state_dict(keep_vars=True).keys()
-    built = dict(module.named_parameters()) | {name: buffer for name, buffer in module.named_buffers() if name in kept}
+    parameters, buffers = parameters_and_buffers(module)
     for model in models:
-        if found := first_difference(built, model.state):
+        if found := first_difference(parameters | buffers, model.state):
             differs = f"{found[0]} is {found[1]} there, and {found[2]} here"
             raise UserError(f"{model.name} is not the model that {models[0].name}'s config.yaml describes: {differs}")
 

@@ -78,7 +78,7 @@ class Stopping:
 
     def patience(self, timeout_seconds: float) -> Patience:
         """How long to wait for the others' parts of a checkpoint that begins now; out of lockstep, until a stop request."""
-        if self.interrupted and not self.lockstep:
+        if self.apart:
             return lambda waited: waited < STOP_SECONDS
         return lambda waited: waited < timeout_seconds if self.lockstep else not self.asked()
 

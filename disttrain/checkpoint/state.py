@@ -93,7 +93,7 @@ class TrainingState:
     def capture(self, shared: dict[str, Any], own: dict[str, Any]) -> Snapshot:
         """The present state, together with further entries of either kind. Its tensors are the live ones."""
         self._strategy.settle()
-        model, buffers = _parameters_and_buffers(self._module)
+        model, buffers = parameters_and_buffers(self._module)
         replica = {"model": model, "optimizer": self.optimizer_state.capture(), "counts": asdict(self._attached.counts)}
         shared = shared | {"strategy": self._strategy.shared}
         own = own | {
@@ -115,7 +115,7 @@ class TrainingState:
         strategy, own = self._strategy, snapshot.own
         strategy.settle()
         replica = snapshot.shared if strategy.replicated else own
-        model, buffers = _parameters_and_buffers(self._module)
+        model, buffers = parameters_and_buffers(self._module)
         _copy_into(model, replica["model"], "parameter", OTHER_MODEL)
         _copy_into(strategy.shared, snapshot.shared["strategy"], "strategy state", OTHER_STRATEGY)
         self.optimizer_state.restore(replica["optimizer"], [each["dealt_out"] for each in everybody or [own]])
@@ -131,7 +131,7 @@ class TrainingState:
         self._attached.listen()
 
 
-def _parameters_and_buffers(module: nn.Module) -> tuple[Tensors, Tensors]:
+def parameters_and_buffers(module: nn.Module) -> tuple[Tensors, Tensors]:
     """All parameters (or this worker's shards), tied ones once, and the buffers that a ``state_dict`` would hold."""
     persistent = module.state_dict(keep_vars=True).keys()
     parameters = {name: shard_of(p) for name, p in module.named_parameters()}

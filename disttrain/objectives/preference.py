@@ -19,7 +19,7 @@ from pydantic import Field, PrivateAttr
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from disttrain.component import UserError
+from disttrain.component import UserError, users_mistakes
 from disttrain.data.base import CERTAIN, UNSCORED, PairTask
 from disttrain.objectives.base import LogitsObjective, Model, objectives, token_losses
 from disttrain.objectives.preference_losses import DPO, INPO, Answers, PreferenceLoss
@@ -65,10 +65,8 @@ class Preference(LogitsObjective):
         result = self.against(reference, sha256_of(dict(reference.named_parameters())))
         if isinstance(self.loss, INPO):
             result._origin = copy.deepcopy(reference)
-            try:
+            with users_mistakes(f"objective.loss.origin={self.loss.origin}: "):
                 load_weights(result._origin, Path(self.loss.origin))
-            except UserError as error:
-                raise UserError(f"objective.loss.origin={self.loss.origin}: {error}") from None
             result._sha256 += sha256_of(dict(result._origin.named_parameters()))
         result._tokens_at_once = tokens_at_once(reference)
         return result

@@ -25,7 +25,7 @@ from torch.optim import Optimizer
 from disttrain.component import UserError
 from disttrain.optim.base import OptimizerConfig, Role
 from disttrain.optim.torch_optimizers import Beta
-from disttrain.parameters import named
+from disttrain.parameters import is_sharded, named
 from disttrain.worlds.world import World
 
 
@@ -75,7 +75,7 @@ def blocks(group: Mapping[str, Any]) -> Iterator[Block]:
 
 def _check(name: str, parameter: Tensor, role: str) -> None:
     shape = f"{name} has shape {list(parameter.shape)}"
-    if type(parameter).__name__ == "DTensor":
+    if is_sharded(parameter):
         raise UserError(f"{name} is a DTensor, of which a worker sees a part: replicate it, or set algorithm='adamw'")
     if parameter.ndim < 2:
         raise UserError(f"{shape}, which is no matrix: put it into a group with algorithm='adamw'")

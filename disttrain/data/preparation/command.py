@@ -16,7 +16,7 @@ import numpy as np
 from rich.filesize import decimal
 from rich.progress import BarColumn, DownloadColumn, Progress, TimeRemainingColumn, TransferSpeedColumn
 
-from disttrain.component import Config, UserError
+from disttrain.component import Config, UserError, users_mistakes
 from disttrain.data.base import Tokens
 from disttrain.data.documents import BYTES, Document, Encoder, load_encoder
 from disttrain.data.preparation.inputs import Piece, find_inputs, read_pieces, size_of
@@ -40,7 +40,7 @@ def prepare(
     field: str = "text",
 ) -> int:
     """Prepares a folder of tokens; returns an exit code. If ``stop()`` becomes true, it saves its progress and ends."""
-    try:
+    with users_mistakes():
         inputs = find_inputs(paths, suffixes)
         encoder = load_encoder(tokenizer, separator)
         if (output / MANIFEST).is_file():
@@ -60,8 +60,6 @@ def prepare(
             writer.finish(tuple(each.source for each in inputs))
         for name in (PLAN, PROGRESS):  # only an unfinished folder needs them
             (output / name).unlink(missing_ok=True)
-    except ValueError as error:
-        raise UserError(str(error)) from error
     print(f"{output}: {writer.progress.num_tokens:,} {encoder.unit}s of {len(inputs)} files", flush=True)
     return DONE
 
