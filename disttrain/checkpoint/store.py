@@ -66,9 +66,9 @@ class CheckpointStore:
 
     # --- writing -----------------------------------------------------------------------------------------------------
 
-    def save(self, step: int, snapshot: Snapshot, patient: Patience, meeting_place: str | None = None) -> None:
+    def save(self, step: int, snapshot: Snapshot, patient: Patience) -> None:
         """Saves at once: :meth:`begin` and the rest. On the leader, it returns when the checkpoint has its final name."""
-        self.begin(step, snapshot, patient, meeting_place)()
+        self.begin(step, snapshot, patient)()
 
     def begin(self, step: int, snapshot: Snapshot, patient: Patience, meeting_place: str | None = None) -> Callable[[], None]:
         """Copies this worker's part into files; returns the rest of the work, which a thread may do while training goes on.

@@ -224,10 +224,6 @@ class DDPCast(Strategy):
     replicated = lockstep = True
     temporary_copies = 3.0
 
-    def __init__(self, config: "DDPCastConfig") -> None:
-        super().__init__(config)
-        self.dtype = DTYPES[config.dtype]
-
     def reduce(self, units: Sequence[Unit], gradients: Sequence[Tensor]) -> list[Tensor]:
         return list(self.reduce_whole(torch.cat(list(gradients), dim=1)).split([unit.numel for unit in units], dim=1))
 
@@ -237,9 +233,10 @@ class DDPCast(Strategy):
 
     def _part_of_mean(self, lane: World, x: Tensor) -> Tensor:
         """Returns the rounded mean of the part ``[L, ⌈d/n⌉]`` that each worker computes for all."""
-        heard = lane.transpose(cut(x.to(self.dtype), lane.size)).transpose(0, 1)
+        dtype = DTYPES[self.config.dtype]
+        heard = lane.transpose(cut(x.to(dtype), lane.size)).transpose(0, 1)
         parts = heard.split(WIDENED_ENTRIES, dim=-1)
-        return torch.cat([rank_ordered_mean(part.float()).to(self.dtype) for part in parts], dim=-1)
+        return torch.cat([rank_ordered_mean(part.float()).to(dtype) for part in parts], dim=-1)
 
 
 class Compressed(Strategy):

@@ -144,7 +144,6 @@ def settle_buffers(
         _recalibrate(module, batches)
 
 
-@torch.no_grad()
 def _recalibrate(module: nn.Module, batches: Iterator[Any]) -> None:
     """Recomputes all running statistics as the plain mean over a few training batches, with the final weights.
 

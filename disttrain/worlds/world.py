@@ -175,8 +175,7 @@ class InFlight:
             if self._stream is not None:
                 self._stream.hand_over(tensors_in(result), ready)
         self._taken = True
-        if self._lent:
-            check_lent(name_of(self.job), self._lent)
+        check_lent(name_of(self.job), self._lent)
         self._lent = []
         return result
 
@@ -195,8 +194,7 @@ class InFlight:
         def pass_on(done: Future[tuple[Any, Any]]) -> None:
             try:
                 result, ready = done.result()
-                if lent:
-                    check_lent(name_of(job), lent)
+                check_lent(name_of(job), lent)
             except BaseException as error:  # what is raised here would only be logged, and DDP would wait for ever
                 ours.set_exception(error)
             else:

@@ -23,7 +23,6 @@ MOST_RECORDS = 300
 @dataclass(frozen=True)
 class RunRecord:
     name: str
-    path: Path
     records: list[dict[str, float]]
     summary: dict[str, Any] = field(default_factory=dict)
     """``summary.json``; empty while the run goes on, or if it failed."""
@@ -71,7 +70,7 @@ def read_run(path: Path, name: str | None = None) -> RunRecord:
         raise UserError(f"{folder.metrics} cannot be read: {error}") from None
     if not records:
         raise UserError(f"{folder.metrics} has no record of a step: the run ended before its first, or the file is damaged")
-    return RunRecord(name or path.resolve().name, path, records, read_object(folder.summary), _config(folder.config))
+    return RunRecord(name or path.resolve().name, records, read_object(folder.summary), _config(folder.config))
 
 
 def read_records(path: Path) -> Iterator[dict[str, float]]:
