@@ -13,7 +13,7 @@ from disttrain.config import RunConfig
 from disttrain.data import make_order
 from disttrain.optim import MuonConfig
 from disttrain.random import seed_model
-from disttrain.simulation.evaluation import Validation
+from disttrain.simulation.evaluation import measure
 from disttrain.simulation.gradients import WorkerGradients
 from disttrain.simulation.replicas import Replicas
 from disttrain.strategies import StrategyConfig
@@ -49,9 +49,9 @@ def validation_losses(config: RunConfig, strategies: Sequence[StrategyConfig]) -
             optimizer.step()
             for strategy in running:
                 strategy.after_step()
-    validation = Validation.of(training, corpus.validation, objective)
     with torch.no_grad():
-        return [validation.measure(replicas.load(strategy.finish().clone()))["loss"] for strategy in running]
+        results = [strategy.finish().clone() for strategy in running]
+    return [measure(training, corpus.validation, objective, replicas.load(each))["loss"] for each in results]
 
 
 def begun(config: RunConfig, settings: StrategyConfig, replicas: Replicas, number: int) -> Strategy:
