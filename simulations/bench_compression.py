@@ -5,7 +5,7 @@
 All figures are medians over interleaved turns, each of which also copies the vector into an existing buffer (``copy_``): a
 fraction of a copy is the median of the turns' own fractions. GB/s are those of the gradient in float32. Prints:
 
-1. ``encode``, ``add_decoded_sum_`` of two senders and ``add_decoded_`` of every compressor;
+1. ``encode``, ``add_decoded_mean_`` of two senders and ``add_decoded_`` of every compressor;
 2. block top-k at 1 % against ``torch.topk`` at 1 %;
 3. a step of error feedback (propose, encode, decode, commit: strategy ``compressed`` with one worker) in memory copies;
 4. the break-even bandwidth for n workers, against an all-reduce in bf16 over a ring, if nothing of either is hidden behind the
@@ -14,7 +14,7 @@ fraction of a copy is the median of the turns' own fractions. GB/s are those of 
        B* = 8 · (bytes a worker sends in the all-reduce − bytes a worker sends compressed) / seconds of coding
 
    Compressed gradients are faster on links of fewer bits per second. With e, s and a the seconds of ``encode``, of
-   ``add_decoded_sum_`` for one sender and of ``add_decoded_``, coding takes e + n·s + a if payloads are gathered, and
+   ``add_decoded_mean_`` for one sender and of ``add_decoded_``, coding takes e + n·s + a if payloads are gathered, and
    (1 + 1/n)·e + 2·s + (1 + 1/n)·a in two phases; of the two, the one with the larger B* is shown.
 
 Writes docs/compression_bench.json.
@@ -148,13 +148,13 @@ def timed(function: Callable[[], object], x: Tensor) -> float:
 
 def codec_variants(x: Tensor) -> Variants:
     """What every compressor does with a vector, by its name and the operation's."""
-    keys, weights, out = torch.tensor([5], device=x.device), torch.full((2,), 0.5, device=x.device), x.clone()
+    keys, out = torch.tensor([5], device=x.device), x.clone()
     variants: Variants = {}
     for name, compressor in COMPRESSORS.items():
         payload = compressor.encode(x, keys)
         two = payload.repeat(2, 1)
         variants[f"{name}: encode"] = lambda c=compressor: c.encode(x, keys)  # type: ignore[misc]
-        variants[f"{name}: sum of 2"] = lambda c=compressor, p=two: c.add_decoded_sum_(out, p, weights)  # type: ignore[misc]
+        variants[f"{name}: sum of 2"] = lambda c=compressor, p=two: c.add_decoded_mean_(out, p)  # type: ignore[misc]
         variants[f"{name}: add"] = lambda c=compressor, p=payload: c.add_decoded_(out, p, -1.0)  # type: ignore[misc]
     return variants
 

@@ -11,7 +11,6 @@ from disttrain.compression import (
     EF14,
     EF21,
     EF21SGDM,
-    EF21W,
     Compressor,
     EControl,
     NoFeedback,
@@ -62,8 +61,6 @@ class LargerStep:
     quadratic_rounds: float
     """To ‖∇f‖² ≤ :data:`STEP_TARGET`."""
     arithmetic_rounds: float
-    weighted_rounds: float
-    """EF21-W's, at the arithmetic step size."""
 
 
 def compare_steps(sharded_by: ShardedBy, target: float = STEP_TARGET, rounds: int = 40_000, num_workers: int = 20) -> LargerStep:
@@ -71,11 +68,7 @@ def compare_steps(sharded_by: ShardedBy, target: float = STEP_TARGET, rounds: in
     problem = logistic_regression(num_workers, sort_by=sharded_by)
     d = len(problem.start)
     steps = [ef21_step_size(problem.smoothness, problem.each, 1 / d, mean) for mean in ("quadratic", "arithmetic")]
-    weighted = EF21W(smoothness=tuple(problem.each))
-    plan = [(EF21(), steps[0]), (EF21(), steps[1]), (weighted, steps[1])]
-    took = [
-        descend(problem, Rule("", feedback), top_k(1, d), step, 1.0, rounds, target).rounds_to(target) for feedback, step in plan
-    ]
+    took = [descend(problem, Rule("", EF21()), top_k(1, d), step, 1.0, rounds, target).rounds_to(target) for step in steps]
     return LargerStep(sharded_by, *steps, *took)
 
 

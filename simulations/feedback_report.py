@@ -58,10 +58,10 @@ def logistic_sentences(descents: Sequence[Descent]) -> list[str]:
 
 def step_table(steps: Sequence[LargerStep]) -> str:
     """EF21 at both proven step sizes."""
-    heads = ["shards by", "γ, quadratic mean", "γ, arithmetic mean", "ratio", f"rounds to {STEP_TARGET:g}", "and", "EF21-W"]
+    heads = ["shards by", "γ, quadratic mean", "γ, arithmetic mean", "ratio", f"rounds to {STEP_TARGET:g}", "and"]
     return markdown(heads, [
         [each.sharded_by, f"{each.quadratic:.3e}", f"{each.arithmetic:.3e}", f"{each.arithmetic / each.quadratic:.3f}",
-         count(each.quadratic_rounds), count(each.arithmetic_rounds), count(each.weighted_rounds)]
+         count(each.quadratic_rounds), count(each.arithmetic_rounds)]
         for each in steps
     ])  # fmt: skip
 
@@ -72,7 +72,7 @@ def step_sentences(steps: Sequence[LargerStep]) -> list[str]:
         f"That EF21-W's larger step needs as many times fewer rounds (arXiv 2402.10774) "
         f"{reproduces(abs(gain(each) * each.quadratic / each.arithmetic - 1) < 0.05)}, shards by {each.sharded_by}: a step "
         f"{each.arithmetic / each.quadratic:.3f} times EF21's, {gain(each):.3f} times fewer rounds to ‖∇f‖² ≤ {STEP_TARGET:g}; "
-        f"EF21 itself takes {count(each.arithmetic_rounds)} with that step, EF21-W {count(each.weighted_rounds)}."
+        f"EF21 itself takes {count(each.arithmetic_rounds)} with that step."
         for each in steps
     ]
 

@@ -13,7 +13,6 @@ from disttrain.compression.feedback import (
     EF14 as EF14,
     EF21 as EF21,
     EF21SGDM as EF21SGDM,
-    EF21W as EF21W,
     EControl as EControl,
     Feedback as Feedback,
     NoFeedback as NoFeedback,

@@ -74,10 +74,10 @@ class Compressor(ComponentConfig):
         """``out [..., d] += scale · decode(payload)``; if the input was not finite, at least one entry becomes NaN."""
         out.add_(self.decode(payload, out.shape[-1]).to(out.dtype), alpha=scale)
 
-    def add_decoded_sum_(self, out: Tensor, payloads: Tensor, weights: Tensor) -> None:
-        """``out [..., d] +=`` decoded ``payloads [..., n, payload_bytes(d)]`` in the senders' order, with ``weights [n]``."""
-        for payload, weight in zip(payloads.unbind(-2), weights.to(out.dtype), strict=True):
-            out += self.decode(payload, out.shape[-1]).to(out.dtype) * weight
+    def add_decoded_mean_(self, out: Tensor, payloads: Tensor) -> None:
+        """``out [..., d] +=`` the mean of decoded ``payloads [..., n, payload_bytes(d)]``, added in the senders' order."""
+        for payload in payloads.unbind(-2):
+            out += self.decode(payload, out.shape[-1]).to(out.dtype) * (1 / payloads.shape[-2])
 
 
 compressors = Registry(Compressor, "compressor")

@@ -67,10 +67,6 @@ class Feedback(ComponentConfig):
         kind = type(compressor).__name__
         raise ValueError(f"error feedback needs a contraction, which {kind} is not: take feedback none, or {remedy}")
 
-    def weights(self, size: int) -> Tensor:
-        """The workers' weights in the mean, float64 ``[size]``, on average 1."""
-        return torch.ones(size, dtype=torch.float64)
-
     def start(self, g: Tensor, mean: Tensor, new: State) -> None:
         """Begins from a step in which gradients ``g [L, d]`` were averaged without compression: ``mean [1, d]``."""
 
@@ -83,7 +79,7 @@ class Feedback(ComponentConfig):
         return exchanged.mean
 
 
-feedbacks = Registry(Feedback, "feedback")
+feedbacks = Registry(Feedback, "feedback", {"ef21_w": "take ef21, which makes the same steps, whatever the workers' weights"})
 
 
 @feedbacks.register
@@ -149,26 +145,6 @@ class EF21(Feedback):
     def commit(self, exchanged: Exchanged, old: State, new: State) -> Tensor:
         exchanged.add_own_(new["estimate"].copy_(old["estimate"]), scale=1.0)
         return torch.add(old["mean_estimate"], exchanged.mean, out=new["mean_estimate"]).clone()
-
-
-@feedbacks.register
-class EF21W(EF21):
-    """EF21 with workers weighted by their smoothness.
-
-    With wᵢ = Lᵢ / Σ L, each compresses g/(n·wᵢ), and h is Σ wᵢhᵢ. "Error Feedback Reloaded: From Quadratic to Arithmetic Mean of
-    Smoothness Constants" (arXiv 2402.10774), algorithm 2. If C(a·x) = a·C(x), as for top-k and the scaled sign, its steps are
-    EF21's.
-    """
-
-    name: Literal["ef21_w"] = "ef21_w"  # type: ignore[assignment]
-    smoothness: tuple[Annotated[float, Field(gt=0)], ...] = Field(min_length=1)
-    """Lᵢ of every worker's loss, in the workers' order."""
-
-    def weights(self, size: int) -> Tensor:
-        if len(self.smoothness) != size:
-            raise ValueError(f"smoothness needs a number for each of {size} workers, got {len(self.smoothness)}")
-        each = torch.tensor(self.smoothness, dtype=torch.float64)
-        return each * size / each.sum()
 
 
 @feedbacks.register
@@ -271,8 +247,8 @@ class Exchange:
     def wire_bytes(self, units: Sequence[Unit], num_workers: int) -> int:
         raise NotImplementedError
 
-    def run(self, world: World, proposals: Sequence[Proposal], weights: Tensor) -> Iterable[Exchanged]:
-        """Averages the proposals, of the same parameters on all workers, whose ``weights [size]`` are on average 1."""
+    def run(self, world: World, proposals: Sequence[Proposal]) -> Iterable[Exchanged]:
+        """Averages the proposals, of the same parameters on all workers."""
         raise NotImplementedError
 
 
@@ -288,12 +264,12 @@ class Gather(Exchange):
     def wire_bytes(self, units: Sequence[Unit], num_workers: int) -> int:
         return all_gather_wire_bytes(sum(self.compressor.payload_bytes(unit.numel) for unit in units), num_workers)
 
-    def run(self, world: World, proposals: Sequence[Proposal], weights: Tensor) -> Iterator[Exchanged]:
+    def run(self, world: World, proposals: Sequence[Proposal]) -> Iterator[Exchanged]:
         """Decodes a payload when it is asked for, so that not all vectors need memory at once."""
         own = slice(int(world.positions[0]), int(world.positions[-1]) + 1)
         for each, heard in zip(proposals, self._everybodys(world, proposals), strict=True):
             mean = each.x.new_zeros(len(each.x), 1, each.unit.numel, dtype=each.sum_dtype) if each.into is None else each.into
-            self.compressor.add_decoded_sum_(mean[:, 0], heard, weights / world.size)
+            self.compressor.add_decoded_mean_(mean[:, 0], heard)
             yield Exchanged(mean, is_finite(heard).all(), partial(self.compressor.add_decoded_, payload=heard[:, own]))
 
     def _everybodys(self, world: World, proposals: Sequence[Proposal]) -> list[Tensor]:
@@ -326,10 +302,10 @@ class TwoPhase(Exchange):
         part = sum(self.compressor.payload_bytes(part_of(unit, num_workers)) for unit in units)
         return transpose_wire_bytes(num_workers * part, num_workers) + all_gather_wire_bytes(part, num_workers)
 
-    def run(self, world: World, proposals: Sequence[Proposal], weights: Tensor) -> Iterator[Exchanged]:
+    def run(self, world: World, proposals: Sequence[Proposal]) -> Iterator[Exchanged]:
         firsts = [self._for_servers(each, world.size) for each in proposals]
         parts = zip(proposals, taken_apart(world.transpose(as_message(firsts)), firsts), strict=True)
-        means = [self._as_server(each, part, weights / world.size, world) for each, part in parts]
+        means = [self._as_server(each, part, world) for each, part in parts]
         everybodys = taken_apart(world.gather(as_message(means))[0], means)
         for each, own, heard in zip(proposals, firsts, everybodys, strict=True):  # heard: [c, size, bytes]
             mean = self.compressor.decode(heard, part_of(each.unit, world.size)).flatten(1)[:, None, : each.unit.numel]
@@ -338,11 +314,11 @@ class TwoPhase(Exchange):
     def _for_servers(self, each: Proposal, size: int) -> Tensor:
         return self.compressor.encode(cut(each.x, size), None if each.keys is None else random.bits(each.keys, size))
 
-    def _as_server(self, each: Proposal, heard: Tensor, weights: Tensor, world: World) -> Tensor:
+    def _as_server(self, each: Proposal, heard: Tensor, world: World) -> Tensor:
         """Compresses the mean of the payloads that a server received, ``[c, L, size, bytes]`` to ``[c, L, bytes]``."""
         part = part_of(each.unit, world.size)
         mean = each.x.new_zeros(*each.x.shape[:2], part, dtype=each.sum_dtype)
-        self.compressor.add_decoded_sum_(mean, heard, weights)
+        self.compressor.add_decoded_mean_(mean, heard)
         if self.remembers:
             mean += each.old[SERVER_ERROR]
         if each.unit.numel < world.size * part:  # entries after the end belong to nobody, whatever they decode to
@@ -365,16 +341,14 @@ class AllReduce(Exchange):
     def wire_bytes(self, units: Sequence[Unit], num_workers: int) -> int:
         return all_reduce_wire_bytes(4 * sum(unit.numel for unit in units), num_workers)
 
-    def run(self, world: World, proposals: Sequence[Proposal], weights: Tensor) -> list[Exchanged]:
+    def run(self, world: World, proposals: Sequence[Proposal]) -> list[Exchanged]:
         own = [each.x.to(each.sum_dtype, copy=True) for each in proposals]
-        return [as_sent(mean, each) for mean, each in zip(all_reduced(world, own, weights), own, strict=True)]
+        return [as_sent(mean, each) for mean, each in zip(all_reduced(world, own), own, strict=True)]
 
 
-def all_reduced(world: World, parts: Sequence[Tensor], weights: Tensor) -> list[Tensor]:
-    """The weighted means ``[c, 1, d]`` of parts ``[c, L, d]``, by one all-reduce."""
-    own = world.positions.to(weights.device, non_blocking=True)
-    weight = weights[own, None].to(parts[0])  # its dtype too, or float64 would travel
-    return taken_apart(world.mean(as_message([part * weight for part in parts])), parts)
+def all_reduced(world: World, parts: Sequence[Tensor]) -> list[Tensor]:
+    """The means ``[c, 1, d]`` of parts ``[c, L, d]``, by one all-reduce."""
+    return taken_apart(world.mean(as_message(parts)), parts)
 
 
 def as_sent(mean: Tensor, own: Tensor) -> Exchanged:

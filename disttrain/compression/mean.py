@@ -113,15 +113,13 @@ class CompressedMean:
         if world.elastic and reducer == "auto" and not self.compressor.is_linear:
             reducer = "gather"  # two phases would divide states among workers
         self.exchange = choose(self.compressor, self.feedback, reducer, layout, world.size)
-        self.weights = self.feedback.weights(world.size).to(device)
-        self._own_weights = None if (self.weights == 1).all() else self.weights[world.positions, None]
-        self._dtype = torch.promote_types(dtype, torch.float32)
+        like = torch.empty(0, dtype=torch.promote_types(dtype, torch.float32), device=device)
         self.local_kinds = self.feedback.local + self.exchange.local
         rows = dict.fromkeys(self.local_kinds, len(world.ids)) | dict.fromkeys(self.feedback.shared + self.exchange.shared, 1)
         own = self.feedback.local + self.feedback.shared
         sizes = [dict.fromkeys(own, unit.numel) | dict(self.exchange.sizes(unit, world.size)) for unit in layout.units]
         in_place = not may_skip and isinstance(self.feedback, EF14)  # which reads an error before it writes the new one
-        self.memory = Memory(layout, sizes, rows, torch.empty(0, dtype=self._dtype, device=device), in_place)
+        self.memory = Memory(layout, sizes, rows, like, in_place)
         self.exchanges = torch.zeros(1, 1, dtype=torch.int64)  # that were committed
         self._numbers = {unit.name: number for number, unit in enumerate(layout.units)}
         for unit in layout.units:
@@ -148,10 +146,7 @@ class CompressedMean:
         groups = alike(units, vectors)
         used = _are_used(lane, groups) if may_be_unused else {}
         proposals = [self._propose(*group, into) for group in groups]
-        weights = self.weights
-        if lane.size != len(weights):  # workers have come or gone; they all weigh the same
-            weights = weights.new_ones(lane.size)
-        exchanged = self.exchange.run(lane, proposals, weights)
+        exchanged = self.exchange.run(lane, proposals)
         means, finite = dict[str, Tensor](), []
         for (together, _), proposal, result in zip(groups, proposals, exchanged, strict=True):
             mean = self.feedback.commit(result, proposal.old, proposal.new)
@@ -169,10 +164,10 @@ class CompressedMean:
         """The same without compression: plain means, from which the feedback's states begin."""
         own = [x[None] for x in vectors]
         proposals = [Proposal(unit, x, *self.memory.stacked([unit])) for unit, x in zip(units, own, strict=True)]
-        exchanged = AllReduce().run(lane, proposals, torch.ones_like(self.weights))
+        exchanged = AllReduce().run(lane, proposals)
         for proposal, result in zip(proposals, exchanged, strict=True):
             self.memory.keep(proposal.unit)  # the exchange's own states
-            self.feedback.start(self._weighted(proposal.x), result.mean, proposal.new)
+            self.feedback.start(proposal.x, result.mean, proposal.new)
         return [result.mean[0].clone() for result in exchanged], torch.stack([result.finite for result in exchanged]).all()
 
     def advance(self) -> None:
@@ -187,11 +182,7 @@ class CompressedMean:
             own = [draw_keys(self.seed, number, int(self.exchanges), self.world.ids) for number in numbers]
             keys = torch.stack(own).to(x.device, non_blocking=True)
         place = None if into is None or len(units) > 1 else units[0].flat(into)[None]
-        return Proposal(units[0], self.feedback.propose(self._weighted(x), old, new), old, new, keys, place)
-
-    def _weighted(self, x: Tensor) -> Tensor:
-        """A weighted worker's vector, divided by its weight."""
-        return x if self._own_weights is None else (x / self._own_weights).to(self._dtype)
+        return Proposal(units[0], self.feedback.propose(x, old, new), old, new, keys, place)
 
     # --- states ------------------------------------------------------------------------------------------------------
 

@@ -59,13 +59,13 @@ class PowerSGD(Compressor, Exchange):
         second = sum(each[1] * each[2] for each in factors if each is not None)
         return all_reduce_wire_bytes(4 * first, num_workers) + all_reduce_wire_bytes(4 * second, num_workers)
 
-    def run(self, world: World, proposals: Sequence[Proposal], weights: Tensor) -> list[Exchanged]:
+    def run(self, world: World, proposals: Sequence[Proposal]) -> list[Exchanged]:
         firsts = [self._first(each) for each in proposals]
-        means = all_reduced(world, firsts, weights)
+        means = all_reduced(world, firsts)
         exchanged = [as_sent(mean, first) for mean, first in zip(means, firsts, strict=True)]  # right for vectors
         if matrices := [number for number, each in enumerate(proposals) if self._factors(each.unit) is not None]:
             pairs = [self._second(proposals[number], means[number]) for number in matrices]
-            factors = all_reduced(world, [own for _, own in pairs], weights)
+            factors = all_reduced(world, [own for _, own in pairs])
             for number, (p, own), factor in zip(matrices, pairs, factors, strict=True):
                 proposals[number].new["factor"].copy_(factor)
                 mean = _product(p, factor)

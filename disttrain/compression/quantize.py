@@ -78,11 +78,11 @@ class Blockwise(Compressor):
         for piece in pieces(payload, out.shape[-1], self.block):
             out[..., piece].add_(self._decoded(payload, out.shape[-1], piece).to(out.dtype), alpha=scale)
 
-    def add_decoded_sum_(self, out: Tensor, payloads: Tensor, weights: Tensor) -> None:
+    def add_decoded_mean_(self, out: Tensor, payloads: Tensor) -> None:
         for piece in pieces(payloads, out.shape[-1], self.block):
             some = out[..., piece]
             decoded = self._decoded(payloads, out.shape[-1], piece).to(out.dtype)
-            for row in decoded.mul_(weights[:, None].to(out.dtype)).unbind(-2):
+            for row in decoded.mul_(1 / payloads.shape[-2]).unbind(-2):
                 some += row
 
     def _decoded(self, payload: Tensor, d: int, piece: slice) -> Tensor:

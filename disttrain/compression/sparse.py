@@ -110,9 +110,9 @@ class Sparsifier(Compressor):
         values, places = self._unpacked(payload, out.shape[-1])
         out.scatter_add_(-1, places, values.to(out.dtype).mul_(scale))
 
-    def add_decoded_sum_(self, out: Tensor, payloads: Tensor, weights: Tensor) -> None:
+    def add_decoded_mean_(self, out: Tensor, payloads: Tensor) -> None:
         values, places = self._unpacked(payloads, out.shape[-1])
-        values = values.to(out.dtype).mul_(weights[:, None].to(out.dtype))
+        values = values.to(out.dtype).mul_(1 / payloads.shape[-2])
         if payloads.device.type == "cpu":  # one thread adds a row's entries in their order
             out.scatter_add_(-1, places.flatten(-2), values.flatten(-2))
             return

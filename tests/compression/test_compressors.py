@@ -203,7 +203,9 @@ def test_twice_is_once_but_for_rounding(name, data):
     torch.testing.assert_close(decoded(compressor, once), once, rtol=2e-6, atol=0)
 
 
-@pytest.mark.parametrize("name", [name for name in SPARSE if not {"int8", "qsgd", "2bit", "sign", "unbiased"} & set(name.split())])
+@pytest.mark.parametrize(
+    "name", [name for name in SPARSE if not {"int8", "qsgd", "2bit", "sign", "unbiased"} & set(name.split())]
+)
 @few
 @given(data=st.data())
 def test_a_sparsifier_is_a_projection(name, data):
@@ -243,14 +245,14 @@ def test_adding_what_is_decoded_is_decoding_and_adding(compressor, data, scale):
 @every
 @pytest.mark.parametrize(("n", "d"), [(1, 40), (5, 40), (3, 1), (3, 0), (67, 20)])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_a_sum_over_senders_adds_them_in_their_order(compressor, n, d, dtype):
-    x, weights = gaussian(2, n, d, dtype=torch.float32), gaussian(n, seed=1).exp()
+def test_a_mean_over_senders_adds_them_in_their_order(compressor, n, d, dtype):
+    x = gaussian(2, n, d, dtype=torch.float32)
     payloads = compressor.encode(x, keys(2, n))
     expected = torch.zeros(2, d, dtype=dtype)
     for sender in range(n):
-        expected += compressor.decode(payloads[:, sender], d).to(dtype) * weights[sender].to(dtype)
+        expected += compressor.decode(payloads[:, sender], d).to(dtype) * torch.tensor(1 / n, dtype=dtype)
     found = torch.zeros_like(expected)
-    compressor.add_decoded_sum_(found, payloads, weights)
+    compressor.add_decoded_mean_(found, payloads)
     assert torch.equal(found, expected)
 
 

@@ -10,7 +10,6 @@ from disttrain.compression import (
     EF14,
     EF21,
     EF21SGDM,
-    EF21W,
     QSGD,
     BlockTopK,
     EControl,
@@ -25,7 +24,6 @@ from tests.compression.drive import begun, compressed, step
 from tests.compression.vectors import gaussian
 from tests.reference import compressors as plain, error_feedback as reference
 
-SMOOTHNESS = (1.0, 2.0, 5.0, 0.5)
 N, D = 4, 30
 
 
@@ -41,17 +39,12 @@ def int8(x):
     return np.stack([plain.int8(row, 16) for row in x])
 
 
-def weights(smoothness):
-    return np.array(smoothness) / sum(smoothness)
-
-
 FEEDBACKS = {
     "none": (NoFeedback(), reference.Naive),
     "ef14": (EF14(), reference.EF14),
     "ef21": (EF21(), reference.EF21),
     "ef21_sgdm": (EF21SGDM(eta=0.3), lambda C, g0: reference.EF21SGDM(C, g0, 0.3)),
     "econtrol": (EControl(eta=0.15), lambda C, g0: reference.EControl(C, g0, 0.15)),
-    "ef21_w": (EF21W(smoothness=SMOOTHNESS), lambda C, g0: reference.EF21W(C, g0, weights(SMOOTHNESS))),
 }
 every = pytest.mark.parametrize("name", FEEDBACKS)
 with_states = pytest.mark.parametrize("name", [name for name in FEEDBACKS if name != "none"])
@@ -149,15 +142,15 @@ def test_what_fills_up_the_last_part_is_nobody_s(compressor):
         assert torch.equal(step(littered, g), step(clean, g))
 
 
-@pytest.mark.parametrize("name", ["ef21", "ef21_sgdm", "econtrol", "ef21_w"])
+@pytest.mark.parametrize("name", ["ef21", "ef21_sgdm", "econtrol"])
 @pytest.mark.parametrize("reducer", ["gather", "two_phase"])
 def test_the_mean_estimate_is_the_mean_of_the_estimates_and_what_servers_owe(name, reducer):
     strategy = begun(N, D, TopK(ratio=0.1, values="fp32"), FEEDBACKS[name][0], reducer, warmup_steps=1)
     for each in gradients(4, steps=40):
         seen = step(strategy, each)
     owed = strategy.local["server_error"].flatten()[:D] if reducer == "two_phase" else 0.0
-    weighted = (strategy.local["estimate"] * strategy.mean.weights[:, None]).mean(0)
-    assert (weighted - strategy.shared["mean_estimate"][0] - owed).abs().max() < 1e-12
+    mean = strategy.local["estimate"].mean(0)
+    assert (mean - strategy.shared["mean_estimate"][0] - owed).abs().max() < 1e-12
     assert torch.equal(seen, strategy.shared["mean_estimate"][0])
     assert reducer == "gather" or owed.abs().max() > 1e-3
 
@@ -239,12 +232,10 @@ def test_nothing_is_lost_by_what_compresses_nothing(feedback):
 @with_states
 def test_another_number_of_workers_takes_over_the_mean_of_what_is_owed(name, reducer, before, after):
     feedback = FEEDBACKS[name][0]
-    if name == "ef21_w":
-        feedback, another = EF21W(smoothness=tuple(range(1, before + 1))), EF21W(smoothness=tuple(range(1, after + 1)))
     old = begun(before, (17, 10), TopK(ratio=0.2, values="fp32"), feedback, reducer)
     for g in gradients(9, steps=4, n=before, d=27):
         step(old, g)
-    new = begun(after, (17, 10), TopK(ratio=0.2, values="fp32"), another if name == "ef21_w" else feedback, reducer)
+    new = begun(after, (17, 10), TopK(ratio=0.2, values="fp32"), feedback, reducer)
     for kind, each in new.shared.items():
         each.copy_(old.shared[kind])
     new.adopt([{kind: each[i : i + 1] for kind, each in old.local.items()} for i in range(before)])
@@ -278,14 +269,12 @@ def owed_by_estimates(strategy):
     """mean hᵢ − h − the servers' errors, which must stay zero: else h is wrong by that for ever."""
     if "estimate" not in strategy.local:
         return 0.0
-    weighted = (strategy.local["estimate"] * strategy.mean.weights[:, None]).mean(0)
+    mean = strategy.local["estimate"].mean(0)
     owed = torch.cat(servers_errors(strategy)) if "server_error" in strategy.local else 0.0
-    return float((weighted - strategy.shared["mean_estimate"][0] - owed).abs().max())
+    return float((mean - strategy.shared["mean_estimate"][0] - owed).abs().max())
 
 
-@pytest.mark.parametrize(
-    "feedback", [EF14(), EF21(), EF21SGDM(), EF21W(smoothness=(1.0,)), EControl()], ids=lambda f: type(f).__name__
-)
+@pytest.mark.parametrize("feedback", [EF14(), EF21(), EF21SGDM(), EControl()], ids=lambda f: type(f).__name__)
 @pytest.mark.parametrize("compressor", [QSGD(), RandK(ratio=0.1, unbiased=True)], ids=str)
 def test_what_does_not_contract_is_refused(feedback, compressor):
     with pytest.raises(ValueError, match=r"error feedback needs a contraction, which .* is not"):
@@ -299,13 +288,9 @@ def test_what_does_not_contract_is_refused(feedback, compressor):
         (lambda: EControl(eta=0.0), "eta\n.*greater than 0"),
         (lambda: EF21SGDM(eta=0.0), "eta\n.*greater than 0"),
         (lambda: EF21SGDM(eta=1.1), "eta\n.*less than or equal to 1"),
-        (lambda: EF21W(smoothness=()), "smoothness\n.*at least 1 item"),
-        (lambda: EF21W(smoothness=(1.0, -1.0)), r"smoothness.1\n.*greater than 0"),
-        (lambda: EF21W(smoothness=(1.0, 2.0)).weights(3), "a number for each of 3 workers, got 2"),
         (lambda: ef21_step_size(0.0, [1.0], 0.5), "need positive smoothness"),
         (lambda: ef21_step_size(1.0, [], 0.5), "need positive smoothness"),
         (lambda: ef21_step_size(1.0, [1.0], 1.5), "delta <= 1"),
-        (lambda: begun(3, 4, TopK(ratio=0.5), EF21W(smoothness=(1.0, 2.0))), "a number for each of 3 workers, got 2"),
         (lambda: compressed(Int8(), EF14(), "all_reduce"), "cannot be summed"),
     ],
 )

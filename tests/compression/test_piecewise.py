@@ -29,7 +29,7 @@ def results(compressor, x):
     added = torch.ones(x.shape)
     compressor.add_decoded_(added, payload, -1.0)
     total = torch.zeros(d, dtype=torch.float64)
-    compressor.add_decoded_sum_(total, payload, torch.tensor([0.3, 0.7]))
+    compressor.add_decoded_mean_(total, payload)
     return payload, compressor.decode(payload, d), added, total
 
 

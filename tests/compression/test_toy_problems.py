@@ -17,7 +17,6 @@ from disttrain.compression import (
     EF14,
     EF21,
     EF21SGDM,
-    EF21W,
     EControl,
     Int8,
     NoFeedback,
@@ -25,8 +24,9 @@ from disttrain.compression import (
     TopK,
 )
 from tests.compression.drive import begun, compressed, descend, step
-from tests.compression.vectors import gaussian
+from tests.compression.vectors import decoded, gaussian
 from tests.reference import compressors as plain, error_feedback as reference
+from tests.reference.error_feedback import EF21W
 
 TOP_1 = TopK(ratio=1 / 3, values="fp64")
 
@@ -168,18 +168,18 @@ def test_ef14_s_virtual_iterate_is_exact_gradient_descent(compressor):
     assert (x - z).norm() > 1e-6
 
 
-def test_weights_change_nothing_where_the_compressor_scales_and_something_where_it_does_not():
-    smoothness, x = (1.0, 20.0, 4.0), doubles(1, 0.5, -0.2)  # no ties, which rounding would decide
-    same = {}
-    for name, compressor in (("top_k", TOP_1), ("sign", ScaledSign(block=3)), ("int8", Int8(block=3))):
-        ways = [
-            descend(begun(3, 3, compressor, feedback, warmup_steps=1), disagreeing, x, EF21_STEP, 60)
-            for feedback in (EF21(), EF21W(smoothness=smoothness))
-        ]
-        same[name] = float((ways[0] - ways[1]).abs().max())
-    assert same["top_k"] < 2e-14
-    assert same["sign"] < 1e-6  # its scales are float32
-    assert same["int8"] > 3e-6
+@pytest.mark.parametrize(
+    ("compressor", "rounding"), [(TOP_1, 2e-14), (ScaledSign(block=3), 1e-6), (Int8(block=3), 1e-6)], ids=str
+)
+def test_ef21_makes_the_steps_of_the_weighted_method(compressor, rounding):
+    x = doubles(1, 0.53, -0.21)  # no ties, which rounding would decide
+    ours = begun(3, 3, compressor, EF21(), warmup_steps=1)
+    weighted = EF21W(lambda v: decoded(compressor, torch.from_numpy(v)).numpy(), disagreeing(x).numpy(), (0.04, 0.8, 0.16))
+    x = y = x - EF21_STEP * step(ours, disagreeing(x))
+    for _ in range(60):
+        x = x - EF21_STEP * step(ours, disagreeing(x))
+        y = y - EF21_STEP * torch.from_numpy(weighted.step(disagreeing(y).numpy()))
+        assert (x - y).abs().max() < rounding
 
 
 def test_the_arithmetic_mean_allows_a_larger_step():

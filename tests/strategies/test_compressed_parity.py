@@ -8,7 +8,6 @@ from disttrain.compression import (
     EF14,
     EF21,
     EF21SGDM,
-    EF21W,
     QSGD,
     BlockTopK,
     EControl,
@@ -38,12 +37,6 @@ def test_every_compressor(parity):
     biased = (Int8(), ScaledSign(), TopK(ratio=0.1), RandK(ratio=0.2))
     pairs = [*((each, EF14()) for each in biased), (QSGD(), NoFeedback())]
     parity(*(compressed(*pair, reducer) for pair in pairs for reducer in REDUCERS), sizes=(3,))
-
-
-@every_size
-def test_weighted_workers(parity, size):
-    weights = (1.0, 2.0, 3.0, 4.0, 5.0)[:size]
-    parity(*(compressed(Int8(), EF21W(smoothness=weights), reducer) for reducer in REDUCERS), sizes=(size,))
 
 
 @every_size

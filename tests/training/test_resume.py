@@ -216,9 +216,6 @@ def test_what_saved_strategy_state_depends_on_must_stay(tmp_path):
     choco = ("name=choco", "topology.name=ring")
     with pytest.raises(UserError, match=r"strategy\.topology\.name: ring there, complete here"):  # or workers never agree again
         strategy_changed(tmp_path, choco, ("name=choco", "topology.name=complete"))
-    weighted = ("name=diloco", "period=4", "feedback.name=ef21_w")
-    with pytest.raises(UserError, match=r"strategy\.feedback\.smoothness: \[1\.0\] there, \[2\.0\] here"):
-        strategy_changed(tmp_path, (*weighted, "feedback.smoothness=[1]"), (*weighted, "feedback.smoothness=[2]"))
     changes = strategy_changed(tmp_path, ("name=dpsgd", "topology.name=ring"), ("name=dpsgd", "topology.name=complete"))
     assert changes == [("strategy.topology.name", "ring", "complete")]
 

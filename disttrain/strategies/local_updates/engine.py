@@ -304,7 +304,6 @@ class LocalUpdates(InRounds):
 class LocalUpdatesConfig(CompressedMeanConfig, StrategyConfig):
     """Base of all methods' configs; a ``compressor`` other than ``identity`` compresses the deltas."""
 
-    state_depends_on: ClassVar[tuple[str, ...]] = ("feedback.smoothness",)
     period: int = Field(12, ge=1)
     """Local steps in a round."""
     warmup_steps: int = Field(0, ge=0)
