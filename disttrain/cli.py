@@ -308,7 +308,7 @@ def prepare(
         suffixes: What is taken from folders.
         field: The field or column with the text.
     """
-    from disttrain.data.preparation.command import prepare
+    from disttrain.data.preparation import prepare
 
     endings = tuple(suffixes.lower().split(","))
     if not all(each.startswith(".") and len(each) > 1 for each in endings):

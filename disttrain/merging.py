@@ -12,9 +12,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from disttrain.checkpoint.files import CheckpointError
 from disttrain.checkpoint.state import parameters_and_buffers
-from disttrain.checkpoint.store import CheckpointStore, members_of
+from disttrain.checkpoint.store import CheckpointError, CheckpointStore, members_of
 from disttrain.component import UserError, users_mistakes
 from disttrain.config import RunConfig, difference, dump, load_config
 from disttrain.consensus import Mergeability, consensus_distance, is_averaged, merge

@@ -13,7 +13,7 @@ from pydantic import Field
 from disttrain import random
 from disttrain.component import UserError
 from disttrain.data.base import Dataset
-from disttrain.data.partitions.base import Part, PartitionConfig, partitions
+from disttrain.data.partitions import Part, PartitionConfig, partitions
 
 
 @partitions.register

@@ -11,7 +11,7 @@ from hypothesis import given, strategies as st
 from disttrain.cli import main
 from disttrain.config import dump, load_config
 from disttrain.data.base import ClassificationTask, TokenTask
-from disttrain.data.preparation.command import prepare
+from disttrain.data.preparation import prepare
 from disttrain.models import HuggingFaceConfig
 from disttrain.recording.output import RunFolder
 from disttrain.recording.weights import export_weights

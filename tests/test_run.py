@@ -21,7 +21,7 @@ from torch.optim.lr_scheduler import StepLR
 from torch.utils.data import DataLoader, IterableDataset
 
 import disttrain
-from disttrain.checkpoint.files import CheckpointError
+from disttrain.checkpoint.store import CheckpointError
 from disttrain.component import UserError
 from disttrain.parameters import sha256_of
 from disttrain.recording.output import read_metrics

@@ -12,8 +12,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from disttrain.checkpoint.files import CheckpointError
-from disttrain.checkpoint.store import CheckpointStore, Patience, Snapshot
+from disttrain.checkpoint.store import CheckpointError, CheckpointStore, Patience, Snapshot
 from disttrain.component import UserError
 from disttrain.config import RunConfig, difference
 from disttrain.process.shutdown import StopRequest

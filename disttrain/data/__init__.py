@@ -1,6 +1,6 @@
 """The data to train on. A new source needs a file beside this one, and its name in the import below."""
 
-from disttrain.data import digits, imported, preferences, prepared, text  # registers them
+from disttrain.data import digits, preferences, prepared, text  # registers them
 from disttrain.data.base import (
     Corpus as Corpus,
     DataConfig as DataConfig,

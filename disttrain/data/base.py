@@ -1,7 +1,7 @@
 """The interface of data sources: a corpus is two sets of samples, and a source's config can load one.
 
 A source says which task its samples pose. A model is built for that task, and an objective says whether it fits. Every worker
-loads the same corpus. ``partitions/`` decides which samples a worker trains on, and ``order.py`` decides when.
+loads the same corpus. ``partitions.py`` decides which samples a worker trains on, and ``order.py`` decides when.
 """
 
 import hashlib
@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from pydantic import Field
 from torch import Tensor
 
-from disttrain.component import ComponentConfig, Registry
+from disttrain.component import ComponentConfig, Imported, Registry, UserError, resolve
 
 
 @dataclass(frozen=True)
@@ -173,3 +173,19 @@ class TokenDataConfig(DataConfig):
 
 
 data_sources = Registry(DataConfig, "data", {"random_tokens": "data.name=import loads tokens that your own function draws"})
+
+
+@data_sources.register
+class ImportedDataConfig(Imported, DataConfig):
+    """Data that a function of yours loads, as a `disttrain.data.Corpus`. A parameter called ``seed`` gets ``training.seed``."""
+
+    name: Literal["import"] = "import"
+
+    def check_settings(self) -> None:
+        self.check_call({"seed": 0}, "a function that returns a Corpus")
+
+    def build(self, seed: int) -> Corpus:
+        corpus = resolve(self.target)(**self.all_arguments({"seed": seed}))
+        if not isinstance(corpus, Corpus):
+            raise UserError(f"data.target={self.target} returned a {type(corpus).__name__}, not a disttrain.data.Corpus")
+        return corpus

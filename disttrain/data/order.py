@@ -25,8 +25,7 @@ from torch import Tensor
 from disttrain import random
 from disttrain.component import UserError
 from disttrain.data.base import Dataset, fingerprint
-from disttrain.data.partitions import Part, PartitionConfig, describe
-from disttrain.data.partitions.kinds import largest_remainder
+from disttrain.data.partitions import Part, PartitionConfig, describe, largest_remainder
 
 
 def permutation(num_sequences: int, seed: int, epoch: int) -> Tensor:

@@ -12,10 +12,9 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from disttrain.checkpoint.files import CheckpointError
 from disttrain.checkpoint.saving import Saving, Stopping, keeps_its_own, newest_agreed, refuse_other_number, refuse_other_run
 from disttrain.checkpoint.state import Best, KeptObjects, TrainingState, filled_in, for_newcomers
-from disttrain.checkpoint.store import CheckpointStore, Snapshot
+from disttrain.checkpoint.store import CheckpointError, CheckpointStore, Snapshot
 from disttrain.component import UserError
 from disttrain.config import RunConfig
 from disttrain.config.yaml import write_yaml

@@ -12,9 +12,8 @@ from hypothesis import given, strategies as st
 from torch import nn
 
 from disttrain.checkpoint import store as checkpoint
-from disttrain.checkpoint.files import CheckpointError
 from disttrain.checkpoint.saving import newest_agreed
-from disttrain.checkpoint.store import CheckpointStore, Snapshot, rank_file
+from disttrain.checkpoint.store import CheckpointError, CheckpointStore, Snapshot, rank_file
 from disttrain.recording.weights import export_weights
 from disttrain.worlds import StackedWorld
 

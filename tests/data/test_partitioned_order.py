@@ -11,8 +11,7 @@ from disttrain import random
 from disttrain.component import UserError
 from disttrain.data import LabelledDataset, make_order
 from disttrain.data.order import EpochOrder, GlobalOrder, PartitionedOrder, permutation
-from disttrain.data.partitions import NoneConfig
-from disttrain.data.partitions.kinds import DirichletConfig, IidConfig
+from disttrain.data.partitions import DirichletConfig, IidConfig, NoneConfig
 
 seeds = st.integers(0, 2**63 - 1)
 steps = st.integers(0, 60)

@@ -13,10 +13,9 @@ from hypothesis import given, strategies as st
 
 from disttrain.cli import main
 from disttrain.component import UserError
+from disttrain.data import preparation
 from disttrain.data.documents import documents_at, encode_documents, load_encoder
-from disttrain.data.preparation import command, inputs
-from disttrain.data.preparation.command import prepare
-from disttrain.data.preparation.inputs import find_inputs, read_pieces
+from disttrain.data.preparation import find_inputs, prepare, read_pieces
 from disttrain.data.prepared import open_tokens, read_manifest
 from tests.data.test_text import SENTENCE, save_bpe
 
@@ -41,10 +40,10 @@ def corpus(folder):
 @pytest.fixture
 def small(monkeypatch):
     """Pieces and batches of a few bytes, so that a short text has many, and a note after each."""
-    monkeypatch.setattr(inputs, "PIECE_BYTES", 32)
-    monkeypatch.setattr(inputs, "LONGEST_BYTES", 64)
-    monkeypatch.setattr(command, "BATCH_BYTES", 100)
-    monkeypatch.setattr(command, "SAVE_SECONDS", 0.0)
+    monkeypatch.setattr(preparation, "PIECE_BYTES", 32)
+    monkeypatch.setattr(preparation, "LONGEST_BYTES", 64)
+    monkeypatch.setattr(preparation, "BATCH_BYTES", 100)
+    monkeypatch.setattr(preparation, "SAVE_SECONDS", 0.0)
 
 
 def run(*paths, output="out", stop=lambda: False, **options):
@@ -76,8 +75,8 @@ def test_pieces_join_to_the_file_and_begin_alike_from_any_place(tmp_path_factory
     path = tmp_path_factory.mktemp("pieces") / "text"
     path.write_bytes(text)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(inputs, "PIECE_BYTES", piece)
-        patch.setattr(inputs, "LONGEST_BYTES", piece + more)
+        patch.setattr(preparation, "PIECE_BYTES", piece)
+        patch.setattr(preparation, "LONGEST_BYTES", piece + more)
         whole = list(read_pieces(path, "", 0))
         assert b"".join(each.text for each in whole) == text
         assert [each.ends for each in whole] == [False] * (len(whole) - 1) + [True] * bool(whole)
@@ -92,8 +91,8 @@ def test_no_character_is_cut(tmp_path_factory, text, piece):
     path = tmp_path_factory.mktemp("pieces") / "text"
     path.write_bytes(text.encode())
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(inputs, "PIECE_BYTES", piece)
-        patch.setattr(inputs, "LONGEST_BYTES", piece)
+        patch.setattr(preparation, "PIECE_BYTES", piece)
+        patch.setattr(preparation, "LONGEST_BYTES", piece)
         assert "".join(each.text.decode() for each in read_pieces(path, "", 0)) == text
 
 
@@ -197,7 +196,7 @@ def test_lines_that_are_no_documents_are_told_with_their_place(folder, line, mes
 
 def test_tables_and_saved_data_sets_give_the_same_as_lines(folder, small, monkeypatch):
     datasets = pytest.importorskip("datasets")
-    monkeypatch.setattr("disttrain.data.preparation.inputs.ROWS", 4)
+    monkeypatch.setattr("disttrain.data.preparation.ROWS", 4)
     texts = [f"text {i}\n" * i for i in range(30)]
     table = datasets.Dataset.from_dict({"body": texts, "id": list(range(30))})
     table.save_to_disk("saved")

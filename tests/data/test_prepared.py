@@ -13,7 +13,7 @@ from disttrain.cli import main
 from disttrain.config import load_config
 from disttrain.data import Corpus
 from disttrain.data.documents import documents_at, encode_documents, load_encoder
-from disttrain.data.preparation.command import prepare
+from disttrain.data.preparation import prepare
 from disttrain.data.prepared import PreparedConfig
 from tests.data.test_text import save_bpe
 from tests.training.small_run import train

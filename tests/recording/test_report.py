@@ -17,7 +17,7 @@ from disttrain.recording.output import RunFolder
 from disttrain.recording.recorder import Recorder
 from disttrain.recording.report import draw_pictures, read_run, read_runs, reading, render, report_on
 from disttrain.recording.report.figures import SENT, STEPS, axes_of, split_of
-from disttrain.recording.report.tables import differences, summary_table
+from disttrain.recording.report.page import differences, summary_table
 
 
 def records(wire_bytes, loss=2.0, steps=30):

@@ -6,7 +6,7 @@ import pytest
 
 from disttrain.component import UserError
 from disttrain.data.digits import DigitsConfig
-from disttrain.data.partitions.kinds import ShardsConfig
+from disttrain.data.partitions import ShardsConfig
 from disttrain.recording.output import read_metrics
 from tests.training.small_run import train, write_config
 

@@ -1,15 +1,129 @@
-"""Puts figures and tables into ``page.html``, which escapes every text that comes from a run."""
+"""Builds the report's tables, and puts them and the figures into ``page.html``, which escapes every text from a run."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from disttrain.component import UserError
-from disttrain.recording.output import RunFolder, write_atomically
+from disttrain.recording.output import RunFolder, counted_things, readable_bytes, readable_seconds, write_atomically
 from disttrain.recording.report import figures
 from disttrain.recording.report.figures import COLOURS
 from disttrain.recording.report.reading import RunRecord, read_run, read_runs
-from disttrain.recording.report.tables import differences, same_task, summary_table
+
+NAMES = ("run.name", "run.directory")
+"""Settings that only name a run and do not affect its result."""
+TASK = ("data.", "objective.", "model.", "partition.")
+"""Settings that must be equal for losses to be comparable."""
+
+
+class Column(NamedTuple):
+    title: str
+    value: Callable[[RunRecord], float | str | None]
+    """A run's value; None if it has none."""
+    show: Callable[[float], str] = lambda value: f"{value:,.0f}"
+    best: Callable[[Sequence[float]], float] | None = None
+    """Chooses the best value, which is marked; None: no value is better than another."""
+    verdict: str = ""
+    """The headline for the best run; empty: none."""
+    judges_quality: bool = False
+    """Whether only runs of the same task can be compared by it."""
+
+
+class Cell(NamedTuple):
+    title: str
+    text: str
+    best: bool = False
+
+
+class Headline(NamedTuple):
+    title: str
+    value: str
+    more: str
+
+
+def _setting(run: RunRecord, kind: str) -> str | None:
+    return run.text(kind) or run.config.get(f"{kind}.name")
+
+
+def _ratio(run: RunRecord, part: str, whole: str) -> float | None:
+    some, all_of_it = run.number(part), run.number(whole)
+    return None if some is None or not all_of_it else some / all_of_it
+
+
+def _percent(value: float) -> str:
+    return f"{value:.1%}" if value < 10 else f"{value:,.0f} times"
+
+
+def _time(seconds: float) -> str:
+    return readable_seconds(seconds) if seconds >= 60 else f"{seconds:.1f}s"
+
+
+COLUMNS = (
+    Column("Model", lambda run: run.text("own_model") or None),
+    Column("Data", lambda run: run.text("own_data") or None),
+    Column("Strategy", lambda run: run.config.get("federated.algorithm.name") or _setting(run, "strategy")),
+    Column("Optimizer", lambda run: None if run.federated else _setting(run, "optimizer")),
+    Column("Workers", lambda run: run.number("workers")),
+    Column("Steps", lambda run: run.number("steps", "step")),
+    Column("Training loss", lambda run: run.number("final_loss", "loss"), "{:.4f}".format, min, judges_quality=True),
+    Column("Validation loss", lambda run: run.number("validation_loss"), "{:.4f}".format, min, "Lowest validation loss", True),
+    Column("Accuracy", lambda run: run.number("validation_accuracy"), _percent, max, "Highest accuracy", True),
+    Column("Sent per worker", lambda run: run.number("wire_bytes"), readable_bytes, min, "Fewest bytes"),
+    Column("Of torch DDP’s", lambda run: _ratio(run, "wire_bytes", "ddp_wire_bytes"), _percent, min),
+    Column("Sent by clients", lambda run: run.number("bytes_up"), readable_bytes, min, "Fewest bytes"),
+    Column("Time", lambda run: run.number("seconds"), _time, min, "Fastest"),
+    Column("Tokens/s", lambda run: _ratio(run, "tokens", "seconds"), best=max),
+    Column("Waiting", lambda run: _ratio(run, "exposed_seconds", "seconds"), _percent, min),
+    Column("Memory", lambda run: run.number("peak_memory_bytes"), readable_bytes, min),
+)  # fmt: skip
+
+
+def summary_table(runs: Sequence[RunRecord]) -> tuple[list[list[Cell]], list[Headline]]:
+    """A row of cells for each run, and headlines for the most important results. Columns without any value are left out."""
+    columns, headlines = list[list[Cell]](), list[Headline]()
+    comparable = same_task(runs)
+    for column in COLUMNS:
+        values = [column.value(run) for run in runs]
+        numbers = [value for value in values if isinstance(value, float)]
+        if all(value is None for value in values):
+            continue
+        ranked = column.best is not None and len(numbers) > 1 and (comparable or not column.judges_quality)
+        best = column.best(numbers) if column.best and ranked else None
+        title = column.title
+        if title == "Tokens/s":
+            title = f"{counted_things(runs[0].text('unit')).capitalize()}/s"
+        texts = ["–" if value is None else value if isinstance(value, str) else column.show(value) for value in values]
+        marked = [best is not None and value == best and len(set(numbers)) > 1 for value in values]
+        columns.append([Cell(title, text, mark) for text, mark in zip(texts, marked, strict=True)])
+        if column.verdict and best is not None:
+            headlines.append(_winner(column, runs[values.index(best)], texts[values.index(best)]))
+        elif column.verdict and len(runs) == 1:
+            headlines.append(Headline(title, texts[0], _share_of_ddp(column, runs[0])))
+    return [list(row) for row in zip(*columns, strict=True)], headlines
+
+
+def _winner(column: Column, run: RunRecord, text: str) -> Headline:
+    share = _share_of_ddp(column, run)
+    return Headline(column.verdict, run.name, f"{text}, {share}" if share else text)
+
+
+def _share_of_ddp(column: Column, run: RunRecord) -> str:
+    share = _ratio(run, "wire_bytes", "ddp_wire_bytes") if column.verdict == "Fewest bytes" else None
+    return "" if share is None else f"{_percent(share)} of torch DDP’s"
+
+
+def same_task(runs: Sequence[RunRecord]) -> bool:
+    """Whether the runs' losses are comparable: they have the same data, model and objective."""
+    tasks = [{key: value for key, value in run.config.items() if key.startswith(TASK)} for run in runs]
+    return all(task == tasks[0] for task in tasks)
+
+
+def differences(runs: Sequence[RunRecord]) -> list[tuple[str, list[str]]]:
+    """Settings in which the runs differ, with each run's value. A dash stands for a setting that a run does not have."""
+    keys = dict.fromkeys(key for run in runs for key in run.config)
+    rows = [(key, [run.config.get(key, "–") for run in runs]) for key in keys if key not in NAMES]
+    return [(key, values) for key, values in rows if len(set(values)) > 1]
+
 
 HERE = Path(__file__).parent
 OF_SEVERAL = Path("runs/report.html")

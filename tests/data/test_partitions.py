@@ -8,15 +8,17 @@ from pydantic import ValidationError
 
 from disttrain.component import UserError
 from disttrain.data import Dataset
-from disttrain.data.partitions import NoneConfig, describe, partitions
-from disttrain.data.partitions.kinds import (
+from disttrain.data.partitions import (
     ClientDirichletConfig,
     DirichletConfig,
     IidConfig,
+    NoneConfig,
     QuantitySkewConfig,
     ShardsConfig,
     SourceConfig,
+    describe,
     largest_remainder,
+    partitions,
 )
 
 
