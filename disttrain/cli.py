@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Annotated, Literal
 from cyclopts import App, Parameter
 from cyclopts.validators import Number
 
-from disttrain.component import AlreadyReported, UserError, users_mistakes
-from disttrain.launch.claimed import exit_code_of
+from disttrain.component import AlreadyReported, UserError, preload, users_mistakes
+from disttrain.launch.claimed import claimed_folder, exit_code_of, with_directory
 from disttrain.process.shutdown import DONE, FAILED, STOPPED, USERS_MISTAKE, StopRequest
 
 if TYPE_CHECKING:
@@ -61,8 +61,8 @@ def train(
         listen: Where an elastic run can be joined: an address of this host, such as 10.0.0.1 or 10.0.0.1:4242.
         min_workers: An elastic run waits while it has fewer workers.
     """
+    preload("disttrain.config")
     from disttrain.launch import elastic as elastic_run, supervision
-    from disttrain.launch.claimed import claimed_folder, with_directory
 
     if path.endswith(".py"):
         if elastic:
@@ -121,9 +121,9 @@ def emulate(
         step_time: Emulate compute too: a step takes so long, such as 50ms. Only for configs.
         events: A YAML file of what happens during the run.
     """
+    preload("disttrain.emulation.command")
     from disttrain.emulation.command import Emulation, check_config, check_options, command_of, settings
     from disttrain.emulation.network import check_machine, isolated
-    from disttrain.launch.claimed import claimed_folder, with_directory
     from disttrain.recording.output import RunFolder
 
     links, timeline = check_options(workers, bandwidth, events)
@@ -172,6 +172,7 @@ def plan(
         link: The bandwidth of each worker's link, such as 10mbit. Default: strategy.link, else 100mbit.
         latency: The time that a message takes from one worker to another, such as 20ms. Default: none.
     """
+    preload("disttrain.planning", "torch._dynamo")  # which every optimizer of torch imports
     from disttrain.planning import plan
 
     plan(_checked(path, overrides, workers), workers, link, latency)
@@ -184,6 +185,7 @@ def simulate(path: Config, /, *overrides: Overrides, workers: Workers, gradients
     Args:
         gradients: How gradients are computed. Default: chosen by the model's size.
     """
+    preload("disttrain.config")
     from disttrain.config import load_config
     from disttrain.simulation.run import Simulation, check
 
@@ -209,7 +211,6 @@ def federated(path: Config, /, *overrides: Overrides, workers: Workers | None = 
 
 def _run_here(loaded: LoadedConfig, make: Callable[[RunFolder, StopRequest], InProcessRun]) -> int:
     from disttrain.federated.rounds import EngineFailed
-    from disttrain.launch.claimed import claimed_folder
     from disttrain.simulation.in_process import Diverged
 
     loaded.print_notices()
@@ -319,6 +320,7 @@ def prepare(
 @config.command
 def show(path: Config, /, *overrides: Overrides) -> None:
     """Print the resolved config, each value with where it comes from. The output is a config file again."""
+    preload("disttrain.config")
     from disttrain.config import load_config, show
 
     print(show(load_config(path, overrides)), end="")

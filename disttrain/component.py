@@ -22,10 +22,12 @@ ValueError that says what is expected.
 from __future__ import annotations
 
 import difflib
+import gc
 import importlib
 import inspect
 import json
 import re
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from decimal import Decimal
@@ -182,6 +184,16 @@ def did_you_mean(word: str, known: Iterable[str]) -> str:
     known, initials = list(known), "".join(part[:1] for part in word.split("_"))
     near = difflib.get_close_matches(word, known, n=1) or [initials] * (len(initials) > 1 and initials in known)
     return f'did you mean "{near[0]}"? ' if near else ""
+
+
+def preload(*modules: str) -> None:
+    """Imports modules without the garbage collector, which would spend a third of the time on torch's lasting objects."""
+    if not sys.modules.keys() >= set(modules):
+        gc.disable()
+        for module in modules:
+            importlib.import_module(module)
+        gc.freeze()
+        gc.enable()
 
 
 def resolve(path: str) -> Any:

@@ -7,8 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NoReturn
 
-from disttrain.component import UserError
-from disttrain.config import load_config
+from disttrain.component import UserError, preload
 from disttrain.process.rank_info import MEETING_POINT, RankInfo
 from disttrain.process.shutdown import DONE, STOPPED, Outcome, StopRequest, leave, leave_world, report_failure, stop_with_parent
 
@@ -30,8 +29,10 @@ def work(arguments: Sequence[str], stop_request: StopRequest, place: RankInfo | 
         info = place or RankInfo.from_environment()
         if not arguments:
             raise UserError("a config file is needed: launchers/train.py CONFIG [a.b=c ...]")
+        preload("disttrain.training.loop", "torch._dynamo")  # only now, because it takes seconds
+        from disttrain.config import load_config
         from disttrain.training.automatic import settle_strategy
-        from disttrain.training.loop import fit  # imported late, because torch takes seconds: some mistakes are reported before
+        from disttrain.training.loop import fit
         from disttrain.training.session import Session
 
         loaded = load_config(arguments[0], arguments[1:])

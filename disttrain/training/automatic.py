@@ -20,7 +20,7 @@ from disttrain.training.loop import EmulatedObjective, emulate_compute
 from disttrain.training.meeting import Meeting, told_alike
 from disttrain.worlds import StackedWorld, TorchWorld
 
-WARM_UP_STEPS, SECONDS = 2, 2.0
+WARM_UP_STEPS, SECONDS = 2, 1.0
 
 
 class Trial:
@@ -57,7 +57,7 @@ class Trial:
         self.attached.optimizer.zero_grad()
 
     def median_seconds(self) -> float:
-        """Returns the median time of a step, from two seconds of steps. The first ones do not count."""
+        """Returns the median time of a step, from a second of steps. The first ones do not count."""
         seconds: list[float] = []
         while len(seconds) < 2 or sum(seconds) < SECONDS:
             start = time.perf_counter()
