@@ -141,8 +141,12 @@ def test_the_time_split_leaves_out_validation_and_checkpoints(three):
 def test_of_a_run_whose_waiting_is_not_known_there_is_no_split(tmp_path):
     without = [{key: value for key, value in record.items() if key != "exposed_seconds"} for record in records(10)]
     assert split_of(read_run(make_run(tmp_path / "run", without))) is None
+
+
+def test_on_a_gpu_the_optimizer_counts_as_compute(tmp_path):
     on_a_gpu = [record | {"optimizer_seconds": None} for record in records(10)]
-    assert split_of(read_run(make_run(tmp_path / "gpu", on_a_gpu))) is None
+    split = split_of(read_run(make_run(tmp_path / "gpu", on_a_gpu)))
+    assert split == pytest.approx({"compute": (15 - 3 - 0.3) / 30, "optimizer": 0.0, "exposed communication": 0.1})
 
 
 def test_a_federations_rounds_are_called_so_and_its_algorithm_is_named(tmp_path):

@@ -194,9 +194,9 @@ def split_of(run: RunRecord) -> dict[str, float] | None:
     part, if the run has measured them.
     """
     last = run.records[-1]
-    if any(last.get(key) is None for key in ("seconds", "optimizer_seconds", "exposed_seconds")) or last["step"] <= 0:
+    if any(last.get(key) is None for key in ("seconds", "exposed_seconds")) or last["step"] <= 0:
         return None
-    optimizer, exposed = last["optimizer_seconds"], last["exposed_seconds"]
+    optimizer, exposed = last.get("optimizer_seconds") or 0.0, last["exposed_seconds"]  # on a GPU, it is part of compute
     overhead = last.get("evaluation_seconds", 0.0) + last.get("checkpoint_seconds", 0.0)
     compute = max(0.0, last["seconds"] - overhead - optimizer - exposed)
     return {part: seconds / last["step"] for part, seconds in zip(PARTS, (compute, optimizer, exposed), strict=True)}

@@ -1,0 +1,36 @@
+"""Code that runs in every step reads no tensor on the host, except in the places listed here: on a GPU, each read waits.
+
+This reads the source, so it also sees branches that no test takes. `training/test_host_waits.py` counts waits while steps run,
+and so finds those that the source does not show, such as ``float(x)`` and ``if x``.
+"""
+
+import ast
+from collections import Counter
+from pathlib import Path
+
+PACKAGE = Path(__file__).parents[1] / "disttrain"
+IN_EVERY_STEP = ("compression", "models", "objectives", "optim", "strategies", "training")
+WAITING = {"item", "tolist", "cpu", "numpy", "nonzero", "unique", "masked_select", "synchronize"}
+ALLOWED = {
+    "compression/base.py numpy": 2,  # only for tensors on a CPU
+    "compression/mean.py tolist": 1,  # only with find_unused_parameters
+    "compression/sparse.py nonzero": 1,  # only for rand_k of long vectors
+    "optim/matrices.py tolist": 1,  # only with optimizer.sharding
+    "strategies/gossip/communication.py cpu": 1,  # a trigger decides on the host whether to send
+    "strategies/one_byte.py cpu": 1,  # the step's one wait
+    "strategies/one_byte.py tolist": 1,  # of a tensor on the host
+    "training/accounts.py tolist": 1,  # of a tensor on the host
+    "training/loop.py tolist": 1,  # after a validation
+    "training/session.py item": 1,  # only for a loss on a CPU
+}
+
+
+def test_steps_read_tensors_on_the_host_only_where_they_must():
+    found = Counter(
+        f"{path.relative_to(PACKAGE)} {node.attr}"
+        for folder in IN_EVERY_STEP
+        for path in (PACKAGE / folder).rglob("*.py")
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.Attribute) and node.attr in WAITING and ast.unparse(node.value) != "np"
+    )
+    assert found == ALLOWED
