@@ -145,6 +145,7 @@ def train(command: Sequence[str], folder: Path, config: RunConfig, workers: int,
     stop = StopRequest().listen()
     forget_reports(folder)
     point, address = serve(listen, workers, least, dump(config.model_copy(update={"run": RunFolderConfig(name=config.run.name)})))
+    print(f"run folder {folder}", flush=True)
     say_how_to_join(address)
     crew = Crew(command, folder, address, workers, range(workers), restarts)
 

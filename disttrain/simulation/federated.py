@@ -153,7 +153,8 @@ UNUSED = {
     "training.gradient_accumulation": "a client's batch is computed in one pass",
     "training.precision": "clients compute in fp32",
     "training.compile": "clients' models are not compiled",
-    "training.validation_batches": "all validation data are used",
+    "checkpoint.best": "only the last weights are kept",
+    "training.validation_batches": f"all validation data are used, in whole batches of up to {VALIDATION_BATCH}",
     **dict.fromkeys(("recording.trace", "recording.trace_from", "recording.trace_steps"), "clients' time is virtual"),
 }
 """Settings of other runs, and what there is instead."""

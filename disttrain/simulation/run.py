@@ -44,6 +44,8 @@ def check(loaded: LoadedConfig, workers: int) -> None:
     if config.training.resume == "auto" or config.training.stop_after is not None:
         problems.append("training: resume=auto and stop_after need checkpoints, and a simulation writes none: remove them")
     problems += cpu_only(config.launch, "a simulation runs")
+    if config.checkpoint.best:
+        problems.append("checkpoint.best: a simulation keeps only its last weights: set it to null")
     if config.training.compile:
         problems.append("training.compile: a simulation computes all workers' gradients at once, uncompiled: set it to false")
     if getattr(config.optimizer, "sharding", None) is not None:

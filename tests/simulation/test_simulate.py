@@ -233,3 +233,8 @@ def test_a_batch_that_no_memory_holds_is_refused_before_it_is_loaded(tmp_path, c
     assert simulate(digits_config(tmp_path), tmp_path / "run", *arguments) == 2
     assert "this machine has" in capsys.readouterr().err
     assert not (tmp_path / "run").exists()
+
+
+def test_best_weights_are_refused_because_none_would_be_kept(tmp_path, capsys):
+    assert simulate(digits_config(tmp_path), tmp_path / "run", "--workers", "2", "checkpoint.best=validation_loss") == 2
+    assert "checkpoint.best: a simulation keeps only its last weights" in capsys.readouterr().err
