@@ -124,16 +124,19 @@ def _default(value: Any) -> str | None:
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 
-@functools.cache
 def _sentences(config_class: type[Config]) -> dict[str, str]:
     """The text under each field in the source code, which Python does not keep."""
     found: dict[str, str] = {}
     for each in reversed(config_class.__mro__[: config_class.__mro__.index(Config)]):
-        definition = ast.parse(textwrap.dedent(inspect.getsource(each))).body[0]
-        for field, text in itertools.pairwise(ast.iter_child_nodes(definition)):
+        for field, text in itertools.pairwise(_classes(inspect.getfile(each))[each.__name__].body):
             if isinstance(field, ast.AnnAssign) and isinstance(text, ast.Expr) and isinstance(text.value, ast.Constant):
                 found[ast.unparse(field.target)] = " ".join(str(text.value.value).split())
     return found
+
+
+@functools.cache
+def _classes(file: str) -> dict[str, ast.ClassDef]:
+    return {node.name: node for node in ast.parse(Path(file).read_bytes()).body if isinstance(node, ast.ClassDef)}
 
 
 if __name__ == "__main__":

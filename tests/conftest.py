@@ -1,5 +1,7 @@
 """Settings of all tests: one thread each (the machine's cores are for the workers), and no deadline on a noisy machine."""
 
+import gc
+
 import pytest
 import torch
 from hypothesis import HealthCheck, settings
@@ -8,6 +10,7 @@ from disttrain.process.start import avoid_broken_amx, round_alike_at_any_address
 
 settings.register_profile("disttrain", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("disttrain")
+gc.set_threshold(50_000)  # the collector would visit the million objects of torch and transformers again and again
 torch.set_num_threads(1)
 round_alike_at_any_address()
 avoid_broken_amx()
@@ -17,6 +20,7 @@ pytest_plugins = ["tests.kit", "tests.parity", "tests.elastic"]
 
 @pytest.hookimpl(tryfirst=True)  # before pytest selects by marker
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    gc.freeze()
     for item in items:
         if {"workers", "launched", "elastic"} & set(getattr(item, "fixturenames", ())):
             item.add_marker(pytest.mark.multiprocess)

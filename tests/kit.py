@@ -29,6 +29,7 @@ import time
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
+from multiprocessing.connection import wait
 from multiprocessing.context import ForkServerContext, ForkServerProcess
 from pathlib import Path
 from typing import Any
@@ -52,21 +53,7 @@ class WorkerFailed(AssertionError):
 def server() -> ForkServerContext:
     """Where workers are forked from: a process that has torch in memory and no threads."""
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(
-        [
-            "tests.kit",
-            "torch._dynamo",
-            "torch.distributed.tensor",
-            "torch.testing",
-            "disttrain.strategies.attach_fsdp",
-            "disttrain.strategies.attach_zero",
-            "disttrain.launch.worker",
-            "disttrain.training.loop",
-            "sklearn.datasets",
-            "matplotlib.figure",
-            "matplotlib.backends.backend_agg",
-        ]
-    )
+    context.set_forkserver_preload(["tests.preloaded"])
     first = context.Process(target=int)  # the imports' seconds are nobody's time limit
     first.start()
     first.join()
@@ -129,7 +116,7 @@ def _wait_for_end(processes: list[ForkServerProcess], folder: Path, deadline: fl
     while any(process.is_alive() for process in processes) and time.monotonic() < deadline:
         if not failed and (any(process.exitcode for process in processes) or list(folder.glob("*.failed"))):
             failed, deadline = True, min(deadline, time.monotonic() + GRACE_SECONDS)
-        time.sleep(0.005)
+        wait([process.sentinel for process in processes if process.is_alive()], timeout=0.1)
 
 
 def _print_stacks(processes: list[ForkServerProcess], folder: Path, hung: list[int]) -> None:

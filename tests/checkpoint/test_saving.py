@@ -1,7 +1,6 @@
 """Training goes on while a checkpoint is completed, and a process that is killed meanwhile loses no checkpoint that was whole."""
 
 import errno
-import multiprocessing
 import os
 import signal
 import time
@@ -76,8 +75,8 @@ def save_for_ever(folder):
 
 
 @pytest.mark.parametrize("part", ["rank*.pt", "rank*.json"])  # while the state is copied, and when the thread has worked
-def test_a_kill_in_the_middle_of_writing_leaves_the_older_ones_whole(tmp_path, part):
-    worker = multiprocessing.get_context("spawn").Process(target=save_for_ever, args=(tmp_path,))
+def test_a_kill_in_the_middle_of_writing_leaves_the_older_ones_whole(server, tmp_path, part):
+    worker = server.Process(target=save_for_ever, args=(tmp_path,))
     worker.start()
     while not (list(tmp_path.glob("step_*[0-9]")) and list(tmp_path.glob(f"*.partial-t/{part}"))):
         assert worker.is_alive()

@@ -6,7 +6,6 @@ from functools import partial
 import pytest
 import torch
 from hypothesis import given, strategies as st
-from peft import LoraConfig, get_peft_model
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -184,6 +183,8 @@ def test_a_loop_with_backward_is_told_what_to_write():
 
 def test_adapters_of_a_frozen_language_model_learn():
     torch.manual_seed(0)
+    from peft import LoraConfig, get_peft_model  # takes seconds, in every worker that imports this file
+
     llama = {"model_type": "llama", "hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2}
     base = HuggingFaceConfig(config=llama).build(TokenTask(32, 16))
     frozen = {name: p.clone() for name, p in base.named_parameters()}

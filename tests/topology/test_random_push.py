@@ -33,8 +33,8 @@ def test_columns_sum_to_1_and_everybody_pushes_to_k_others_in_equal_shares(topol
 @given(pushes)
 def test_it_is_doubly_stochastic_only_if_all_push_to_all(topology):
     assert topology.doubly_stochastic == (topology.k == topology.size - 1)
-    rounds = [topology.round(t).is_doubly_stochastic for t in range(60 if topology.size > 3 else 0)]
-    assert topology.doubly_stochastic or not rounds or not all(rounds)
+    rounds = (topology.round(t).is_doubly_stochastic for t in range(60))
+    assert topology.doubly_stochastic or topology.size <= 3 or not all(rounds)
 
 
 @given(topologies())

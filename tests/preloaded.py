@@ -1,0 +1,22 @@
+"""The modules that the kit's server imports once, so that no worker has to."""
+
+import gc
+
+from disttrain.component import preload
+
+preload(
+    "tests.kit",
+    "hypothesis.strategies",
+    "torch._dynamo",
+    "torch.distributed.tensor",
+    "torch.testing",
+    "disttrain.cli",
+    "disttrain.strategies.attach_fsdp",
+    "disttrain.strategies.attach_zero",
+    "disttrain.launch.worker",
+    "disttrain.training.automatic",
+    "sklearn.datasets",
+    "matplotlib.figure",
+    "matplotlib.backends.backend_agg",
+)
+gc.set_threshold(50_000)  # as in conftest.py
