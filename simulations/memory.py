@@ -1,8 +1,8 @@
 """Bytes of memory per parameter that each strategy and optimizer needs: between steps, and at most within them.
 
-    python simulations/memory.py [NAME ...] [--matrices 100]
+    python simulations/memory.py [NAME ...] [--matrices 100] [--workers 2]
 
-Two workers train a stack of equal matrices in float32, of which parameter and gradient are part of every figure. Strategies run
+Workers train a stack of equal matrices in float32, of which parameter and gradient are part of every figure. Strategies run
 with SGD without momentum, which keeps nothing; optimizers run without a strategy. For both, add the figures and subtract 8.
 What is measured is the process's resident memory, so the communication library's buffers count, too. Linux with glibc only.
 """
@@ -34,20 +34,21 @@ STATUS, CLEAR = Path("/proc/self/status"), Path("/proc/self/clear_refs")
 
 
 def main() -> None:
-    """Start two workers, which measure and print."""
+    """Start the workers, which measure and print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("names", nargs="*", help="strategies and optimizers; default: all")
     parser.add_argument("--matrices", type=int, default=100)
+    parser.add_argument("--workers", type=int, default=2)
     options = parser.parse_args()
     os.environ["MALLOC_MMAP_THRESHOLD_"] = "16384"  # freed tensors go back to the system at once
     with TemporaryDirectory() as folder:
-        mp.spawn(measure, (folder, options.names, options.matrices), nprocs=2)
+        mp.spawn(measure, (options.workers, folder, options.names, options.matrices), nprocs=options.workers)
 
 
-def measure(rank: int, folder: str, names: list[str], matrices: int) -> None:
-    """Measure everything as one of the two workers; the first one prints."""
+def measure(rank: int, workers: int, folder: str, names: list[str], matrices: int) -> None:
+    """Measure everything as one of the workers; the first one prints."""
     torch.set_num_threads(1)
-    dist.init_process_group("gloo", init_method=f"file://{folder}/meet", rank=rank, world_size=2)
+    dist.init_process_group("gloo", init_method=f"file://{folder}/meet", rank=rank, world_size=workers)
     # As in a model of 64 M parameters or more; in this small one, a stack would have a large part of all.
     matrix_optimizer.STACK_ENTRIES = matrices * WIDTH**2 // 16
     world = TorchWorld()

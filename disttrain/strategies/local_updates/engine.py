@@ -205,7 +205,7 @@ class LocalUpdates(InRounds):
             finite = torch.linalg.vector_norm(mean, float("inf")).isfinite()  # isfinite() alone would copy all entries
             return mean, finite, fragment.number
         compressed = self._means[fragment.number]
-        units, whole = compressed.layout.units, torch.zeros_like(delta[:1])
+        units, whole = compressed.layout.units, torch.zeros_like(delta[:1], dtype=self.dtype)
         _, finite = compressed.compress(lane, units, [unit.flat(delta) for unit in units], into=whole)
         return whole, finite, fragment.number
 

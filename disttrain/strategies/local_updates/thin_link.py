@@ -18,7 +18,8 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from disttrain.compression import EF14, Compressor, Feedback, ScaledSign
+from disttrain.compression import EF14, Compressor, Feedback, LowBit, ScaledSign
+from disttrain.compression.base import pieces
 from disttrain.parameters import Layout
 from disttrain.strategies.base import strategies
 from disttrain.strategies.local_updates.engine import Fragment, LocalUpdates, LocalUpdatesConfig
@@ -33,7 +34,9 @@ class ThinLink(LocalUpdates):
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         super().begin(x, layout, world, seed)
-        self.sent = torch.zeros_like(x, dtype=self.dtype)  # D, while it is on its way
+        # D, while it is on its way. Few bits need no more than bfloat16: what it rounds off stays in x, for the next delta.
+        coarse = x.dtype == torch.float32 and isinstance(self.config.compressor, ScaledSign | LowBit)
+        self.sent = torch.zeros_like(x, dtype=torch.bfloat16 if coarse and self.delay else self.dtype)
 
     def close(self, fragment: Fragment) -> None:
         if self.delay == self.period:
@@ -46,7 +49,8 @@ class ThinLink(LocalUpdates):
 
     def apply(self, fragment: Fragment, mean: Tensor) -> Tensor:
         direction = super().apply(fragment, mean)
-        self.x.add_(self.sent.sub_(direction))
+        for piece in pieces(self.x, self.layout.d):  # all at once would need another copy of the model
+            self.x[:, piece].add_(self.sent[:, piece] - direction[:, piece])
         return direction
 
     def drain(self, fragment: Fragment, steps: int) -> None:

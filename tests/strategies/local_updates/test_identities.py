@@ -163,7 +163,7 @@ def test_over_a_thin_link_nothing_is_lost_or_counted_twice(delay):
 
 
 def test_signs_over_a_thin_link_send_all_of_the_way_in_the_end():
-    """Without decay, error feedback loses nothing. The last exchange is in eight bits."""
+    """Without decay, error feedback loses nothing."""
     config = thin_link(3, compressor=ScaledSign(block=4), feedback=EF14())
     gradient = recorded(0, N, 20, D)
     signs, plain = (results(each, gradient, steps=18)[1] for each in (config, thin_link(0)))
@@ -248,3 +248,16 @@ def test_over_a_thin_link_deltas_of_short_floats_are_not_rounded():
     strategy.close(strategy.fragments[0])
     assert torch.equal(strategy.sent, change)
     assert not torch.equal(change.bfloat16().float(), change), "else the test could not fail"
+
+
+@pytest.mark.parametrize("delay", [0, 2, PERIOD])
+def test_every_step_is_in_the_anchor_in_the_errors_or_still_with_its_worker(delay):
+    """In float32, where a delta waits in bfloat16 for its exchange: what that rounds off must not get lost."""
+    config = thin_link(delay, compressor=ScaledSign(block=4), feedback=EF14(), reducer="gather")
+    signs, plain = (begun(each, N, start(0, D), layout_of(SIZES), dtype=torch.float32) for each in (config, thin_link(0)))
+    for step in range(1, 4 * PERIOD + 1):
+        for strategy in (signs, plain):
+            local_step(strategy, recorded(0, N, 20, D), step)
+    signs.land(signs.fragments[0])
+    assert signs.sent.element_size() == (2 if delay else 4)
+    torch.testing.assert_close((signs.x - signs.local["error.0"]).mean(0), plain.anchor[0], rtol=0, atol=2e-6)
