@@ -20,7 +20,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from emulated_runs import verdict
-from side_by_side import WORKERS, validation_losses
+from side_by_side import validation_losses
 
 from disttrain.component import parse_bit_rate
 from disttrain.config import RunConfig, load_config
@@ -34,6 +34,7 @@ from disttrain.worlds.world import CPU
 ROOT = Path(__file__).parents[1]
 RESULTS = ROOT / "docs/auto_sweep.json"
 LINKS = ("1mbit", "10mbit", "100mbit", "1gbit")
+WORKERS = 2
 COMPUTE_SECONDS = 0.05
 SWEEP = (DDPConfig(), DDPCastConfig(), LocalSGDConfig(period=8), *(ThinLinkConfig(period=each) for each in (4, 8, 12, 16, 24)))
 LONGER = 1.5
@@ -95,7 +96,7 @@ def losses_of(config: RunConfig, title: str, strategies: dict[str, StrategyConfi
     known = json.loads(RESULTS.read_text()) if RESULTS.exists() else {}
     own = known.setdefault(title, {})
     if new := [name for name in strategies if name not in own and name != "ddp_cast"]:
-        own |= zip(new, validation_losses(config, [strategies[name] for name in new]), strict=True)
+        own |= zip(new, validation_losses(config, [strategies[name] for name in new], WORKERS), strict=True)
         RESULTS.write_text(json.dumps(known, indent=1) + "\n")
     return own
 

@@ -11,7 +11,6 @@ from torch import Tensor, nn
 
 from disttrain.config import RunConfig
 from disttrain.data import make_order
-from disttrain.optim import MuonConfig
 from disttrain.random import seed_model
 from disttrain.simulation.evaluation import measure
 from disttrain.simulation.gradients import WorkerGradients
@@ -20,24 +19,21 @@ from disttrain.strategies import StrategyConfig
 from disttrain.strategies.base import Strategy
 from disttrain.worlds import StackedWorld
 
-WORKERS = 2
 
-
-def validation_losses(config: RunConfig, strategies: Sequence[StrategyConfig]) -> list[float]:
-    """Trains two workers under each strategy, and returns the validation losses. All other settings are the config's."""
-    assert isinstance(config.optimizer, MuonConfig)
+def validation_losses(config: RunConfig, strategies: Sequence[StrategyConfig], workers: int) -> list[float]:
+    """Trains workers under each strategy, and returns the validation losses. All other settings are the config's."""
     training, corpus = config.training, config.data.build(config.training.seed)
     seed_model(training.seed)
     module = config.model.build(corpus.task)
     objective = config.objective.begin(module)
-    replicas = Replicas(module, WORKERS * len(strategies))
+    replicas = Replicas(module, workers * len(strategies))
     optimizer = config.optimizer.build(nn.ModuleList(replicas.module(row) for row in range(len(replicas))))
     peaks = [group["lr"] for group in optimizer.param_groups]
     gradients = WorkerGradients(replicas, objective, training.seed, len(replicas), lambda: training.autocast("cpu"))
-    order = make_order(config.partition, corpus.train, WORKERS, training.seed)
-    running = [begun(config, strategy, replicas, number) for number, strategy in enumerate(strategies)]
+    order = make_order(config.partition, corpus.train, workers, training.seed)
+    running = [begun(config, strategy, replicas, number, workers) for number, strategy in enumerate(strategies)]
     for step in range(training.steps):
-        samples = order.batch(step, training.batch_size, torch.arange(WORKERS))
+        samples = order.batch(step, training.batch_size, torch.arange(workers))
         batch = [part.unflatten(0, samples.shape).repeat(len(strategies), 1, 1) for part in corpus.train.batch(samples.flatten())]
         if step == 0:
             gradients.choose(*batch, method="vmap")
@@ -54,18 +50,18 @@ def validation_losses(config: RunConfig, strategies: Sequence[StrategyConfig]) -
     return [measure(training, corpus.validation, objective, replicas.load(each))["loss"] for each in results]
 
 
-def begun(config: RunConfig, settings: StrategyConfig, replicas: Replicas, number: int) -> Strategy:
+def begun(config: RunConfig, settings: StrategyConfig, replicas: Replicas, number: int, workers: int) -> Strategy:
     """Returns a strategy for its own rows."""
     strategy = settings.build()
     strategy.total_steps = config.training.steps
-    own = replicas.x[WORKERS * number : WORKERS * (number + 1)]
-    strategy.begin(own, replicas.layout, StackedWorld(WORKERS), config.training.seed)
+    own = replicas.x[workers * number : workers * (number + 1)]
+    strategy.begin(own, replicas.layout, StackedWorld(workers), config.training.seed)
     return strategy
 
 
 def share(running: Sequence[Strategy], gradients: Tensor, clip_norm: float | None) -> None:
     """Averages the gradients ``[N, d]`` of workers that exchange them, clips all, and lands other exchanges that are due."""
-    for strategy, own in zip(running, gradients.split(WORKERS), strict=True):
+    for strategy, own in zip(running, gradients.chunk(len(running)), strict=True):
         if strategy.gradients_due:
             own.copy_(own.mean(0))
     if clip_norm is not None:

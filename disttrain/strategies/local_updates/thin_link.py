@@ -3,7 +3,7 @@
 Each worker trains alone for a round, and sends the signs of what has changed; error feedback sends the rest later. The exchange
 lands ``delay`` steps after the round. With A the anchor, D a worker's delta, and D̄ the compressed mean of all:
 
-    A ← A − D̄        x ← x + D − D̄
+    A ← A − αD̄        x ← x + D − αD̄
 
 So a worker takes back its own delta, and keeps what it has learned since. Nothing is counted twice, because the next delta is
 taken from the new anchor. The decayed error feedback is SparseLoCo's (arXiv 2508.15706), the landing LOSCAR-SGD's (arXiv
@@ -50,7 +50,7 @@ class ThinLink(LocalUpdates):
     def apply(self, fragment: Fragment, mean: Tensor) -> Tensor:
         direction = super().apply(fragment, mean)
         for piece in pieces(self.x, self.layout.d):  # all at once would need another copy of the model
-            self.x[:, piece].add_(self.sent[:, piece] - direction[:, piece])
+            self.x[:, piece].add_(torch.sub(self.sent[:, piece], direction[:, piece], alpha=self.outer.lr))
         return direction
 
     def drain(self, fragment: Fragment, steps: int) -> None:
@@ -79,6 +79,8 @@ class ThinLinkConfig(LocalUpdatesConfig):
     delay: int = Field(2, ge=0)
     """Local steps that an exchange may take, up to a whole round. Workers wait if it takes longer. Fewer are a little better for
     the loss."""
+    outer_lr: float = Field(1.0, gt=0, lt=2)
+    """α, a factor for the mean delta. Try 1.5 with four workers or more, whose deltas partly cancel."""
 
     def check_settings(self) -> None:
         super().check_settings()
