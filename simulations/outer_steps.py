@@ -1,4 +1,4 @@
-"""Which outer step suits many workers? Compares the plain mean, a longer step, Nesterov momentum and IsoLoCo.
+"""Which outer step suits many workers? Compares the plain mean, Nesterov momentum and IsoLoCo.
 
     python simulations/outer_steps.py [--workers 4 8 16] [--optimizer adamw] [--steps 300] [--seed 0]
 
@@ -8,51 +8,21 @@ for a PLM of 110,944 parameters whose batch of 16 samples the workers share.
 """
 
 import argparse
-from typing import ClassVar
 
-import torch
 from compressed_updates import OPTIMIZERS, ROOT
 from side_by_side import validation_losses
-from torch import Tensor
 
-from disttrain.compression import Compressor, LowBit
+from disttrain.compression import LowBit
 from disttrain.config import load_config
 from disttrain.process.start import start_cpu
 from disttrain.strategies import DDPConfig, ThinLinkConfig
-from disttrain.strategies.local_updates.engine import Fragment
-from disttrain.strategies.local_updates.thin_link import ThinLink
 
 MODEL = ("model.width=64", "model.layers=2", "model.heads=2", "data.sequence_length=64")
-
-
-def isotropic(matrices: Tensor) -> Tensor:
-    """Replaces the singular values of ``[..., m, n]`` by their mean."""
-    left, values, right = torch.linalg.svd(matrices, full_matrices=False)
-    return values.mean(-1)[..., None, None] * left @ right
-
-
-class Variant(ThinLink):
-    def apply(self, fragment: Fragment, mean: Tensor) -> Tensor:
-        for unit in fragment.units:
-            if self.config.isotropic and len(unit.shape) == 2:
-                unit.of(mean).copy_(isotropic(unit.of(mean)))
-        return super().apply(fragment, mean)
-
-
-class VariantConfig(ThinLinkConfig):
-    runs: ClassVar = Variant
-    nesterov: ClassVar[bool] = True
-    compressor: Compressor = LowBit(bits=4)
-    outer_momentum: float = 0.0
-    isotropic: bool = False
-
-
 VARIANTS = {
-    "the mean": VariantConfig(),
-    "outer_lr 1.5": VariantConfig(outer_lr=1.5),
-    "Nesterov 1.0, 0.6": VariantConfig(outer_momentum=0.6),
-    "IsoLoCo 1.8, 0.8": VariantConfig(outer_lr=1.8, outer_momentum=0.8, isotropic=True),  # as published
-    "IsoLoCo 1.8, 0.5": VariantConfig(outer_lr=1.8, outer_momentum=0.5, isotropic=True),
+    "the mean": {},
+    "Nesterov 1.0, 0.6": {"outer_momentum": 0.6},
+    "IsoLoCo 1.8, 0.8": {"outer_lr": 1.8, "outer_momentum": 0.8, "isotropic": True},  # as published
+    "IsoLoCo 1.8, 0.5": {"outer_lr": 1.8, "outer_momentum": 0.5, "isotropic": True},
 }
 
 
@@ -69,7 +39,7 @@ def main() -> None:
     (ddp,) = validation_losses(config, [DDPConfig()], workers=1)
     print(f"ddp ends at {ddp:.3f}\n\n| workers | {' | '.join(VARIANTS)} |\n|{' --- |' * (1 + len(VARIANTS))}")
     for workers in options.workers:
-        losses = validation_losses(config, list(VARIANTS.values()), workers)
+        losses = validation_losses(config, [ThinLinkConfig(compressor=LowBit(), **each) for each in VARIANTS.values()], workers)
         print(f"| {workers} | {' | '.join(f'{loss - ddp:+.3f}' for loss in losses)} |", flush=True)
 
 

@@ -325,7 +325,7 @@ class LocalUpdatesConfig(CompressedMeanConfig, StrategyConfig):
     @property
     def outer(self) -> OuterStep:
         """The outer step with the settings that a method has for it; without any, it averages the workers' parameters."""
-        own = {key.removeprefix("outer_"): value for key, value in self if key in ("outer_lr", "outer_momentum", "clip")}
+        own = {key.removeprefix("outer_"): value for key, value in self if key.startswith(("outer_", "clip", "isotropic"))}
         return OuterStep(**own, nesterov=self.nesterov)
 
     @property

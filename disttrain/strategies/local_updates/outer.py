@@ -15,6 +15,14 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
+from disttrain.optim.muon import newton_schulz
+
+
+def isotropic(matrices: Tensor) -> Tensor:
+    """Replaces the singular values of ``[..., m, n]`` by about their mean. Averaging over workers shrinks small ones most."""
+    polar = newton_schulz(matrices, matrices.dtype)
+    return polar * (matrices * polar).sum((-2, -1), keepdim=True) / polar.square().sum((-2, -1), keepdim=True).clamp_min(1e-30)
+
 
 @dataclass(frozen=True)
 class OuterStep:
@@ -24,6 +32,7 @@ class OuterStep:
     momentum: float = 0.0
     nesterov: bool = False
     clip: float | None = None
+    isotropic: bool = False  # applied by the caller, which knows the matrices
 
     def step_(self, anchor: Tensor, momentum: Tensor, delta: Tensor) -> Tensor:
         """Updates an anchor and its momentum in place; overwrites ``delta [R, d]``, and returns the direction that was taken."""

@@ -23,6 +23,7 @@ from disttrain.compression.base import pieces
 from disttrain.parameters import Layout
 from disttrain.strategies.base import strategies
 from disttrain.strategies.local_updates.engine import Fragment, LocalUpdates, LocalUpdatesConfig
+from disttrain.strategies.local_updates.outer import OuterStep, isotropic
 from disttrain.worlds.world import World
 
 LAST_EXCHANGES = 3
@@ -48,6 +49,9 @@ class ThinLink(LocalUpdates):
             self.x.copy_(self.anchor)
 
     def apply(self, fragment: Fragment, mean: Tensor) -> Tensor:
+        for unit in fragment.units:
+            if self.outer.isotropic and len(unit.shape) == 2:
+                unit.of(mean).copy_(isotropic(unit.of(mean)))
         direction = super().apply(fragment, mean)
         for piece in pieces(self.x, self.layout.d):  # all at once would need another copy of the model
             self.x[:, piece].add_(torch.sub(self.sent[:, piece], direction[:, piece], alpha=self.outer.lr))
@@ -59,6 +63,7 @@ class ThinLink(LocalUpdates):
         for _ in range(LAST_EXCHANGES if self._means else min(steps, 1)):
             self.close(fragment)
             self.land(fragment)
+            self.outer = OuterStep()  # the others are no rounds, and get no momentum
 
     @property
     def local(self) -> dict[str, Tensor]:
@@ -79,10 +84,17 @@ class ThinLinkConfig(LocalUpdatesConfig):
     delay: int = Field(2, ge=0)
     """Local steps that an exchange may take, up to a whole round. Workers wait if it takes longer. Fewer are a little better for
     the loss."""
-    outer_lr: float = Field(1.0, gt=0, lt=2)
-    """α, a factor for the mean delta. Try 1.5 with four workers or more, whose deltas partly cancel."""
+    outer_lr: float = Field(1.0, gt=0)
+    """The outer learning rate, a factor for the mean delta."""
+    outer_momentum: float = Field(0.0, ge=0, lt=1)
+    """Nesterov momentum for the mean deltas. It needs 4 bytes per parameter."""
+    isotropic: bool = False
+    """Make the singular values of each matrix's mean delta equal (IsoLoCo, arXiv 2607.03011). See configs/isoloco.yaml."""
+    nesterov: ClassVar[bool] = True
 
     def check_settings(self) -> None:
         super().check_settings()
         if self.delay > self.period:
             raise ValueError(f"delay={self.delay} must be at most period={self.period}: one exchange is on its way at a time")
+        if self.isotropic and self.inner == "fsdp":
+            raise ValueError("isotropic=true needs whole matrices, and inner=fsdp has shards: take inner=zero1")

@@ -1,6 +1,6 @@
 """Local updates over rows and over processes are the same, but for the order in which an all-reduce sums."""
 
-from disttrain.compression import EF21, QSGD, BlockTopK, Identity, Int8, NoFeedback
+from disttrain.compression import EF21, QSGD, BlockTopK, Identity, Int8, LowBit, NoFeedback
 from disttrain.strategies import (
     CO2Config,
     DiLoCoConfig,
@@ -30,6 +30,7 @@ COMPRESSED = {
     "streaming, drawn nibbles": StreamingDiLoCoConfig(
         period=4, fragments=2, delay=2, compressor=QSGD(bits=4), feedback=NoFeedback()
     ),
+    "thin_link, isotropic": ThinLinkConfig(period=4, compressor=LowBit(), isotropic=True, outer_lr=1.8, outer_momentum=0.5),
     "thin_link": ThinLinkConfig(period=4, delay=3),
     "thin_link, a round late": ThinLinkConfig(period=3, delay=3),
     "overlap, estimates": OverlapLocalSGDConfig(period=3, compressor=Int8(), feedback=EF21(), reducer="two_phase"),

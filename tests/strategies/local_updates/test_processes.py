@@ -17,7 +17,15 @@ from tests.strategies.trained import Trained, not_resumed_alike
 STEPS, STOP = 14, (6, 8)  # in mid-round or in a warm-up, and where a round of 4 closes: with an exchange under way, if it may be
 
 
-TELLING = ("post-local", "streaming", "thin_link", "co2, warmed up", "streaming, drawn nibbles", "overlap, estimates")
+TELLING = (
+    "post-local",
+    "streaming",
+    "thin_link",
+    "thin_link, isotropic",
+    "co2, warmed up",
+    "streaming, drawn nibbles",
+    "overlap, estimates",
+)
 """Those that differ in what has to be saved."""
 
 

@@ -1,0 +1,43 @@
+"""IsoLoCo's outer step, against a singular value decomposition and torch's own SGD."""
+
+import pytest
+import torch
+from hypothesis import given, strategies as st
+
+from disttrain.compression import Identity
+from disttrain.parameters import lay_out
+from disttrain.strategies import ThinLinkConfig
+from disttrain.strategies.local_updates.outer import isotropic
+from disttrain.worlds import StackedWorld
+from tests.compression.vectors import SEEDS, gaussian
+
+
+@given(st.integers(1, 12), st.integers(1, 12), SEEDS)
+def test_singular_vectors_stay_and_values_come_near_their_mean(m, n, seed):
+    left, _, right = torch.linalg.svd(gaussian(m, n, seed=seed), full_matrices=False)
+    values = torch.logspace(0, -2, min(m, n), dtype=torch.float64)
+    found = left.T @ isotropic(left * values @ right) @ right.T
+    torch.testing.assert_close(found, found.diag().diag())
+    assert (found.diag() / values.mean()).log2().abs().max() < 1  # Newton–Schulz leaves them between 0.7 and 1.2
+
+
+def test_a_matrix_that_has_not_moved_stays():
+    assert not isotropic(torch.zeros(3, 4)).any()
+
+
+@pytest.mark.parametrize("delay", [0, 1, 2])
+def test_the_anchor_makes_nesterov_steps_and_workers_keep_their_own_progress(delay):
+    layout = lay_out([("matrix", torch.empty(4, 8)), ("vector", torch.empty(16))], alignment=16)
+    settings = {"isotropic": True, "outer_lr": 1.8, "outer_momentum": 0.5}
+    strategy = ThinLinkConfig(period=2, delay=delay, compressor=Identity(), **settings).build()
+    strategy.begin(torch.zeros(3, 48, dtype=torch.float64), layout, StackedWorld(3))
+    expected = torch.zeros(48, dtype=torch.float64)
+    outer = torch.optim.SGD([expected], lr=1.8, momentum=0.5, nesterov=True)
+    for moves in gaussian(5, 2, 3, 48):  # rounds, steps, workers, entries
+        for move in moves:
+            strategy.x -= move
+            strategy.after_step()
+        mean = moves.sum(0).mean(0)
+        expected.grad = torch.cat([isotropic(mean[:32].view(4, 8)).flatten(), mean[32:]])
+        outer.step()
+    torch.testing.assert_close(strategy.finish()[0], expected)
