@@ -5,7 +5,7 @@ from pathlib import Path
 
 from disttrain.component import UserError
 from disttrain.config import load_config
-from disttrain.data.tokenizer_files import export_tokenizer
+from disttrain.data.documents import export_tokenizer
 from disttrain.recording.output import RunFolder, new_output, refuse_used, write_atomically
 from disttrain.recording.weights import read_weights, write_weights
 

@@ -24,7 +24,7 @@ from disttrain.process.start import start_cpu
 from disttrain.random import seed_model
 from disttrain.recording.output import Display, RunFolder, new_output, refuse_used, to_json, write_atomically
 from disttrain.recording.weights import export_weights, read_weights
-from disttrain.simulation.evaluation import Evaluate, measure
+from disttrain.simulation.replicas import Evaluate, measure
 from disttrain.training.assembly import Policy, choice_of, settle_buffers
 from disttrain.worlds import StackedWorld
 

@@ -12,9 +12,8 @@ from torch import Tensor, nn
 from disttrain.config import RunConfig
 from disttrain.data import make_order
 from disttrain.random import seed_model
-from disttrain.simulation.evaluation import measure
 from disttrain.simulation.gradients import WorkerGradients
-from disttrain.simulation.replicas import Replicas
+from disttrain.simulation.replicas import Replicas, measure
 from disttrain.strategies import StrategyConfig
 from disttrain.strategies.base import Strategy
 from disttrain.worlds import StackedWorld

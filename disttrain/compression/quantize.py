@@ -39,9 +39,12 @@ class Blockwise(Compressor):
     block: int = Field(256, ge=1)
     """Entries per scale."""
 
-    entry_bits: ClassVar[int] = 8
     levels: ClassVar[int] = 1
     """The number of steps in a scale; packed integers count steps."""
+
+    @property
+    def entry_bits(self) -> int:
+        return getattr(self, "bits", 8)  # a setting of some subclasses
 
     def quantize(self, x: Tensor, keys: Tensor | None, start: int) -> tuple[Tensor, Tensor]:
         """Some blocks ``[..., m]``, which begin at entry ``start``, as scales ``[..., blocks]`` and packed integers.
@@ -156,10 +159,6 @@ class QSGD(Blockwise):
     is_random: ClassVar[bool] = True
 
     @property
-    def entry_bits(self) -> int:  # type: ignore[override]
-        return self.bits
-
-    @property
     def levels(self) -> int:  # type: ignore[override]
         return int(2 ** (self.bits - 1) - 1)
 
@@ -192,7 +191,7 @@ class ScaledSign(Blockwise):
 
     name: Literal["sign"] = "sign"
     block: int = Field(1024, ge=1)
-    entry_bits: ClassVar[int] = 1
+    bits: ClassVar[int] = 1
 
     def quantize(self, x: Tensor, keys: Tensor | None, start: int) -> tuple[Tensor, Tensor]:
         sums = self.blocks_of(x, start).abs().sum(-1)
@@ -227,10 +226,6 @@ class LowBit(Blockwise):
     name: Literal["low_bit"] = "low_bit"
     bits: Literal[2, 4] = 4
     """Bits of an entry."""
-
-    @property
-    def entry_bits(self) -> int:  # type: ignore[override]
-        return self.bits
 
     def quantize(self, x: Tensor, keys: Tensor | None, start: int) -> tuple[Tensor, Tensor]:
         sizes, present = self.blocks_of(x, start).abs(), self.blocks_of(x.new_ones(x.shape[-1]), start)

@@ -21,9 +21,8 @@ from rich.progress import BarColumn, DownloadColumn, Progress, TimeRemainingColu
 
 from disttrain.component import Config, UserError, users_mistakes
 from disttrain.data.base import Tokens
-from disttrain.data.documents import BYTES, Document, Encoder, documents_at, load_encoder
+from disttrain.data.documents import BYTES, Document, Encoder, copy_tokenizer, documents_at, load_encoder
 from disttrain.data.prepared import ENDS, MANIFEST, PLAN, TOKENS, Manifest, read_manifest, sha256_of_file
-from disttrain.data.tokenizer_files import copy_tokenizer
 from disttrain.process.shutdown import DONE, STOPPED
 from disttrain.recording.output import write_atomically
 

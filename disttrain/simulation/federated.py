@@ -33,10 +33,9 @@ from disttrain.process.shutdown import StopRequest
 from disttrain.process.start import start_cpu
 from disttrain.recording.output import RunFolder
 from disttrain.recording.weights import load_weights
-from disttrain.simulation.evaluation import measure
 from disttrain.simulation.gradients import Method, ModuleLoss, WorkerGradients, stacked_batches
 from disttrain.simulation.in_process import Diverged, InProcessRun, cpu_only
-from disttrain.simulation.replicas import Replicas
+from disttrain.simulation.replicas import Replicas, measure
 from disttrain.training.accounts import LossMean
 from disttrain.worlds import StackedWorld
 

@@ -21,11 +21,10 @@ from disttrain.process.shutdown import StopRequest
 from disttrain.process.start import start_cpu
 from disttrain.recording.output import RunFolder, readable_bytes, to_json
 from disttrain.simulation.engine import Engine
-from disttrain.simulation.evaluation import measure, validate
 from disttrain.simulation.gradients import Method, WorkerGradients, stacked_batches
 from disttrain.simulation.in_process import Diverged, InProcessRun, cpu_only
 from disttrain.simulation.memory import MemoryForecast, activation_bytes, available_bytes, forecast
-from disttrain.simulation.replicas import Replicas
+from disttrain.simulation.replicas import Replicas, measure, validate
 from disttrain.training.assembly import choice_of, expect_samples, settle_buffers
 from disttrain.training.session import MOST_SKIPS
 from disttrain.worlds import StackedWorld

@@ -123,8 +123,7 @@ class Pending:
 
     def _part(self, slot: int) -> Tensor:
         assert self._landed is not None
-        parts: tuple[Tensor, ...] = self._landed.split(self._sizes, dim=1)
-        return parts[slot]
+        return self._landed.split(self._sizes, dim=1)[slot]
 
     def drop(self) -> None:
         self._flights.clear()

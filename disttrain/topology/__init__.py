@@ -16,8 +16,8 @@ from disttrain.topology.base import (
     in_sites as in_sites,
     topologies as topologies,
 )
-from disttrain.topology.base_graphs import BaseGraphConfig as BaseGraphConfig
 from disttrain.topology.kinds import (
+    BaseGraphConfig as BaseGraphConfig,
     CompleteConfig as CompleteConfig,
     EdgesConfig as EdgesConfig,
     ExponentialConfig as ExponentialConfig,

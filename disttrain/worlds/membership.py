@@ -75,11 +75,8 @@ class Membership:
         threading.Thread(target=self._beat, name="sign of life", daemon=True).start()
 
     def say(self, do: str, **message: Any) -> None:
-        try:
-            with self._sending:
-                self._line.sendall(json.dumps({"do": do} | message).encode() + b"\n")
-        except OSError:
-            pass  # the listening thread notices it too
+        with suppress(OSError), self._sending:  # the listening thread notices a broken line, too
+            self._line.sendall(json.dumps({"do": do} | message).encode() + b"\n")
 
     def wait_for(self, predicate: Callable[[], Any]) -> Any:
         """Waits until what was heard makes ``predicate()`` true; returns its value. Raises RuntimeError if nothing more comes."""

@@ -3,7 +3,7 @@
 import pytest
 
 from disttrain.component import UserError
-from disttrain.emulation.events import ACTIONS, load_events
+from disttrain.emulation.command import ACTIONS, load_events
 
 
 def written(folder, text):

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from disttrain.topology import BaseGraphConfig
-from disttrain.topology.base_graphs import fewest_factors, smooth_part
+from disttrain.topology.kinds import fewest_factors, smooth_part
 from tests.topology.kinds import exact_after
 
 

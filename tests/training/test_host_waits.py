@@ -107,7 +107,7 @@ OTHERS = [(f"strategy.name={name}", *([ROUNDS] if "period" in strategies[name].m
 ALLOWED = {
     r"strategies/one_byte.py:\d+ .*\.cpu\(\)": "the other workers get a byte of each step's losses",
     r"strategies/attach.py:\d+ .*return float\(norm\)": "a step is skipped if its gradients are not finite",
-    r"local_updates/engine.py:\d+ .*if not result\[1\]": "once a round: a worker that has diverged ends the run",
+    r"local_updates/engine.py:\d+ .*if not finite": "once a round: a worker that has diverged ends the run",
     r"gossip/engine.py:\d+ .*_peer_distance.isfinite\(\)": "the same, after an exchange",
     r"training/accounts.py:\d+ .*float\(self.total\)": "about once a second, workers exchange their losses",
     r"optim/matrices.py:\d+ .*moving = ": "a matrix moves only if its owner says so",

@@ -213,12 +213,11 @@ class LocalUpdates(InRounds):
         return self._pending.take(fragment.number)
 
     def _receive(self, flight: InFlight) -> Tensor:
-        result = flight.take()
-        mean: Tensor = result[0]
-        if not result[1]:  # whether all workers' were finite
+        mean, finite, number = flight.take()
+        if not finite:
             raise RuntimeError(f"diverged: after {int(self._steps)} steps some worker's parameters are not finite any more")
         if self._means:
-            self._means[result[2]].advance()
+            self._means[number].advance()
         self._seconds_waited += flight.waited_seconds
         self._seconds_in_flight += flight.seconds
         return mean
