@@ -36,6 +36,8 @@ REAL = {
     "streaming_diloco": "strategy.period=6 strategy.delay=2 strategy.fragments=2",
     "co2": "strategy.period=4 optimizer.name=muon",
     "overlap_local_sgd": "strategy.period=4",
+    "thin_link": "strategy.period=4",
+    "thin_link-isotropic": "strategy.isotropic=true strategy.outer_momentum=0.5 strategy.compressor.name=low_bit",
     "dpsgd": "optimizer.name=adamw schedule.name=wsd",
     "quasi_global_momentum": "",
     "gradient_tracking": "",
@@ -82,8 +84,8 @@ def same(request):
         if request.config.getoption("--record-weights"):
             record.setdefault(MACHINE, {})[key] = digest
             RECORD.write_text(json.dumps(record, indent=1, sort_keys=True) + "\n")
-        elif MACHINE not in record:
-            pytest.skip(f"nothing is recorded for {MACHINE}: see the top of this file")
+        elif key not in record.get(MACHINE, {}):
+            pytest.skip(f"{key} is not recorded for {MACHINE}: see the top of this file")
         else:
             assert digest == record[MACHINE][key]
 
