@@ -123,6 +123,11 @@ def batches_of(directory, config):
     return seen
 
 
+def summary_of(directory):
+    """On worker 0, which writes it. The others may end before it exists."""
+    return json.loads((directory / "summary.json").read_text()) if os.environ["RANK"] == "0" else None
+
+
 def with_dropout(directory, config, *overrides):
     """A loop that never looks at `should_stop`, with dropout and data from a loader."""
     run = disttrain.Run.from_config(config, [f"run.directory={directory}", "recording.report=false", *overrides])
@@ -137,7 +142,7 @@ def with_dropout(directory, config, *overrides):
             pass
     assert not model.module[2].training, "a part in evaluation mode stays there"
     run.finish()
-    return json.loads((directory / "summary.json").read_text())
+    return summary_of(directory)
 
 
 @pytest.mark.slow
@@ -309,7 +314,7 @@ def squares(directory, config, *overrides, after_step=lambda run: {}, data=None)
             optimizer.zero_grad()
             run.record(loss=0.0, **after_step(run))
     run.finish()
-    return run, json.loads((directory / "summary.json").read_text()), module
+    return run, summary_of(directory), module
 
 
 SGD = "optimizer: {name: sgd, lr: 0.1}\nrecording: {log_every: 5, report: false}\n"
@@ -551,7 +556,7 @@ def run_example(directory, killed_at=None):
     with patch.object(disttrain.Run, "record", record, create=True), pytest.raises(SystemExit) as end:
         runpy.run_path(str(EXAMPLES / "lstm.py"), run_name="__main__")
     assert end.value.code == 0
-    return json.loads((directory / "summary.json").read_text())
+    return summary_of(directory)
 
 
 @pytest.mark.slow

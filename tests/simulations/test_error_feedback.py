@@ -133,7 +133,7 @@ def test_a_spent_budget_leaves_out_what_was_not_made_and_says_so(tmp_path):
 
 
 def test_what_was_kept_is_read_again(tmp_path):
-    made = [LargerStep("class", 1.0, 2.0, math.inf, 3.0, 3.0)]
+    made = [LargerStep("class", 1.0, 2.0, math.inf, 3.0)]
     assert error_feedback.kept(tmp_path / "steps.json", LargerStep, lambda: made) == made
     assert error_feedback.kept(tmp_path / "steps.json", LargerStep, list) == made
 

@@ -20,6 +20,7 @@ from disttrain.parameters import lay_out
 from disttrain.strategies import OneByteConfig, one_byte
 from disttrain.strategies.attach import attach
 from disttrain.worlds import StackedWorld
+from tests.sockets import bytes_sent
 
 STEPS = 1000
 
@@ -62,6 +63,25 @@ def test_four_workers_send_a_byte_in_each_step_and_stay_equal(workers):
 
 
 @pytest.mark.parametrize("schedule", [None, lambda update: 1 / (1 + update)], ids=["constant", "falling"])
+def sent_by_the_kernels_count(world):
+    """Bytes of 500 steps, and of 500 messages of 101 bytes, which have the same headers."""
+    worker, counts = Worker(world), []
+    for send in (lambda: worker.train(0, 1), lambda: world.gather(torch.zeros(1, 101, dtype=torch.uint8))):
+        send()
+        before = bytes_sent()
+        for _ in range(500):
+            send()
+        counts.append(bytes_sent() - before)
+    send()  # a worker that ended would take its peer's connection along
+    return counts
+
+
+@pytest.mark.slow
+def test_the_kernel_counts_one_byte_for_a_step_besides_headers(workers):
+    for steps, messages in workers(2, sent_by_the_kernels_count):
+        assert round((messages - steps) / 500) == 100
+
+
 def test_a_resumed_worker_goes_on_bitwise(schedule):
     whole, saved, resumed = (Worker(StackedWorld(1), schedule=schedule) for _ in range(3))
     whole.train(0, 30)

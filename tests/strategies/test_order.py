@@ -82,5 +82,6 @@ def test_two_workers(workers):
 
 
 @pytest.mark.slow
-def test_four_workers_over_many_steps(workers):
-    check(workers(4, messages, 200, EVERY + GROUPS, timeout=600))
+@pytest.mark.parametrize(("size", "cases"), [(2, EVERY), (4, EVERY + GROUPS)], ids=["2", "4"])
+def test_many_steps(workers, size, cases):
+    check(workers(size, messages, 200, cases, timeout=600))

@@ -100,6 +100,18 @@ def test_one_dies_one_joins_one_freezes_and_all_agree_after_every_step(elastic, 
 
 
 @pytest.mark.slow
+def test_a_fourth_worker_joins_under_one_byte_and_all_are_equal_after_1000_steps(elastic, config, tmp_path):
+    run = elastic(3, with_a_diary, config, tmp_path / "run", 0.01, *STRATEGIES["one_byte"], "training.steps=1000")
+    records = tmp_path / "run" / "metrics.jsonl"
+    run.wait_until(lambda: records.exists() and '"step": 400,' in records.read_text())
+    run.join()
+    diaries = run.results()
+    assert diaries.keys() == {0, 1, 2, 3}, run.accounts()
+    assert 400 <= min(diaries[3]) < 900
+    assert len({diary[1000] for diary in diaries.values()}) == 1
+
+
+@pytest.mark.slow
 def test_gossip_that_one_worker_has_begun_mixes_the_models_of_two_and_goes_on_without_the_first(elastic, config, tmp_path):
     run = elastic(1, with_a_diary, config, tmp_path / "run", 0.02, *STRATEGIES["dpsgd"], "training.steps=600")
     run.wait_until(lambda: run.point.began)
