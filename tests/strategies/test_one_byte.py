@@ -62,7 +62,6 @@ def test_four_workers_send_a_byte_in_each_step_and_stay_equal(workers):
         assert last < 0.7 * first
 
 
-@pytest.mark.parametrize("schedule", [None, lambda update: 1 / (1 + update)], ids=["constant", "falling"])
 def sent_by_the_kernels_count(world):
     """Bytes of 500 steps, and of 500 messages of 101 bytes, which have the same headers."""
     worker, counts = Worker(world), []
@@ -82,6 +81,7 @@ def test_the_kernel_counts_one_byte_for_a_step_besides_headers(workers):
         assert round((messages - steps) / 500) == 100
 
 
+@pytest.mark.parametrize("schedule", [None, lambda update: 1 / (1 + update)], ids=["constant", "falling"])
 def test_a_resumed_worker_goes_on_bitwise(schedule):
     whole, saved, resumed = (Worker(StackedWorld(1), schedule=schedule) for _ in range(3))
     whole.train(0, 30)

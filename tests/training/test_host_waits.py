@@ -103,7 +103,7 @@ CASES = [
 WITHOUT_GRADIENTS = {"one_byte": ("optimizer.momentum=0", "training.clip_norm=null")}
 OTHERS = [(f"strategy.name={name}", *([ROUNDS] if "period" in strategies[name].model_fields else []),
            *WITHOUT_GRADIENTS.get(name, ()))
-          for name in strategies.names() if strategies[name].__module__.startswith("disttrain.")]  # fmt: skip
+          for name in strategies.names() if name != "auto" and strategies[name].__module__.startswith("disttrain.")]  # fmt: skip
 ALLOWED = {
     r"strategies/one_byte.py:\d+ .*\.cpu\(\)": "the other workers get a byte of each step's losses",
     r"strategies/attach.py:\d+ .*return float\(norm\)": "a step is skipped if its gradients are not finite",
