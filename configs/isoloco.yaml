@@ -1,4 +1,5 @@
-# thin_link for AdamW: the outer step makes the singular values of each mean delta equal, which wins back loss.
+# thin_link for language models with AdamW: the outer step makes the singular values of each mean delta equal.
+# For other models, compare it with plain thin_link: so long a step can oscillate.
 model: {name: plm, width: 128, layers: 4, heads: 4}
 data: {name: python_source, sequence_length: 128}
 optimizer: {name: adamw, lr: 4e-3}

@@ -1,7 +1,5 @@
 """disttrain: data-parallel PyTorch training over slow, uneven or unreliable networks."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 

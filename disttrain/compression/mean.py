@@ -162,8 +162,7 @@ class CompressedMean:
 
     def average(self, lane: World, units: Sequence[Unit], vectors: Sequence[Tensor]) -> tuple[list[Tensor], Tensor]:
         """The same without compression: plain means, from which the feedback's states begin."""
-        own = [x[None] for x in vectors]
-        proposals = [Proposal(unit, x, *self.memory.stacked([unit])) for unit, x in zip(units, own, strict=True)]
+        proposals = [Proposal(unit, x[None], *self.memory.stacked([unit])) for unit, x in zip(units, vectors, strict=True)]
         exchanged = AllReduce().run(lane, proposals)
         for proposal, result in zip(proposals, exchanged, strict=True):
             self.memory.keep(proposal.unit)  # the exchange's own states

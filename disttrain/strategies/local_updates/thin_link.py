@@ -66,6 +66,11 @@ class ThinLink(LocalUpdates):
             self.outer = OuterStep()  # the others are no rounds, and get no momentum
 
     @property
+    def warning(self) -> str:
+        most = 2 * (1 + self.outer.momentum) / (1 + 2 * self.outer.momentum)  # Nesterov's limit, if workers reach their minimum
+        return f"outer_lr above {most:.2f} oscillates if the model converges within a round" if self.outer.lr > most else ""
+
+    @property
     def local(self) -> dict[str, Tensor]:
         return super().local | {"sent": self.sent}
 

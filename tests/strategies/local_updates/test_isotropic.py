@@ -41,3 +41,13 @@ def test_the_anchor_makes_nesterov_steps_and_workers_keep_their_own_progress(del
         expected.grad = torch.cat([isotropic(mean[:32].view(4, 8)).flatten(), mean[32:]])
         outer.step()
     torch.testing.assert_close(strategy.finish()[0], expected)
+
+
+@pytest.mark.parametrize(("lr", "momentum"), [(1.0, 0.0), (2.1, 0.0), (1.4, 0.5), (1.6, 0.5), (1.3, 0.8), (1.8, 0.8)])
+def test_there_is_a_warning_exactly_if_workers_that_reach_the_minimum_drive_the_anchor_away(lr, momentum):
+    strategy = ThinLinkConfig(period=2, delay=1, compressor=Identity(), outer_lr=lr, outer_momentum=momentum).build()
+    strategy.begin(torch.ones(2, 16), lay_out([("vector", torch.empty(16))], alignment=16), StackedWorld(2))
+    for _ in range(60):
+        strategy.x.zero_()
+        strategy.after_step()
+    assert bool(strategy.warning) == bool(strategy.anchor.abs().max() > 1)
