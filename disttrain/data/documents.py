@@ -83,10 +83,10 @@ def held_out(names: Sequence[str], validation_ratio: float) -> list[bool]:
 
     The exception: if one side would be empty, the name whose hash is nearest to the boundary changes sides.
     """
-    hashes = [hashlib.sha256(name.encode("utf-8", "surrogateescape")).digest()[:8] for name in names]
-    count = sum(int.from_bytes(each) / 2**64 < validation_ratio for each in hashes)
-    chosen = set(sorted(range(len(names)), key=hashes.__getitem__)[: min(max(count, 1), len(names) - 1)])
-    return [index in chosen for index in range(len(names))]
+    hashes = {name: hashlib.sha256(name.encode("utf-8", "surrogateescape")).digest()[:8] for name in names}
+    count = sum(int.from_bytes(each) / 2**64 < validation_ratio for each in hashes.values())
+    chosen = set(sorted(hashes, key=hashes.__getitem__)[: min(max(count, 1), len(hashes) - 1)])
+    return [name in chosen if chosen else index == 0 for index, name in enumerate(names)]  # all names may be the same
 
 
 BYTES = "bytes"

@@ -17,6 +17,12 @@ def split(names, ratio):
 
 
 @given(names, ratios)
+def test_a_name_that_comes_twice_is_on_one_side(names, ratio):
+    assert held_out(2 * names, ratio) == 2 * held_out(names, ratio)
+    assert held_out(2 * names[:1], ratio) == [True, False], "unless it is the only one"
+
+
+@given(names, ratios)
 def test_a_split_has_two_sides(names, ratio):
     assert all(split(names, ratio))
 
