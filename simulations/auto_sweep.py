@@ -65,7 +65,7 @@ def compare(width: int, steps: int, seeds: int) -> list[float]:
     links = [Link(parse_bit_rate(each), measured=False) for each in LINKS]
     situations = [Situation(vectors.x, vectors.layout, WORKERS, COMPUTE_SECONDS, link) for link in links]
     chosen = [choose(forecasts(each, steps), COMPUTE_SECONDS) for each in situations]
-    swept = [[forecast(in_time(each, situation), situation) for each in SWEEP] for situation in situations]
+    swept = [[in_time(forecast(each, situation), situation) for each in SWEEP] for situation in situations]
     factors = steps_needed(width, steps, seeds, {str(each): each.strategy for each in sum(swept, chosen)})
     behind = []
     for bandwidth, choice, among in zip(LINKS, chosen, swept, strict=True):

@@ -52,6 +52,8 @@ class Forecast(NamedTuple):
     step_seconds: float
     waiting: float
     """The share of the time in which a worker waits for the others."""
+    link_seconds: float
+    """The time for which the link is busy, per step."""
     wire_bytes: float
     memory_bytes: int
     """The strategy's state, and what an exchange needs for a time."""
@@ -96,14 +98,15 @@ def forecast(config: StrategyConfig, situation: Situation, behind_ddp: float | N
     compute = situation.compute_seconds + rehearsal.own_seconds
     seconds = rehearsal.step_seconds(compute, situation.link)
     memory = rehearsal.state_bytes + round(strategy.temporary_copies * x.nbytes)
-    return Forecast(config, seconds, max(0.0, 1 - compute / seconds), rehearsal.wire_bytes, memory, behind_ddp)
+    waiting, busy = max(0.0, 1 - compute / seconds), rehearsal.link_seconds(situation.link)
+    return Forecast(config, seconds, waiting, busy, rehearsal.wire_bytes, memory, behind_ddp)
 
 
 def forecasts(situation: Situation, steps: int) -> list[Forecast]:
     """Returns what the strategies cost whose loss was measured, for a run of that length; ddp is the first."""
     fitting = {_shortened(config, steps): loss for config, loss in BEHIND_DDP.items()}
     others = situation.num_workers - 1
-    return [forecast(in_time(config, situation), situation, others * loss) for config, loss in fitting.items()]
+    return [in_time(forecast(config, situation, others * loss), situation) for config, loss in fitting.items()]
 
 
 def _shortened(config: StrategyConfig, steps: int) -> StrategyConfig:
@@ -112,13 +115,12 @@ def _shortened(config: StrategyConfig, steps: int) -> StrategyConfig:
     return config.model_copy(update={"period": steps, "delay": min(config.delay, steps)})
 
 
-def in_time(config: StrategyConfig, situation: Situation) -> StrategyConfig:
-    """Gives an exchange as many steps to arrive as the link needs."""
-    if not isinstance(config, ThinLinkConfig):
-        return config
-    rehearsal = rehearse(config.build(), situation.x.clone(), situation.layout, situation.num_workers)
-    needed = 1 + math.ceil(LEEWAY * config.period * rehearsal.link_seconds(situation.link) / situation.compute_seconds)
-    return config.model_copy(update={"delay": min(config.period, max(config.delay, needed))})
+def in_time(first: Forecast, situation: Situation) -> Forecast:
+    """Returns the forecast for a strategy whose exchanges get as many steps to arrive as the link needs."""
+    if not isinstance(config := first.strategy, ThinLinkConfig):
+        return first
+    delay = min(config.period, 1 + math.ceil(LEEWAY * config.period * first.link_seconds / situation.compute_seconds))
+    return first if delay <= config.delay else forecast(config.model_copy(update={"delay": delay}), situation, first.behind_ddp)
 
 
 def choose(among: Sequence[Forecast], compute_seconds: float) -> Forecast:
