@@ -147,6 +147,8 @@ def train(command: Sequence[str], folder: Path, config: RunConfig, workers: int,
     point, address = serve(listen, workers, least, dump(config.model_copy(update={"run": RunFolderConfig(name=config.run.name)})))
     print(f"run folder {folder}", flush=True)
     say_how_to_join(address)
+    if listen.startswith(("127.", "localhost")):
+        print("disttrain: only this host can join; for others, start with --listen and this host's address", file=sys.stderr)
     crew = Crew(command, folder, address, workers, range(workers), restarts)
 
     def watch(codes: dict[int, int]) -> Ending | None:

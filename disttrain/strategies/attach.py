@@ -30,6 +30,7 @@ from disttrain.worlds.world import World
 
 followed: WeakSet[Optimizer] = WeakSet()
 """The optimizers that a strategy follows now."""
+WARM_UP_STEPS = 12
 
 
 class PassesMissing(UserError):
@@ -56,6 +57,8 @@ class Attachment:
     """
 
     optimizer: Optimizer
+    fresh_steps: int | None = None
+    """How often a newcomer's optimizer has seen gradients. It begins without moments, so its learning rate is warmed up."""
 
     def __init__(
         self,
@@ -302,9 +305,14 @@ class Attachment:
                             "prepare() returned, not your own, and run the last backward pass outside no_sync()")  # fmt: skip
 
     def _set_rates(self) -> None:
-        if self._multiplier is not None:
-            for group, peak in zip(self.optimizer.param_groups, self._peaks, strict=True):
-                group["lr"] = peak * self._multiplier(self.counts.updates)
+        if self._multiplier is None and self.fresh_steps is None:
+            return
+        share = self._multiplier(self.counts.updates) if self._multiplier else 1.0
+        if self.fresh_steps is not None and self.gradient_norm > 0:
+            self.fresh_steps += 1
+            share *= min(1.0, self.fresh_steps / WARM_UP_STEPS)
+        for group, peak in zip(self.optimizer.param_groups, self._peaks, strict=True):
+            group["lr"] = peak * share
 
     def _clip(self, parameters: list[Tensor]) -> float:
         gradients: list[Any] = [p.grad for p in parameters]

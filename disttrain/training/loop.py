@@ -194,14 +194,14 @@ def validate(session: Session, dataset: Dataset, objective: Objective) -> dict[s
     """The means of the objective's measurements, such as ``validation_loss``, over the first validation batches.
 
     The model is the one that the strategy would export now. If all workers hold the same model, each takes its share of every
-    batch, unless there are fewer samples than workers. Otherwise each evaluates its own model on all samples.
+    batch, if it can be divided evenly among them. Otherwise each evaluates its own model on all samples.
     """
     training, world = session.config.training, session.world
     batch_size = min(training.batch_size, len(dataset) - len(dataset) % world.size) or len(dataset)
     batches = min(training.validation_batches, len(dataset) // batch_size)
     own = torch.arange(batches * batch_size).split(batch_size)
-    if batch_size % world.size == 0 and (session.strategy.replicated or session.strategy.one_result):
-        members = world.members
+    members = world.members
+    if batch_size % len(members) == 0 and (session.strategy.replicated or session.strategy.one_result):
         own = [indices.chunk(len(members))[members.index(world.rank)] for indices in own]
     with session.evaluating() as module, training.autocast(session.device.type):
         measured = objective.evaluate_all(module, (_to(session.device, dataset.batch(indices)) for indices in own))

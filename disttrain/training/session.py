@@ -177,7 +177,7 @@ class Session:
         self._start_counting()
         self._agreement.until_next = until_next
         self._agreement.restart(self.step)
-        self._saving.not_until = self.step
+        self._saving.not_until, self.attached.fresh_steps = self.step, 0
         guided = world.membership.guided
         size = readable_bytes(guided.bytes)
         print(f"disttrain: worker {world.rank} has joined at step {self.step}, with worker {guided.guide}'s state ({size})")

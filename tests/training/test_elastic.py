@@ -6,6 +6,7 @@ import time
 from pathlib import Path
 
 import pytest
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from disttrain.config import load_config
 from disttrain.parameters import sha256_of
@@ -59,6 +60,19 @@ def with_a_diary(config, directory, seconds, *overrides):
     session.strategy.after_step = noting_after_step
     fit(session)
     return diary
+
+
+def learning_rates(config, directory, *overrides):
+    """Train slowly; the learning rate of each step in which this worker had gradients."""
+    rates = []
+
+    def note(optimizer, *_):
+        if optimizer.param_groups[0]["params"][0].grad is not None:
+            rates.append(optimizer.param_groups[0]["lr"])
+
+    register_optimizer_step_post_hook(note)
+    with_a_diary(config, directory, 0.02, *overrides)
+    return rates
 
 
 def summary_of(folder):
@@ -139,3 +153,14 @@ def test_a_stopped_run_goes_on_with_any_number_of_workers(elastic, config, tmp_p
     if workers == 3:
         straight = elastic(3, with_a_diary, config, tmp_path / "straight", 0.0, *settings)
         assert straight.results()[0][200] == diaries[0][200]
+
+
+def test_a_newcomer_warms_up_its_learning_rate_and_validates_although_the_batch_has_no_share_for_it(elastic, config, tmp_path):
+    settings = ["training.batch_size=4", "training.steps=300", "schedule={name: constant, warmup_ratio: 0}", "optimizer.lr=0.012"]
+    run = elastic(2, learning_rates, config, tmp_path / "run", *settings)
+    run.wait_until(lambda: run.point.began)
+    run.join()
+    rates = run.results()
+    assert rates.keys() == {0, 1, 2}, run.accounts()
+    assert set(rates[0]) == {0.012}
+    assert rates[2][:14] == pytest.approx([0.001 * min(step, 12) for step in range(1, 15)])
