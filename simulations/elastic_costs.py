@@ -2,28 +2,22 @@
 
     python simulations/elastic_costs.py [--megabytes 3] [--workers 4]
     python simulations/elastic_costs.py --training local_sgd [--pairs 20] [optimizer.name=adamw ...]
-    sudo python simulations/elastic_costs.py --joining 5mbit
 
 Processes on this host average a vector, again and again. Prints the median time of an exchange, and that of the one in which a
-worker dies: the time until the others know, connect anew, and have repeated it.
+worker dies. That time has three parts: until the others know, until they have connected anew, and until they have repeated it.
 
 With ``--training``, two processes train the quickstart's PLM twice at a time: in an ordinary run and in an elastic one. They make
 some steps of the one, then as many of the other. Prints the quotients of their times, one for each pair.
-
-With ``--joining``, three workers on emulated links of that bandwidth exchange a bit for each of 800,000 parameters after every
-16 steps, and have the time of 8 steps for it. Their steps only sleep. A fourth worker joins. Prints for how long the others wait
-in a step at most, if it follows them until it has the state, and if it becomes a member at once.
 """
 
 import argparse
 import os
-import subprocess
-import sys
+import signal
 import tempfile
 import time
 from collections.abc import Iterator
 from datetime import timedelta
-from itertools import islice
+from itertools import islice, pairwise
 from pathlib import Path
 from statistics import median, quantiles
 from typing import Any
@@ -34,7 +28,6 @@ import torch.multiprocessing as mp
 
 from disttrain.config import load_config
 from disttrain.data import make_order
-from disttrain.emulation.network import BRIDGE, Network, check_machine, isolated, parse_link
 from disttrain.process.rank_info import RankInfo
 from disttrain.process.shutdown import StopRequest
 from disttrain.training.loop import EmulatedObjective, emulate_compute, steps
@@ -45,7 +38,7 @@ from disttrain.worlds.membership import Membership
 from disttrain.worlds.store import serve_store
 
 ROUNDS, FATAL = 60, 40
-MOMENTS = ("never", "before", "inside", "after")
+MOMENTS = ("never", "before", "inside", "after", "frozen")
 
 
 def work(rank: int, size: int, port: int, numel: int, moment: str, answers: Any) -> None:
@@ -58,9 +51,19 @@ def work(rank: int, size: int, port: int, numel: int, moment: str, answers: Any)
     else:
         world = ElasticWorld(Membership(f"costs@127.0.0.1:{port}", rank, size), timedelta(seconds=60))
     lane, x, seconds, dies = world.lane("costs"), torch.ones(1, numel), [], rank == size - 1
+    marks, parts = list[float](), list[float]()  # of the last exchange that needed a new group
     world.mean(torch.ones(1, 1))
     if isinstance(world, ElasticWorld):
         world.begin()
+        connect = world.membership.connect
+
+        def timed_connect(*arguments: Any) -> Any:
+            begun = time.perf_counter()
+            group = connect(*arguments)
+            marks[:] = begun, time.perf_counter()
+            return group
+
+        world.membership.connect = timed_connect
 
     def job(number: int) -> torch.Tensor:
         mean = lane.mean(x)
@@ -73,13 +76,17 @@ def work(rank: int, size: int, port: int, numel: int, moment: str, answers: Any)
         time.sleep(0.01)
         if (dies, number, moment) == (True, FATAL, "before"):
             os._exit(0)
+        if (dies, number, moment) == (True, FATAL, "frozen"):
+            os.kill(os.getpid(), signal.SIGSTOP)
         start = time.perf_counter()
         lane.start(job, number).take()
         seconds.append(time.perf_counter() - start)
+        if number and marks and marks[0] > start:
+            parts = [later - sooner for sooner, later in pairwise([start, *marks, start + seconds[-1]])]
         if (dies, number, moment) == (True, FATAL, "after"):
             os._exit(0)
     if rank == 0:
-        answers.put(seconds)
+        answers.put((median(seconds), parts))
     time.sleep(0.5)
     os._exit(0)
 
@@ -150,99 +157,20 @@ def compare_trainings(options: argparse.Namespace) -> None:
         print(f"  {middle:.4f} times the {what} of an ordinary one's ({usual:.1f} ms), {more:+.2f} ms; {spread}")
 
 
-PARAMETERS, STEP_SECONDS, PERIOD, DELAY, LAST, JOINS_AT = 800_000, 0.2, 16, 8, 500, 60
-
-
-class Sleeper:
-    """A worker of ``--joining``. Returns from each step how long it has waited in it."""
-
-    def __init__(self, address: str, number: int) -> None:
-        self.world = ElasticWorld(Membership(address, number, 3), timedelta(minutes=5))
-        self.lane, self.payload = self.world.lane("deltas"), torch.zeros(1, PARAMETERS // 8, dtype=torch.uint8)
-        self.steps, self.flight = 0, None
-
-    def step(self, sleeps: bool = True) -> float:
-        self.steps += 1
-        time.sleep(STEP_SECONDS * sleeps)
-        start = time.perf_counter()
-        if self.steps % PERIOD == 0:
-            self.flight = self.lane.start(self.lane.gather, self.payload)
-        elif self.steps % PERIOD == DELAY:
-            self.settle()
-        return time.perf_counter() - start
-
-    def settle(self) -> None:
-        if self.flight is not None:
-            self.flight.take()
-        self.flight = None
-
-    def state(self) -> torch.Tensor:
-        self.settle()
-        return torch.zeros(PARAMETERS)
-
-    def join(self, at_once: bool) -> None:
-        for others, told in self.world.take_over(at_once):
-            self.steps = others if "state" in told else self.steps
-            while self.steps < others:
-                self.step(sleeps=False)
-
-    def live(self) -> list[float]:
-        self.world.begin()
-        waits, guided = [], self.world.membership.guided
-        while self.steps < LAST:
-            start = time.perf_counter()
-            self.world.meet_newcomers(self.steps, self.state, dict)
-            met = time.perf_counter()
-            waits.append(met - start + self.step(sleeps=guided is None or self.steps >= guided.steps))
-        return waits
-
-
-def sleep_through(address: str, number: int, at_once: bool) -> None:
-    worker = Sleeper(address, number)
-    if number == 3:
-        time.sleep(JOINS_AT * STEP_SECONDS)
-        start = time.perf_counter()
-        worker.join(at_once)
-        print(f"  the newcomer is a member after {time.perf_counter() - start:.1f} s", flush=True)
-    waits = worker.live()
-    if number < 3:
-        print(f"  worker {number} waits for {max(waits):.2f} s at most, usually for {1e3 * median(waits):.1f} ms", flush=True)
-    os._exit(0)
-
-
-def compare_joins(bandwidth: str) -> int:
-    network = Network([parse_link(bandwidth)] * 4)
-    for at_once in (False, True):
-        print("it becomes a member at once:" if at_once else "it follows the others until it has the state:", flush=True)
-        point = MeetingPoint(3, BRIDGE, secret="costs")
-        own = [sys.executable, __file__, "--address", f"costs@{BRIDGE}:{point.port}", *["--at-once"] * at_once, "--number"]
-        workers = [subprocess.Popen(network.inside(number, [*own, str(number)])) for number in range(4)]
-        for worker in workers:
-            worker.wait()
-    return 0
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--megabytes", type=float, default=3.0)
     parser.add_argument("--workers", type=int, default=4)
     parser.add_argument("--training", metavar="STRATEGY")
     parser.add_argument("--pairs", type=int, default=20)
-    parser.add_argument("--joining", metavar="BANDWIDTH")
-    for own in ("--address", "--number"):  # of a worker of --joining
-        parser.add_argument(own, help=argparse.SUPPRESS, type=int if own == "--number" else str)
-    parser.add_argument("--at-once", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("settings", nargs="*")
     options = parser.parse_args()
-    if options.address:
-        sleep_through(options.address, options.number, options.at_once)
-    if options.joining:
-        check_machine()
-        sys.exit(isolated(lambda stop: compare_joins(options.joining)))
     if options.training:
         compare_trainings(options)
         return
-    context, size = mp.get_context("spawn"), options.workers
+    context, size = mp.get_context("forkserver"), options.workers
+    context.set_forkserver_preload(["disttrain.training.loop"])
+    print("milliseconds" + "".join(f"{each:>12}" for each in ("usual", "detection", "new group", "repetition", "in all")))
     for moment in ("ordinary", *MOMENTS):
         answers = context.Queue()
         serving: Any = serve_store(one_host=True) if moment == "ordinary" else MeetingPoint(size, secret="costs")
@@ -250,12 +178,10 @@ def main() -> None:
         workers = [context.Process(target=work, args=(rank, *arguments)) for rank in range(size)]
         for worker in workers:
             worker.start()
-        seconds = answers.get()
+        usual, parts = answers.get()
         for worker in workers:
-            worker.join()
-        worst = max(seconds[FATAL : FATAL + 2])
-        death = "" if moment in ("ordinary", "never") else f"; the one with the death {1e3 * worst:6.1f} ms"
-        print(f"a worker dies: {moment:9s} usual exchange {1e3 * median(seconds):6.1f} ms{death}", flush=True)
+            worker.kill()
+        print(f"{moment:12}" + "".join(f"{1e3 * each:12.0f}" for each in (usual, *parts, sum(parts)) if each), flush=True)
 
 
 if __name__ == "__main__":

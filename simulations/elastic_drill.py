@@ -17,7 +17,6 @@ import json
 import os
 import random
 import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -27,6 +26,7 @@ from collections import defaultdict
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
+from typing import Any
 
 from disttrain.emulation.network import Network, check_machine, isolated, parse_link
 from disttrain.process.shutdown import StopRequest
@@ -35,8 +35,8 @@ ROOT = Path(__file__).parents[1]
 HOSTS, LEAST = 5, 3
 DISTTRAIN = [sys.executable, "-m", "disttrain.cli"]
 SETTINGS = [
-    "imports=[elastic_diary]", "strategy.name=thin_link_with_diary", "optimizer.name=muon", "training.batch_size=1",
-    "training.validate_every=0", "recording.report=false", "launch.threads=1",
+    "imports=[elastic_diary]", "strategy.name=thin_link", "optimizer.name=muon", "training.batch_size=1",
+    "training.validate_every=0", "training.validation_batches=300", "recording.report=false", "launch.threads=1",
 ]  # fmt: skip
 
 
@@ -66,6 +66,7 @@ class Drill:
         self.network = Network([parse_link(options.bandwidth)] * HOSTS)
         self.hosts, self.started, self.events = dict[int, Host](), 0, list[tuple[float, str]]()
         self.without_worker = list[Host]()  # after a freeze: such a host may still serve the run
+        self.failed = list[str]()
 
     def start(self, place: int, command: list[str]) -> None:
         self.hosts[place] = Host(self.network, place, self.folder / f"host{self.started}", [*DISTTRAIN, *command])
@@ -76,22 +77,34 @@ class Drill:
         addresses = [re.findall(r"disttrain join (\S+)", host.output.read_text()) for host in hosts]
         self.start(place, ["join", next(each[-1] for each in addresses if each)])
 
-    def run(self) -> None:
+    def begin(self, hosts: int) -> None:
         config = str(ROOT / "configs/quickstart.yaml")
         settings = [*SETTINGS, *self.options.settings, f"training.steps={self.options.steps}"]
         self.start(0, ["train", config, "--elastic", "--listen", "10.77.0.1:4242", "--min-workers", "2", *settings])
         while "disttrain join" not in self.hosts[0].output.read_text():
             self.check_and_wait()
-        for place in range(1, HOSTS):
+        for place in range(1, hosts):
             self.join(place)
+
+    def run(self) -> None:
+        self.begin(HOSTS)
         for number in range(self.options.events):
             self.wait_for((number + 1) * self.options.steps / (self.options.events + 1))
             self.event()
+        self.finish()
+
+    def finish(self) -> None:
         for host in self.hosts.values():
-            host.launcher.wait()
+            if host.launcher.wait() or "Traceback" in host.output.read_text():
+                self.failed.append(str(host.output))
+
+    def latest(self) -> dict[str, Any]:
+        """Returns the newest entry of the worker that is furthest. Parsing whole diaries would take time from the workers."""
+        lines = [line for path in self.folder.glob("*.jsonl") for line in path.read_bytes().rsplit(b"\n", 2)[-2:-1]]
+        return max(map(json.loads, lines), key=lambda entry: entry["step"], default={"step": 0, "members": []})
 
     def wait_for(self, step: float) -> None:
-        while not (diaries := self.diaries()) or max(diary[-1]["step"] for diary in diaries.values()) < step:
+        while self.latest()["step"] < step:
             self.check_and_wait()
 
     def check_and_wait(self) -> None:
@@ -133,7 +146,7 @@ class Drill:
                 (later["time"] - sooner["time"] - usual, later["waited"] - sooner["waited"])
                 for diary in diaries.values()
                 for sooner, later in pairwise(diary)
-                if began < later["time"] <= end <= diary[-1]["time"]  # of those who were not lost
+                if sooner["trains"] and began < later["time"] <= end
             ]
             pauses[kind].append(max((pause for pause, _ in steps), default=0.0))
             waits[kind].append(max((waited for _, waited in steps), default=0.0))
@@ -141,17 +154,20 @@ class Drill:
         for diary in diaries.values():
             for entry in diary:
                 anchors[entry["step"]].add(entry["anchor"])
+        trained = sum(entry["trains"] for diary in diaries.values() for entry in diary)
         summary = json.loads(next(self.folder.glob("*/summary.json")).read_text())
         return {
             "events": len(self.events),
             "seconds of a step": round(usual, 3),
+            "seconds of a round": round(usual * self.latest()["period"], 2),
             "longest pause, by event": {kind: round(max(each), 2) for kind, each in pauses.items()},
             "median pause, by event": {kind: round(median(each), 2) for kind, each in pauses.items()},
             "longest wait for an exchange, by event": {kind: round(max(each), 2) for kind, each in waits.items()},
             "median wait for an exchange, by event": {kind: round(median(each), 2) for kind, each in waits.items()},
             "steps": len(anchors),
             "steps with different anchors": sum(len(each) > 1 for each in anchors.values()),
-            "mean number of workers": round(sum(map(len, diaries.values())) / len(anchors), 2),
+            "mean number of workers": round(trained / len(anchors), 2),
+            "hosts that failed by themselves": self.failed,
             "validation loss": summary["validation_loss"],
         }
 
@@ -171,8 +187,8 @@ def main() -> None:
         drill = Drill(options, Path(tempfile.mkdtemp(prefix="elastic-")))
         drill.run()
         print(json.dumps(drill.report(), indent=1))
-        shutil.rmtree(drill.folder)
-        return 0
+        print(f"the hosts' output is in {drill.folder}", flush=True)
+        return int(bool(drill.failed))
 
     sys.exit(isolated(work))
 
