@@ -66,7 +66,6 @@ class Drill:
         self.network = Network([parse_link(options.bandwidth)] * HOSTS)
         self.hosts, self.started, self.events = dict[int, Host](), 0, list[tuple[float, str]]()
         self.without_worker = list[Host]()  # after a freeze: such a host may still serve the run
-        self.failed = list[str]()
 
     def start(self, place: int, command: list[str]) -> None:
         self.hosts[place] = Host(self.network, place, self.folder / f"host{self.started}", [*DISTTRAIN, *command])
@@ -95,8 +94,14 @@ class Drill:
 
     def finish(self) -> None:
         for host in self.hosts.values():
-            if host.launcher.wait() or "Traceback" in host.output.read_text():
-                self.failed.append(str(host.output))
+            host.launcher.wait()
+
+    @property
+    def failed(self) -> list[str]:
+        """What workers have said that failed by themselves, and the output of hosts that were to finish and have not."""
+        reasons = [line for path in self.folder.glob("*.txt") for line in re.findall(r".* is lost: .*", path.read_text())]
+        unfinished = [str(host.output) for host in self.hosts.values() if host.launcher.returncode]
+        return [reason for reason in reasons if "SIGKILL" not in reason] + unfinished
 
     def latest(self) -> dict[str, Any]:
         """Returns the newest entry of the worker that is furthest. Parsing whole diaries would take time from the workers."""
@@ -167,7 +172,7 @@ class Drill:
             "steps": len(anchors),
             "steps with different anchors": sum(len(each) > 1 for each in anchors.values()),
             "mean number of workers": round(trained / len(anchors), 2),
-            "hosts that failed by themselves": self.failed,
+            "failures": self.failed,
             "validation loss": summary["validation_loss"],
         }
 

@@ -227,11 +227,15 @@ def newest_agreed(store: CheckpointStore, world: World, report: Callable[[str], 
     return None
 
 
-def refuse_other_run(old: dict[str, Any], new: dict[str, Any], strategy: StrategyConfig) -> list[tuple[str, Any, Any]]:
+def refuse_other_run(
+    old: dict[str, Any], new: dict[str, Any], strategy: StrategyConfig, elastic: bool = False
+) -> list[tuple[str, Any, Any]]:
     """Returns the differences between the checkpoint's settings and the present ones. Refuses those that a user may not make."""
     changed = difference(old, new)
     essential = ["model", "data", "partition", "objective", *(f"strategy.{key}" for key in strategy.state_depends_on)]
     essential += [f"{section}.{key}" for section, keys in ESSENTIAL.items() for key in keys]
+    if elastic:
+        essential.remove("training.batch_size")  # which must fit the new number of workers
     wrong = [each for each in changed if _is_in(each[0], essential)]
     renamed = [key.removesuffix(".name") for key, _, _ in wrong if key.endswith(".name")]  # other settings follow from the name
     wrong = [each for each in wrong if each[0].endswith(".name") or not _is_in(each[0], renamed)]

@@ -45,9 +45,9 @@ def serve(listen: str, workers: int, least: int, config: str) -> tuple[MeetingPo
     host, _, port = listen.partition(":")
     if port and not port.isdecimal():
         raise UserError(f"--listen must be an address of this host, such as 10.0.0.1 or 10.0.0.1:4242, got {listen!r}")
-    secret = secrets.token_hex(8)
+    secret, run = secrets.token_hex(8), {"config": config, "founders": workers, "least": least}
     try:
-        point = MeetingPoint(workers, host, int(port or 0), secret, least, {"run": {"config": config, "founders": workers}})
+        point = MeetingPoint(workers, host, int(port or 0), secret, least, {"run": run})
     except OSError as error:
         raise UserError(f"--listen {listen}: this host cannot listen there: {error.strerror or error}") from None
     return point, f"{secret}@{host}:{point.port}"
@@ -169,9 +169,9 @@ def next_point(address: str, run: dict[str, Any]) -> tuple[MeetingPoint, str]:
         host = line.getsockname()[0]
     secret, port = address.rpartition("@")[0], int(address.rpartition(":")[2])
     try:
-        point = MeetingPoint(0, host, port, secret, values={"run": run}, stands_by=True)
+        point = MeetingPoint(0, host, port, secret, run["least"], {"run": run}, stands_by=True)
     except OSError:  # the first host is this one
-        point = MeetingPoint(0, host, secret=secret, values={"run": run}, stands_by=True)
+        point = MeetingPoint(0, host, 0, secret, run["least"], {"run": run}, stands_by=True)
     return point, f"{host}:{point.port}"
 
 

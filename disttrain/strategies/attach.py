@@ -57,8 +57,8 @@ class Attachment:
     """
 
     optimizer: Optimizer
-    fresh_steps: int | None = None
-    """How often a newcomer's optimizer has seen gradients. It begins without moments, so its learning rate is warmed up."""
+    fresh_steps = WARM_UP_STEPS
+    """Steps of a warm-up of the learning rate so far. A newcomer sets it to 0, because its optimizer has no moments yet."""
 
     def __init__(
         self,
@@ -72,7 +72,7 @@ class Attachment:
         self.passes, self.passes_made, self.completes = 1, 0, True
         self._multiplier: Callable[[int], float] | None = None
         self._clip_norm: float | None = None
-        self._ends = ExitStack()
+        self._ends, self._stepping = ExitStack(), ExitStack()
         self._ends.callback(module.register_state_dict_post_hook(_give_own_memory).remove)
         if ddp is not None and strategy.reduces_gradients:
             assert flat is not None
@@ -279,14 +279,13 @@ class Attachment:
             self.counts.consecutive_skips += 1
             for parameter in parameters:  # no optimizer moves a parameter that has no gradient
                 parameter.grad = None
-        self._stepping = traffic.during("optimizer", type(self.optimizer).__name__)
-        self._stepping.__enter__()
+        self._stepping.enter_context(traffic.during("optimizer", type(self.optimizer).__name__))
         self._start = time.perf_counter() - traffic.exposed_seconds  # workers that share the work wait for each other
 
     def _after_step(self, *_: Any) -> None:
         traffic = self.strategy.world.traffic
         self.seconds += time.perf_counter() - traffic.exposed_seconds - self._start
-        self._stepping.__exit__(None, None, None)
+        self._stepping.close()
         if self._proceeds:
             with torch.no_grad(), self.live(), traffic.during("strategy", "after the step"):
                 self.strategy.after_step()
@@ -305,12 +304,16 @@ class Attachment:
                             "prepare() returned, not your own, and run the last backward pass outside no_sync()")  # fmt: skip
 
     def _set_rates(self) -> None:
-        if self._multiplier is None and self.fresh_steps is None:
-            return
         share = self._multiplier(self.counts.updates) if self._multiplier else 1.0
-        if self.fresh_steps is not None and self.gradient_norm > 0:
+        if self.fresh_steps < WARM_UP_STEPS and self.gradient_norm > 0:
             self.fresh_steps += 1
-            share *= min(1.0, self.fresh_steps / WARM_UP_STEPS)
+            share *= self.fresh_steps / WARM_UP_STEPS
+        if self._multiplier or share != 1:
+            self._scale_rates(share)
+            if not self._multiplier:  # a checkpoint would keep the lower rate for ever
+                self._stepping.callback(self._scale_rates, 1.0)
+
+    def _scale_rates(self, share: float) -> None:
         for group, peak in zip(self.optimizer.param_groups, self._peaks, strict=True):
             group["lr"] = peak * share
 

@@ -235,8 +235,14 @@ def _announce(session: Session, corpus: Corpus, order: Order, objective: Objecti
 
 
 def _own_indices(session: Session, order: Order, step: int) -> Tensor:
-    """The samples of a step. A newcomer takes a founder's place, and samples that this one would see after the run's end."""
-    training, (later, place) = session.config.training, divmod(session.world.rank, session.world.size)
+    """The samples of a step. A newcomer takes a founder's place, and samples that this one would see after the run's end.
+
+    Once a founder is lost, workers move on to the next place in every step, so that its part of the data is still trained on.
+    """
+    training, world = session.config.training, session.world
+    later, place = divmod(world.rank, world.size)
+    if world.elastic and not set(range(world.size)) <= set(world.members):
+        place = (place + step) % world.size
     return order.batch(step + later * training.steps, training.batch_size, torch.tensor([place]))[0]
 
 

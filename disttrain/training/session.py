@@ -68,7 +68,7 @@ class Session:
         planned_end = min(config.training.steps, config.training.stop_after or sys.maxsize)
         self.stopping = Stopping(stop_request, self.folder.path / f".stop-{meeting.token}", self.strategy.lockstep, planned_end)
         self._store = CheckpointStore(self.folder.checkpoints, world.rank, meeting.members, meeting.token, config.checkpoint.keep)
-        if self._store.leads:
+        if self._store.leads and world.rank < world.size:  # a newcomer would remove what others are writing
             self._store.forget_leftovers()
         every, timeout = config.checkpoint.every, config.launch.timeout
         self._saving = Saving(self._store, self.stopping, every, timeout, self._capture, self._warn)
@@ -126,7 +126,7 @@ class Session:
     def _restore(self, step: int) -> None:
         snapshot = self._store.load(step)
         shared, own, steps = snapshot.shared, snapshot.own, self.config.training.steps
-        for key, old, new in refuse_other_run(shared["config"], self._settings, self.config.strategy):
+        for key, old, new in refuse_other_run(shared["config"], self._settings, self.config.strategy, self.world.elastic):
             self.display.say(f"note: {key} is {new} now, was {old}")
         if shared["workers"] != self.world.size and not self.world.elastic:
             refuse_other_number(self.config, self.strategy, shared["workers"], self.world.size)
@@ -230,7 +230,7 @@ class Session:
         self._recorded = step
         self._clock.tokens += tokens * len(self.world.members)
         self._extra |= numbers(metrics)
-        if self._recorder is not None and self._best.beaten_by(self._extra.get(self._best.metric), step):
+        if self._best.beaten_by(self._extra.get(self._best.metric), step) and self._recorder is not None:
             with self.evaluating() as module:
                 export_weights(module, self.folder.best_weights)
         if isinstance(loss, Tensor):
@@ -343,7 +343,7 @@ class Session:
 
     def _log(self) -> None:
         """Writes a record. Every worker takes the loss, so that all reset their means together."""
-        loss = self._agreement.loss.take()
+        loss, extra, self._extra = self._agreement.loss.take(), self._extra, {}
         self._take_over()
         if self._recorder is None:
             return
@@ -360,19 +360,19 @@ class Session:
             "skipped_steps": counts.steps - counts.updates,
             **self._totals(),
             **self._clock.aside,
-            **self._extra,
+            **extra,
             **self._agreement.metrics,
             **self.strategy.metrics,
             **({"compute": "emulated"} if self.emulated else {}),
         }
-        self._extra = {}
         self._recorder.log(record, seconds_left=step_seconds * (self.config.training.steps - self.step))
 
     def _summary(self, module: nn.Module, last: dict[str, Any]) -> dict[str, Any]:
         ddp_wire_bytes = self.step * all_reduce_wire_bytes(4 * num_trainable(module), self.world.size)
+        comparable = self.world.members == list(range(self.world.size))  # DDP has no run whose workers change
         return summary_of(self.completed, self.step, last, module, self.device) | {
-            "workers": self.world.size,
-            "ddp_wire_bytes": ddp_wire_bytes,
+            "workers": len(self.world.members),
+            "ddp_wire_bytes": ddp_wire_bytes if comparable else 0,
             "optimizer": type(self.attached.keeper).__name__,
             "strategy": self.config.strategy.name,
             "compute": "emulated" if self.emulated else "real",

@@ -357,7 +357,8 @@ class ElasticWorld(TorchLane):
                 membership.guided = Guided(membership, membership.guide)
             if membership.guided and (yield from self._follow(membership.guided, at_once)):
                 return
-        raise RuntimeError(LOST_GUIDE.format(membership.guide))
+        if not membership.finished:
+            raise RuntimeError(LOST_GUIDE.format(membership.guide))
 
     def _follow(self, guided: Guided, joins: bool) -> Generator[tuple[int, dict[str, Any]], None, bool]:
         """Asks to become a member as soon as there is nothing more to hear. Returns False if the guide is lost before.

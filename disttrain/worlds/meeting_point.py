@@ -79,6 +79,7 @@ class MeetingPoint:
         self._failures = Counter[str]()  # by lane
         self._taking_part, self._ready = set[int](), dict[int, tuple[int | None, bool]]()
         self._guides = set[int]()  # those that have newcomers to meet
+        self._arrived = set[int]()  # newcomers count towards the least number, for they can only catch up if training goes on
         loop = asyncio.new_event_loop()
         server = loop.run_until_complete(asyncio.start_server(self._serve, address, port, limit=LONGEST_LINE))
         self.port = int(server.sockets[0].getsockname()[1])
@@ -151,8 +152,11 @@ class MeetingPoint:
             is_own = self._places[worker] == place_of(os.getpid())  # the launcher, which is this process, says more about it
             if worker in self._begun and not (is_own or self.stands_by):
                 _say(f"worker {worker} is gone: {reason}")
+            if self.began and 0 < len((self._taking_part | self._arrived) - {worker}) < self._least:
+                _say(f"training waits until --min-workers {self._least} are there again")
         self._lines.pop(worker).close()
         self._taking_part.discard(worker)
+        self._arrived.discard(worker)
         self._ready.pop(worker, None)
         self._guides.discard(worker)
         self._have = {attempt: have for attempt, have in self._have.items() if worker not in attempt[2]}
@@ -194,6 +198,7 @@ class MeetingPoint:
     def _hear_ready(self, writer: StreamWriter, worker: int, joins: bool, guide: int | None = None) -> None:
         """A newcomer needs a guide, or has one. It ``joins`` if it wants to become a member now."""
         self._ready[worker] = guide, joins
+        self._arrived.add(worker)
         self._decide()
 
     def _hear_met(self, writer: StreamWriter, worker: int) -> None:
@@ -234,7 +239,7 @@ class MeetingPoint:
         """
         for attempt, have in list(self._have.items()):
             lane, number, members, _ = attempt
-            if len(have) < len(members) or (self.began and len(self._taking_part | self._ready.keys()) < self._least):
+            if len(have) < len(members) or (self.began and len(self._taking_part | self._arrived) < self._least):
                 continue
             del self._have[attempt]
             newcomers = dict[int, tuple[int, bool]]()

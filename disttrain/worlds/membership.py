@@ -189,11 +189,13 @@ class Membership:
         self.say("set", key=key, value=value)
 
     def get(self, key: str, among: Sequence[int] = ()) -> Any:
-        """Returns what somebody has set, now or later. Raises RuntimeError if one of the workers ``among`` is lost before."""
+        """Returns what somebody has set, now or later. Raises RuntimeError if one of the workers ``among`` is gone before."""
         moves = self._moves
         if key not in self._values:
             self.say("get", key=key)
-        self.wait_for(lambda: key in self._values or self.lost.keys() & set(among) or self._moves != moves)
+        self.wait_for(
+            lambda: key in self._values or self._moves != moves or any(self.finished or each in self.lost for each in among)
+        )
         if key not in self._values:
             raise RuntimeError(f"a worker was lost, or the meeting point, while {sorted(among)} connected")
         return self._values[key]

@@ -2,8 +2,10 @@
 
 import json
 import signal
+import sys
 import time
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from torch.optim.optimizer import register_optimizer_step_post_hook
@@ -63,16 +65,13 @@ def with_a_diary(config, directory, seconds, *overrides):
 
 
 def learning_rates(config, directory, *overrides):
-    """Train slowly; the learning rate of each step in which this worker had gradients."""
-    rates = []
-
-    def note(optimizer, *_):
-        if optimizer.param_groups[0]["params"][0].grad is not None:
-            rates.append(optimizer.param_groups[0]["lr"])
-
-    register_optimizer_step_post_hook(note)
-    with_a_diary(config, directory, 0.02, *overrides)
-    return rates
+    """Train slowly; the learning rate of each step in which this worker had gradients, and the rates between steps."""
+    between = set()
+    register_optimizer_step_post_hook(lambda optimizer, *_: between.add(optimizer.param_groups[0]["lr"]))
+    module = sys.modules["torch.optim.sgd"]
+    with patch.object(module, "sgd", wraps=module.sgd) as sgd:
+        with_a_diary(config, directory, 0.02, *overrides)
+    return [call.kwargs["lr"] for call in sgd.call_args_list if any(each.ndim == 2 for each in call.args[0])], between
 
 
 def summary_of(folder):
@@ -140,12 +139,13 @@ def test_gossip_that_one_worker_has_begun_mixes_the_models_of_two_and_goes_on_wi
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("workers", [3, 2, 4])
+@pytest.mark.parametrize("workers", [3, 2, 5])
 def test_a_stopped_run_goes_on_with_any_number_of_workers(elastic, config, tmp_path, workers):
     settings = STRATEGIES["thin_link"]
     stopped = elastic(3, with_a_diary, config, tmp_path / "run", 0.0, *settings, "training.stop_after=101")
     assert stopped.results().keys() == {0, 1, 2}, stopped.accounts()
-    run = elastic(workers, with_a_diary, config, tmp_path / "run", 0.0, *settings, "training.resume=auto")
+    again = [*settings, "training.resume=auto", f"training.batch_size={16 * workers}"]
+    run = elastic(workers, with_a_diary, config, tmp_path / "run", 0.0, *again)
     diaries = run.results()
     assert diaries.keys() == set(range(workers)), run.accounts()
     assert all((min(diary), max(diary)) == (102, 200) for diary in diaries.values())
@@ -162,5 +162,15 @@ def test_a_newcomer_warms_up_its_learning_rate_and_validates_although_the_batch_
     run.join()
     rates = run.results()
     assert rates.keys() == {0, 1, 2}, run.accounts()
-    assert set(rates[0]) == {0.012}
-    assert rates[2][:14] == pytest.approx([0.001 * min(step, 12) for step in range(1, 15)])
+    assert set(rates[0][0]) == rates[2][1] == {0.012}, "a checkpoint holds the whole rate"
+    assert rates[2][0][:14] == pytest.approx([0.001 * min(step, 12) for step in range(1, 15)])
+    summary = summary_of(tmp_path / "run")
+    assert (summary["workers"], summary["ddp_wire_bytes"]) == (3, 0)
+
+
+def test_the_classes_of_a_lost_worker_are_still_learned(elastic, config, tmp_path):
+    run = elastic(2, with_a_diary, config, tmp_path / "run", 0.01, "partition={name: dirichlet, alpha: 0.001}")
+    run.wait_until(lambda: run.point.began)
+    run.kill(0)
+    assert run.results().keys() == {1}, run.accounts()
+    assert summary_of(tmp_path / "run")["validation_accuracy"] > 0.9

@@ -179,9 +179,31 @@ def test_nothing_counts_while_there_are_too_few():
     assert results[0][1] == [1, *[2] * 149], "it waited with its first exchange"
 
 
+def test_a_newcomer_that_still_follows_ends_the_wait_for_more_workers():
+    def founder(world):
+        world.begin()
+        world.mean(value(world))  # this exchange announces the newcomer, and the next one comes before it is met
+        world.mean(value(world))
+        return rounds(world, 50)
+
+    results = together(1, founder, lambda world: rounds(world, 50), least=2)
+    assert results[0][0] == results[1][0], results
+
+
+@pytest.mark.parametrize("at_once", [True, False])
+def test_a_newcomer_that_comes_with_the_last_exchange_hears_that_the_run_has_ended(at_once):
+    def founder(world):
+        world.begin()
+        world.mean(value(world))
+        world.membership.say("finish")
+
+    assert together(1, founder, lambda world: list(world.take_over(at_once)), least=2) == {0: None, 1: []}
+
+
 def test_the_next_meeting_point_takes_over_and_no_exchange_is_lost_or_made_twice(capsys):
     first, results = MeetingPoint(3, secret="s"), {}
-    second, own = next_point(f"s@127.0.0.1:{first.port}", {})
+    second, own = next_point(f"s@127.0.0.1:{first.port}", {"least": 2})
+    assert second._least == 2
     threading.Thread(target=stand_by, args=(second, f"s@127.0.0.1:{first.port}", own), daemon=True).start()
 
     def live(number):
