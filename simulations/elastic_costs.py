@@ -179,6 +179,8 @@ def main() -> None:
         for worker in workers:
             worker.start()
         usual, parts = answers.get()
+        if isinstance(serving, MeetingPoint):
+            serving.finished = True  # or it would report each worker's end
         for worker in workers:
             worker.kill()
         print(f"{moment:12}" + "".join(f"{1e3 * each:12.0f}" for each in (usual, *parts, sum(parts)) if each), flush=True)

@@ -35,7 +35,7 @@ ROOT = Path(__file__).parents[1]
 HOSTS, LEAST = 5, 3
 DISTTRAIN = [sys.executable, "-m", "disttrain.cli"]
 SETTINGS = [
-    "imports=[elastic_diary]", "strategy.name=thin_link", "optimizer.name=muon", "training.batch_size=1",
+    "imports=[elastic_diary]", "strategy.name=thin_link", "training.batch_size=1",
     "training.validate_every=0", "training.validation_batches=300", "recording.report=false", "launch.threads=1",
 ]  # fmt: skip
 

@@ -17,7 +17,7 @@ from elastic_drill import Drill
 
 from disttrain.emulation.network import check_machine, isolated
 
-SETTINGS = ["launch.emulated_step_time=200ms", "optimizer={name: sgd, lr: 0.01}", "checkpoint.every=0"]
+SETTINGS = ["launch.emulated_step_time=200ms", "optimizer.name=sgd", "optimizer.lr=0.01", "checkpoint.every=0"]
 
 
 def measure(options: argparse.Namespace) -> int:
