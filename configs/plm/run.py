@@ -27,10 +27,13 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 from transformers.utils.logging import disable_progress_bar
 
+from disttrain.config import load_config
 from disttrain.data.documents import held_out
 from disttrain.data.preferences import next_lines, with_shuffled
 from disttrain.data.text import PythonSourceConfig
 from disttrain.recording.output import read_object, readable_bytes, readable_seconds, write_atomically
+from disttrain.recording.weights import load_weights
+from disttrain.simulation.replicas import measure
 
 STAGES = sorted(Path(__file__).parent.glob("*.yaml"))
 LENGTH = 96
@@ -160,10 +163,22 @@ def report(runs: list[Path], prompts: int = 100) -> None:
         good = [f"{sum(map(is_good, each)) / len(each):.0%}" for each in texts]
         print(f"{run.name:<12} {readable_seconds(summary['seconds']):>6} {readable_bytes(summary['wire_bytes']):>16} "
               f"{loss:>7.3f} {accuracy:>9} {good[0]:>13} {good[1]:>8}")  # fmt: skip
+    print(f"\nOf the pairs held out from {runs[3].name}, the last model has {last_accuracy(runs):.1%} in the right order.")
     for number in range(6):
         print(f"\n{asked[number]}\n  true     {true[number]}", end="")
         for run, texts in (runs[0], written[0]), (runs[-1], written[-1]):
             print(f"  {run.name:<8} {texts[0][number].strip()}")
+
+
+def last_accuracy(runs: list[Path]) -> float:
+    """Validates the last model as stage 4 does its own: has the last stage undone what that one has taught?"""
+    config = load_config(runs[3] / "config.yaml").config
+    corpus = config.data.build(config.training.seed)
+    module = config.model.build(corpus.task)
+    config.initialise(module)
+    objective = config.objective.begin(module)
+    load_weights(module, runs[-1])
+    return measure(config.training, corpus.validation, objective, module)["accuracy"]
 
 
 if __name__ == "__main__":
