@@ -235,7 +235,8 @@ class MeetingPoint:
         """Lets every exchange count that all its members have, unless there are too few workers.
 
         Exchanges of all members also say which newcomers come, one group at a time. A guide that meets a newcomer waits for
-        exchanges before the others do. So these must not announce anybody else.
+        exchanges before the others do. So these must not announce anybody else. Nor do exchanges of losses announce anybody:
+        they come in the middle of a round, where the state is larger and has less time to arrive.
         """
         for attempt, have in list(self._have.items()):
             lane, number, members, _ = attempt
@@ -243,7 +244,7 @@ class MeetingPoint:
                 continue
             del self._have[attempt]
             newcomers = dict[int, tuple[int, bool]]()
-            if not self._guides and self._taking_part <= set(members):
+            if lane != "facts" and not self._guides and self._taking_part <= set(members):
                 ready, self._ready = self._ready.items(), {}
                 newcomers = {each: (max(members) if guide is None else guide, joins) for each, (guide, joins) in ready}
                 self._guides = {guide for guide, _ in newcomers.values()} - self.lost.keys()

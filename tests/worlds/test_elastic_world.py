@@ -9,6 +9,8 @@ import torch
 
 from disttrain.component import UserError
 from disttrain.launch.elastic import ask, next_point, stand_by
+from disttrain.strategies import LocalSGDConfig
+from disttrain.strategies.attach import attach
 from disttrain.worlds import ElasticWorld
 from disttrain.worlds.meeting_point import MeetingPoint
 from disttrain.worlds.membership import Membership, connect
@@ -198,6 +200,26 @@ def test_a_newcomer_that_comes_with_the_last_exchange_hears_that_the_run_has_end
         world.membership.say("finish")
 
     assert together(1, founder, lambda world: list(world.take_over(at_once)), least=2) == {0: None, 1: []}
+
+
+def test_newcomers_come_with_an_exchange_of_the_strategy_and_not_with_one_of_losses():
+    def founder(world):
+        world.begin()
+        strategy = LocalSGDConfig().build()
+        attach(torch.nn.Linear(1, 1), strategy, world)
+        world.membership.set("attached", True)
+        world.membership.get("ready")
+        strategy.agree_later(value(world)).take()
+        assert not world.membership.coming
+        strategy.lane.mean(value(world))
+        return list(world.membership.coming)
+
+    def newcomer(world):
+        world.membership.get("attached")
+        world.membership.say("ready", joins=False)
+        world.membership.set("ready", True)
+
+    assert together(1, founder, newcomer) == {0: [1], 1: None}
 
 
 def test_the_next_meeting_point_takes_over_and_no_exchange_is_lost_or_made_twice(capsys):
