@@ -78,7 +78,8 @@ class Drill:
 
     def begin(self, hosts: int) -> None:
         config = str(ROOT / "configs/quickstart.yaml")
-        settings = [*SETTINGS, *self.options.settings, f"training.steps={self.options.steps}"]
+        given = [*SETTINGS, *self.options.settings, f"training.steps={self.options.steps}"]
+        settings = {each.partition("=")[0]: each for each in given}.values()  # the last one for a key
         self.start(0, ["train", config, "--elastic", "--listen", "10.77.0.1:4242", "--min-workers", "2", *settings])
         while "disttrain join" not in self.hosts[0].output.read_text():
             self.check_and_wait()
