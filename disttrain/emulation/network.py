@@ -31,7 +31,7 @@ from disttrain.process.shutdown import FAILED, STOP_SIGNALS, StopRequest, leave,
 from disttrain.worlds.store import serve_store
 
 LEAST = 100_000
-"""The lowest rate in bits per second. Below it, a shaper's bucket would hold seconds of the link's traffic."""
+"""The lowest rate in bits per second. Below it, a shaper's bucket would hold more than a third of a second of traffic."""
 
 
 class Link(NamedTuple):
@@ -89,7 +89,8 @@ loss full. bbr pauses for 0.2 s every 10 s to measure the latency; every fourth 
 it.
 """
 LARGEST_SEGMENT = 65_536
-BUCKET_SECONDS, LEAST_BUCKET = 0.005, 16_384
+BUCKET_SECONDS, USUAL_BUCKET = 0.005, 16_384
+LONGEST_BUCKET_SECONDS, LEAST_BUCKET = 0.03, 4_096
 QUEUE_SECONDS, LEAST_QUEUE = 0.2, 1_000_000
 CLONE_NEWNS, CLONE_NEWPID, CLONE_NEWNET = 0x00020000, 0x20000000, 0x40000000  # flags of unshare(2)
 MS_REC, MS_PRIVATE = 0x4000, 0x40000  # flags of mount(2)
@@ -231,7 +232,7 @@ def bucket_bytes(rate: int) -> int:
     It must be small, or short messages would travel faster than the link. But it must last from one timer interrupt of the shaper
     to the next (5 ms; with 0.5 ms, 1 Gbit/s came out as 0.27 Gbit/s), and hold the largest segment.
     """
-    return max(LEAST_BUCKET, int(rate / 8 * BUCKET_SECONDS))
+    return int(max(LEAST_BUCKET, min(USUAL_BUCKET, rate / 8 * LONGEST_BUCKET_SECONDS), rate / 8 * BUCKET_SECONDS))
 
 
 def segment_bytes(rate: int) -> int:

@@ -44,3 +44,8 @@ def test_the_largest_segment_fits_into_the_bucket_with_the_headers_of_all_its_pa
     segment = segment_bytes(rate)
     packets = -(-segment // (PACKET - HEADERS))
     assert PACKET < segment + packets * HEADERS <= max(bucket_bytes(rate), 65_536 * 1.05)
+
+
+@pytest.mark.parametrize("rate", [10**6, 10**7, 10**9])
+def test_an_idle_link_gives_a_message_a_head_start_of_some_milliseconds_at_most(rate):
+    assert bucket_bytes(rate) * 8 / rate < 0.035
