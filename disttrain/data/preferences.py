@@ -93,6 +93,8 @@ def encode_examples(examples: Sequence[Example], encoder: Encoder, length: int, 
     answers = encoder.encode([answer for example in examples for answer in example.answers])
     whole = [np.concatenate([*both, encoder.separator]) for both in zip(prompts, answers, strict=True)]
     sequences = [sequence[: length + 1] for sequence in whole]
+    if pairs and all(map(np.array_equal, sequences[::2], sequences[1::2])):
+        raise ValueError(f"within data.sequence_length={length}, no pair's two answers differ, so nothing can be learned")
     sizes = np.array([len(sequence) for sequence in sequences])
     ends = sizes.cumsum()
     places = np.stack([ends - sizes, ends - sizes + [len(prompt) for prompt in prompts], ends])
@@ -130,9 +132,10 @@ def read_examples(file: Document, keys: tuple[str, ...]) -> Iterator[Example]:
             if not line.strip():
                 continue
             try:
-                parsed = json.loads(line)
+                parsed = json.loads(line.rstrip())
             except (ValueError, RecursionError) as error:
-                raise ValueError(f"{file.path}, line {number} is not JSON: {getattr(error, 'msg', error)}") from None
+                fault = f"{error.msg}: column {error.colno}" if isinstance(error, json.JSONDecodeError) else error
+                raise ValueError(f"{file.path}, line {number} is not JSON: {fault}") from None
             yield _example(parsed, f"{file.path}, line {number}", keys, file.source)
 
 

@@ -82,6 +82,8 @@ class Recorder:
             # A host that has joined an elastic run has no command of its own that could begin it again.
             command = f"disttrain train {self._folder.config} --elastic" if "lost_workers" in summary else "the same command with"
             self._display.say(f"to continue      {command} training.resume=auto run.directory={self._folder.path}")
+            if "lost_workers" in summary:
+                self._display.say("                 add --listen and this host's address, if other hosts are to join")
 
 
 class Wandb:

@@ -100,6 +100,7 @@ def test_with_a_tokenizer_the_answers_tokens_are_those_of_the_answer_alone(file,
     [
         ('{"prompt": "a", "chosen": "b"', "line 41 is not JSON: Expecting ',' delimiter"),
         ('{"prompt": "a", "chosen": "b"}', "line 41 has no rejected: each line needs prompt, chosen, rejected"),
+        ('{"prompt": "a', "line 41 is not JSON: Unterminated string starting at: column 12"),
         ("[1, 2]", "line 41 has no prompt"),
         ('{"prompt": "a", "chosen": " ", "rejected": "c"}', 'line 41: chosen must be a text that is not empty (got " ")'),
         ('{"prompt": [{"role": "user"}], "chosen": "b", "rejected": "c"}', "line 41: prompt must be a text"),
@@ -126,6 +127,12 @@ def test_answers_to_imitate_are_sequences_of_which_only_the_answer_is_scored(fil
     assert (targets[:, :3] == UNSCORED).all()
     chosen = AnswersConfig(paths=[str(file)], answer="chosen", sequence_length=16).build(seed=0)
     assert len(chosen.train) + len(chosen.validation) == len(LINES)
+
+
+def test_pairs_that_differ_only_in_what_is_cut_off_are_refused(file):
+    file.write_text("\n".join(json.dumps(line | {"chosen": "the answer is 1", "rejected": "the answer is 2"}) for line in LINES))
+    with pytest.raises(ValueError, match="no pair's two answers differ"):
+        build(file)
 
 
 def test_a_file_with_less_than_two_pairs_is_refused(tmp_path):
