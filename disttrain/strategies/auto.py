@@ -20,12 +20,12 @@ from disttrain.strategies.prediction import Link, rehearse
 BEHIND_DDP: Mapping[StrategyConfig, float] = {
     DDPConfig(): 0.0,
     DDPCastConfig(): 0.0,
-    ThinLinkConfig(): 0.033,
+    ThinLinkConfig(): 0.03,
     ThinLinkConfig(period=12): 0.06,
-    ThinLinkConfig(period=16): 0.08,
+    ThinLinkConfig(period=16): 0.087,
 }
 """Nats by which the validation loss was higher than under ddp with two workers. `simulations/thin_link_loss.py` prints these
-figures. With four workers, which had half as many samples each, thin_link was 0.146 behind, and with eight 0.297. So the gap is
+figures. With four workers, which had half as many samples each, thin_link was 0.149 behind, and with eight 0.299. So the gap is
 taken to grow with the number of other workers."""
 MEASURED_WITH = "a model of 0.8 million parameters, Muon and 500 steps"
 NATS_PER_DOUBLING = 0.26
