@@ -369,7 +369,7 @@ class Session:
 
     def _summary(self, module: nn.Module, last: dict[str, Any]) -> dict[str, Any]:
         ddp_wire_bytes = self.step * all_reduce_wire_bytes(4 * num_trainable(module), self.world.size)
-        comparable = self.world.members == list(range(self.world.size))  # DDP has no run whose workers change
+        comparable = self.world.members == list(range(self.world.size))  # 0 bytes: nothing to compare, for DDP's workers stay
         return summary_of(self.completed, self.step, last, module, self.device) | {
             "workers": len(self.world.members),
             "ddp_wire_bytes": ddp_wire_bytes if comparable else 0,
