@@ -172,7 +172,7 @@ def plan(
         link: The bandwidth of each worker's link, such as 10mbit. Default: strategy.link, else 100mbit.
         latency: The time that a message takes from one worker to another, such as 20ms. Default: none.
     """
-    preload("disttrain.planning", "torch._dynamo")  # which every optimizer of torch imports
+    preload("disttrain.planning")
     from disttrain.planning import plan
 
     plan(_checked(path, overrides, workers), workers, link, latency)

@@ -2,10 +2,13 @@
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
 from typing import TypeVar
 
-from disttrain.component import UserError, parse_bit_rate, parse_duration, users_mistakes
+from disttrain.component import UserError, parse_bit_rate, parse_duration, preload, users_mistakes
 from disttrain.config import LoadedConfig, RunConfig
+from disttrain.optim.matrices import MatrixOptimizerConfig
 from disttrain.process.rank_info import RankInfo
 from disttrain.process.start import own_gpu, start_cpu
 from disttrain.random import seed_model
@@ -19,8 +22,8 @@ from disttrain.worlds.world import CPU
 
 COLUMNS = ("strategy", "step", "waiting", "sent/step", "memory", "loss")
 ASSUMED_LINK = 100_000_000
-LEAST_OWN_SHARE = 0.8
-"""Below this share of a processor's time, the measured time of a step is doubtful."""
+MOST_WITHOUT_A_CORE = 0.2
+"""A share of the measured time. Torch's threads wait for each other, so one busy core can make a step twenty times as long."""
 T = TypeVar("T")
 
 
@@ -30,13 +33,15 @@ def plan(loaded: LoadedConfig, num_workers: int, bandwidth: str | None, latency:
     link, origin = link_of(config.strategy, bandwidth, latency)
     threads = start_cpu(config.launch.threads, local_world_size=1)
     device = (None if config.launch.device == "cpu" else own_gpu(RankInfo())) or CPU
+    if not isinstance(config.optimizer, MatrixOptimizerConfig):
+        preload("torch._dynamo")  # which every optimizer of torch imports
     seed_model(config.training.seed)
     trial = Trial(config, num_workers, device)
-    begun = time.perf_counter(), time.process_time()
+    begun = time.perf_counter(), seconds_without_a_core()
     vectors, seconds = trial.attached.strategy, trial.median_seconds()
-    own_share = (time.process_time() - begun[1]) / (time.perf_counter() - begun[0])
-    if device == CPU and config.launch.emulated_step_time is None and own_share < LEAST_OWN_SHARE:
-        display.say(f"warning: other programs are busy here, and the step got {own_share:.0%} of a processor: it seems too slow")
+    if seconds_without_a_core() - begun[1] > MOST_WITHOUT_A_CORE * (time.perf_counter() - begun[0]):
+        advice = "stop them, or set launch.threads to the number of free cores"
+        display.say(f"warning: other programs have slowed down the measured step, so this plan may be wrong: {advice}")
     display.announce({
         "model": f"{config.model.description}, {vectors.layout.numel:,} parameters; {num_workers} workers",
         "compute": f"{seconds * 1e3:,.1f} ms a step, measured here on {device.type}; threads: {threads}",
@@ -51,6 +56,15 @@ def plan(loaded: LoadedConfig, num_workers: int, bandwidth: str | None, latency:
         "because": reason(best, among),
         "loss": f"compared with ddp's, measured with {MEASURED_WITH}: yours may differ",
     })  # fmt: skip
+
+
+def seconds_without_a_core() -> float:
+    """Returns how long this process's threads have waited for a core. Only Linux tells; elsewhere it is 0."""
+    nanoseconds = 0
+    for path in Path("/proc/self/task").glob("*/schedstat"):
+        with suppress(OSError):  # the thread has ended
+            nanoseconds += int(path.read_text().split()[1])
+    return nanoseconds / 1e9
 
 
 def link_of(strategy: StrategyConfig, bandwidth: str | None, latency: str | None) -> tuple[Link, str]:

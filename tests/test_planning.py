@@ -1,6 +1,10 @@
 """`disttrain plan` as a user sees it."""
 
+import os
 import re
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 
@@ -63,3 +67,14 @@ def test_preference_training_needs_memory_for_one_more_copy_of_the_model(tmp_pat
     attached = trial.attached
     activations = activation_bytes(attached.module, trial.objective, trial.batch, trial.autocast)
     assert memory_bytes(trial) == 3 * attached.strategy.x.nbytes + state_bytes(attached.optimizer) + activations
+
+
+@pytest.mark.skipif(not Path("/proc/self/schedstat").exists(), reason="this system does not say how long threads wait")
+def test_a_plan_warns_if_its_threads_share_a_core_and_needs_no_compiler(tmp_path):
+    """The threads get a whole core's time, so the processor time shows nothing."""
+    command = ["taskset", "-c", str(min(os.sched_getaffinity(0))), sys.executable, "-X", "importtime", "-m", "disttrain.cli"]
+    arguments = ["plan", write_config(tmp_path), "launch.threads=2", "optimizer.name=muon"]
+    done = subprocess.run([*command, *arguments], capture_output=True, text=True, check=True)
+    assert "this plan may be wrong" in done.stdout
+    assert "torch.optim" in done.stderr
+    assert "torch._dynamo" not in done.stderr

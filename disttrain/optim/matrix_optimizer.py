@@ -9,7 +9,7 @@ Gradients are never written to. If a gradient is not finite, the step changes ne
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from fnmatch import fnmatchcase
-from inspect import Parameter, Signature, signature
+from inspect import Parameter, Signature, signature, unwrap
 from itertools import chain
 from math import prod
 from typing import Any, ClassVar
@@ -99,7 +99,8 @@ class MatrixOptimizer(Optimizer):
         """Adds a group, with its state. If a setting or a parameter is refused, the optimizer stays as it was."""
         if self.sharding is not None:
             raise ValueError("add groups before shard(): the work is dealt out already")
-        super().add_param_group(self._completed(param_group))
+        # torch's wrapper only hides the method from its compiler, and needs over a second to import that.
+        unwrap(Optimizer.add_param_group)(self, self._completed(param_group))
         try:
             self._begin(self.param_groups[-1])
         except ValueError:

@@ -54,7 +54,7 @@ class Trial:
                 loss = self.objective(self.attached.module, *self.batch)
             loss.backward()  # type: ignore[no-untyped-call]
         self.attached.optimizer.step()
-        self.attached.optimizer.zero_grad()
+        self.attached.module.zero_grad()  # the optimizer's would import torch's compiler
 
     def median_seconds(self) -> float:
         """Returns the median time of a step, from a second of steps. The first ones do not count."""
