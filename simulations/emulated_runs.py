@@ -1,4 +1,4 @@
-"""Runs of `disttrain emulate`, kept with the machine's load, and the arithmetic of their records: for overlap.py, thin_links.py.
+"""Runs of `disttrain emulate`, kept with the machine's load, and the arithmetic of their records: for overlap.py and others.
 
 A record's ``seconds`` and ``exposed_seconds`` count from the start of training. The last record is written after the final
 checkpoint, merge and validation, so its ``seconds`` are not training's; its ``exposed_seconds`` are, and hold the drain.
@@ -10,8 +10,6 @@ import platform
 import shutil
 import subprocess
 import sys
-import threading
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from importlib.metadata import version
@@ -97,7 +95,7 @@ class EmulatedRun:
         return float(self.report["interface_sent_bytes"] / self.report["wire_bytes"])
 
 
-def emulate(run: Path, config: Path, workers: int, bandwidth: str, arguments: Sequence[str], pin: bool = False) -> EmulatedRun:
+def emulate(run: Path, config: Path, workers: int, bandwidth: str, arguments: Sequence[str]) -> EmulatedRun:
     """`disttrain emulate` to its end in the folder ``run``; a run that ended well there before is not made again.
 
     Args:
@@ -106,7 +104,6 @@ def emulate(run: Path, config: Path, workers: int, bandwidth: str, arguments: Se
         workers: how many.
         bandwidth: of every link.
         arguments: options and overrides.
-        pin: give each worker's process, with all its threads, a core of its own.
 
     Raises:
         SystemExit: with what the run said, if it failed.
@@ -118,8 +115,6 @@ def emulate(run: Path, config: Path, workers: int, bandwidth: str, arguments: Se
         rate = link_rate(run / "links", workers, bandwidth)
         command = [*EMULATE, str(config), "--workers", str(workers), "--bandwidth", bandwidth, f"run.directory={run}", *arguments]
         process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
-        if pin:
-            threading.Thread(target=pin_workers, args=(process, run, workers), daemon=True).start()
         output, errors = process.communicate()
         if process.returncode:
             sys.exit(f"{' '.join(command)}\n{output}{errors}ended with code {process.returncode}")
@@ -138,24 +133,6 @@ def link_rate(folder: Path, workers: int, bandwidth: str) -> float:
     command = [*EMULATE, script, "--workers", str(workers), "--bandwidth", bandwidth, f"run.directory={folder}"]
     output = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
     return float(output.partition("the links carry ")[2].split()[0])
-
-
-def pin_workers(process: subprocess.Popen[str], run: Path, workers: int) -> None:
-    """Bind worker r of a run to core r before it has threads; theirs is the program, the run's folder is in its arguments."""
-    cores, found = sorted(os.sched_getaffinity(0)), set[int]()
-    while len(found) < workers and process.poll() is None:
-        for place in Path("/proc").glob("[0-9]*"):
-            try:
-                arguments = (place / "cmdline").read_bytes().split(b"\0")
-                if b"disttrain.launch.worker" not in arguments or f"run.directory={run}".encode() not in arguments:
-                    continue
-                variables = dict(pair.split(b"=", 1) for pair in (place / "environ").read_bytes().split(b"\0") if b"=" in pair)
-                rank = int(variables[b"RANK"])
-                os.sched_setaffinity(int(place.name), {cores[rank % len(cores)]})
-                found.add(rank)
-            except (OSError, KeyError):  # it has just ended, or is about to become another program
-                continue
-        time.sleep(0.05)
 
 
 def verdict(passed: bool, text: str) -> str:

@@ -1,17 +1,17 @@
 """How long do two machines need over a thin link to reach the loss that ddp ends with? Compares strategies.
 
-    sudo python simulations/thin_links.py [--budget 60] [--seeds 1] [--methods ddp auto ...] [--bandwidths 1mbit ...]
+    sudo python simulations/thin_links.py [--seeds 1] [--methods ddp auto ...] [--bandwidths 1mbit ...]
 
-Over 1 Mbit/s, 500 steps of the quickstart take ddp four hours. So no run is made in full. Its time is computed:
+Over 1 Mbit/s, 500 steps of the quickstart take ddp four hours. So the times are computed:
 
-    time = steps · seconds of a step without a network / speed
+    time = steps · (compute of a step, the same for all + what the method adds to it) + the last exchanges
 
 Steps: the loss after a number of steps does not depend on the link. So simulated workers train for 500 steps. If ddp has a lower
 loss then, they train again for about as many steps as they need, and the exact number is interpolated.
 
-Speed: that of 500 steps and of their end, where workers wait, as a share of the speed without a network. It comes from short
-runs with real compute, on two emulated hosts with a link between them. Each worker has a core of its own. These runs are repeated
-until --budget minutes are spent, at least once, and medians count. Nothing else should run meanwhile.
+Speed: that of 500 steps and of their end, where workers wait, as a share of the speed without a network. `utilisation.py`
+measures it with real compute, on two emulated hosts: auto in a whole run, the others in short ones. That takes the first 25
+minutes, in which nothing else should run.
 
 Prints tables, writes docs/thin_links.json, and draws docs/thin_links.png. Runs that runs/ has already are not repeated. Latency
 is not emulated.
@@ -21,19 +21,20 @@ import argparse
 import json
 import math
 import os
+import shutil
 import statistics
+import subprocess
 import sys
-import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, dataclass, replace
-from itertools import count
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from emulated_runs import emulate, machine, verdict
+from emulated_runs import EMULATE, machine, verdict
 from matplotlib.figure import Figure
 from thin_link_loss import train
+from utilisation import WARM_UP_STEPS, Times
 
 from disttrain.component import parse_bit_rate
 from disttrain.config import load_config
@@ -54,33 +55,21 @@ METHODS = {
 published for Muon (arXiv 2505.23725)."""
 GOALS = {"100mbit": 0.97, "10mbit": 0.97, "1mbit": 0.95}
 """The speed that auto should have, as a share of that without a network."""
-RECORDS = {"local": (8, 8), "auto": (8, 8), "diloco": (3, 30), "power_sgd": (6, 4)}
-"""The number of records in an emulated run, and the steps between them."""
-RECORDS_OF_OTHERS = {"100mbit": (6, 8), "10mbit": (5, 2), "1mbit": (3, 1)}
+MEASURED_STEPS = {"local": 200, "auto": STEPS - WARM_UP_STEPS, "diloco": 60, "power_sgd": 20}
+MEASURED_STEPS_OF_OTHERS = {"100mbit": 30, "10mbit": 8, "1mbit": 2}
 SAME_LOSS = 0.01
 """Nats that do not count as a difference: as much as another seed makes."""
 
 
 @dataclass(frozen=True)
 class Probe:
-    """What a short emulated run has measured."""
+    """What an emulated run has measured."""
 
     method: str
     bandwidth: str
     settings: list[str]
-    """The strategy's. Under auto, those that it has chosen, but for the delay, which hardly changes the loss."""
-    compute_seconds: float
-    """For a step."""
-    exposed_seconds: float
-    """The time in a step in which a worker waits for the others."""
-    ending_seconds: float
-    """The time for which workers wait after the last step."""
-    measured_bits_per_second: float
-    load: list[float]
-
-    def seconds(self, steps: float) -> float:
-        """Returns the time of a run of that length."""
-        return steps * (self.compute_seconds + self.exposed_seconds) + self.ending_seconds
+    """The strategy's. Under auto, those that it has chosen."""
+    times: Times
 
 
 @dataclass(frozen=True)
@@ -103,15 +92,15 @@ class Outcome:
 def main() -> None:
     """Measures, trains, prints, writes and draws."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--budget", type=float, default=60, help="minutes for the emulated runs")
     parser.add_argument("--seeds", type=int, default=1, help="of the trainings")
     parser.add_argument("--methods", nargs="+", default=list(METHODS), choices=METHODS)
     parser.add_argument("--bandwidths", nargs="+", default=list(GOALS), choices=GOALS)
     options = parser.parse_args()
     os.environ["PYTHONPATH"] = str(Path(__file__).parent)  # for torch_hooks
-    probes = measure(options)
-    outcomes = compare(probes, options.seeds)
-    alone = statistics.median(each.seconds(STEPS) for each in probes if each.method == "local")
+    print(f"{'link':>8} {'method':<10} {'compute':>9} {'step':>11} {'at the end':>10} utilisation")
+    local = probe("local", "100mbit")
+    probes = [probe(method, bandwidth) for bandwidth in options.bandwidths for method in options.methods]
+    outcomes, alone = compare(probes, local.times, options.seeds), STEPS * local.times.step
     print_tables(outcomes, alone)
     goals = [
         verdict(each.speed >= goal, f"auto at {link}: {each.speed:.3f} of the speed without a network, to be at least {goal}")
@@ -120,69 +109,44 @@ def main() -> None:
         if (each.method, each.bandwidth) == ("auto", link)
     ]
     report = {"machine": machine(), "steps": STEPS, "seeds": options.seeds, "goals": goals}
-    report |= {"outcomes": list(map(asdict, outcomes)), "probes": list(map(asdict, probes))}
+    report |= {"outcomes": list(map(asdict, outcomes)), "probes": list(map(asdict, [local, *probes]))}
     (ROOT / "docs/thin_links.json").write_text(json.dumps(report, indent=1) + "\n")
     draw(outcomes, alone)
 
 
-def measure(options: argparse.Namespace) -> list[Probe]:
-    """Returns the emulated runs. Each link has a run without a network, too, because the machine's speed varies."""
-    probes: list[Probe] = []
-    start = time.monotonic()
-    print(f"{'link':>8} {'method':<10} {'compute':>9} {'waiting':>11} {'at the end':>10}  load")
-    for repetition in count():
-        for bandwidth in options.bandwidths:
-            for method in ("local", *options.methods):
-                probes.append(probe(method, bandwidth, repetition))
-        elapsed = time.monotonic() - start
-        if elapsed * (repetition + 2) / (repetition + 1) > 60 * options.budget:
-            break
-    return probes
-
-
-def probe(method: str, bandwidth: str, repetition: int) -> Probe:
-    """Returns a short emulated run, and prints its figures."""
-    records, log_every = RECORDS.get(method, RECORDS_OF_OTHERS[bandwidth])
-    folder = ROOT / "runs" / "thin_links" / f"{method}-{bandwidth}-{repetition}"
-    settings = [*METHODS.get(method, [f"strategy.name={method}"])]
-    length = [f"training.steps={records * log_every}", f"recording.log_every={log_every}", "launch.threads=1"]
-    length += ["training.validate_every=0", "training.validation_batches=1", "checkpoint.every=0", "recording.report=false"]
-    if method == "auto":
-        settings.append(f"strategy.link={bandwidth}")
-    run = emulate(folder, ROOT / "configs/quickstart.yaml", 2, bandwidth, [*settings, *length], pin=True)
+def probe(method: str, bandwidth: str) -> Probe:
+    """Returns an emulated run, and prints its figures."""
+    folder = ROOT / "runs" / "thin_links" / f"{method}-{bandwidth}"
+    settings, result = METHODS.get(method, [f"strategy.name={method}"]), folder / "utilisation.json"
+    if not result.exists():
+        shutil.rmtree(folder, ignore_errors=True)  # a run that was broken off
+        steps = WARM_UP_STEPS + MEASURED_STEPS.get(method, MEASURED_STEPS_OF_OTHERS[bandwidth])
+        command = [*EMULATE, "simulations/utilisation.py", "--workers", "2", "--bandwidth", bandwidth, "configs/quickstart.yaml"]
+        link = [f"strategy.link={bandwidth}"] if method == "auto" else []
+        own = [*settings, *link, f"training.stop_after={steps}", f"run.directory={folder}"]
+        subprocess.run([*command, *own], cwd=ROOT, check=True, stdout=subprocess.DEVNULL)
     if method == "auto":
         chosen = load_config(folder / "config.yaml").config.strategy
-        settings = [f"strategy.{key}={value}" for key, value in chosen if key in ("name", "period")]
-    seconds = run.compute_seconds, run.exposed_seconds, run.drain_seconds
-    print(f"{bandwidth:>8} {method:<10} {seconds[0] * 1e3:>6.1f} ms {seconds[1] * 1e3:>8,.1f} ms {seconds[2]:>8.2f} s  "
-          f"{run.load[0]:.1f} {run.load[1]:.1f}", flush=True)  # fmt: skip
-    return Probe(method, bandwidth, settings, *seconds, run.measured, run.load)
+        settings = [f"strategy.{key}={value}" for key, value in chosen if key in ("name", "period", "delay")]
+    times = Times(**json.loads(result.read_text()))
+    print(f"{bandwidth:>8} {method:<10} {times.compute * 1e3:>6.1f} ms {times.step * 1e3:>8,.1f} ms {times.ending:>8.2f} s "
+          f"{times.utilisation(STEPS):>11.3f}", flush=True)  # fmt: skip
+    return Probe(method, bandwidth, settings, times)
 
 
-def compare(probes: Sequence[Probe], seeds: int) -> list[Outcome]:
+def compare(probes: Sequence[Probe], local: Times, seeds: int) -> list[Outcome]:
     """Trains each method until it has the loss of ddp, and returns what that takes over each link."""
     ddp = trained(METHODS["ddp"], STEPS, seeds)[0]
-    cases = {(each.method, each.bandwidth): each.settings for each in probes if each.method != "local"}
-    different = {tuple(settings) for settings in cases.values()}
+    different = {tuple(each.settings) for each in probes}
     with ThreadPoolExecutor(2) as pool:
         steps = dict(zip(different, pool.map(lambda settings: steps_until(ddp, settings, seeds), different), strict=True))
-    alone = statistics.median(each.seconds(STEPS) for each in probes if each.method == "local")
     outcomes = []
-    for (method, bandwidth), settings in cases.items():
-        own, local = (
-            [each for each in probes if (each.method, each.bandwidth) == (name, bandwidth)] for name in (method, "local")
-        )
-        speed = statistics.median(map(speed_of, own, local))
-        needed = steps[tuple(settings)]
-        seconds = alone * needed / STEPS / speed
-        outcomes.append(Outcome(method, bandwidth, settings, needed, seconds, speed, *trained(settings, STEPS, seeds)))
+    for each in probes:
+        needed, speed = steps[tuple(each.settings)], each.times.utilisation(STEPS) / local.utilisation(STEPS)
+        beyond_compute = needed * (each.times.step - each.times.compute) + each.times.ending
+        figures = needed, needed * local.compute + beyond_compute, speed, *trained(each.settings, STEPS, seeds)
+        outcomes.append(Outcome(each.method, each.bandwidth, each.settings, *figures))
     return outcomes
-
-
-def speed_of(run: Probe, local: Probe) -> float:
-    """Compares a run with one without a network. If that one seems to compute more, the machine was slower then."""
-    run = replace(run, compute_seconds=max(run.compute_seconds, local.compute_seconds))
-    return local.seconds(STEPS) / run.seconds(STEPS)
 
 
 def trained(settings: Sequence[str], steps: int, seeds: int) -> tuple[float, int]:
