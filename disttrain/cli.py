@@ -51,6 +51,7 @@ def train(
     elastic: bool = False,
     listen: str = "127.0.0.1",
     min_workers: Workers = 1,
+    stop_with_first_host: bool = False,
 ) -> int:
     """Train over worker processes of this host. For several hosts, start torchrun on each of them, or see --elastic.
 
@@ -60,10 +61,14 @@ def train(
         elastic: Go on when workers are lost, and let others join, here or on other hosts. Prints the command by which they do.
         listen: Where an elastic run can be joined: an address of this host, such as 10.0.0.1 or 10.0.0.1:4242.
         min_workers: An elastic run waits while it has fewer workers.
+        stop_with_first_host: If an elastic run loses this host, the others save and stop. Otherwise they go on.
     """
     preload("disttrain.config")
     from disttrain.launch import elastic as elastic_run, supervision
 
+    terms = elastic_run.Terms(listen, min_workers, stop_with_first_host)
+    if not elastic and terms != ("127.0.0.1", 1, False):
+        raise UserError("--listen, --min-workers and --stop-with-first-host are for elastic runs: add --elastic")
     if path.endswith(".py"):
         if elastic:
             raise UserError("--elastic takes a config: workers that join could not run a script of yours")
@@ -75,7 +80,7 @@ def train(
     with claimed_folder(loaded) as folder:
         command = ["-m", "disttrain.launch.worker", path, *with_directory(overrides, loaded, folder)]
         if elastic:
-            return _reported(elastic_run.train(command, folder.path, loaded.config, workers, listen, min_workers, max_restarts))
+            return _reported(elastic_run.train(command, folder.path, loaded.config, workers, terms, max_restarts))
         return _reported(supervision.train(command, folder.path, workers, max_restarts))
 
 

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, NamedTuple
 
 from disttrain.component import UserError
 from disttrain.config import RunConfig, dump, load_config
@@ -40,12 +40,21 @@ from disttrain.worlds.meeting_point import MeetingPoint
 from disttrain.worlds.membership import connect
 
 
-def serve(listen: str, workers: int, least: int, config: str) -> tuple[MeetingPoint, str]:
+class Terms(NamedTuple):
+    """Where a run can be joined, the ``least`` workers that it needs, and whether it ``stops`` if its first host is lost."""
+
+    listen: str
+    least: int
+    stops: bool
+
+
+def serve(terms: Terms, workers: int, config: str) -> tuple[MeetingPoint, str]:
     """Opens the meeting point of a run at ``ADDRESS[:PORT]``; returns it, and what others need to join."""
+    listen, least, stops = terms
     host, _, port = listen.partition(":")
     if port and not port.isdecimal():
         raise UserError(f"--listen must be an address of this host, such as 10.0.0.1 or 10.0.0.1:4242, got {listen!r}")
-    secret, run = secrets.token_hex(8), {"config": config, "founders": workers, "least": least}
+    secret, run = secrets.token_hex(8), {"config": config, "founders": workers, "least": least, "stops": stops}
     try:
         point = MeetingPoint(workers, host, int(port or 0), secret, least, {"run": run})
     except OSError as error:
@@ -122,7 +131,7 @@ class Crew:
         if len(self.processes.exit_codes()) < len(self.processes):
             return None
         if {DONE, STOPPED} & set(codes.values()):
-            return Ending(DONE if DONE in codes.values() else STOPPED)
+            return Ending(DONE) if DONE in codes.values() else Ending(STOPPED, "the run was stopped and saved")
         return self.end()
 
     def end(self) -> Ending:
@@ -141,13 +150,13 @@ class Crew:
         print(what, file=sys.stderr, flush=True)
 
 
-def train(command: Sequence[str], folder: Path, config: RunConfig, workers: int, listen: str, least: int, restarts: int) -> int:
+def train(command: Sequence[str], folder: Path, config: RunConfig, workers: int, terms: Terms, restarts: int) -> int:
     stop = StopRequest().listen()
     forget_reports(folder)
-    point, address = serve(listen, workers, least, dump(config.model_copy(update={"run": RunFolderConfig(name=config.run.name)})))
+    point, address = serve(terms, workers, dump(config.model_copy(update={"run": RunFolderConfig(name=config.run.name)})))
     print(f"run folder {folder}", flush=True)
     say_how_to_join(address)
-    if listen.startswith(("127.", "localhost")):
+    if terms.listen.startswith(("127.", "localhost")):
         print("disttrain: only this host can join; for others, start with --listen and this host's address", file=sys.stderr)
     crew = Crew(command, folder, address, workers, range(workers), restarts)
 
@@ -168,14 +177,15 @@ def next_point(address: str, run: dict[str, Any]) -> tuple[MeetingPoint, str]:
     with line:
         host = line.getsockname()[0]
     secret, port = address.rpartition("@")[0], int(address.rpartition(":")[2])
+    least = 1 if run["stops"] else run["least"]  # workers that wait for others could not save
     try:
-        point = MeetingPoint(0, host, port, secret, run["least"], {"run": run}, stands_by=True)
+        point = MeetingPoint(0, host, port, secret, least, {"run": run}, stands_by=True)
     except OSError:  # the first host is this one
-        point = MeetingPoint(0, host, 0, secret, run["least"], {"run": run}, stands_by=True)
+        point = MeetingPoint(0, host, 0, secret, least, {"run": run}, stands_by=True)
     return point, f"{host}:{point.port}"
 
 
-def stand_by(point: MeetingPoint, address: str, own: str) -> None:
+def stand_by(point: MeetingPoint, address: str, own: str, stops: bool = False) -> None:
     """Runs in a thread: offers ``point`` to the run, and lets it serve when its turn comes."""
     secret, successors = address.rpartition("@")[0], [own]
     while True:
@@ -190,7 +200,7 @@ def stand_by(point: MeetingPoint, address: str, own: str) -> None:
             break
         address = f"{secret}@{successors.pop(0)}"
     point.stands_by = False
-    if not point.finished:
+    if not (point.finished or stops):
         print("disttrain: the run's first host is lost, and this one has taken its place", file=sys.stderr, flush=True)
         say_how_to_join(f"{secret}@{own}")
 
@@ -206,7 +216,7 @@ def join(address: str, workers: int, overrides: Sequence[str]) -> int:
             command = ["-m", "disttrain.launch.worker", str(path), *with_directory(overrides, loaded, folder)]
             numbers = [new_number(address) for _ in range(workers)]
             point, own = next_point(address, told)
-            threading.Thread(target=stand_by, args=(point, address, own), daemon=True).start()
+            threading.Thread(target=stand_by, args=(point, address, own, told["stops"]), daemon=True).start()
             print(f"disttrain: logs are in {folder.path / 'logs'}", file=sys.stderr, flush=True)
             others = told["founders"] if "@127." in address else 0
             stop = StopRequest("leaving the run").listen()
@@ -218,6 +228,8 @@ def join(address: str, workers: int, overrides: Sequence[str]) -> int:
                         for number in crew.numbers:
                             ask(address, "leave", worker=number)
                     return Ending(STOPPED, "this host has left the run, and the others go on")
+                if told["stops"] and not (point.stands_by or point.finished):
+                    stop.signal = "the loss of the first host"
                 return crew.watch(point, codes)
 
             ending = supervise(crew.processes, stop, folder.path, watch)

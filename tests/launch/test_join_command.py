@@ -24,9 +24,17 @@ def test_an_address_where_no_run_is_gets_one_line(capsys, address, words):
     assert error.count("\n") == 1
 
 
-@pytest.mark.slow
-def test_a_host_joins_and_goes_on_when_the_first_one_dies(tmp_path, monkeypatch):
-    elastic = ("--elastic", "strategy.name=local_sgd", "training.steps=600", "recording.log_every=1")
+@pytest.mark.parametrize("option", ["--listen=10.0.0.1", "--min-workers=2", "--stop-with-first-host"])
+def test_options_of_elastic_runs_are_refused_elsewhere(capsys, tmp_path, option):
+    with pytest.raises(SystemExit) as end:
+        main(["train", str(write_config(tmp_path)), option])
+    assert end.value.code == 2
+    assert "add --elastic" in capsys.readouterr().err
+
+
+def lose_the_first_host(tmp_path, monkeypatch, *options):
+    """Returns how the second host has ended."""
+    elastic = ("--elastic", *options, "training.steps=600", "recording.log_every=1")
     first = Launched(
         [*DISTTRAIN, "train", write_config(tmp_path), "--workers", 1, *elastic, f"run.directory={tmp_path / 'first'}"]
     )
@@ -37,10 +45,29 @@ def test_a_host_joins_and_goes_on_when_the_first_one_dies(tmp_path, monkeypatch)
         assert first.process.poll() is None
     first.wait_for_step(tmp_path / "first", 100)
     first.process.kill()
-    code, _, error = second.end(120)
+    return second.end(120)
+
+
+@pytest.mark.slow
+def test_a_host_joins_and_goes_on_when_the_first_one_dies(tmp_path, monkeypatch):
+    code, _, error = lose_the_first_host(tmp_path, monkeypatch, "strategy.name=local_sgd")
     assert code == 0, error
     assert "the run's first host is lost, and this one has taken its place" in error
     summary = json.loads((tmp_path / "second" / "summary.json").read_text())
     assert summary["status"] == "finished"
     assert summary["steps"] == 600
     assert summary["lost_workers"].keys() == {"0"}
+
+
+@pytest.mark.slow
+def test_or_it_saves_and_stops_if_the_user_chose_that_and_the_run_can_be_continued_there(tmp_path, monkeypatch):
+    options = "--stop-with-first-host", "--min-workers=2", "strategy.name=thin_link"
+    code, _, error = lose_the_first_host(tmp_path, monkeypatch, *options)
+    assert code == 143, error
+    assert "stopped by the loss of the first host and saved" in error
+    steps = json.loads((tmp_path / "second/summary.json").read_text())["steps"]
+    assert 100 <= steps < 600
+    again = Launched([*DISTTRAIN, "train", tmp_path / "second/config.yaml", "--elastic", "training.resume=auto"])
+    code, output, error = again.end(120)
+    assert code == 0, error
+    assert f"continuing from step {steps} " in output
