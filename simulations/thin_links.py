@@ -10,8 +10,8 @@ Steps: the loss after a number of steps does not depend on the link. So simulate
 loss then, they train again for about as many steps as they need, and the exact number is interpolated.
 
 Speed: that of 500 steps and of their end, where workers wait, as a share of the speed without a network. `utilisation.py`
-measures it with real compute, on two emulated hosts: auto in a whole run, the others in short ones. That takes the first 25
-minutes, in which nothing else should run.
+measures it with real compute, on two emulated hosts: auto in a whole run, the others in short ones. These runs come first, and
+nothing else should run meanwhile.
 
 Prints tables, writes docs/thin_links.json, and draws docs/thin_links.png. Runs that runs/ has already are not repeated. Latency
 is not emulated.
@@ -170,7 +170,7 @@ def print_tables(outcomes: Sequence[Outcome], alone: float) -> None:
     rows = {method: [each for each in outcomes if each.method == method] for method in METHODS}
     rows = {method: row for method, row in rows.items() if row}
     links = " | ".join(dict.fromkeys(each.bandwidth for each in outcomes))
-    rule = " --- |" * (1 + len(GOALS))
+    rule = " --- |" * (1 + len({each.bandwidth for each in outcomes}))
     print(f"\nTime to the loss of ddp after {STEPS} steps. Without a network, these take {readable(alone)}.\n")
     print(f"| | {links} | sent in {STEPS} steps | loss after {STEPS} steps |\n|{rule} --- | --- |")
     for method, row in rows.items():
