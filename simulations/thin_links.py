@@ -11,7 +11,7 @@ loss then, they train again for about as many steps as they need, and the exact 
 
 Speed: that of 500 steps and of their end, where workers wait, as a share of the speed without a network. `utilisation.py`
 measures it with real compute, on two emulated hosts: auto in a whole run, the others in short ones. These runs come first, and
-nothing else should run meanwhile.
+nothing else should run meanwhile. The workers are made equally fast, and the second in which auto chooses is not counted.
 
 Prints tables, writes docs/thin_links.json, and draws docs/thin_links.png. Runs that runs/ has already are not repeated. Latency
 is not emulated.

@@ -70,6 +70,7 @@ def measure(session: Session) -> Times:
     order = make_order(config.partition, corpus.train, world.size, config.training.seed)
     session.prepare(config.model.build(corpus.task))
     session.begin()
+    session._saving.due = lambda step: False  # type: ignore[method-assign]  # the last checkpoint would weigh on short runs
     training = steps(session, corpus, config.objective.begin(session.attached.module), order)
     for _ in range(WARM_UP_STEPS):
         next(training)
