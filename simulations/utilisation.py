@@ -70,7 +70,8 @@ def measure(session: Session) -> Times:
     order = make_order(config.partition, corpus.train, world.size, config.training.seed)
     session.prepare(config.model.build(corpus.task))
     session.begin()
-    session._saving.due = lambda step: False  # type: ignore[method-assign]  # the last checkpoint would weigh on short runs
+    # The last checkpoint would weigh more on short runs than on long ones.
+    session._saving.save = session._saving.wait_for_the_others = lambda step: None  # type: ignore[method-assign]
     training = steps(session, corpus, config.objective.begin(session.attached.module), order)
     for _ in range(WARM_UP_STEPS):
         next(training)
