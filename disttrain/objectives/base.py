@@ -45,8 +45,10 @@ class Objective(ComponentConfig):
         return {"loss": self(model, inputs, targets)}
 
     def evaluate_all(self, model: Model, batches: Iterable[tuple[Tensor, Tensor]]) -> dict[str, float]:
-        measured = [self.evaluate(model, *batch) for batch in batches]
-        return {name: sum(float(each[name]) for each in measured) / len(measured) for name in measured[0]}
+        """Returns the means of :meth:`evaluate`, in which each batch counts by its number of samples."""
+        measured = [(len(targets), self.evaluate(model, inputs, targets)) for inputs, targets in batches]
+        total = sum(size for size, _ in measured)
+        return {name: sum(size * float(each[name]) for size, each in measured) / total for name in measured[0][1]}
 
     def check(self, task: Task) -> None:
         """Raises a UserError that names a suitable objective if this one does not fit the task."""

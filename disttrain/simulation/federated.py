@@ -28,6 +28,7 @@ from disttrain.federated.ray_engine import RayEngine
 from disttrain.federated.rounds import BlockEngine, EngineFailed, SerialEngine
 from disttrain.models.base import num_trainable
 from disttrain.objectives import Objective
+from disttrain.parameters import training_mode
 from disttrain.process.ray_cluster import joined, missing
 from disttrain.process.shutdown import StopRequest
 from disttrain.process.start import start_cpu
@@ -35,7 +36,7 @@ from disttrain.recording.output import RunFolder
 from disttrain.recording.weights import load_weights
 from disttrain.simulation.gradients import Method, ModuleLoss, WorkerGradients, stacked_batches
 from disttrain.simulation.in_process import Diverged, InProcessRun, cpu_only
-from disttrain.simulation.replicas import Replicas, measure
+from disttrain.simulation.replicas import Replicas
 from disttrain.training.accounts import LossMean
 from disttrain.worlds import StackedWorld
 
@@ -153,7 +154,7 @@ UNUSED = {
     "training.precision": "clients compute in fp32",
     "training.compile": "clients' models are not compiled",
     "checkpoint.best": "only the last weights are kept",
-    "training.validation_batches": f"all validation data are used, in whole batches of up to {VALIDATION_BATCH}",
+    "training.validation_batches": "all validation data are used",
     **dict.fromkeys(("recording.trace", "recording.trace_from", "recording.trace_steps"), "clients' time is virtual"),
 }
 """Settings of other runs, and what there is instead."""
@@ -290,9 +291,10 @@ class FederatedRun(InProcessRun):
         return counts.evaluations
 
     def validate(self) -> dict[str, float]:
-        dataset = self.corpus.validation
-        on_all = self.config.training.model_copy(update={"batch_size": VALIDATION_BATCH, "validation_batches": len(dataset)})
-        return {f"validation_{name}": value for name, value in measure(on_all, dataset, self.objective, self.result()).items()}
+        dataset, module = self.corpus.validation, self.result()
+        batches = map(dataset.batch, torch.arange(len(dataset)).split(VALIDATION_BATCH))
+        with torch.no_grad(), training_mode(module, False):
+            return {f"validation_{name}": value for name, value in self.objective.evaluate_all(module, batches).items()}
 
     def result(self) -> nn.Module:
         return self._problem.replicas.load(self.federation.x[None])

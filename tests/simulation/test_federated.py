@@ -352,3 +352,10 @@ def test_without_ray_its_engine_is_refused(config, tmp_path, capsys, monkeypatch
     monkeypatch.setattr("disttrain.process.ray_cluster.importlib.util.find_spec", lambda name: None)
     assert federate(config, tmp_path / "run", "federated.engine=ray") == 2
     assert "federated.engine=ray needs Ray, which is not installed: pip install '.[ray]'" in capsys.readouterr().err
+
+
+def test_validation_uses_every_sample_once_whatever_the_size_of_its_batches(config, tmp_path, monkeypatch):
+    assert federate(config, tmp_path / "whole") == 0
+    monkeypatch.setattr("disttrain.simulation.federated.VALIDATION_BATCH", 256)  # of some 360 samples
+    assert federate(config, tmp_path / "parts") == 0
+    assert summary_of(tmp_path / "parts")["validation_loss"] == pytest.approx(summary_of(tmp_path / "whole")["validation_loss"])
