@@ -1,9 +1,6 @@
 """``disttrain plan``: predicts what strategies cost over a link. Only the time of a step is measured."""
 
-import time
 from collections.abc import Callable
-from contextlib import suppress
-from pathlib import Path
 from typing import TypeVar
 
 from disttrain.component import UserError, parse_bit_rate, parse_duration, preload, users_mistakes
@@ -22,8 +19,6 @@ from disttrain.worlds.world import CPU
 
 COLUMNS = ("strategy", "step", "waiting", "sent/step", "memory", "loss")
 ASSUMED_LINK = 100_000_000
-MOST_WITHOUT_A_CORE = 0.2
-"""A share of the measured time. Torch's threads wait for each other, so one busy core can make a step twenty times as long."""
 T = TypeVar("T")
 
 
@@ -37,11 +32,7 @@ def plan(loaded: LoadedConfig, num_workers: int, bandwidth: str | None, latency:
         preload("torch._dynamo")  # which every optimizer of torch imports
     seed_model(config.training.seed)
     trial = Trial(config, num_workers, device)
-    begun = time.perf_counter(), seconds_without_a_core()
     vectors, seconds = trial.attached.strategy, trial.median_seconds()
-    if seconds_without_a_core() - begun[1] > MOST_WITHOUT_A_CORE * (time.perf_counter() - begun[0]):
-        advice = "stop them, or set launch.threads to the number of free cores"
-        display.say(f"warning: other programs have slowed down the measured step, so this plan may be wrong: {advice}")
     display.announce({
         "model": f"{config.model.description}, {vectors.layout.numel:,} parameters; {num_workers} workers",
         "compute": f"{seconds * 1e3:,.1f} ms a step, measured here on {device.type}; threads: {threads}",
@@ -56,15 +47,6 @@ def plan(loaded: LoadedConfig, num_workers: int, bandwidth: str | None, latency:
         "because": reason(best, among),
         "loss": f"compared with ddp's, measured with {MEASURED_WITH}: yours may differ",
     })  # fmt: skip
-
-
-def seconds_without_a_core() -> float:
-    """Returns how long this process's threads have waited for a core. Only Linux tells; elsewhere it is 0."""
-    nanoseconds = 0
-    for path in Path("/proc/self/task").glob("*/schedstat"):
-        with suppress(OSError):  # the thread has ended
-            nanoseconds += int(path.read_text().split()[1])
-    return nanoseconds / 1e9
 
 
 def link_of(strategy: StrategyConfig, bandwidth: str | None, latency: str | None) -> tuple[Link, str]:

@@ -3,7 +3,9 @@
 import json
 import statistics
 import time
+from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -21,6 +23,8 @@ from disttrain.training.meeting import Meeting, told_alike
 from disttrain.worlds import StackedWorld, TorchWorld
 
 WARM_UP_STEPS, SECONDS = 2, 1.0
+MOST_WITHOUT_A_CORE = 0.2
+"""A share of the measured time. Torch's threads wait for each other, so one busy core can make a step twenty times as long."""
 
 
 class Trial:
@@ -58,12 +62,24 @@ class Trial:
 
     def median_seconds(self) -> float:
         """Returns the median time of a step, from a second of steps. The first ones do not count."""
-        seconds: list[float] = []
+        seconds, waited_before = list[float](), seconds_without_a_core()
         while len(seconds) < 2 or sum(seconds) < SECONDS:
             start = time.perf_counter()
             self.step()
             seconds.append(time.perf_counter() - start)
+        if seconds_without_a_core() - waited_before > MOST_WITHOUT_A_CORE * sum(seconds) and self.batch[0].is_cpu:
+            advice = "stop other programs, or lower launch.threads"
+            print(f"warning: the measured step had to wait for a core, so the choice of a strategy may be wrong: {advice}")
         return statistics.median(seconds[WARM_UP_STEPS:] or seconds[1:])
+
+
+def seconds_without_a_core() -> float:
+    """Returns how long this process's threads have waited for a core. Only Linux tells; elsewhere it is 0."""
+    nanoseconds = 0
+    for path in Path("/proc/self/task").glob("*/schedstat"):
+        with suppress(OSError):  # the thread has ended
+            nanoseconds += int(path.read_text().split()[1])
+    return nanoseconds / 1e9
 
 
 def settle_strategy(config: RunConfig, meeting: Meeting) -> RunConfig:
