@@ -23,7 +23,8 @@ from disttrain.process.shutdown import DONE, FAILED, STOPPED, StopRequest, leave
 from disttrain.random import Stream, generator, key
 from disttrain.recording.output import write_atomically
 from disttrain.strategies.attach import PassesMissing
-from disttrain.training.assembly import choice_of, expect_samples
+from disttrain.training.assembly import expect_samples
+from disttrain.training.loop import strategy_lines
 from disttrain.training.session import Session
 
 OWN_SECTIONS = ("model", "data", "partition", "objective")
@@ -96,8 +97,7 @@ class Run(Session):
         passes, scale = self.config.training.gradient_accumulation, self.strategy.loss_scale or (lambda: 1.0)
         self.attached.passes, self.attached.completes = passes, passes == 1  # one pass needs no accumulate()
         self.strategy.loss_scale = lambda: passes * scale()
-        if buffers := choice_of(self.config.strategy.buffers, module):
-            self.display.say(f"buffers   {buffers}")
+        self.display.announce(strategy_lines(self))
         self.begin()
         self._name_own(model=f"{type(module).__name__}, {sum(p.numel() for p in module.parameters()):,} parameters")
         return prepared

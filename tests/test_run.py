@@ -48,6 +48,7 @@ def test_the_example_script_trains_stops_and_resumes_exactly(launched, tmp_path,
     launched(2, run_script, *overrides("halves", "training.resume=auto", "recording.report=false"))
     straight, halves = (json.loads((tmp_path / name / "summary.json").read_text()) for name in ("straight", "halves"))
     assert straight["weights_sha256"] == halves["weights_sha256"]
+    assert f"strategy  {strategy}, 2 workers" in (tmp_path / "straight" / "logs" / "console.log").read_text()
     assert [record["accuracy"] for record in read_metrics(tmp_path / "straight" / "metrics.jsonl") if "accuracy" in record][
         -1
     ] > 0.95

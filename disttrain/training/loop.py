@@ -210,21 +210,22 @@ def validate(session: Session, dataset: Dataset, objective: Objective) -> dict[s
     return {f"validation_{name}": mean for name, mean in zip(measured, means, strict=True)}
 
 
-def _announce(session: Session, corpus: Corpus, order: Order, objective: Objective) -> None:
-    config, display, module = session.config, session.display, session.attached.module
-    display.unit = objective.unit(corpus.unit)
-    numel = sum(p.numel() for p in module.parameters())
-    workers = "1 worker" if session.world.size == 1 else f"{session.world.size} workers"
-    threads = torch.get_num_threads()
+def strategy_lines(session: Session) -> dict[str, str]:
+    """Returns what a run says about its strategy when it begins."""
+    strategy, workers, threads = session.config.strategy, session.world.size, torch.get_num_threads()
     each = f", {threads} thread{'s' * (threads > 1)} each" if session.device.type == "cpu" else ""
-    lines = {
-        "data": corpus.description,
-        "partition": order.report,
-        "model": f"{config.model.description}, {numel:,} parameters",
-        "strategy": f"{config.strategy.name}, {workers} on {session.device.type}{each}",
+    return {
+        "strategy": f"{strategy.name}, {workers} worker{'s' * (workers > 1)} on {session.device.type}{each}",
         "exchange": session.strategy.description,
-        "buffers": choice_of(config.strategy.buffers, module),
+        "buffers": choice_of(strategy.buffers, session.attached.module),
     }
+
+
+def _announce(session: Session, corpus: Corpus, order: Order, objective: Objective) -> None:
+    config, display = session.config, session.display
+    display.unit = objective.unit(corpus.unit)
+    model = f"{config.model.description}, {sum(p.numel() for p in session.attached.module.parameters()):,} parameters"
+    lines = {"data": corpus.description, "partition": order.report, "model": model, **strategy_lines(session)}
     if session.device.type == "cuda" and config.training.precision == "fp32":
         lines["precision"] = "fp32, with matrix products in TF32: training.precision=bf16 is up to twice as fast"
     if config.launch.emulated_step_time is not None:
