@@ -21,7 +21,7 @@ from disttrain.strategies.base import Strategy, StrategyConfig
 from disttrain.worlds import World
 
 STOP_SECONDS = 20.0
-"""The time that workers out of lockstep wait for each other after a stop request. Launchers kill after 30 seconds."""
+"""The time that workers out of lockstep wait for each other after a stop request. Torchrun kills after 30 seconds."""
 
 
 class Stopping:

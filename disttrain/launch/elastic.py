@@ -48,7 +48,7 @@ class Terms(NamedTuple):
     stops: bool
 
 
-def serve(terms: Terms, workers: int, config: str) -> tuple[MeetingPoint, str]:
+def serve(terms: Terms, workers: int, config: str, stop: StopRequest) -> tuple[MeetingPoint, str]:
     """Opens the meeting point of a run at ``ADDRESS[:PORT]``; returns it, and what others need to join."""
     listen, least, stops = terms
     host, _, port = listen.partition(":")
@@ -56,7 +56,7 @@ def serve(terms: Terms, workers: int, config: str) -> tuple[MeetingPoint, str]:
         raise UserError(f"--listen must be an address of this host, such as 10.0.0.1 or 10.0.0.1:4242, got {listen!r}")
     secret, run = secrets.token_hex(8), {"config": config, "founders": workers, "least": least, "stops": stops}
     try:
-        point = MeetingPoint(workers, host, int(port or 0), secret, least, {"run": run})
+        point = MeetingPoint(workers, host, int(port or 0), secret, least, {"run": run}, stop=stop)
     except OSError as error:
         raise UserError(f"--listen {listen}: this host cannot listen there: {error.strerror or error}") from None
     return point, f"{secret}@{host}:{point.port}"
@@ -153,7 +153,8 @@ class Crew:
 def train(command: Sequence[str], folder: Path, config: RunConfig, workers: int, terms: Terms, restarts: int) -> int:
     stop = StopRequest().listen()
     forget_reports(folder)
-    point, address = serve(terms, workers, dump(config.model_copy(update={"run": RunFolderConfig(name=config.run.name)})))
+    for_others = config.model_copy(update={"run": RunFolderConfig(name=config.run.name)})
+    point, address = serve(terms, workers, dump(for_others), stop)
     print(f"run folder {folder}", flush=True)
     say_how_to_join(address)
     if terms.listen.startswith(("127.", "localhost")):
@@ -168,7 +169,7 @@ def train(command: Sequence[str], folder: Path, config: RunConfig, workers: int,
     return say_ending(supervise(crew.processes, stop, folder, watch), folder)
 
 
-def next_point(address: str, run: dict[str, Any]) -> tuple[MeetingPoint, str]:
+def next_point(address: str, run: dict[str, Any], stop: StopRequest) -> tuple[MeetingPoint, str]:
     """Opens a meeting point that can take the place of the one at ``address``, at the same port if that is free.
 
     Returns it, and its own address.
@@ -177,11 +178,10 @@ def next_point(address: str, run: dict[str, Any]) -> tuple[MeetingPoint, str]:
     with line:
         host = line.getsockname()[0]
     secret, port = address.rpartition("@")[0], int(address.rpartition(":")[2])
-    least = 1 if run["stops"] else run["least"]  # workers that wait for others could not save
     try:
-        point = MeetingPoint(0, host, port, secret, least, {"run": run}, stands_by=True)
+        point = MeetingPoint(0, host, port, secret, run["least"], {"run": run}, stands_by=True, stop=stop)
     except OSError:  # the first host is this one
-        point = MeetingPoint(0, host, 0, secret, least, {"run": run}, stands_by=True)
+        point = MeetingPoint(0, host, 0, secret, run["least"], {"run": run}, stands_by=True, stop=stop)
     return point, f"{host}:{point.port}"
 
 
@@ -215,11 +215,11 @@ def join(address: str, workers: int, overrides: Sequence[str]) -> int:
         with claimed_folder(loaded) as folder:
             command = ["-m", "disttrain.launch.worker", str(path), *with_directory(overrides, loaded, folder)]
             numbers = [new_number(address) for _ in range(workers)]
-            point, own = next_point(address, told)
+            stop = StopRequest("leaving the run").listen()
+            point, own = next_point(address, told, stop)
             threading.Thread(target=stand_by, args=(point, address, own, told["stops"]), daemon=True).start()
             print(f"disttrain: logs are in {folder.path / 'logs'}", file=sys.stderr, flush=True)
             others = told["founders"] if "@127." in address else 0
-            stop = StopRequest("leaving the run").listen()
             crew = Crew(command, folder.path, address, told["founders"], numbers, others_here=others)
 
             def watch(codes: dict[int, int]) -> Ending | None:

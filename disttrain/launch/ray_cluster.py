@@ -22,7 +22,15 @@ from cyclopts.validators import Number
 from disttrain.component import AlreadyReported, UserError
 from disttrain.config import load_config
 from disttrain.launch.claimed import claimed_folder, exit_code_of, with_directory
-from disttrain.launch.supervision import GRACE_SECONDS, STOP_SECONDS, Ending, ending_of, log_stems, start_until_final
+from disttrain.launch.supervision import (
+    GRACE_SECONDS,
+    SAVE_SECONDS,
+    STOP_SECONDS,
+    Ending,
+    ending_of,
+    log_stems,
+    start_until_final,
+)
 from disttrain.process.rank_info import RankInfo, others, refuse_torchrun
 from disttrain.process.ray_cluster import ActorLost, joined, missing, result_of
 from disttrain.process.shutdown import DONE, FAILED, STOPPED, USERS_MISTAKE, Outcome, StopRequest, leave
@@ -235,7 +243,7 @@ class Crew:
         waiting, deadline, told = calls, float("inf"), False
         while waiting and time.monotonic() < deadline:
             if self.stop and not told:
-                told, deadline = True, time.monotonic() + STOP_SECONDS
+                told, deadline = True, min(deadline, time.monotonic() + SAVE_SECONDS)
                 for actor in actors:
                     actor.stop.remote(str(self.stop.signal))
             ready, waiting = ray.wait(waiting, num_returns=1, timeout=POLL_SECONDS)
@@ -245,8 +253,8 @@ class Crew:
                 except ActorLost as error:
                     outcome = Outcome(FAILED, "died", str(error))
                 outcomes[calls.index(call)] = outcome
-                if outcome.code not in (DONE, STOPPED):
-                    deadline = min(deadline, time.monotonic() + GRACE_SECONDS)
+                if outcome.code != DONE:
+                    deadline = min(deadline, time.monotonic() + (STOP_SECONDS if outcome.code == STOPPED else GRACE_SECONDS))
         return self._ending(outcomes)
 
     def _ending(self, outcomes: dict[int, Outcome]) -> Ending:

@@ -47,14 +47,24 @@ class Processes:
     def signal(self, rank: int, number: int) -> None:
         self._processes[rank].send_signal(number)
 
-    def end(self, seconds: float, ask: bool = False) -> dict[int, int]:
-        """Waits up to ``seconds`` for all workers to end, then kills the rest. ``ask`` sends them SIGTERM first.
+    def stop(self) -> dict[int, int]:
+        """Asks the workers to save and stop, and returns what :meth:`end` does."""
+        ended_before, asked_at, said = len(self.exit_codes()), time.monotonic(), False
+        for process in self._processes:
+            process.terminate()
+        while len(self.exit_codes()) == ended_before < len(self) and (waited := time.monotonic() - asked_at) < SAVE_SECONDS:
+            if waited > STOP_SECONDS and not said:
+                limit, said = f"waiting up to {SAVE_SECONDS / 60:g} minutes; repeat Ctrl-C to end them unsaved", True
+                print(f"disttrain: the workers have not saved yet: {limit}", file=sys.stderr, flush=True)
+            time.sleep(0.02)
+        return self.end(STOP_SECONDS)
+
+    def end(self, seconds: float) -> dict[int, int]:
+        """Waits up to ``seconds`` for all workers to end, then kills the rest.
 
         Returns the exit codes other than 0, in the order in which the workers ended.
         """
         codes, deadline = self.exit_codes(), time.monotonic() + seconds
-        for process in self._processes if ask else ():
-            process.terminate()
         while len(codes) < len(self) and time.monotonic() < deadline:
             time.sleep(0.02)
             codes |= self.exit_codes()
@@ -224,7 +234,10 @@ def _reports(folder: Path) -> dict[int, dict[str, str]]:
 
 GRACE_SECONDS = 5.0
 """Time for the other workers to notice a failure and to report it."""
+SAVE_SECONDS = 600.0
+"""Time to save after a stop request. Workers need a step or two to agree on it, and over a thin link these can take minutes."""
 STOP_SECONDS = 30.0
+"""Time for the other workers to stop once one has."""
 
 
 def train(command: Sequence[str], folder: Path, workers: int, max_restarts: int) -> int:
@@ -251,7 +264,7 @@ def supervise(workers: Processes, stop: StopRequest, folder: Path, watch: Callab
         while (ending := watch(workers.exit_codes())) is None:
             if stop.signal is not None:
                 forget_reports(folder)  # earlier failures no longer matter, only whether the workers can save
-                codes = workers.end(STOP_SECONDS, ask=True)
+                codes = workers.stop()
                 if codes and set(codes.values()) == {STOPPED}:  # a user's script may keep its run elsewhere
                     return Ending(STOPPED, f"stopped by {stop.signal} and saved")
                 return ending_by_signal(stop.signal, folder, started)

@@ -28,6 +28,8 @@ from asyncio import StreamReader, StreamWriter
 from collections import Counter, defaultdict
 from typing import Any
 
+from disttrain.process.shutdown import StopRequest
+
 SILENT_SECONDS = 2.5
 """A worker that is silent for longer is lost."""
 PATIENCE_SECONDS = 10.0
@@ -55,6 +57,7 @@ class MeetingPoint:
         least: training waits while fewer workers are there.
         values: what whoever connects can ask for by name.
         stands_by: whether another meeting point serves the run; becomes false when that one is lost.
+        stop: once it is true, training no longer waits for ``least`` workers, because those that wait cannot save.
     """
 
     def __init__(
@@ -66,8 +69,9 @@ class MeetingPoint:
         least: int = 1,
         values: dict[str, Any] | None = None,
         stands_by: bool = False,
+        stop: StopRequest | None = None,
     ) -> None:
-        self.stands_by, self._successors = stands_by, dict[StreamWriter, str]()
+        self.stands_by, self._successors, self._stop = stands_by, dict[StreamWriter, str](), stop
         self._expected, self._expected_until = set[int](), 0.0
         self._last = dict[str, tuple[int, Any]]()  # the last exchange of each lane that counted, and who came with it
         self.lost, self.finished, self._begun = dict[int, str](), False, set[int]()
@@ -133,6 +137,9 @@ class MeetingPoint:
             longest = SILENT_SECONDS if self.began else PATIENCE_SECONDS  # workers that still import much can be slow to answer
             self._ticked_at = now
             self._tell_all(do="live")
+            if self._stop and self._least > 1:
+                self._least = 1
+                self._decide()
             if self._expected:
                 self._await_all(now)
             for worker in list(self._lines):

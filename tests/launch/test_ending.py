@@ -3,12 +3,13 @@
 import json
 import os
 import signal
+import subprocess
 from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
 
-from disttrain.launch.supervision import Ending, ending_of, start_until_final
+from disttrain.launch.supervision import Ending, Processes, ending_of, start_until_final
 from disttrain.process.shutdown import DONE, FAILED, STOPPED, USERS_MISTAKE
 
 
@@ -91,3 +92,18 @@ def test_restarts_end(tmp_path, capsys):
         "disttrain: lost 3",
         f"disttrain: logs are in {tmp_path / 'logs'}; there is no checkpoint to continue from",
     ]
+
+
+def test_workers_get_time_to_save_but_one_that_hangs_is_not_waited_for_once_another_has_saved(monkeypatch, capsys):
+    monkeypatch.setattr("disttrain.launch.supervision.STOP_SECONDS", 0.1)
+
+    def start(rank):
+        on_signal = ["sleep 0.5; exit 143", ""][rank]
+        script = f"trap '{on_signal}' TERM; echo; while :; do sleep 0.02; done"
+        process = subprocess.Popen(["sh", "-c", script], stdout=subprocess.PIPE)
+        with process.stdout:
+            process.stdout.readline()
+        return process
+
+    assert Processes(start, 2).stop() == {0: 143, 1: -9}
+    assert capsys.readouterr().err.count("have not saved yet") == 1

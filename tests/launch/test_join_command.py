@@ -71,3 +71,14 @@ def test_or_it_saves_and_stops_if_the_user_chose_that_and_the_run_can_be_continu
     code, output, error = again.end(120)
     assert code == 0, error
     assert f"continuing from step {steps} " in output
+
+
+@pytest.mark.slow
+def test_ctrl_c_saves_a_run_that_waits_for_more_workers(tmp_path):
+    options = "--elastic", "--min-workers=2", "strategy.name=thin_link", "recording.log_every=1", "training.steps=600"
+    first = Launched([*DISTTRAIN, "train", write_config(tmp_path), "--workers", 1, *options, f"run.directory={tmp_path / 'run'}"])
+    first.wait_for_step(tmp_path / "run", 1)
+    first.press_ctrl_c()
+    code, _, error = first.end(60)
+    assert code == 143, error
+    assert "stopped by SIGINT and saved" in error

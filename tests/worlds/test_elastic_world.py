@@ -9,6 +9,7 @@ import torch
 
 from disttrain.component import UserError
 from disttrain.launch.elastic import ask, next_point, stand_by
+from disttrain.process.shutdown import StopRequest
 from disttrain.strategies import LocalSGDConfig
 from disttrain.strategies.attach import attach
 from disttrain.worlds import ElasticWorld
@@ -224,7 +225,7 @@ def test_newcomers_come_with_an_exchange_of_the_strategy_and_not_with_one_of_los
 
 def test_the_next_meeting_point_takes_over_and_no_exchange_is_lost_or_made_twice(capsys):
     first, results = MeetingPoint(3, secret="s"), {}
-    second, own = next_point(f"s@127.0.0.1:{first.port}", {"least": 2, "stops": False})
+    second, own = next_point(f"s@127.0.0.1:{first.port}", {"least": 2}, StopRequest())
     assert second._least == 2
     threading.Thread(target=stand_by, args=(second, f"s@127.0.0.1:{first.port}", own), daemon=True).start()
 
