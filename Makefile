@@ -7,8 +7,10 @@ export PYTHONDONTWRITEBYTECODE =
 
 .PHONY: quickstart test test-slow lint reference bench clean
 
+# Settings are passed on, as in `make quickstart training.steps=100`. Unlike make's variables, they have a dot in their name.
+SETTINGS = $(foreach each,$(MAKEOVERRIDES),$(if $(findstring .,$(firstword $(subst =, ,$(each)))),$(each)))
 quickstart: .venv/ready
-	$(BIN)/disttrain train configs/quickstart.yaml --workers 2
+	$(BIN)/disttrain train configs/quickstart.yaml --workers 2 $(SETTINGS)
 
 # Most tests wait for processes: three files at a time keep two cores busy. In the files' own order: by numbers of
 # tests, those with few long ones would come last, one after another.
