@@ -211,6 +211,11 @@ class RunConfig(Config):
             raise ValueError("emulated_step_time runs no model that training.compile=true could compile: remove one of them")
         return value
 
+    def in_new_folder(self, name: str | None = None) -> "RunConfig":
+        """Returns the config for a host that joins an elastic run: it has a folder of its own, with nothing to resume from."""
+        training = self.training.model_copy(update={"resume": "never"})
+        return self.model_copy(update={"run": RunFolderConfig(name=name), "training": training})
+
     def check_world(self, world_size: int) -> None:
         """Raises a UserError unless strategy and batch size are for ``world_size`` workers."""
         if self.federated is not None:

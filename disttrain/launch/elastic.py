@@ -20,7 +20,6 @@ from typing import Any, NamedTuple
 
 from disttrain.component import UserError
 from disttrain.config import RunConfig, dump, load_config
-from disttrain.config.schema import RunFolderConfig
 from disttrain.launch.claimed import claimed_folder, with_directory
 from disttrain.launch.supervision import (
     GRACE_SECONDS,
@@ -131,7 +130,7 @@ class Crew:
         if len(self.processes.exit_codes()) < len(self.processes):
             return None
         if {DONE, STOPPED} & set(codes.values()):
-            return Ending(DONE) if DONE in codes.values() else Ending(STOPPED, "the run was stopped and saved")
+            return Ending(DONE) if DONE in codes.values() else Ending(STOPPED, "the run was stopped from elsewhere, and saved")
         return self.end()
 
     def end(self) -> Ending:
@@ -153,8 +152,7 @@ class Crew:
 def train(command: Sequence[str], folder: Path, config: RunConfig, workers: int, terms: Terms, restarts: int) -> int:
     stop = StopRequest().listen()
     forget_reports(folder)
-    for_others = config.model_copy(update={"run": RunFolderConfig(name=config.run.name)})
-    point, address = serve(terms, workers, dump(for_others), stop)
+    point, address = serve(terms, workers, dump(config.in_new_folder(config.run.name)), stop)
     print(f"run folder {folder}", flush=True)
     say_how_to_join(address)
     if terms.listen.startswith(("127.", "localhost")):
@@ -200,8 +198,11 @@ def stand_by(point: MeetingPoint, address: str, own: str, stops: bool = False) -
             break
         address = f"{secret}@{successors.pop(0)}"
     point.stands_by = False
-    if not (point.finished or stops):
-        print("disttrain: the run's first host is lost, and this one has taken its place", file=sys.stderr, flush=True)
+    if point.finished:
+        return
+    now = "so the others save and stop" if stops else "and this one has taken its place"
+    print(f"disttrain: the run's first host is lost, {now}", file=sys.stderr, flush=True)
+    if not stops:
         say_how_to_join(f"{secret}@{own}")
 
 

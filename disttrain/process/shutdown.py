@@ -55,7 +55,7 @@ class StopRequest:
     once.
     """
 
-    def __init__(self, answer: str = "saving and stopping") -> None:
+    def __init__(self, answer: str = "saving and stopping, after a step or two") -> None:
         self.signal: str | None = None
         self._answer = answer
 

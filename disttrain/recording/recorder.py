@@ -83,7 +83,7 @@ class Recorder:
             command = f"disttrain train {self._folder.config} --elastic" if "lost_workers" in summary else "the same command with"
             self._display.say(f"to continue      {command} training.resume=auto run.directory={self._folder.path}")
             if "lost_workers" in summary:
-                self._display.say("                 add --listen and this host's address, if other hosts are to join")
+                self._display.say("                 repeat your options, such as --listen, with this host's address")
 
 
 class Wandb:

@@ -13,7 +13,6 @@ import torch
 
 from disttrain.component import UserError
 from disttrain.config import RunConfig, dump
-from disttrain.config.schema import RunFolderConfig
 from disttrain.process.rank_info import RankInfo
 from disttrain.process.start import choose_device, start_cpu, start_world
 from disttrain.recording.output import RunFolder, unused_directory
@@ -55,10 +54,8 @@ def meet(config: RunConfig, info: RankInfo) -> Meeting:
 
 
 def _identity(config: RunConfig, elastic: bool) -> dict[str, Any]:
-    if elastic:  # each launcher has a folder of its own
-        config = config.model_copy(update={"run": RunFolderConfig()})
     return {
-        "config": hashlib.sha256(dump(config).encode()).hexdigest()[:16],
+        "config": hashlib.sha256(dump(config.in_new_folder() if elastic else config).encode()).hexdigest()[:16],
         "torch": torch.__version__,
         "disttrain": version("disttrain"),
         "host": socket.gethostname(),

@@ -82,3 +82,18 @@ def test_ctrl_c_saves_a_run_that_waits_for_more_workers(tmp_path):
     code, _, error = first.end(60)
     assert code == 143, error
     assert "stopped by SIGINT and saved" in error
+
+
+@pytest.mark.slow
+def test_the_printed_command_joins_a_resumed_run(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    settings = "strategy.name=thin_link", "training.steps=300", "run.directory=first", "training.resume=auto"
+    train = [*DISTTRAIN, "train", write_config(tmp_path), "--workers", 1, "--elastic", *settings]
+    assert Launched([*train, "training.stop_after=9"]).end(120)[0] == 0
+    first = Launched([*train, "--min-workers=2"])
+    try:
+        code, _, error = Launched([*DISTTRAIN, "join", first.process.stderr.readline().split()[-1]]).end(120)
+        assert code == 0, error
+        assert "joins; 2 take part" in first.end(60)[2]
+    finally:
+        first.kill()
