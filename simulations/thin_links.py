@@ -197,10 +197,8 @@ def draw(outcomes: Sequence[Outcome], alone: float) -> None:
         look: dict[str, Any] = {"color": colour, "marker": "o", "linewidth": 3 if method == "auto" else 1.5}
         left.plot([parse_bit_rate(each.bandwidth) / 1e6 for each in own], [each.seconds for each in own], label=method, **look)
         right.plot([each.wire_bytes / 1e6 for each in own], [each.loss for each in own], **look)
-        for each in own[:1]:
-            right.annotate(
-                method, (each.wire_bytes / 1e6, each.loss), xytext=(0, 8), textcoords="offset points", ha="center", fontsize=9
-            )
+        top = max(own, key=lambda each: each.loss)
+        right.annotate(method, (top.wire_bytes / 1e6, top.loss), (0, 8), textcoords="offset points", ha="center", fontsize=9)
     left.axhline(alone, color="k", linestyle=":", label="without a network")
     left.set(xscale="log", yscale="log", xlabel="bandwidth (Mbit/s)", title=f"time to the loss of ddp after {STEPS} steps")
     ticks = {60: "1 min", 600: "10 min", 3600: "1 h", 36_000: "10 h"}
