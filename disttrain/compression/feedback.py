@@ -266,17 +266,14 @@ class Gather(Exchange):
 
     def run(self, world: World, proposals: Sequence[Proposal]) -> Iterator[Exchanged]:
         """Decodes a payload when it is asked for, so that not all vectors need memory at once."""
-        own = slice(int(world.positions[0]), int(world.positions[-1]) + 1)
-        for each, heard in zip(proposals, self._everybodys(world, proposals), strict=True):
-            mean = each.x.new_zeros(len(each.x), 1, each.unit.numel, dtype=each.sum_dtype) if each.into is None else each.into
-            self.compressor.add_decoded_mean_(mean[:, 0], heard)
-            yield Exchanged(mean, is_finite(heard).all(), partial(self.compressor.add_decoded_, payload=heard[:, own]))
-
-    def _everybodys(self, world: World, proposals: Sequence[Proposal]) -> list[Tensor]:
         payloads = [self.compressor.encode(each.x, each.keys) for each in proposals]
         message = as_message(payloads)
         payloads = taken_apart(message, payloads)  # now they are views, and need no memory of their own
-        return taken_apart(world.gather(message)[0], payloads)
+        # ``own`` need not be among what is heard: a newcomer to an elastic run only listens at first.
+        for each, own, heard in zip(proposals, payloads, taken_apart(world.gather(message)[0], payloads), strict=True):
+            mean = each.x.new_zeros(len(each.x), 1, each.unit.numel, dtype=each.sum_dtype) if each.into is None else each.into
+            self.compressor.add_decoded_mean_(mean[:, 0], heard)
+            yield Exchanged(mean, is_finite(heard).all(), partial(self.compressor.add_decoded_, payload=own))
 
 
 @dataclass(frozen=True)

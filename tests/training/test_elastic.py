@@ -174,3 +174,24 @@ def test_the_classes_of_a_lost_worker_are_still_learned(elastic, config, tmp_pat
     run.kill(0)
     assert run.results().keys() == {1}, run.accounts()
     assert summary_of(tmp_path / "run")["validation_accuracy"] > 0.9
+
+
+def largest_error_at_the_start(config, directory):
+    """Train slowly; the largest entry of what error feedback holds when this worker begins to train."""
+    begin, errors = Session.begin, []
+
+    def noting_begin(session):
+        begin(session)
+        errors.append(float(session.strategy.local["error.0"].abs().max()))
+
+    with patch.object(Session, "begin", noting_begin):
+        with_a_diary(config, directory, 0.02, *STRATEGIES["thin_link"], "training.steps=400")
+    return errors
+
+
+def test_a_newcomer_feeds_nothing_back_from_the_exchanges_that_it_only_followed(elastic, config, tmp_path):
+    """It would undo the others' progress, and all would still agree on the anchor."""
+    run = elastic(1, largest_error_at_the_start, config, tmp_path / "run")
+    run.wait_until(lambda: run.point.began)
+    newcomer = run.join()
+    assert run.results()[newcomer] == [0.0]
