@@ -55,7 +55,7 @@ def serve(terms: Terms, workers: int, config: str, stop: StopRequest) -> tuple[M
         raise UserError(f"--listen must be an address of this host, such as 10.0.0.1 or 10.0.0.1:4242, got {listen!r}")
     secret, run = secrets.token_hex(8), {"config": config, "founders": workers, "least": least, "stops": stops}
     try:
-        point = MeetingPoint(workers, host, int(port or 0), secret, least, {"run": run}, stop=stop)
+        point = MeetingPoint(workers, host, int(port or 0), secret, least, {"run": run}, stopping=lambda: bool(stop))
     except OSError as error:
         raise UserError(f"--listen {listen}: this host cannot listen there: {error.strerror or error}") from None
     return point, f"{secret}@{host}:{point.port}"
@@ -177,9 +177,9 @@ def next_point(address: str, run: dict[str, Any], stop: StopRequest) -> tuple[Me
         host = line.getsockname()[0]
     secret, port = address.rpartition("@")[0], int(address.rpartition(":")[2])
     try:
-        point = MeetingPoint(0, host, port, secret, run["least"], {"run": run}, stands_by=True, stop=stop)
+        point = MeetingPoint(0, host, port, secret, run["least"], {"run": run}, stands_by=True, stopping=lambda: bool(stop))
     except OSError:  # the first host is this one
-        point = MeetingPoint(0, host, 0, secret, run["least"], {"run": run}, stands_by=True, stop=stop)
+        point = MeetingPoint(0, host, 0, secret, run["least"], {"run": run}, stands_by=True, stopping=lambda: bool(stop))
     return point, f"{host}:{point.port}"
 
 

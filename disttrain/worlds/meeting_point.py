@@ -26,9 +26,8 @@ import threading
 import time
 from asyncio import StreamReader, StreamWriter
 from collections import Counter, defaultdict
+from collections.abc import Callable
 from typing import Any
-
-from disttrain.process.shutdown import StopRequest
 
 SILENT_SECONDS = 2.5
 """A worker that is silent for longer is lost."""
@@ -57,7 +56,7 @@ class MeetingPoint:
         least: training waits while fewer workers are there.
         values: what whoever connects can ask for by name.
         stands_by: whether another meeting point serves the run; becomes false when that one is lost.
-        stop: once it is true, training no longer waits for ``least`` workers, because those that wait cannot save.
+        stopping: whether the run is to stop. It then no longer waits for ``least`` workers, or nobody could save.
     """
 
     def __init__(
@@ -69,9 +68,9 @@ class MeetingPoint:
         least: int = 1,
         values: dict[str, Any] | None = None,
         stands_by: bool = False,
-        stop: StopRequest | None = None,
+        stopping: Callable[[], bool] = lambda: False,
     ) -> None:
-        self.stands_by, self._successors, self._stop = stands_by, dict[StreamWriter, str](), stop
+        self.stands_by, self._successors, self._stopping = stands_by, dict[StreamWriter, str](), stopping
         self._expected, self._expected_until = set[int](), 0.0
         self._last = dict[str, tuple[int, Any]]()  # the last exchange of each lane that counted, and who came with it
         self.lost, self.finished, self._begun = dict[int, str](), False, set[int]()
@@ -137,7 +136,7 @@ class MeetingPoint:
             longest = SILENT_SECONDS if self.began else PATIENCE_SECONDS  # workers that still import much can be slow to answer
             self._ticked_at = now
             self._tell_all(do="live")
-            if self._stop and self._least > 1:
+            if self._stopping() and self._least > 1:
                 self._least = 1
                 self._decide()
             if self._expected:

@@ -2,6 +2,7 @@
 
 import threading
 import time
+from contextlib import suppress
 from datetime import timedelta
 
 import pytest
@@ -41,7 +42,8 @@ def together(founders, work, *late, least=1):
             pass
         except Exception as error:
             results[number] = error
-            world.membership._line.shutdown(2)  # as when its process ends
+            with suppress(OSError):  # it may have cut the connection itself
+                world.membership._line.shutdown(2)  # as when its process ends
 
     functions = [*[work] * founders, *late]
     threads = [threading.Thread(target=live, args=each, daemon=True) for each in enumerate(functions)]
