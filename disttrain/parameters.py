@@ -6,7 +6,7 @@ spans two parameters. The entries between parameters are always zero.
 """
 
 import hashlib
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
@@ -57,6 +57,12 @@ class Layout:
         """The parameters inside flat vectors ``[..., d]``, by name, as views ``[..., *shape]``."""
         for unit in self.units:
             yield unit.name, unit.of(x)
+
+    def places(self, parameters: Iterable[Tensor], x: Tensor) -> dict[Tensor, tuple[int, Unit]]:
+        """Returns the row and the unit of those parameters that are views of flat vectors ``x [L, d]``."""
+        units = {unit.offset: unit for unit in self.units}
+        starts = {each: divmod((each.data_ptr() - x.data_ptr()) // x.element_size(), self.d) for each in parameters}
+        return {each: (row, units[offset]) for each, (row, offset) in starts.items() if 0 <= row < len(x)}
 
 
 class FlatParameters:

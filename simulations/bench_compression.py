@@ -186,7 +186,7 @@ def break_even(name: str, d: int, n: int, codecs: dict[str, Timing]) -> dict[str
     s, compressor, units = both / 2, COMPRESSORS[name], [Unit("x", (d,), 0)]
     coding: dict[str, tuple[Exchange, float]] = {"gather": (Gather(compressor), e + n * s + a)}
     if n > 2:
-        coding["two_phase"] = TwoPhase(compressor, remembers=True), (1 + 1 / n) * e + 2 * s + (1 + 1 / n) * a
+        coding["two_phase"] = TwoPhase(compressor, compressor, remembers=True), (1 + 1 / n) * e + 2 * s + (1 + 1 / n) * a
     dense = all_reduce_wire_bytes(2 * d, n)
     best = {how: 8e-9 * (dense - exchange.wire_bytes(units, n)) / seconds for how, (exchange, seconds) in coding.items()}
     exchange = max(best, key=lambda how: best[how])

@@ -31,6 +31,8 @@ def validation_losses(config: RunConfig, strategies: Sequence[StrategyConfig], w
     gradients = WorkerGradients(replicas, objective, training.seed, len(replicas), lambda: training.autocast("cpu"))
     order = make_order(config.partition, corpus.train, workers, training.seed)
     running = [begun(config, strategy, replicas, number, workers) for number, strategy in enumerate(strategies)]
+    for strategy in running:
+        strategy.follow(optimizer)
     for step in range(training.steps):
         samples = order.batch(step, training.batch_size, torch.arange(workers))
         batch = [part.unflatten(0, samples.shape).repeat(len(strategies), 1, 1) for part in corpus.train.batch(samples.flatten())]

@@ -27,6 +27,7 @@ SIZES = (2, 4, 5)
 STEPS = 14
 
 BuildStrategy = Callable[[], Strategy]
+BuildOptimizer = Callable[[nn.Module], torch.optim.Optimizer]
 
 
 class Tied(nn.Module):
@@ -62,7 +63,9 @@ class Recording:
     traffic: tuple[int, int]
 
 
-def record(world: TorchWorld, build_strategy: BuildStrategy, wide: bool) -> Recording:
+def record(
+    world: TorchWorld, build_strategy: BuildStrategy, wide: bool, build_optimizer: BuildOptimizer = build_optimizer
+) -> Recording:
     """Train in a process of the kit, through DDP's hook and the optimizer's wrapper."""
     world = TorchWorld(debug=True)
     module, strategy = build_model(wide), build_strategy()
@@ -99,7 +102,9 @@ def own_gradient(module: nn.Module, strategy: Strategy, inputs: Tensor, targets:
     return gradient
 
 
-def replay(gradients: Tensor, build_strategy: BuildStrategy, wide: bool) -> tuple[Tensor, Tensor, tuple[int, int]]:
+def replay(
+    gradients: Tensor, build_strategy: BuildStrategy, wide: bool, build_optimizer: BuildOptimizer = build_optimizer
+) -> tuple[Tensor, Tensor, tuple[int, int]]:
     """Make the same steps on rows; gradients ``[steps, N, d]`` to parameters ``[steps, N, d]``, result and bytes."""
     world, strategy = StackedWorld(gradients.shape[1], debug=True), build_strategy()
     engine = Engine(Replicas(build_model(wide), world.size), strategy, world, build_optimizer)
@@ -113,11 +118,17 @@ def replay(gradients: Tensor, build_strategy: BuildStrategy, wide: bool) -> tupl
     return torch.stack(parameters), result, traffic
 
 
-def compare(recordings: list[Recording], build_strategy: BuildStrategy, tolerance: float, wide: bool) -> float:
+def compare(
+    recordings: list[Recording],
+    build_strategy: BuildStrategy,
+    tolerance: float,
+    wide: bool,
+    build_optimizer: BuildOptimizer = build_optimizer,
+) -> float:
     """Assert that rows repeat what processes did; returns the largest relative difference per step."""
     gradients = torch.stack([each.gradients for each in recordings], dim=1)
     processes = torch.stack([each.parameters for each in recordings], dim=1)
-    rows, result, traffic = replay(gradients, build_strategy, wide)
+    rows, result, traffic = replay(gradients, build_strategy, wide, build_optimizer)
     assert not torch.equal(rows[0], rows[-1]), "nothing moved"
     worst = 0.0
     for step, (one, other) in enumerate(zip(processes, rows, strict=True), 1):

@@ -37,6 +37,7 @@ REAL = {
     "co2": "strategy.period=4 optimizer.name=muon",
     "overlap_local_sgd": "strategy.period=4",
     "thin_link": "strategy.period=4",
+    "thin_link-muon": "strategy.period=4 optimizer.name=muon",
     "thin_link-isotropic": "strategy.isotropic=true strategy.outer_momentum=0.5 strategy.compressor.name=low_bit",
     "dpsgd": "optimizer.name=adamw schedule.name=wsd",
     "quasi_global_momentum": "",

@@ -278,7 +278,7 @@ class Gather(Exchange):
 
 @dataclass(frozen=True)
 class TwoPhase(Exchange):
-    """Every worker averages one part of each parameter, and compresses the mean for the others.
+    """Every worker averages one part of each parameter, and sends the others the mean, compressed by ``mean_compressor``.
 
     A worker sends about two payloads, whatever the number of workers. With ``remembers``, what the second compression leaves out
     is added to the next mean. This is the server's side of EF21-BC ("EF21 with Bells & Whistles", arXiv 2110.03294, section 4),
@@ -286,6 +286,7 @@ class TwoPhase(Exchange):
     """
 
     compressor: Compressor
+    mean_compressor: Compressor
     remembers: bool
 
     @property
@@ -296,8 +297,9 @@ class TwoPhase(Exchange):
         return {kind: part_of(unit, num_workers) for kind in self.local}
 
     def wire_bytes(self, units: Sequence[Unit], num_workers: int) -> int:
-        part = sum(self.compressor.payload_bytes(part_of(unit, num_workers)) for unit in units)
-        return transpose_wire_bytes(num_workers * part, num_workers) + all_gather_wire_bytes(part, num_workers)
+        sizes = [part_of(unit, num_workers) for unit in units]
+        part, mean = (sum(map(each.payload_bytes, sizes)) for each in (self.compressor, self.mean_compressor))
+        return transpose_wire_bytes(num_workers * part, num_workers) + all_gather_wire_bytes(mean, num_workers)
 
     def run(self, world: World, proposals: Sequence[Proposal]) -> Iterator[Exchanged]:
         firsts = [self._for_servers(each, world.size) for each in proposals]
@@ -305,7 +307,7 @@ class TwoPhase(Exchange):
         means = [self._as_server(each, part, world) for each, part in parts]
         everybodys = taken_apart(world.gather(as_message(means))[0], means)
         for each, own, heard in zip(proposals, firsts, everybodys, strict=True):  # heard: [c, size, bytes]
-            mean = self.compressor.decode(heard, part_of(each.unit, world.size)).flatten(1)[:, None, : each.unit.numel]
+            mean = self.mean_compressor.decode(heard, part_of(each.unit, world.size)).flatten(1)[:, None, : each.unit.numel]
             yield Exchanged(mean.to(each.sum_dtype), is_finite(heard).all(), partial(self._add_own_, own))
 
     def _for_servers(self, each: Proposal, size: int) -> Tensor:
@@ -321,10 +323,11 @@ class TwoPhase(Exchange):
         if each.unit.numel < world.size * part:  # entries after the end belong to nobody, whatever they decode to
             entries = torch.arange(part, device=mean.device)
             mean *= world.positions.to(mean.device, non_blocking=True)[:, None] * part + entries < each.unit.numel
-        payload = self.compressor.encode(mean, None if each.keys is None else random.bits(each.keys, world.size + 1)[..., -1])
+        keys = None if each.keys is None else random.bits(each.keys, world.size + 1)[..., -1]
+        payload = self.mean_compressor.encode(mean, keys)
         if self.remembers:
             each.new[SERVER_ERROR].copy_(mean)
-            self.compressor.add_decoded_(each.new[SERVER_ERROR], payload, -1.0)
+            self.mean_compressor.add_decoded_(each.new[SERVER_ERROR], payload, -1.0)
         return payload
 
     def _add_own_(self, sent: Tensor, out: Tensor, scale: float) -> None:

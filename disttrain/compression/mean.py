@@ -98,7 +98,7 @@ class CompressedMean:
     """Averages the vectors of all workers in compressed form. It keeps the states of error feedback."""
 
     def __init__(self, config: "CompressedMeanConfig") -> None:
-        self.compressor, self.reducer_name = config.compressor, config.reducer
+        self.compressor, self.mean_compressor, self.reducer_name = config.compressor, config.mean_compressor, config.reducer
         self.feedback = config.feedback.fitted_to(config.compressor)
 
     def begin(
@@ -112,7 +112,7 @@ class CompressedMean:
         reducer = self.reducer_name
         if world.elastic and reducer == "auto" and not self.compressor.is_linear:
             reducer = "gather"  # two phases would divide states among workers
-        self.exchange = choose(self.compressor, self.feedback, reducer, layout, world.size)
+        self.exchange = self._choose(reducer)
         like = torch.empty(0, dtype=torch.promote_types(dtype, torch.float32), device=device)
         self.local_kinds = self.feedback.local + self.exchange.local
         rows = dict.fromkeys(self.local_kinds, len(world.ids)) | dict.fromkeys(self.feedback.shared + self.exchange.shared, 1)
@@ -124,6 +124,16 @@ class CompressedMean:
         self._numbers = {unit.name: number for number, unit in enumerate(layout.units)}
         for unit in layout.units:
             self.exchange.start(self._numbers[unit.name], self.memory.of(unit), seed)
+
+    def _choose(self, reducer: ReducerName) -> Exchange:
+        """Returns the exchange of that name; for ``auto`` the one that sends the fewest bytes."""
+        if isinstance(self.compressor, PowerSGD):
+            return self.compressor
+        if reducer == "all_reduce" or (reducer == "auto" and self.compressor.is_linear):
+            return AllReduce()
+        two_phase = TwoPhase(self.compressor, self.mean_compressor, remembers=not isinstance(self.feedback, NoFeedback))
+        both: dict[str, Exchange] = {"gather": Gather(self.compressor), "two_phase": two_phase}
+        return both.get(reducer) or min(both.values(), key=lambda each: each.wire_bytes(self.layout.units, self.world.size))
 
     # --- an exchange -------------------------------------------------------------------------------------------------
 
@@ -220,6 +230,8 @@ class CompressedMean:
     @property
     def description(self) -> str:
         how: dict[type, str] = {Gather: "gathered", TwoPhase: "averaged in two phases"}
+        if self.mean_compressor != self.compressor:
+            how[TwoPhase] += f", the second by {self.mean_compressor}"
         return f"{self.compressor} {how.get(type(self.exchange), 'all-reduced')}, feedback {self.feedback.name}"
 
 
@@ -254,17 +266,6 @@ def _are_used(lane: World, groups: Sequence[Group]) -> dict[str, bool]:
     return dict(zip([unit.name for units, _ in groups for unit in units], used, strict=True))
 
 
-def choose(compressor: Compressor, feedback: Feedback, reducer: ReducerName, layout: Layout, num_workers: int) -> Exchange:
-    """The exchange of that name; for ``auto`` the one that sends the fewest bytes."""
-    if isinstance(compressor, PowerSGD):
-        return compressor
-    if reducer == "all_reduce" or (reducer == "auto" and compressor.is_linear):
-        return AllReduce()
-    two_phase = TwoPhase(compressor, remembers=not isinstance(feedback, NoFeedback))
-    both: dict[str, Exchange] = {"gather": Gather(compressor), "two_phase": two_phase}
-    return both.get(reducer) or min(both.values(), key=lambda each: each.wire_bytes(layout.units, num_workers))
-
-
 class CompressedMeanConfig(Config):
     compressor: Compressor = Int8()
     """How vectors are compressed."""
@@ -273,6 +274,11 @@ class CompressedMeanConfig(Config):
     reducer: ReducerName = "auto"
     """gather: every worker receives all payloads; two_phase: every worker averages one part, so that the bytes it sends do not
     grow with the number of workers; all_reduce: for payloads that can be summed; auto: the one that sends the fewest bytes."""
+
+    @property
+    def mean_compressor(self) -> Compressor:
+        """The compressor for the second of two phases."""
+        return self.compressor
 
     @field_validator("feedback")
     @classmethod

@@ -14,6 +14,7 @@ Frobenius norm all σ are in [0, 1].
 """
 
 import math
+from collections.abc import Mapping
 from typing import Any, ClassVar, Literal
 
 import torch
@@ -21,7 +22,7 @@ from pydantic import Field
 from torch import Tensor
 
 from disttrain.optim.base import optimizers
-from disttrain.optim.matrices import MatrixOptimizerConfig, NSDtype
+from disttrain.optim.matrices import MatrixOptimizerConfig, NSDtype, blocks
 from disttrain.optim.matrix_optimizer import MatrixOptimizer, State
 
 COEFFICIENTS = (3.4445, -4.7750, 2.0315)
@@ -83,6 +84,21 @@ def _is_for_gram(x: Tensor) -> bool:
     return b >= 2 * a and x.dtype == torch.float32
 
 
+def momentum_gap(momentum: Tensor, own: Tensor, mean: Tensor) -> Tensor:
+    """Estimates the workers' mean momentum minus this worker's, from its ``own`` delta and the ``mean`` one; all ``[k, m, n]``.
+
+    A momentum is B = PU, and Muon steps along U. So the own delta is about D = cU, and BDᵀ about cP. Workers have much the same
+    P, because it holds the sizes of their gradients. The gap is then P(D̄ − D)/c, where c follows from ‖P‖ = ‖B‖.
+    """
+    if momentum.shape[-2] > momentum.shape[-1]:  # so that P has the size of the smaller side
+        return momentum_gap(momentum.mT, own.mT, mean.mT).mT
+    size, own_size, mean_size = (torch.linalg.matrix_norm(x, keepdim=True).clamp_(min=LEAST_NORM) for x in (momentum, own, mean))
+    p = torch.bmm(momentum, own.mT).div_(size * own_size)
+    # Unrelated matrices would give 1/n. A newcomer's delta is shorter than the mean. Neither may blow up the gap.
+    square = p.square().sum((-2, -1), keepdim=True).clamp_(min=0.25 / momentum.shape[-1])
+    return torch.bmm(p.mul_(size / square / torch.maximum(own_size, mean_size)), mean - own)
+
+
 @optimizers.register
 class MuonConfig(MatrixOptimizerConfig):
     """Muon for matrices; AdamW, whose settings start with ``adamw_``, for the rest."""
@@ -114,3 +130,11 @@ class Muon(MatrixOptimizer):
 
     def scale(self, m: int, n: int, group: dict[str, Any]) -> float:
         return math.sqrt(max(1, m / n)) if group["adjust"] == "original" else 0.2 * math.sqrt(max(m, n))
+
+    def pull_momentum(self, deltas: Mapping[Tensor, tuple[Tensor, Tensor]], share: float) -> None:
+        """Moves momenta this ``share`` of the way to the workers' mean. ``deltas`` has each parameter's own and mean delta."""
+        for block in (block for group in self._groups() for block in blocks(group)):
+            if block.parameter in deltas and self._owns(block):
+                momentum = self.state[block.parameter][f"momentum{block.suffix}"].view(block.matrices)
+                own, mean = (x[block.start : block.stop].view_as(momentum).to(momentum.dtype) for x in deltas[block.parameter])
+                momentum.add_(momentum_gap(momentum, own, mean), alpha=share)

@@ -46,7 +46,8 @@ class Engine:
         self.steps, self.gradient_norms = 0, torch.full((1,), float("nan"))
         self.consecutive_skips = torch.zeros(len(replicas), dtype=torch.int64)
         strategy.begin(replicas.x, replicas.layout, world, seed)
-        strategy.follow(self.optimizer.first)
+        for optimizer in self.optimizer.instances:
+            strategy.follow(optimizer)
 
     @torch.no_grad()
     def step(self, gradients: Tensor) -> None:
@@ -128,8 +129,8 @@ class RowOptimizer:
         self._single: list[Optimizer] = [] if self._stacked else self._build_single()
 
     @property
-    def first(self) -> Optimizer:
-        return self._stacked or self._single[0]
+    def instances(self) -> list[Optimizer]:
+        return [self._stacked] if self._stacked else self._single
 
     def step(self, gradients: Tensor, moves: Tensor) -> None:
         """Steps the workers ``moves``, bool ``[N]``, with ``gradients``, ``[N, d]`` or ``[1, d]`` for all."""

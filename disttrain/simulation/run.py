@@ -177,7 +177,7 @@ class Simulation(InProcessRun):
             "loss": float(losses.mean()),
             "loss_min": float(losses.min()),
             "loss_max": float(losses.max()),
-            "learning_rate": optimizer.first.param_groups[0]["lr"],
+            "learning_rate": optimizer.instances[0].param_groups[0]["lr"],
             "worker_steps_per_second": self._world.size / seconds_per_step,
             "payload_bytes": traffic.payload_bytes,
             "wire_bytes": traffic.wire_bytes,
@@ -204,7 +204,7 @@ class Simulation(InProcessRun):
         traffic, world = self._world.traffic, self._world
         return {
             "consensus_distance": self._recorder.last.get("consensus_distance"),
-            "optimizer": type(self._engine.optimizer.first).__name__,
+            "optimizer": type(self._engine.optimizer.instances[0]).__name__,
             "strategy": self.config.strategy.name,
             "workers": world.size,
             "gradients": self._gradients.method,

@@ -65,7 +65,7 @@ class Strategy:
         self.gradients = world.lane("gradients", in_step=True) if self._overrides_reduce else None
 
     def follow(self, optimizer: Optimizer) -> None:
-        """Sees the optimizer whose steps count, before the first. Raises ValueError if the strategy cannot work with it."""
+        """Sees the optimizer before its first step; in a simulation, that of each worker. Raises ValueError if it is unfit."""
 
     def probe(self, loss: Callable[[], Tensor]) -> Tensor:
         """Calls ``loss`` several times, which returns ``[L]`` losses with the present parameters; returns their mean."""

@@ -34,6 +34,7 @@ STRATEGIES = {
     "local_sgd": [],
     "co2": ["strategy.name=co2", "strategy.period=4"],
     "thin_link": ["strategy.name=thin_link", "strategy.reducer=gather"],
+    "thin_link, muon": ["strategy.name=thin_link", "strategy.reducer=gather", "optimizer.name=muon"],
     "dpsgd": ["strategy.name=dpsgd"],
     "one_byte": ["strategy.name=one_byte", "optimizer.momentum=0", "optimizer.lr=0.01", "training.clip_norm=null"],
 }
@@ -78,7 +79,9 @@ def summary_of(folder):
     return json.loads((folder / "summary.json").read_text())
 
 
-@pytest.mark.parametrize("strategy", ["thin_link", *(pytest.param(name, marks=pytest.mark.slow) for name in ("co2", "dpsgd"))])
+@pytest.mark.parametrize(
+    "strategy", ["thin_link, muon", *(pytest.param(name, marks=pytest.mark.slow) for name in ("thin_link", "co2", "dpsgd"))]
+)
 def test_without_a_loss_the_weights_are_those_of_an_ordinary_run(elastic, launched, config, tmp_path, strategy):
     launched(3, train, config, tmp_path / "ordinary", *STRATEGIES[strategy])
     run = elastic(3, with_a_diary, config, tmp_path / "elastic", 0.0, *STRATEGIES[strategy])
@@ -89,7 +92,8 @@ def test_without_a_loss_the_weights_are_those_of_an_ordinary_run(elastic, launch
 
 
 @pytest.mark.parametrize(
-    "strategy", ["thin_link", *(pytest.param(name, marks=pytest.mark.slow) for name in ("local_sgd", "co2", "one_byte"))]
+    "strategy",
+    ["thin_link, muon", *(pytest.param(name, marks=pytest.mark.slow) for name in ("thin_link", "local_sgd", "co2", "one_byte"))],
 )
 def test_one_dies_one_joins_one_freezes_and_all_agree_after_every_step(elastic, config, tmp_path, strategy):
     run = elastic(3, with_a_diary, config, tmp_path / "run", 0.02, *STRATEGIES[strategy], "training.steps=700")

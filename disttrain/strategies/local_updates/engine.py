@@ -325,7 +325,7 @@ class LocalUpdatesConfig(CompressedMeanConfig, StrategyConfig):
     def outer(self) -> OuterStep:
         """The outer step with the settings that a method has for it; without any, it averages the workers' parameters."""
         own = {key.removeprefix("outer_"): value for key, value in self if key.startswith(("outer_", "clip", "isotropic"))}
-        return OuterStep(**own, nesterov=self.nesterov)
+        return OuterStep(**{key: value for key, value in own.items() if value is not None}, nesterov=self.nesterov)
 
     @property
     def compresses(self) -> bool:

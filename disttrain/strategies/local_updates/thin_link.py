@@ -10,17 +10,23 @@ taken from the new anchor. The decayed error feedback is SparseLoCo's (arXiv 250
 2605.20866).
 
 Uncompressed and with a whole round of delay, this is CoCoD-SGD (arXiv 1906.12043).
+
+With Muon, each worker also pulls its momentum towards the mean of all, which it estimates from D and D̄. That sends nothing, and
+takes most of the noise of its own small batches out of its steps. The mean of such steps is shorter than each of them, so α grows
+with the number of workers. Neither rule is from a paper: `docs/lab_notebook.md` has the measurements.
 """
 
-from typing import ClassVar, Literal
+from typing import Annotated, ClassVar, Literal
 
 import torch
 from pydantic import Field
 from torch import Tensor
+from torch.optim import Optimizer
 
 from disttrain.compression import EF14, Compressor, Feedback, LowBit, ScaledSign
 from disttrain.compression.base import pieces
-from disttrain.parameters import Layout
+from disttrain.optim import Muon
+from disttrain.parameters import Layout, Unit
 from disttrain.strategies.base import strategies
 from disttrain.strategies.local_updates.engine import Fragment, LocalUpdates, LocalUpdatesConfig
 from disttrain.strategies.local_updates.outer import OuterStep, isotropic
@@ -28,6 +34,9 @@ from disttrain.worlds.world import World
 
 LAST_EXCHANGES = 3
 """At the end of a run, with a compressor. Each sends what the error of the one before has left."""
+PULL = 0.8
+GROWTH, MOST_OUTER_LR = 0.35, 2.0
+"""With a pull, n workers have the outer learning rate n^0.35, up to the most that cannot oscillate."""
 
 
 class ThinLink(LocalUpdates):
@@ -38,6 +47,22 @@ class ThinLink(LocalUpdates):
         # D, while it is on its way. Few bits need no more than bfloat16: what it rounds off stays in x, for the next delta.
         coarse = x.dtype == torch.float32 and isinstance(self.config.compressor, ScaledSign | LowBit)
         self.sent = torch.zeros_like(x, dtype=torch.bfloat16 if coarse and self.delay else self.dtype)
+        self._muons: list[tuple[Muon, dict[Tensor, tuple[int, Unit]]]] = []  # with each parameter's row and place in x
+        self._senders = torch.full((1, 1), world.size // self.group_size)  # of the last exchange; in an elastic run they vary
+
+    def follow(self, optimizer: Optimizer) -> None:
+        if not isinstance(optimizer, Muon):
+            if self.config.momentum_pull:
+                raise ValueError(f"strategy.momentum_pull is for optimizer.name=muon, not {type(optimizer).__name__}: remove it")
+        elif self.config.momentum_pull != 0:
+            parameters = (each for group in optimizer.param_groups for each in group["params"])
+            self._muons.append((optimizer, self.layout.places(parameters, self.x)))
+            self._fit_outer_lr()
+
+    def _fit_outer_lr(self) -> None:
+        """Fits the outer learning rate to the number of workers, unless the user has set an outer step."""
+        if self._muons and not (self.config.outer_lr or self.config.outer_momentum or self.config.isotropic):
+            self.outer = OuterStep(lr=min(int(self._senders) ** GROWTH, MOST_OUTER_LR))
 
     def close(self, fragment: Fragment) -> None:
         if self.delay == self.period:
@@ -48,7 +73,15 @@ class ThinLink(LocalUpdates):
             self.land(fragment)
             self.x.copy_(self.anchor)
 
+    def average(self, lane: World, fragment: Fragment, delta: Tensor) -> tuple[Tensor, Tensor, int]:
+        self._senders.fill_(lane.size // self.group_size)
+        return super().average(lane, fragment, delta)
+
     def apply(self, fragment: Fragment, mean: Tensor) -> Tensor:
+        self._fit_outer_lr()
+        for muon, places in self._muons:
+            deltas = {parameter: (unit.of(self.sent[row]), unit.of(mean[0])) for parameter, (row, unit) in places.items()}
+            muon.pull_momentum(deltas, self.config.momentum_pull or PULL)
         for unit in fragment.units:
             if self.outer.isotropic and len(unit.shape) == 2:
                 unit.of(mean).copy_(isotropic(unit.of(mean)))
@@ -63,12 +96,21 @@ class ThinLink(LocalUpdates):
         for _ in range(LAST_EXCHANGES if self._means else min(steps, 1)):
             self.close(fragment)
             self.land(fragment)
-            self.outer = OuterStep()  # the others are no rounds, and get no momentum
+            self.outer, self._muons = OuterStep(), []  # the others are no rounds, and get a plain mean
+
+    @property
+    def description(self) -> str:
+        pull = f"; momentum_pull {self.config.momentum_pull or PULL:g}, outer_lr {self.outer.lr:.3g}" if self._muons else ""
+        return super().description + pull
 
     @property
     def warning(self) -> str:
         most = 2 * (1 + self.outer.momentum) / (1 + 2 * self.outer.momentum)  # Nesterov's limit, if workers reach their minimum
         return f"outer_lr above {most:.2f} oscillates if the model converges within a round" if self.outer.lr > most else ""
+
+    @property
+    def shared(self) -> dict[str, Tensor]:
+        return super().shared | ({"senders": self._senders} if self._muons else {})
 
     @property
     def local(self) -> dict[str, Tensor]:
@@ -89,13 +131,22 @@ class ThinLinkConfig(LocalUpdatesConfig):
     delay: int = Field(2, ge=0)
     """Local steps that an exchange may take, up to a whole round. Workers wait if it takes longer. Fewer are a little better for
     the loss."""
-    outer_lr: float = Field(1.0, gt=0)
-    """The outer learning rate, a factor for the mean delta."""
+    momentum_pull: Annotated[float, Field(ge=0, le=1)] | None = None
+    """For Muon: the share of the way by which each worker moves its momentum towards the mean of all, when an exchange lands. It
+    sends nothing more. null: 0.8 with Muon, and none with other optimizers."""
+    outer_lr: Annotated[float, Field(gt=0)] | None = None
+    """The outer learning rate, a factor for the mean delta. null: 1, but with a momentum pull and no other outer setting it grows
+    with the workers, from 1.27 for two to 2 for eight."""
     outer_momentum: float = Field(0.0, ge=0, lt=1)
     """Nesterov momentum for the mean deltas. It needs 4 bytes per parameter."""
     isotropic: bool = False
     """Make the singular values of each matrix's mean delta equal (IsoLoCo, arXiv 2607.03011). See configs/isoloco.yaml."""
     nesterov: ClassVar[bool] = True
+
+    @property
+    def mean_compressor(self) -> Compressor:
+        """Two bits in place of signs. The errors of workers' own signs average out, and those of the mean do not."""
+        return LowBit(bits=2, block=self.compressor.block) if isinstance(self.compressor, ScaledSign) else self.compressor
 
     def check_settings(self) -> None:
         super().check_settings()
