@@ -146,6 +146,8 @@ class Exchange:
         try:
             attempt.group = lane.connect(attempt, self.number)
             with lane.turn, torch.no_grad():
+                if attempt.given_up:  # while it connected; its job would overwrite what a later attempt has computed
+                    return
                 lane.begin_order()
                 attempt.result = self._job(*lent)
             membership.say("have", number=self.number, members=attempt.members, **about)

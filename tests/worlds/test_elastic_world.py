@@ -95,6 +95,34 @@ def test_a_lost_worker_has_its_part_in_an_exchange_or_none(moment):
     assert results[0] == results[2] == [with_it, with_it, with_it if moment == "after" else without, without, without]
 
 
+def test_an_attempt_that_was_given_up_while_it_connected_does_not_run_its_job():
+    connected, released = threading.Event(), threading.Event()
+
+    def work(world):
+        lane, sizes = world.lane("sums"), []
+        connect = lane.connect
+        world.begin()
+
+        def connect_late(attempt, number):
+            group = connect(attempt, number)
+            if len(attempt.members) == 2:
+                connected.set()
+                released.wait(30)
+            return group
+
+        lane.connect = connect_late
+        flight = lane.start(lambda x: (sizes.append(lane.size), lane.mean(x))[1], value(world))
+        if world.membership.own == 1:
+            connected.wait(30)
+            leave(world)
+        flight.take()
+        released.set()
+        time.sleep(0.3)
+        return sizes
+
+    assert together(2, work)[0] == [1]
+
+
 def rounds(world, last=150, at_once=False, meanwhile=lambda: None, news=dict):
     """Adds up means until the sum has ``last`` of them; a newcomer goes on with another worker's sum."""
     lane, state, sizes = world.lane("sums"), torch.zeros(2), []
