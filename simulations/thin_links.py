@@ -1,6 +1,6 @@
 """How long do two machines need over a thin link to reach the loss that ddp ends with? Compares strategies.
 
-    sudo python simulations/thin_links.py [--seeds 1] [--methods ddp auto ...] [--bandwidths 1mbit ...]
+    sudo python simulations/thin_links.py [--seeds 1] [--methods ddp auto ...] [--bandwidths 1mbit ...] [--trained diloco ...]
 
 Over 1 Mbit/s, 500 steps of the quickstart take ddp four hours. So the times are computed:
 
@@ -13,8 +13,8 @@ Speed: that of 500 steps and of their end, where workers wait, as a share of the
 measures it with real compute, on two emulated hosts: auto in a whole run, the others in short ones. These runs come first, and
 nothing else should run meanwhile. The workers are made equally fast, and the second in which auto chooses is not counted.
 
-Prints tables, writes docs/thin_links.json, and draws docs/thin_links.png. Runs that runs/ has already are not repeated. Latency
-is not emulated.
+Prints tables, writes docs/thin_links.json, and draws docs/thin_links.png. Runs that runs/ has already are not repeated. For the
+methods after --trained, steps and losses are taken from that JSON file, and only speeds are measured. Latency is not emulated.
 """
 
 import argparse
@@ -43,6 +43,7 @@ from disttrain.recording.report.figures import COLOURS
 from disttrain.strategies.auto import NATS_PER_DOUBLING
 
 ROOT = Path(__file__).parents[1]
+RESULTS = ROOT / "docs/thin_links.json"
 STEPS = 500
 METHODS = {
     "ddp": ["strategy.name=ddp"],
@@ -95,12 +96,13 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=1, help="of the trainings")
     parser.add_argument("--methods", nargs="+", default=list(METHODS), choices=METHODS)
     parser.add_argument("--bandwidths", nargs="+", default=list(GOALS), choices=GOALS)
+    parser.add_argument("--trained", nargs="+", default=[], choices=METHODS, help="methods that have not changed")
     options = parser.parse_args()
     os.environ["PYTHONPATH"] = str(Path(__file__).parent)  # for torch_hooks
     print(f"{'link':>8} {'method':<10} {'compute':>9} {'step':>11} {'at the end':>10} utilisation")
     local = probe("local", "100mbit")
     probes = [probe(method, bandwidth) for bandwidth in options.bandwidths for method in options.methods]
-    outcomes, alone = compare(probes, local.times, options.seeds), STEPS * local.times.step
+    outcomes, alone = compare(probes, local.times, options.seeds, options.trained), STEPS * local.times.step
     print_tables(outcomes, alone)
     goals = [
         verdict(each.speed >= goal, f"auto at {link}: {each.speed:.3f} of the speed without a network, to be at least {goal}")
@@ -110,7 +112,7 @@ def main() -> None:
     ]
     report = {"machine": machine(), "steps": STEPS, "seeds": options.seeds, "goals": goals}
     report |= {"outcomes": list(map(asdict, outcomes)), "probes": list(map(asdict, [local, *probes]))}
-    (ROOT / "docs/thin_links.json").write_text(json.dumps(report, indent=1) + "\n")
+    RESULTS.write_text(json.dumps(report, indent=1) + "\n")
     draw(outcomes, alone)
 
 
@@ -134,17 +136,19 @@ def probe(method: str, bandwidth: str) -> Probe:
     return Probe(method, bandwidth, settings, times)
 
 
-def compare(probes: Sequence[Probe], local: Times, seeds: int) -> list[Outcome]:
+def compare(probes: Sequence[Probe], local: Times, seeds: int, unchanged: Sequence[str]) -> list[Outcome]:
     """Trains each method until it has the loss of ddp, and returns what that takes over each link."""
     ddp = trained(METHODS["ddp"], STEPS, seeds)[0]
-    different = {tuple(each.settings) for each in probes}
+    earlier = [Outcome(**each) for each in json.loads(RESULTS.read_text())["outcomes"] if each["method"] in unchanged]
+    learned = {tuple(each.settings): (each.steps, each.loss, each.wire_bytes) for each in earlier}
+    different = {tuple(each.settings) for each in probes} - learned.keys()
     with ThreadPoolExecutor(2) as pool:
-        steps = dict(zip(different, pool.map(lambda settings: steps_until(ddp, settings, seeds), different), strict=True))
+        learned |= pool.map(lambda each: (each, (steps_until(ddp, each, seeds), *trained(each, STEPS, seeds))), different)
     outcomes = []
     for each in probes:
-        needed, speed = steps[tuple(each.settings)], each.times.utilisation(STEPS) / local.utilisation(STEPS)
+        (needed, loss, sent), speed = learned[tuple(each.settings)], each.times.utilisation(STEPS) / local.utilisation(STEPS)
         beyond_compute = needed * (each.times.step - each.times.compute) + each.times.ending
-        figures = needed, needed * local.compute + beyond_compute, speed, *trained(each.settings, STEPS, seeds)
+        figures = needed, needed * local.compute + beyond_compute, speed, loss, sent
         outcomes.append(Outcome(each.method, each.bandwidth, each.settings, *figures))
     return outcomes
 
