@@ -126,14 +126,15 @@ class CompressedMean:
             self.exchange.start(self._numbers[unit.name], self.memory.of(unit), seed)
 
     def _choose(self, reducer: ReducerName) -> Exchange:
-        """Returns the exchange of that name; for ``auto`` the one that sends the fewest bytes."""
+        """Returns the exchange of that name; for ``auto`` the simpler one, unless the other saves bytes."""
         if isinstance(self.compressor, PowerSGD):
             return self.compressor
         if reducer == "all_reduce" or (reducer == "auto" and self.compressor.is_linear):
             return AllReduce()
         two_phase = TwoPhase(self.compressor, self.mean_compressor, remembers=not isinstance(self.feedback, NoFeedback))
-        both: dict[str, Exchange] = {"gather": Gather(self.compressor), "two_phase": two_phase}
-        return both.get(reducer) or min(both.values(), key=lambda each: each.wire_bytes(self.layout.units, self.world.size))
+        gather, sizes = Gather(self.compressor), (self.layout.units, self.world.size)
+        saves = two_phase.wire_bytes(*sizes) < 0.95 * gather.wire_bytes(*sizes)  # enough to compress twice for it
+        return two_phase if reducer == "two_phase" or (reducer == "auto" and saves) else gather
 
     # --- an exchange -------------------------------------------------------------------------------------------------
 
@@ -273,7 +274,8 @@ class CompressedMeanConfig(Config):
     """What happens to the part of a vector that compression leaves out."""
     reducer: ReducerName = "auto"
     """gather: every worker receives all payloads; two_phase: every worker averages one part, so that the bytes it sends do not
-    grow with the number of workers; all_reduce: for payloads that can be summed; auto: the one that sends the fewest bytes."""
+    grow with the number of workers; all_reduce: for payloads that can be summed; auto: all_reduce if possible, two_phase if it
+    saves at least 5 % of the bytes, and otherwise gather."""
 
     @property
     def mean_compressor(self) -> Compressor:

@@ -11,7 +11,7 @@ taken from the new anchor. The decayed error feedback is SparseLoCo's (arXiv 250
 
 Uncompressed and with a whole round of delay, this is CoCoD-SGD (arXiv 1906.12043).
 
-With Muon, each worker also pulls its momentum towards the mean of all, which it estimates from D and D̄. That sends nothing, and
+With our Muon, each worker also pulls its momentum towards the mean of all, which it estimates from D and D̄. That sends nothing, and
 takes most of the noise of its own small batches out of its steps. The mean of such steps is shorter than each of them, so α grows
 with the number of workers. Neither rule is from a paper: `docs/lab_notebook.md` has the measurements.
 """
@@ -36,7 +36,7 @@ LAST_EXCHANGES = 3
 """At the end of a run, with a compressor. Each sends what the error of the one before has left."""
 PULL = 0.8
 GROWTH, MOST_OUTER_LR = 0.35, 2.0
-"""With a pull, n workers have the outer learning rate n^0.35, up to the most that cannot oscillate."""
+"""With a pull, n workers have the outer learning rate n^0.35, up to the limit beyond which it can diverge."""
 
 
 class ThinLink(LocalUpdates):
@@ -48,20 +48,23 @@ class ThinLink(LocalUpdates):
         coarse = x.dtype == torch.float32 and isinstance(self.config.compressor, ScaledSign | LowBit)
         self.sent = torch.zeros_like(x, dtype=torch.bfloat16 if coarse and self.delay else self.dtype)
         self._muons: list[tuple[Muon, dict[Tensor, tuple[int, Unit]]]] = []  # with each parameter's row and place in x
+        self._pull = 0.0
         self._senders = torch.full((1, 1), world.size // self.group_size)  # of the last exchange; in an elastic run they vary
 
     def follow(self, optimizer: Optimizer) -> None:
         if not isinstance(optimizer, Muon):
             if self.config.momentum_pull:
-                raise ValueError(f"strategy.momentum_pull is for optimizer.name=muon, not {type(optimizer).__name__}: remove it")
+                kind = f"{type(optimizer).__module__}.{type(optimizer).__name__}"
+                raise ValueError(f"strategy.momentum_pull is for disttrain's Muon, not for {kind}: remove it")
         elif self.config.momentum_pull != 0:
             parameters = (each for group in optimizer.param_groups for each in group["params"])
             self._muons.append((optimizer, self.layout.places(parameters, self.x)))
+            self._pull = self.config.momentum_pull or PULL
             self._fit_outer_lr()
 
     def _fit_outer_lr(self) -> None:
         """Fits the outer learning rate to the number of workers, unless the user has set an outer step."""
-        if self._muons and not (self.config.outer_lr or self.config.outer_momentum or self.config.isotropic):
+        if self._pull and not (self.config.outer_lr or self.config.outer_momentum or self.config.isotropic):
             self.outer = OuterStep(lr=min(int(self._senders) ** GROWTH, MOST_OUTER_LR))
 
     def close(self, fragment: Fragment) -> None:
@@ -79,9 +82,9 @@ class ThinLink(LocalUpdates):
 
     def apply(self, fragment: Fragment, mean: Tensor) -> Tensor:
         self._fit_outer_lr()
-        for muon, places in self._muons:
+        for muon, places in self._muons if self._pull else ():
             deltas = {parameter: (unit.of(self.sent[row]), unit.of(mean[0])) for parameter, (row, unit) in places.items()}
-            muon.pull_momentum(deltas, self.config.momentum_pull or PULL)
+            muon.pull_momentum(deltas, self._pull)
         for unit in fragment.units:
             if self.outer.isotropic and len(unit.shape) == 2:
                 unit.of(mean).copy_(isotropic(unit.of(mean)))
@@ -96,11 +99,11 @@ class ThinLink(LocalUpdates):
         for _ in range(LAST_EXCHANGES if self._means else min(steps, 1)):
             self.close(fragment)
             self.land(fragment)
-            self.outer, self._muons = OuterStep(), []  # the others are no rounds, and get a plain mean
+            self.outer, self._pull = OuterStep(), 0.0  # the others are no rounds, and get a plain mean
 
     @property
     def description(self) -> str:
-        pull = f"; momentum_pull {self.config.momentum_pull or PULL:g}, outer_lr {self.outer.lr:.3g}" if self._muons else ""
+        pull = f"; momentum_pull {self._pull:g}, outer_lr {self.outer.lr:.3g}" if self._pull else ""
         return super().description + pull
 
     @property
@@ -133,7 +136,7 @@ class ThinLinkConfig(LocalUpdatesConfig):
     the loss."""
     momentum_pull: Annotated[float, Field(ge=0, le=1)] | None = None
     """For Muon: the share of the way by which each worker moves its momentum towards the mean of all, when an exchange lands. It
-    sends nothing more. null: 0.8 with Muon, and none with other optimizers."""
+    sends nothing more. null: 0.8 with disttrain's Muon, and none with other optimizers."""
     outer_lr: Annotated[float, Field(gt=0)] | None = None
     """The outer learning rate, a factor for the mean delta. null: 1, but with a momentum pull and no other outer setting it grows
     with the workers, from 1.27 for two to 2 for eight."""
