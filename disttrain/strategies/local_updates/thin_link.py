@@ -11,9 +11,9 @@ taken from the new anchor. The decayed error feedback is SparseLoCo's (arXiv 250
 
 Uncompressed and with a whole round of delay, this is CoCoD-SGD (arXiv 1906.12043).
 
-With our Muon, each worker also pulls its momentum towards the mean of all, which it estimates from D and D̄. That sends nothing, and
-takes most of the noise of its own small batches out of its steps. The mean of such steps is shorter than each of them, so α grows
-with the number of workers. Neither rule is from a paper: `docs/lab_notebook.md` has the measurements.
+With our Muon, each worker also pulls its momentum towards the mean of all, which it estimates from D and D̄. That sends nothing,
+and takes noise of its own small batches out of its steps. The mean of Muon's steps is shorter than each of them, so α grows with
+the number of workers. Neither rule is from a paper: `docs/lab_notebook.md` has the measurements.
 """
 
 from typing import Annotated, ClassVar, Literal
