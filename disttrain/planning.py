@@ -38,7 +38,7 @@ def plan(loaded: LoadedConfig, num_workers: int, bandwidth: str | None, latency:
         "compute": f"{seconds * 1e3:,.1f} ms a step, measured here on {device.type}; threads: {threads}",
         "link": f"{link}, {origin}",
     })  # fmt: skip
-    among, own = compared(config, Situation(vectors.x, vectors.layout, num_workers, seconds, link))
+    among, own = compared(config, Situation(vectors.x, vectors.layout, num_workers, seconds, link, config.optimizer.name))
     worker_bytes = memory_bytes(trial)
     display.table(COLUMNS, [row(each, worker_bytes) for each in among + own])
     best = choose(among, seconds)

@@ -43,7 +43,7 @@ CLIPS = ("clip=0.01", "clip=0.03", "clip=0.1")
 DDP, LOCAL_SGD, COCOD = (
     Entry("DDP", Method("ddp")),
     Entry("local SGD", Method("local_sgd")),
-    Entry("CoCoD-SGD", Method("thin_link", ("compressor.name=identity", "delay={period}"))),
+    Entry("CoCoD-SGD", Method("thin_link", ("compressor.name=identity", "delay={period}", "momentum_pull=0"))),
 )
 SLOWMO = Entry("SlowMo", Method("slowmo"), momenta(0.2, 0.4, 0.6, 0.8))
 OVERLAP = Entry("Overlap-Local-SGD", Method("overlap_local_sgd"), ("pull=0.2", "pull=0.4", "pull=0.6", "pull=0.8"))

@@ -20,14 +20,17 @@ from disttrain.strategies.prediction import Link, rehearse
 BEHIND_DDP: Mapping[StrategyConfig, float] = {
     DDPConfig(): 0.0,
     DDPCastConfig(): 0.0,
-    ThinLinkConfig(): 0.03,
-    ThinLinkConfig(period=12): 0.06,
-    ThinLinkConfig(period=16): 0.087,
+    ThinLinkConfig(): 0.0,
+    ThinLinkConfig(period=12): 0.02,
+    ThinLinkConfig(period=16): 0.04,
 }
-"""Nats by which the validation loss was higher than under ddp with two workers. `simulations/thin_link_loss.py` prints these
-figures. With four workers, which had half as many samples each, thin_link was 0.149 behind, and with eight 0.299. So the gap is
-taken to grow with the number of other workers."""
-MEASURED_WITH = "a model of 0.8 million parameters, Muon and 500 steps"
+"""Nats by which the validation loss was higher than under ddp, with Muon and two workers. `simulations/thin_link_loss.py` prints
+these figures, and the next ones."""
+MORE_WORKERS = 0.04
+"""What thin_link lost besides with Muon whenever twice as many workers shared the batch: 0.040 with four, 0.081 with eight."""
+WITHOUT_MUON = 0.11
+"""What it lost with AdamW and two workers. It is taken to lose as much again whenever there are twice as many."""
+MEASURED_WITH = "a model of 0.8 million parameters, 500 steps, and Muon or AdamW"
 NATS_PER_DOUBLING = 0.26
 """What that training gains with ddp if it is twice as long: `disttrain simulate configs/quickstart.yaml --workers 2
 strategy.name=ddp training.steps=250` ends at 1.597, and with 500 steps at 1.337."""
@@ -45,6 +48,7 @@ class Situation(NamedTuple):
     num_workers: int
     compute_seconds: float
     link: Link
+    optimizer: str = "muon"
 
 
 class Forecast(NamedTuple):
@@ -104,9 +108,10 @@ def forecast(config: StrategyConfig, situation: Situation, behind_ddp: float | N
 
 def forecasts(situation: Situation, steps: int) -> list[Forecast]:
     """Returns what the strategies cost whose loss was measured, for a run of that length; ddp is the first."""
-    fitting = {_shortened(config, steps): loss for config, loss in BEHIND_DDP.items()}
-    others = situation.num_workers - 1
-    return [in_time(forecast(config, situation, others * loss), situation) for config, loss in fitting.items()]
+    doublings = math.log2(situation.num_workers)
+    more = MORE_WORKERS * max(0, doublings - 1) if situation.optimizer == "muon" else WITHOUT_MUON * doublings
+    fitting = {_shortened(config, steps): loss + more * isinstance(config, ThinLinkConfig) for config, loss in BEHIND_DDP.items()}
+    return [in_time(forecast(config, situation, loss), situation) for config, loss in fitting.items()]
 
 
 def _shortened(config: StrategyConfig, steps: int) -> StrategyConfig:

@@ -201,7 +201,7 @@ class StrategyConfig(ComponentConfig):
 
 REMOVED = {
     "eager_diloco": "thin_link takes its place: it also exchanges in the background, and sends a twentieth of the bytes",
-    "cocod_sgd": "thin_link is the same with compressor.name=identity and a delay equal to period",
+    "cocod_sgd": "thin_link is the same with compressor.name=identity, momentum_pull=0 and a delay equal to period",
     "predicted_mean": "thin_link takes its place: it sends a twentieth of the bytes, and reaches a lower loss",
 }
 strategies = Registry(StrategyConfig, "strategy", REMOVED)

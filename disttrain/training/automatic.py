@@ -109,7 +109,8 @@ def choose_for(config: RunConfig, auto: AutoConfig, world: TorchWorld) -> Any:
     vectors = trial.attached.strategy
 
     def decide() -> dict[str, Any]:
-        among = forecasts(Situation(vectors.x, vectors.layout, world.size, seconds, link), config.training.steps)
+        situation = Situation(vectors.x, vectors.layout, world.size, seconds, link, config.optimizer.name)
+        among = forecasts(situation, config.training.steps)
         best = choose(among, seconds)
         print(f"link      {link}: {'measured' if link.measured else 'by strategy.link'}")
         print(f"auto      {best}: {reason(best, among)}")

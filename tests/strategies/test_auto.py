@@ -27,8 +27,8 @@ def _no_time_for_the_strategy_itself(monkeypatch):
     monkeypatch.setattr("disttrain.strategies.prediction.time.thread_time", lambda: 0.0)
 
 
-def situation(flat, link, workers=2, compute=COMPUTE):
-    return Situation(flat.x, flat.layout, workers, compute, Link(parse_bit_rate(link)))
+def situation(flat, link, workers=2, compute=COMPUTE, optimizer="muon"):
+    return Situation(flat.x, flat.layout, workers, compute, Link(parse_bit_rate(link)), optimizer)
 
 
 def chosen(flat, link, **options):
@@ -36,7 +36,7 @@ def chosen(flat, link, **options):
 
 
 def test_the_slower_the_link_the_less_is_sent(flat):
-    choices = [chosen(flat, link) for link in ("10gbit", "200mbit", "10mbit", "1mbit", "150kbit")]
+    choices = [chosen(flat, link) for link in ("10gbit", "600mbit", "10mbit", "1mbit", "150kbit")]
     assert [each.strategy.name for each in choices] == ["ddp", "ddp_cast", "thin_link", "thin_link", "thin_link"]
     sent = [each.wire_bytes for each in choices]
     assert sent == sorted(sent, reverse=True)
@@ -51,13 +51,17 @@ def test_an_exchange_gets_the_steps_that_it_needs(flat):
 
 
 def test_more_workers_need_more_of_the_link(flat):
-    assert chosen(flat, "600mbit").strategy.name == "ddp"
-    assert chosen(flat, "600mbit", workers=16).strategy.name == "ddp_cast"
+    assert chosen(flat, "600mbit", optimizer="adamw").strategy.name == "ddp"
+    assert chosen(flat, "600mbit", workers=16, optimizer="adamw").strategy.name == "ddp_cast"
 
 
 def test_more_workers_lose_more(flat):
     two, four = (forecasts(situation(flat, "10mbit", workers=workers), steps=500)[2] for workers in (2, 4))
-    assert four.behind_ddp == pytest.approx(3 * two.behind_ddp)
+    assert four.behind_ddp == pytest.approx(two.behind_ddp + 0.04)
+
+
+def test_without_muon_a_link_must_be_slower_before_thin_link_pays(flat):
+    assert [chosen(flat, "200mbit", optimizer=name).strategy.name for name in ("muon", "adamw")] == ["thin_link", "ddp_cast"]
 
 
 def test_a_link_that_is_too_slow_is_refused_with_a_bandwidth_that_is_not(flat):

@@ -9,7 +9,7 @@ So a worker takes back its own delta, and keeps what it has learned since. Nothi
 taken from the new anchor. The decayed error feedback is SparseLoCo's (arXiv 2508.15706), the landing LOSCAR-SGD's (arXiv
 2605.20866).
 
-Uncompressed and with a whole round of delay, this is CoCoD-SGD (arXiv 1906.12043).
+Uncompressed, with α = 1 and a whole round of delay, this is CoCoD-SGD (arXiv 1906.12043).
 
 With our Muon, each worker also pulls its momentum towards the mean of all, which it estimates from D and D̄. That sends nothing,
 and takes noise of its own small batches out of its steps. The mean of Muon's steps is shorter than each of them, so α grows with
