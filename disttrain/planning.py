@@ -45,7 +45,7 @@ def plan(loaded: LoadedConfig, num_workers: int, bandwidth: str | None, latency:
     display.announce({
         "take": " ".join(f"strategy.{key}={value}" for key, value in best.settings.items()),
         "because": reason(best, among),
-        "loss": f"compared with ddp's, measured with {MEASURED_WITH}: yours may differ",
+        "loss": f"an estimate for {config.optimizer.name}, compared with ddp's; measured with {MEASURED_WITH}",
     })  # fmt: skip
 
 

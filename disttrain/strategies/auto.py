@@ -30,7 +30,7 @@ MORE_WORKERS = 0.04
 """What thin_link lost besides with Muon whenever twice as many workers shared the batch: 0.040 with four, 0.081 with eight."""
 WITHOUT_MUON = 0.11
 """What it lost with AdamW and two workers. It is taken to lose as much again whenever there are twice as many."""
-MEASURED_WITH = "a model of 0.8 million parameters, 500 steps, and Muon or AdamW"
+MEASURED_WITH = "a model of 0.8 million parameters and 500 steps; shorter runs lose more"
 NATS_PER_DOUBLING = 0.26
 """What that training gains with ddp if it is twice as long: `disttrain simulate configs/quickstart.yaml --workers 2
 strategy.name=ddp training.steps=250` ends at 1.597, and with 500 steps at 1.337."""

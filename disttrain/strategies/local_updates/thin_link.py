@@ -136,10 +136,11 @@ class ThinLinkConfig(LocalUpdatesConfig):
     the loss."""
     momentum_pull: Annotated[float, Field(ge=0, le=1)] | None = None
     """For Muon: the share of the way by which each worker moves its momentum towards the mean of all, when an exchange lands. It
-    sends nothing more. null: 0.8 with disttrain's Muon, and none with other optimizers."""
+    sends nothing more. null: 0.8 with disttrain's Muon, and none with other optimizers. 0 also changes the default of
+    outer_lr to 1."""
     outer_lr: Annotated[float, Field(gt=0)] | None = None
-    """The outer learning rate, a factor for the mean delta. null: 1, but with a momentum pull and no other outer setting it grows
-    with the workers, from 1.27 for two to 2 for eight."""
+    """The outer learning rate, a factor for the mean delta. null: with a momentum pull, from 1.27 for two workers to 2 for eight.
+    Without a pull, or with outer_momentum or isotropic, it is 1."""
     outer_momentum: float = Field(0.0, ge=0, lt=1)
     """Nesterov momentum for the mean deltas. It needs 4 bytes per parameter."""
     isotropic: bool = False
