@@ -94,8 +94,14 @@ class ThinLink(LocalUpdates):
         return direction
 
     def drain(self, fragment: Fragment, steps: int) -> None:
-        """Lands what is pending and closes the open round. Further exchanges send what error feedback still holds."""
+        """Lands what is pending and closes the open round. Further exchanges send what its compression has left out.
+
+        Workers have long made up for older errors, and sending these now would overshoot. So errors that fade are dropped.
+        """
         self.land(fragment)
+        if self._means and getattr(self.config.feedback, "decay", 1) < 1:
+            for errors in self._means[0].local.values():
+                errors.zero_()
         for _ in range(LAST_EXCHANGES if self._means else min(steps, 1)):
             self.close(fragment)
             self.land(fragment)

@@ -115,3 +115,11 @@ def test_a_run_resumes_bitwise_with_an_exchange_in_flight(launched, tmp_path):
     settings = "strategy.name=thin_link", "strategy.period=3", "optimizer.name=muon"
     straight, resumed = interrupted(launched, 2, write_config(tmp_path), tmp_path, *settings, stop=10)
     assert [digest for digest, _ in straight] == [digest for digest, _ in resumed]
+
+
+@pytest.mark.parametrize("workers", [2, 4])
+def test_the_result_is_the_mean_of_the_workers_models_without_their_old_errors(workers):
+    strategy = trained(ThinLinkConfig(period=4, momentum_pull=0.0), workers).strategy
+    mean = strategy.x.mean(0)
+    open_round = (strategy.anchor - mean).norm()
+    assert (strategy.finish() - mean).norm() < 0.4 * open_round
