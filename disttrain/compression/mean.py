@@ -70,7 +70,8 @@ class Memory:
 
         If there are several, these are copies; :meth:`write` stores the new ones.
         """
-        return self._stacked(units, self.now), self._stacked(units, self._next)
+        now = self._stacked(units, self.now)
+        return now, now if self._next is self.now else self._stacked(units, self._next)
 
     def write(self, units: Sequence[Unit], new: Mapping[str, Tensor]) -> None:
         if len(units) > 1:
@@ -241,7 +242,7 @@ def draw_keys(seed: int, parameter: int, exchange: int, workers: Tensor) -> Tens
     return random.key(random.key(seed, random.Stream.COMPRESSION, parameter), random.Stream.COMPRESSION, exchange, workers)
 
 
-ALONE = {"cpu": 2**15}
+ALONE = {"cpu": 2**16}
 """Parameters with more entries are compressed alone. A copy into a stack would take longer than it saves; not so on a GPU."""
 Group = tuple[list[Unit], Tensor]
 """c parameters of one shape, and their vectors ``[c, L, d]``."""

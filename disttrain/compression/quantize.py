@@ -94,9 +94,11 @@ class Blockwise(Compressor):
         scales = payload[..., HEADER_BYTES + SCALE_BYTES * blocks.start : HEADER_BYTES + SCALE_BYTES * blocks.stop]
         steps = nan_unless_finite(from_bytes(scales, torch.float32) / self.levels, payload)
         values = self.expand(payload[..., self._bytes(d, piece)], m)
-        tail = m % self.block
-        values[..., : m - tail].unflatten(-1, (-1, self.block)).mul_(steps[..., : m // self.block, None])
-        values[..., m - tail :].mul_(steps[..., m // self.block :])  # one shorter block, or none
+        whole, tail = divmod(m, self.block)
+        if whole:
+            values[..., : m - tail].unflatten(-1, (whole, self.block)).mul_(steps[..., :whole, None])
+        if tail:
+            values[..., m - tail :].mul_(steps[..., whole:])
         return values
 
     def blocks_of(self, x: Tensor, start: int) -> Tensor:
@@ -201,7 +203,7 @@ class ScaledSign(Blockwise):
         return sums / entries, pack(x >= 0, 1)
 
     def expand(self, packed: Tensor, m: int) -> Tensor:
-        return unpack(packed, m, 1).float().mul_(2).sub_(1)
+        return odd_integers(packed, m, 1)
 
     def bound(self, d: int) -> Bound:
         """A block has δ = ‖x‖₁² / (d‖x‖₂²), which is 1 / block if a single entry is not zero.
@@ -239,11 +241,17 @@ class LowBit(Blockwise):
         return scales, pack(torch.where(x >= 0, half + steps, half - 1 - steps), self.bits)
 
     def expand(self, packed: Tensor, m: int) -> Tensor:
-        return unpack(packed, m, self.bits).float().mul_(2).sub_(2**self.bits - 1)
+        return odd_integers(packed, m, self.bits)
 
     def bound(self, d: int) -> Bound:
         """At worst that of signs. Normally distributed entries have δ = 0.88 with two bits, and 0.99 with four."""
         return ScaledSign(block=self.block).bound(d)
+
+
+def odd_integers(packed: Tensor, m: int, bits: int) -> Tensor:
+    """Unpacks the integers 0, 1, … as the floats …, −3, −1, 1, 3, …"""
+    integers = unpack(packed, m, bits).view(torch.int8)  # a quarter of the memory of floats
+    return integers.add_(integers).sub_(2**bits - 1).float()
 
 
 def needed(keys: Tensor | None, compressor: Compressor) -> Tensor:
