@@ -84,19 +84,20 @@ def _is_for_gram(x: Tensor) -> bool:
     return b >= 2 * a and x.dtype == torch.float32
 
 
-def momentum_gap(momentum: Tensor, own: Tensor, mean: Tensor) -> Tensor:
-    """Estimates the workers' mean momentum minus this worker's, from its ``own`` delta and the ``mean`` one; all ``[k, m, n]``.
+def pull_(momentum: Tensor, own: Tensor, mean: Tensor, share: float) -> None:
+    """Moves a momentum a ``share`` of the way to the workers' mean, by its ``own`` delta and the ``mean`` one; all ``[k, m, n]``.
 
     A momentum is B = PU, and Muon steps along U. So the own delta is about D = cU, and BDᵀ about cP. Workers have much the same
     P, because it holds the sizes of their gradients. The gap is then P(D̄ − D)/c, where c follows from ‖P‖ = ‖B‖.
     """
+    norms = torch.stack([torch.linalg.matrix_norm(x, keepdim=True) for x in (momentum, own, mean)])
+    size, own_size, mean_size = norms.clamp_(min=LEAST_NORM)
     if momentum.shape[-2] > momentum.shape[-1]:  # so that P has the size of the smaller side
-        return momentum_gap(momentum.mT, own.mT, mean.mT).mT
-    size, own_size, mean_size = (torch.linalg.matrix_norm(x, keepdim=True).clamp_(min=LEAST_NORM) for x in (momentum, own, mean))
+        momentum, own, mean = momentum.mT, own.mT, mean.mT
     p = torch.bmm(momentum, own.mT).div_(size * own_size)
     # Unrelated matrices would give 1/n. A newcomer's delta is shorter than the mean. Neither may blow up the gap.
-    square = p.square().sum((-2, -1), keepdim=True).clamp_(min=0.25 / momentum.shape[-1])
-    return torch.bmm(p.mul_(size / square / torch.maximum(own_size, mean_size)), mean - own)
+    square = torch.linalg.matrix_norm(p, keepdim=True).square_().clamp_(min=0.25 / momentum.shape[-1])
+    momentum.baddbmm_(p.mul_(size / square / torch.maximum(own_size, mean_size)), mean - own, alpha=share)
 
 
 @optimizers.register
@@ -135,6 +136,7 @@ class Muon(MatrixOptimizer):
         """Moves momenta this ``share`` of the way to the workers' mean. ``deltas`` has each parameter's own and mean delta."""
         for block in (block for group in self._groups() for block in blocks(group)):
             if block.parameter in deltas and self._owns(block):
-                momentum = self.state[block.parameter][f"momentum{block.suffix}"].view(block.matrices)
+                momentum = self.state[block.parameter][f"momentum{block.suffix}"]
+                momentum = momentum.view(-1, *momentum.shape[-2:])
                 own, mean = (x[block.start : block.stop].view_as(momentum).to(momentum.dtype) for x in deltas[block.parameter])
-                momentum.add_(momentum_gap(momentum, own, mean), alpha=share)
+                pull_(momentum, own, mean, share)

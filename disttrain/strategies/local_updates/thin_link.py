@@ -32,8 +32,8 @@ from disttrain.strategies.local_updates.engine import Fragment, LocalUpdates, Lo
 from disttrain.strategies.local_updates.outer import OuterStep, isotropic
 from disttrain.worlds.world import World
 
-LAST_EXCHANGES = 3
-"""At the end of a run, with a compressor. Each sends what the error of the one before has left."""
+LAST_EXCHANGES, NEGLIGIBLE = 3, 0.05
+"""A run with a compressor ends with up to three exchanges. They stop early if a mean is this small beside the run's largest."""
 PULL = 0.8
 GROWTH, MOST_OUTER_LR = 0.35, 2.0
 """With a pull, n workers have the outer learning rate n^0.35, up to the limit beyond which it can diverge."""
@@ -50,6 +50,7 @@ class ThinLink(LocalUpdates):
         self._muons: list[tuple[Muon, dict[Tensor, tuple[int, Unit]]]] = []  # with each parameter's row and place in x
         self._pull = 0.0
         self._senders = torch.full((1, 1), world.size // self.group_size)  # of the last exchange; in an elastic run they vary
+        self._latest, self._largest = 0.0, torch.zeros(1, 1)  # the largest entry of the last mean, and of all means
 
     def follow(self, optimizer: Optimizer) -> None:
         if not isinstance(optimizer, Muon):
@@ -81,31 +82,41 @@ class ThinLink(LocalUpdates):
         return super().average(lane, fragment, delta)
 
     def apply(self, fragment: Fragment, mean: Tensor) -> Tensor:
+        low, high = mean.aminmax()  # exact, so all workers agree on it
+        self._latest = float(max(-low, high))
+        self._largest.clamp_(min=self._latest)
         self._fit_outer_lr()
         for muon, places in self._muons if self._pull else ():
-            deltas = {parameter: (unit.of(self.sent[row]), unit.of(mean[0])) for parameter, (row, unit) in places.items()}
+            own, (common,) = self.sent.unbind(), mean
+            deltas = {parameter: (unit.of(own[row]), unit.of(common)) for parameter, (row, unit) in places.items()}
             muon.pull_momentum(deltas, self._pull)
         for unit in fragment.units:
             if self.outer.isotropic and len(unit.shape) == 2:
                 unit.of(mean).copy_(isotropic(unit.of(mean)))
         direction = super().apply(fragment, mean)
         for piece in pieces(self.x, self.layout.d):  # all at once would need another copy of the model
-            self.x[:, piece].add_(torch.sub(self.sent[:, piece], direction[:, piece], alpha=self.outer.lr))
+            self.x[:, piece].add_(self.sent[:, piece].to(self.dtype, copy=True).sub_(direction[:, piece], alpha=self.outer.lr))
         return direction
 
     def drain(self, fragment: Fragment, steps: int) -> None:
         """Lands what is pending and closes the open round. Further exchanges send what its compression has left out.
 
-        Workers have long made up for older errors, and sending these now would overshoot. So errors that fade are dropped.
+        If errors fade, the result is the mean of the workers' models as they are. Workers have made up for old errors, so these
+        are dropped. They cannot make up for that of a pending exchange any more, so it only brings the anchor closer to them.
         """
-        self.land(fragment)
         if self._means and getattr(self.config.feedback, "decay", 1) < 1:
+            self.outer, self._pull = OuterStep(), 0.0
+            if (mean := self.take(fragment)) is not None:
+                self.anchor.sub_(mean)
             for errors in self._means[0].local.values():
                 errors.zero_()
+        self.land(fragment)
         for _ in range(LAST_EXCHANGES if self._means else min(steps, 1)):
             self.close(fragment)
             self.land(fragment)
             self.outer, self._pull = OuterStep(), 0.0  # the others are no rounds, and get a plain mean
+            if self._latest <= NEGLIGIBLE * self._largest:
+                break
 
     @property
     def description(self) -> str:
@@ -119,7 +130,8 @@ class ThinLink(LocalUpdates):
 
     @property
     def shared(self) -> dict[str, Tensor]:
-        return super().shared | ({"senders": self._senders} if self._muons else {})
+        largest = {"largest": self._largest} if self._means else {}
+        return super().shared | largest | ({"senders": self._senders} if self._muons else {})
 
     @property
     def local(self) -> dict[str, Tensor]:

@@ -7,7 +7,7 @@ from torch import nn
 
 from disttrain.compression import Identity
 from disttrain.optim import MuonConfig
-from disttrain.optim.muon import momentum_gap
+from disttrain.optim.muon import pull_
 from disttrain.simulation.engine import Engine
 from disttrain.simulation.replicas import Replicas
 from disttrain.strategies import LocalSGDConfig, ThinLinkConfig
@@ -23,6 +23,13 @@ SIDES = st.integers(1, 12)
 def polar(x):
     left, _, right = torch.linalg.svd(x, full_matrices=False)
     return left @ right
+
+
+def momentum_gap(momentum, own, mean):
+    """Returns the way to the estimated mean: twice what half a pull changes."""
+    pulled = momentum.clone()
+    pull_(pulled, own, mean, 0.5)
+    return 2 * (pulled - momentum)
 
 
 @given(SIDES, SIDES, st.floats(1e-6, 1e3), SEEDS)
@@ -118,8 +125,18 @@ def test_a_run_resumes_bitwise_with_an_exchange_in_flight(launched, tmp_path):
 
 
 @pytest.mark.parametrize("workers", [2, 4])
-def test_the_result_is_the_mean_of_the_workers_models_without_their_old_errors(workers):
-    strategy = trained(ThinLinkConfig(period=4, momentum_pull=0.0), workers).strategy
+@pytest.mark.parametrize("steps", [20, 21, 22], ids=["just closed", "in flight", "landed"])
+def test_the_result_is_the_mean_of_the_workers_models_without_their_old_errors(workers, steps):
+    strategy = trained(ThinLinkConfig(period=4), workers, steps=steps).strategy
     mean = strategy.x.mean(0)
-    open_round = (strategy.anchor - mean).norm()
-    assert (strategy.finish() - mean).norm() < 0.4 * open_round
+    not_landed = (strategy.anchor - mean).norm()
+    assert (strategy.finish() - mean).norm() < 0.4 * not_landed
+
+
+@pytest.mark.parametrize(("rate", "exchanges"), [(1.0, 3), (0.01, 1)])
+def test_a_run_ends_with_one_exchange_if_its_learning_rate_has_decayed(rate, exchanges):
+    strategy = trained(ThinLinkConfig(period=4), 2).strategy
+    strategy.x.lerp_(strategy.anchor, 1 - rate)  # as if the open round had had this rate
+    before = int(strategy.shared["exchanges.0"])
+    strategy.finish()
+    assert int(strategy.shared["exchanges.0"]) - before == exchanges
