@@ -42,10 +42,11 @@ def plan(loaded: LoadedConfig, num_workers: int, bandwidth: str | None, latency:
     worker_bytes = memory_bytes(trial)
     display.table(COLUMNS, [row(each, worker_bytes) for each in among + own])
     best = choose(among, seconds)
+    optimizer = "muon" if config.optimizer.name == "muon" else "adamw"
     display.announce({
         "take": " ".join(f"strategy.{key}={value}" for key, value in best.settings.items()),
         "because": reason(best, among),
-        "loss": f"an estimate for {config.optimizer.name}, compared with ddp's; measured with {MEASURED_WITH}",
+        "loss": f"an estimate, compared with ddp's; measured with {optimizer}, {MEASURED_WITH}",
     })  # fmt: skip
 
 

@@ -3,6 +3,7 @@
 import json
 import statistics
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -61,9 +62,9 @@ class Trial:
         self.attached.module.zero_grad()  # the optimizer's would import torch's compiler
 
     def median_seconds(self) -> float:
-        """Returns the median time of a step, from a second of steps. The first ones do not count."""
+        """Returns the median time of a step, from a second of steps, or half as long if they agree. Warm-up is left out."""
         seconds, waited_before = list[float](), seconds_without_a_core()
-        while len(seconds) < 2 or sum(seconds) < SECONDS:
+        while len(seconds) < 2 or sum(seconds) < (SECONDS / 2 if agree(seconds) else SECONDS):
             start = time.perf_counter()
             self.step()
             seconds.append(time.perf_counter() - start)
@@ -71,6 +72,11 @@ class Trial:
             advice = "stop other programs" + ", or lower launch.threads" * (torch.get_num_threads() > 1)
             print(f"warning: the measured step had to wait for a core, so the choice of a strategy may be wrong: {advice}")
         return statistics.median(seconds[WARM_UP_STEPS:] or seconds[1:])
+
+
+def agree(seconds: Sequence[float]) -> bool:
+    """Whether the last three steps after the first one are within a tenth of each other."""
+    return len(seconds) > 3 and max(seconds[-3:]) < 1.1 * min(seconds[-3:])
 
 
 def seconds_without_a_core() -> float:
