@@ -7,6 +7,7 @@ A virtual core's speed can change by a third within seconds, so two runs cannot 
 the whole time are measured in the same run. Compute is the processor time of the slowest worker's training thread, less what the
 strategy does there after each step. Waiting, the threads that compress and send, and the last exchanges all count as lost. What a
 hook of DDP computes during backward does not. Compare the result with that of strategy.name=local, which needs no network.
+Time in which the host of a virtual machine takes the cores away is left out.
 
 Each worker has a core of its own. Workers swap cores three times a second, which makes them equally fast. With `pinned` they do
 not, and the result includes waiting for whichever core is slower at the moment.
@@ -16,6 +17,7 @@ Writes the times to utilisation.json in the run's folder, for `thin_links.py`.
 
 import json
 import os
+import statistics
 import sys
 import threading
 import time
@@ -64,7 +66,13 @@ def swap_cores(cores: list[int], rank: int) -> None:
         take_core(cores[(rank + round(time.monotonic() / SWAP_SECONDS)) % len(cores)])
 
 
-def measure(session: Session) -> Times:
+def stolen_seconds(cores: list[int]) -> float:
+    """Returns how long the host of this virtual machine has taken the cores away, on average."""
+    rows = {name: ticks for name, *ticks in map(str.split, Path("/proc/stat").read_text().splitlines())}
+    return statistics.mean(int(rows[f"cpu{core}"][7]) for core in cores) / os.sysconf("SC_CLK_TCK")
+
+
+def measure(session: Session, cores: list[int]) -> Times:
     config, world, strategy = session.config, session.world, session.strategy
     corpus = config.data.build(config.training.seed)
     order = make_order(config.partition, corpus.train, world.size, config.training.seed)
@@ -82,13 +90,16 @@ def measure(session: Session) -> Times:
         after_step()
         in_strategy.append(time.thread_time() - start)
 
+    def clock() -> float:
+        return time.perf_counter() - stolen_seconds(cores)
+
     strategy.after_step = timed_after_step  # type: ignore[method-assign]
     world.mean(torch.ones(1, 1))  # all workers begin together
-    start, processor = time.perf_counter(), time.thread_time()
+    start, processor = clock(), time.thread_time()
     number = len(list(training))
-    own = [time.thread_time() - processor - sum(in_strategy), time.perf_counter() - start]
+    own = [time.thread_time() - processor - sum(in_strategy), clock() - start]
     session.attached.take(strategy.finish)
-    compute, trained, ended = world.gather(torch.tensor([[*own, time.perf_counter() - start]]))[0].amax(0).tolist()
+    compute, trained, ended = world.gather(torch.tensor([[*own, clock() - start]]))[0].amax(0).tolist()
     return Times(compute / number, trained / number, ended - trained)
 
 
@@ -101,7 +112,7 @@ def main() -> None:
     else:
         threading.Thread(target=swap_cores, args=(cores, info.rank), daemon=True).start()
     session = Session(load_config(path, [*settings, *SETTINGS]).config, info, StopRequest(), settle_strategy)
-    times = measure(session)
+    times = measure(session, cores)
     if info.rank == 0:
         (session.folder.path / "utilisation.json").write_text(json.dumps(asdict(times)))
         print(f"utilisation {times.utilisation(session.config.training.steps):.3f}: {times}")
