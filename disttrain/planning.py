@@ -46,7 +46,7 @@ def plan(loaded: LoadedConfig, num_workers: int, bandwidth: str | None, latency:
     display.announce({
         "take": " ".join(f"strategy.{key}={value}" for key, value in best.settings.items()),
         "because": reason(best, among),
-        "loss": f"an estimate, compared with ddp's; measured with {optimizer}, {MEASURED_WITH}",
+        "loss": f"an estimate, compared with ddp's; measured for {optimizer} with {MEASURED_WITH}",
     })  # fmt: skip
 
 

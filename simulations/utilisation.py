@@ -7,7 +7,8 @@ A virtual core's speed can change by a third within seconds, so two runs cannot 
 the whole time are measured in the same run. Compute is the processor time of the slowest worker's training thread, less what the
 strategy does there after each step. Waiting, the threads that compress and send, and the last exchanges all count as lost. What a
 hook of DDP computes during backward does not. Compare the result with that of strategy.name=local, which needs no network.
-Time in which the host of a virtual machine takes the cores away is left out.
+Time in which the host of a virtual machine takes the cores away is left out. Linux must leave it out of the processor time, too
+(CONFIG_PARAVIRT_TIME_ACCOUNTING).
 
 Each worker has a core of its own. Workers swap cores three times a second, which makes them equally fast. With `pinned` they do
 not, and the result includes waiting for whichever core is slower at the moment.
@@ -67,7 +68,7 @@ def swap_cores(cores: list[int], rank: int) -> None:
 
 
 def stolen_seconds(cores: list[int]) -> float:
-    """Returns how long the host of this virtual machine has taken the cores away, on average."""
+    """Returns how long the host of this virtual machine has taken a core away since boot: the mean over ``cores``."""
     rows = {name: ticks for name, *ticks in map(str.split, Path("/proc/stat").read_text().splitlines())}
     return statistics.mean(int(rows[f"cpu{core}"][7]) for core in cores) / os.sysconf("SC_CLK_TCK")
 

@@ -49,7 +49,7 @@ def restore_generators(state: dict[str, Any], device: torch.device) -> None:
 
 
 Tensors = dict[str, Tensor]
-OTHER_MODEL, OTHER_STRATEGY = "of another model", "of a strategy with other settings"
+OTHER_MODEL, OTHER_STRATEGY = "of another model", "of a strategy with other settings, or of an older version of it"
 
 
 class KeptObjects:

@@ -249,7 +249,7 @@ class LowBit(Blockwise):
 
 
 def odd_integers(packed: Tensor, m: int, bits: int) -> Tensor:
-    """Unpacks the integers 0, 1, … as the floats …, −3, −1, 1, 3, …"""
+    """Unpacks each integer k, of fewer than 8 bits, as the float 2k − (2^bits − 1)."""
     integers = unpack(packed, m, bits).view(torch.int8)  # a quarter of the memory of floats
     return integers.add_(integers).sub_(2**bits - 1).float()
 

@@ -85,7 +85,7 @@ def _is_for_gram(x: Tensor) -> bool:
 
 
 def pull_(momentum: Tensor, own: Tensor, mean: Tensor, share: float) -> None:
-    """Moves a momentum a ``share`` of the way to the workers' mean, by its ``own`` delta and the ``mean`` one; all ``[k, m, n]``.
+    """Moves momenta ``[k, m, n]`` a ``share`` of the way to the workers' mean, estimated from ``own`` and ``mean`` deltas.
 
     A momentum is B = PU, and Muon steps along U. So the own delta is about D = cU, and BDᵀ about cP. Workers have much the same
     P, because it holds the sizes of their gradients. The gap is then P(D̄ − D)/c, where c follows from ‖P‖ = ‖B‖.
@@ -139,4 +139,5 @@ class Muon(MatrixOptimizer):
                 momentum = self.state[block.parameter][f"momentum{block.suffix}"]
                 momentum = momentum.view(-1, *momentum.shape[-2:])
                 own, mean = (x[block.start : block.stop].view_as(momentum).to(momentum.dtype) for x in deltas[block.parameter])
-                pull_(momentum, own, mean, share)
+                with torch.autocast(momentum.device.type, enabled=False):  # a script may step inside one
+                    pull_(momentum, own, mean, share)

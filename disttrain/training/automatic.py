@@ -62,7 +62,7 @@ class Trial:
         self.attached.module.zero_grad()  # the optimizer's would import torch's compiler
 
     def median_seconds(self) -> float:
-        """Returns the median time of a step, from a second of steps, or half as long if they agree. Warm-up is left out."""
+        """Returns the median time of a step, without the first ones. It measures for a second; half of that if times agree."""
         seconds, waited_before = list[float](), seconds_without_a_core()
         while len(seconds) < 2 or sum(seconds) < (SECONDS / 2 if agree(seconds) else SECONDS):
             start = time.perf_counter()

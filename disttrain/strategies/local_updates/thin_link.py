@@ -32,8 +32,10 @@ from disttrain.strategies.local_updates.engine import Fragment, LocalUpdates, Lo
 from disttrain.strategies.local_updates.outer import OuterStep, isotropic
 from disttrain.worlds.world import World
 
-LAST_EXCHANGES, NEGLIGIBLE = 3, 0.05
-"""A run with a compressor ends with up to three exchanges. They stop early if a mean is this small beside the run's largest."""
+LAST_EXCHANGES = 3
+"""The most exchanges at the end of a run with a compressor. Each sends what the one before has left out."""
+NEGLIGIBLE = 0.05
+"""These exchanges stop when a mean's largest entry is below this share of the largest in the whole run."""
 PULL = 0.8
 GROWTH, MOST_OUTER_LR = 0.35, 2.0
 """With a pull, n workers have the outer learning rate n^0.35, up to the limit beyond which it can diverge."""
@@ -82,7 +84,7 @@ class ThinLink(LocalUpdates):
         return super().average(lane, fragment, delta)
 
     def apply(self, fragment: Fragment, mean: Tensor) -> Tensor:
-        low, high = mean.aminmax()  # exact, so all workers agree on it
+        low, high = mean.aminmax()  # a norm might round differently on another host, and drain() would hang
         self._latest = float(max(-low, high))
         self._largest.clamp_(min=self._latest)
         self._fit_outer_lr()
@@ -101,8 +103,8 @@ class ThinLink(LocalUpdates):
     def drain(self, fragment: Fragment, steps: int) -> None:
         """Lands what is pending and closes the open round. Further exchanges send what its compression has left out.
 
-        If errors fade, the result is the mean of the workers' models as they are. Workers have made up for old errors, so these
-        are dropped. They cannot make up for that of a pending exchange any more, so it only brings the anchor closer to them.
+        If errors fade, the anchor moves to about the mean of the workers' models, without an outer step. Old errors are dropped,
+        because workers have made up for them. A pending exchange moves only the anchor: no step is left to make up for its error.
         """
         if self._means and getattr(self.config.feedback, "decay", 1) < 1:
             self.outer, self._pull = OuterStep(), 0.0
@@ -114,7 +116,7 @@ class ThinLink(LocalUpdates):
         for _ in range(LAST_EXCHANGES if self._means else min(steps, 1)):
             self.close(fragment)
             self.land(fragment)
-            self.outer, self._pull = OuterStep(), 0.0  # the others are no rounds, and get a plain mean
+            self.outer, self._pull = OuterStep(), 0.0  # further exchanges are no rounds, and get a plain mean
             if self._latest <= NEGLIGIBLE * self._largest:
                 break
 

@@ -6,7 +6,7 @@ from hypothesis import given, strategies as st
 from torch import nn
 
 from disttrain.compression import Identity
-from disttrain.optim import MuonConfig
+from disttrain.optim import Muon, MuonConfig
 from disttrain.optim.muon import pull_
 from disttrain.simulation.engine import Engine
 from disttrain.simulation.replicas import Replicas
@@ -62,6 +62,18 @@ def trained(strategy, workers=4, optimizer=MUON, steps=22):
 def spread(engine, entry):
     states = ([state[entry].flatten() for state in each.state.values() if entry in state] for each in engine.optimizer.instances)
     return float(torch.stack([torch.cat(each) for each in states]).std(0).mean())
+
+
+def test_the_pull_is_the_same_inside_autocast():
+    def pulled(autocast):
+        weight = nn.Parameter(torch.zeros(6, 4))
+        muon, (momentum, own, mean) = Muon([weight]), gaussian(3, 6, 4, seed=0).float()
+        muon.state[weight]["momentum"].copy_(momentum)
+        with torch.autocast("cpu", enabled=autocast):
+            muon.pull_momentum({weight: (own, mean)}, 0.8)
+        return muon.state[weight]["momentum"]
+
+    assert torch.equal(pulled(autocast=True), pulled(autocast=False))
 
 
 @pytest.mark.parametrize(("split", "entry"), [({}, "momentum"), ({"0.weight": 3}, "momentum.2")])
