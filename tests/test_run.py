@@ -146,6 +146,30 @@ def with_dropout(directory, config, *overrides):
     return summary_of(directory)
 
 
+def evaluated_and_saved(directory, config, evaluates):
+    """Returns the weights that the script evaluates after its loop, if it does, and those that it gets in the end."""
+    run = disttrain.Run.from_config(config, [f"run.directory={directory}"])
+    model, optimizer = run.prepare(nn.Linear(1, 4))
+    for batch in run.shard(list(range(40))):
+        model(batch[:, None].float()).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        run.record(loss=0.0)
+    evaluated = []
+    for _ in range(evaluates):
+        with run.evaluating() as trained:
+            evaluated.append(sha256_of(trained.state_dict()))
+    return *evaluated, sha256_of(run.finish().state_dict())
+
+
+@pytest.mark.parametrize("strategy", ["thin_link", pytest.param("diloco", marks=pytest.mark.slow)])
+def test_after_the_loop_a_script_evaluates_the_weights_that_are_saved(launched, tmp_path, strategy):
+    config = tmp_path / "own.yaml"
+    config.write_text(f"strategy: {{name: {strategy}, period: 4}}\ntraining: {{steps: 9}}\nrecording: {{report: false}}\n")
+    runs = [launched(2, evaluated_and_saved, tmp_path / str(evaluates), config, evaluates) for evaluates in (0, 2)]
+    assert len({digest for workers in runs for digests in workers for digest in digests}) == 1
+
+
 @pytest.mark.slow
 def test_dropout_resumes_exactly_and_no_step_too_many_is_made(launched, tmp_path):
     config = tmp_path / "own.yaml"

@@ -75,6 +75,7 @@ class Session:
         self._tracing = Tracing(config.recording, world, self.folder, meeting.token, self._warn)
         self._clock, self._interface = Clock(world.traffic), InterfaceCounter(config.launch.interface)
         self._recorder: Recorder | None = None
+        self._merged_at: int | None = None
         self._recorded, self._extra, self.own = 0, dict[str, float](), dict[str, str]()
         self.kept, self._best = KeptObjects(), Best(config.checkpoint.best or "")
         seed_model(config.training.seed)
@@ -275,10 +276,17 @@ class Session:
         """Turns the live parameters into the run's result. A stopped run's result is the model that it would validate now."""
         if not self.completed:
             self._saving.leave(self.step)
-        self.attached.take(self.strategy.finish if self.completed else self.strategy.evaluation)
-        if self.completed:
+            self.attached.take(self.strategy.evaluation)
+        else:
+            self._merge_parameters()
             own = {name: buffer[None] for name, buffer in self.attached.module.named_buffers()}
             settle_buffers(self.config.strategy.buffers, self.attached.module, own, self.world, batches)
+
+    def _merge_parameters(self) -> None:
+        """Lets the strategy make its last exchanges, unless it has made them already."""
+        if self._merged_at != self.step:
+            self._merged_at = self.step
+            self.attached.take(self.strategy.finish)
 
     def close(self, **metrics: float) -> dict[str, Any]:
         """Writes the last record, the weights and the summary; returns the summary. From then on, ``model.module`` is whole."""
