@@ -32,6 +32,14 @@ def mistakes(path="run.yaml"):
     return [str(problem) for problem in read_file(path).problems]
 
 
+def test_a_section_whose_class_is_swapped_comes_from_the_command_line(file):
+    file.write_text("strategy: {name: ddp}\n")
+    settings = read_file("run.yaml")
+    settings.components = COMPONENTS
+    apply_overrides(settings, ["strategy.name=thin_link"])
+    assert str(settings.origin(("strategy",))) == "command line"
+
+
 def test_a_file_is_read_with_its_lines(file):
     file.write_text("a:\n  b: 1\n")
     settings = read_file("run.yaml")

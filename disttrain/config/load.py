@@ -114,6 +114,7 @@ def _drop_other_class(settings: Settings, section: Keys, name: Any, given: Colle
         )
     written.clear()
     _forget_origins_inside(settings, section)
+    settings.origins[section] = COMMAND_LINE
 
 
 def _set(settings: Settings, keys: Keys, reading: Reading) -> None:
