@@ -137,7 +137,8 @@ def choose(among: Sequence[Forecast], compute_seconds: float) -> Forecast:
     fewest = min(each.wire_bytes for each in among)
     enough = format_bit_rate(math.ceil(fewest * 8 / compute_seconds / 1e4) * 10_000)
     raise UserError(f"the link is too slow: workers would wait for {best.waiting:.0%} of the time, even under {best}. {enough} "
-                    "would do, or longer steps, with a larger training.batch_size")  # fmt: skip
+                    "would do, or longer steps, with a larger training.batch_size. Or take strategy.name=thin_link with a "
+                    "longer strategy.period, whose loss was not measured")  # fmt: skip
 
 
 def reason(best: Forecast, among: Sequence[Forecast]) -> str:
