@@ -4,7 +4,7 @@ import atexit
 import os
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import count, islice
 from pathlib import Path
 from typing import Any, Self
@@ -124,14 +124,16 @@ class Run(Session):
         """
         self.stopping.call_finished(reason)
 
-    def evaluating(self) -> AbstractContextManager[nn.Module]:
+    @contextmanager
+    def evaluating(self) -> Iterator[nn.Module]:
         """Inside this context, the module has the weights that all workers share, and is in evaluation mode.
 
         During training, these may be some steps old. Once the last step is recorded, they are those that :meth:`finish` saves.
         """
         if self.should_stop and self.completed and self.step == self.stopping.at:
             self._merge_parameters()
-        return super().evaluating()
+        with super().evaluating() as module:
+            yield module
 
     @contextmanager
     def accumulate(self) -> Iterator[None]:
