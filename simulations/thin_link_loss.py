@@ -10,6 +10,7 @@ gradients.
 
 import argparse
 import json
+import shutil
 import statistics
 import subprocess
 import sys
@@ -47,13 +48,15 @@ def main() -> None:
 def train(settings: Sequence[str], seed: int, workers: int = 2, optimizer: str = "muon") -> dict[str, Any]:
     """Returns the summary of a simulated training, which is made unless the folder has it already."""
     folder = FOLDER / "_".join([optimizer, str(workers), str(seed), *settings])
-    if not (folder / "summary.json").exists():
+    path = folder / "summary.json"
+    if not path.exists() or json.loads(path.read_text())["status"] != "finished":
+        shutil.rmtree(folder, ignore_errors=True)  # a run that was broken off
         own = [*settings, *OPTIMIZERS[optimizer], f"training.seed={seed}", f"run.directory={folder}"]
         own += ["checkpoint.every=0", "training.validate_every=0", "launch.threads=1"]
         way = "train" if "strategy.name=torch_hook" in settings else "simulate"  # a simulation has no hooks
         command = [sys.executable, "-m", "disttrain.cli", way, str(ROOT / "configs/quickstart.yaml")]
         subprocess.run([*command, "--workers", str(workers), *own], check=True, stdout=subprocess.DEVNULL)
-    summary: dict[str, Any] = json.loads((folder / "summary.json").read_text())
+    summary: dict[str, Any] = json.loads(path.read_text())
     return summary
 
 
