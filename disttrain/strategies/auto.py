@@ -22,12 +22,12 @@ BEHIND_DDP: Mapping[StrategyConfig, float] = {
     DDPCastConfig(): 0.0,
     ThinLinkConfig(): 0.0,
     ThinLinkConfig(period=12): 0.02,
-    ThinLinkConfig(period=16): 0.04,
+    ThinLinkConfig(period=16): 0.05,
 }
 """Nats by which the validation loss was higher than under ddp, with Muon and two workers. `simulations/thin_link_loss.py` prints
 these figures, and the next ones."""
 MORE_WORKERS = 0.04
-"""What thin_link lost besides with Muon whenever twice as many workers shared the batch: 0.040 with four, 0.081 with eight."""
+"""What thin_link lost besides with Muon whenever twice as many workers shared the batch: 0.04 with four, 0.08 with eight."""
 WITHOUT_MUON = 0.11
 """What it lost with AdamW and two workers. It is taken to lose as much again whenever there are twice as many."""
 MEASURED_WITH = "a model of 0.8 million parameters and 500 steps; shorter runs lose more"
