@@ -45,6 +45,9 @@ class Strategy:
     """Local steps of the whole run; the driver sets it before :meth:`begin`, if it knows."""
     weights_have_16_bits: bool = False
     """Whether most weights have 16 bits, even if the vector is wider; the driver sets it before :meth:`begin`."""
+    work: Tensor | None = None
+    """float64 ``[L]``: the samples or tokens behind each worker's present step, by which it counts in a mean; 0 for a step that
+    it passes. None: workers count equally. The driver sets it before a step, and turns it on or off alike on all workers."""
     loss_scale: Callable[[], float] | None = None
     """Returns the GradScaler's factor of this step's loss. A strategy that stores gradients must divide them by it."""
 
