@@ -57,10 +57,10 @@ class Format:
         return content
 
 
-CHECKPOINT = Format("checkpoint", 6)
-CONFIG = Format("config", 3)
+CHECKPOINT = Format("checkpoint", 7)
+CONFIG = Format("config", 4)
 """A run's ``config.yaml``, and the copy in its checkpoints."""
-ATTACH_STATE = Format("attach state", 2)
+ATTACH_STATE = Format("attach state", 3)
 """The ``state_dict`` of ``attach``, also inside the checkpoints of Trainer and Lightning."""
 TOKENS = Format("tokens", 2)
 """The manifest of a folder of prepared tokens."""

@@ -12,9 +12,9 @@ from disttrain.config.load import DEFAULT, Settings
 from disttrain.config.schema import RunConfig
 from disttrain.errors import UserError
 from disttrain.legacy import format_1
+from disttrain.legacy.migrations import config_in_checkpoint
 from disttrain.legacy.settings import translated
 from disttrain.recording.output import RunFolder, step_folder
-from disttrain.versions import CONFIG
 
 _ROUNDS = "co2 diloco local_sgd overlap_local_sgd slowmo streaming_diloco"
 OLD_DEFAULTS = [
@@ -82,7 +82,5 @@ def _newest(run: Path) -> tuple[Manifest | None, dict[str, Any]]:
         with suppress(CheckpointError, UserError, KeyError):  # the resume reports it
             manifest = Manifest.read(store.directory / step_folder(step))
             stored = (manifest.facts or manifest.content(SHARED, lazily=True))["config"]
-            if manifest.format < 6:
-                stored = CONFIG.upgraded(stored | {"format": 2}, manifest.folder)
-            return manifest, translated(stored)
+            return manifest, translated(config_in_checkpoint(stored, manifest.format, manifest.folder))
     return None, {}

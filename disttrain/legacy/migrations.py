@@ -21,6 +21,12 @@ def migrate(kind: Format, version: int, stored: Stored, where: object, fresh: Fr
     return stored
 
 
+def config_in_checkpoint(config: Stored, checkpoint_version: int, where: object) -> Stored:
+    """Returns a checkpoint's config in today's layout. It has no stamp: its version follows from that of the checkpoint."""
+    version = 2 if checkpoint_version < 6 else 3 if checkpoint_version < 7 else CONFIG.version
+    return CONFIG.upgraded(config | {"format": version}, where)
+
+
 def _unchanged(stored: Stored, fresh: Fresh) -> Stored:
     return stored
 
@@ -38,7 +44,12 @@ def _from_format_1(parts: Stored, fresh: Fresh) -> Stored:
 
 def _checkpoint_of_0_2(parts: Stored, fresh: Fresh) -> Stored:
     shared = parts["shared"]
-    config = CONFIG.upgraded(shared["config"] | {"format": 2}, "the checkpoint's config")
+    return parts | {"shared": shared | {"config": _config_of_0_2(shared["config"], None)}}
+
+
+def _checkpoint_of_0_3(parts: Stored, fresh: Fresh) -> Stored:
+    shared = parts["shared"]
+    config = config_in_checkpoint(shared["config"], 6, "the checkpoint's config")
     return parts | {"shared": shared | {"config": legacy("settings").translated(config)}}
 
 
@@ -63,9 +74,12 @@ def _names_rows(data: Stored) -> bool:
 STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (CHECKPOINT, 1): (5, _from_format_1),
     (CHECKPOINT, 5): (6, _checkpoint_of_0_2),
+    (CHECKPOINT, 6): (7, _checkpoint_of_0_3),
     (CONFIG, 1): (2, _unchanged),  # its retired settings are translated like those of any config, in settings.py
     (CONFIG, 2): (3, _config_of_0_2),
+    (CONFIG, 3): (4, _unchanged),
     (ATTACH_STATE, 1): (2, _unchanged),
+    (ATTACH_STATE, 2): (3, _unchanged),
     (TOKENS, 1): (2, _unchanged),
     (PREPARATION, 1): (2, _inputs_by_path),
 }

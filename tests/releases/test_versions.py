@@ -12,6 +12,7 @@ from disttrain.checkpoint.store import CheckpointStore, Snapshot
 from disttrain.config import RunConfig, dump, load_config
 from disttrain.data.prepared import read_manifest
 from disttrain.errors import UserError
+from disttrain.legacy import migrations
 from disttrain.legacy.migrations import STEPS
 from disttrain.worlds import StackedWorld
 from tests.releases.conftest import HERE
@@ -48,6 +49,21 @@ def test_a_checkpoint_of_another_version_is_refused_although_an_older_one_is_who
     manifest.write_text(json.dumps(json.loads(manifest.read_text()) | stamp))
     with pytest.raises(UserError, match=message):
         newest_agreed(store, StackedWorld(1), pytest.fail)
+
+
+@pytest.mark.parametrize(("version", "expected"), [(5, [2, 3]), (6, [3]), (7, [])])
+def test_the_config_in_a_checkpoint_goes_through_each_later_step_once(monkeypatch, version, expected):
+    def noting(number):
+        return lambda tree, fresh: tree | {"seen": [*tree["seen"], number]}
+
+    monkeypatch.setattr(migrations, "_config_of_0_2", noting(2))
+    for number in (2, 3):
+        monkeypatch.setitem(STEPS, (versions.CONFIG, number), (number + 1, noting(number)))
+    parts = {"shared": {"config": {"seen": []}}, "own": {"x": 1}}
+    upgraded = versions.CHECKPOINT.upgraded(parts | {"format": version}, "it")
+    assert upgraded["shared"]["config"]["seen"] == expected
+    assert migrations.config_in_checkpoint({"seen": []}, version, "it")["seen"] == expected
+    assert parts == {"shared": {"config": {"seen": []}}, "own": {"x": 1}}
 
 
 def test_a_damaged_checkpoint_of_the_first_release_is_named(copy_of):
