@@ -7,7 +7,7 @@ all of the input was finite: a quantizer would hide a NaN, and with it a worker 
 An entry that is exactly zero decodes to exactly zero, so weights that no worker changes stay as they are.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from math import prod
 from typing import ClassVar, Literal
@@ -78,10 +78,14 @@ class Compressor(ComponentConfig):
         """``out [..., d] += scale · decode(payload)``; if the input was not finite, at least one entry becomes NaN."""
         out.add_(self.decode(payload, out.shape[-1]).to(out.dtype), alpha=scale)
 
-    def add_decoded_mean_(self, out: Tensor, payloads: Tensor) -> None:
-        """``out [..., d] +=`` the mean of decoded ``payloads [..., n, payload_bytes(d)]``, added in the senders' order."""
-        for payload in payloads.unbind(-2):
-            out += self.decode(payload, out.shape[-1]).to(out.dtype) * (1 / payloads.shape[-2])
+    def add_decoded_mean_(self, out: Tensor, payloads: Tensor, weights: Sequence[float] | None = None) -> None:
+        """``out [..., d] +=`` the mean of decoded ``payloads [..., n, payload_bytes(d)]``, added in the senders' order.
+
+        The n ``weights`` add up to 1; None: they are equal.
+        """
+        n = payloads.shape[-2]
+        for payload, weight in zip(payloads.unbind(-2), weights or [1 / n] * n, strict=True):
+            out += self.decode(payload, out.shape[-1]).to(out.dtype) * weight
 
 
 compressors = Registry(Compressor, "compressor")
@@ -113,6 +117,13 @@ def nan_unless_finite(values: Tensor, payload: Tensor) -> Tensor:
     """Sets ``values [..., d]`` to NaN, in place, where the payload's header says that the input was not finite."""
     factor = torch.where(is_finite(payload), 1.0, torch.nan)[..., None]
     return values.mul_(factor.to(values.dtype))  # leaves other bits alone; ten times as fast as masked_fill_
+
+
+def weighted_(values: Tensor, weights: Sequence[float] | None) -> Tensor:
+    """Multiplies the ``values [..., n, m]`` of n senders by their weights, in place; None: by 1 / n."""
+    if weights is None:
+        return values.mul_(1 / values.shape[-2])
+    return values.mul_(torch.tensor(weights, dtype=values.dtype)[:, None].to(values.device, non_blocking=True))
 
 
 def to_bytes(x: Tensor) -> Tensor:

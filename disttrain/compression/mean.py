@@ -4,10 +4,15 @@ Three independent parts meet in :meth:`CompressedMean.compress`. The feedback ad
 exchange lets the compressor encode it, sends the payload, and averages all workers' payloads. Then the feedback keeps what the
 payload left out. Every worker sees the same payloads or means, so the results are bitwise equal on all workers without any
 comparison.
+
+Workers may count by their work; see `worlds/weighing.py`. Where vectors are scaled first, an error keeps the weight of its own
+exchange, and nothing is ever lost. Where the work rides with the payload, an error counts with the weight of the exchange that
+sends it. So a weight that changes by Δw moves the sum of all means by Δw times that one error. At a weight of zero, it waits.
 """
 
 import sys
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Literal
 
 import torch
@@ -17,12 +22,13 @@ from torch import Tensor
 from disttrain import random
 from disttrain.component import Config
 from disttrain.compression.base import Compressor
-from disttrain.compression.feedback import EF14, Feedback, NoFeedback
+from disttrain.compression.feedback import EF14, Exchanged, Feedback, NoFeedback
 from disttrain.compression.power_sgd import PowerSGD
 from disttrain.compression.quantize import Int8
 from disttrain.compression.reducers import SERVER_ERROR, AllReduce, Exchange, Gather, Proposal, TwoPhase, cut, part_of
 from disttrain.compression.zeros import at_rest, may_have_zeros
 from disttrain.parameters import Layout, Unit
+from disttrain.worlds.weighing import EQUAL, Weighing, times
 from disttrain.worlds.world import World
 
 ReducerName = Literal["auto", "gather", "two_phase", "all_reduce"]
@@ -146,6 +152,7 @@ class CompressedMean:
         vectors: Sequence[Tensor],
         may_be_unused: bool = False,
         into: Tensor | None = None,
+        weighing: Weighing = EQUAL,
     ) -> tuple[list[Tensor], Tensor]:
         """The compressed means ``[1, d_unit]`` of ``vectors [L, d_unit]``, and whether all vectors on all workers were finite.
 
@@ -155,12 +162,17 @@ class CompressedMean:
         workers gets a mean of zero, and its states stay as they are: DDP gives it no gradient, so the optimizer would never see
         what was sent.
         """
+        if not self._lets_work_ride:
+            factors, weighing = weighing.factors(lane), EQUAL
+            vectors = [times(x, factors) for x in vectors]
         groups = alike(units, vectors)
         used = _are_used(lane, groups) if may_be_unused else {}
         proposals = [self._propose(*group, into) for group in groups]
-        exchanged = self.exchange.run(lane, proposals)
+        exchanged = self.exchange.run(lane, proposals, weighing)
         means, finite = dict[str, Tensor](), []
-        for (together, _), proposal, result in zip(groups, proposals, exchanged, strict=True):
+        for (together, x), proposal, result in zip(groups, proposals, exchanged, strict=True):
+            if idle := weighing.idle_rows:
+                result = _without_idle(result, x, idle)
             mean = self.feedback.commit(result, proposal.old, proposal.new)
             self.memory.write(together, proposal.new)
             finite.append(result.finite)
@@ -171,6 +183,11 @@ class CompressedMean:
                 self.memory.keep(unit)
                 means[unit.name].zero_()
         return [means[unit.name] for unit in units], torch.stack(finite).all()
+
+    @property
+    def _lets_work_ride(self) -> bool:
+        """False for estimates, as EF21 has them: their mean would be wrong for ever after a change of weights."""
+        return self.world.elastic or (isinstance(self.exchange, Gather) and not self.feedback.shared)
 
     def average(self, lane: World, units: Sequence[Unit], vectors: Sequence[Tensor]) -> tuple[list[Tensor], Tensor]:
         """The same without compression: plain means, from which the feedback's states begin."""
@@ -281,6 +298,18 @@ def alike(units: Sequence[Unit], vectors: Sequence[Tensor]) -> list[Group]:
 def stack(parts: Sequence[Tensor]) -> Tensor:
     """``torch.stack``, but a single part is not copied."""
     return parts[0][None] if len(parts) == 1 else torch.stack(list(parts))
+
+
+def _without_idle(result: Exchanged, x: Tensor, idle: Sequence[int]) -> Exchanged:
+    """Takes the ``idle`` rows of ``x [c, L, d]`` for sent, in place of their payloads, which have counted for nothing."""
+
+    def add_own_(out: Tensor, scale: float) -> None:
+        waiting = [out[:, row].add(x[:, row], alpha=scale) for row in idle]
+        result.add_own_(out, scale=scale)
+        for row, each in zip(idle, waiting, strict=True):
+            out[:, row] = each
+
+    return replace(result, add_own_=add_own_)
 
 
 def _are_used(lane: World, groups: Sequence[Group]) -> dict[str, bool]:

@@ -30,6 +30,7 @@ from disttrain.compression.zeros import may_have_zeros
 from disttrain.parameters import Unit
 from disttrain.random import Stream, generator
 from disttrain.worlds.traffic import all_reduce_wire_bytes
+from disttrain.worlds.weighing import EQUAL, Weighing
 from disttrain.worlds.world import World
 
 
@@ -65,22 +66,22 @@ class PowerSGD(Compressor, Exchange):
         second = sum(each[1] * each[2] for each in factors if each is not None)
         return all_reduce_wire_bytes(4 * first, num_workers) + all_reduce_wire_bytes(4 * second, num_workers)
 
-    def run(self, world: World, proposals: Sequence[Proposal]) -> list[Exchanged]:
+    def run(self, world: World, proposals: Sequence[Proposal], weighing: Weighing = EQUAL) -> list[Exchanged]:
         firsts = [self._first(each) for each in proposals]
         matrices = [number for number, each in enumerate(proposals) if self._factors(each.unit) is not None]
         announced = [_announce(proposals[number], first) if number in matrices else first for number, first in enumerate(firsts)]
-        means = all_reduced(world, announced)
+        means = all_reduced(world, announced, weighing)
         exchanged = [as_sent(mean, first) for mean, first in zip(means, firsts, strict=True)]  # right for vectors
         if not matrices:
             return exchanged
         unchanged: dict[int, Tensor] = {}
         signals = torch.stack([means[number][..., 0].isposinf().any() for number in matrices]).tolist()
         if again := [number for number, signal in zip(matrices, signals, strict=True) if signal]:
-            for number, mean in zip(again, all_reduced(world, [firsts[number] for number in again]), strict=True):
+            for number, mean in zip(again, all_reduced(world, [firsts[number] for number in again], weighing), strict=True):
                 means[number] = mean
                 unchanged[number] = _zero_on_all(world, proposals[number].x)
         pairs = [self._second(proposals[number], means[number]) for number in matrices]
-        factors = all_reduced(world, [own for _, own in pairs])
+        factors = all_reduced(world, [own for _, own in pairs], weighing)
         for number, (p, own), factor in zip(matrices, pairs, factors, strict=True):
             proposals[number].new["factor"].copy_(factor)
             mean = _product(p, factor, unchanged.get(number))

@@ -1,6 +1,7 @@
 """Quantizers: they round every entry, to a shorter float or to a grid of integers with a scale for each block."""
 
 import math
+from collections.abc import Sequence
 from typing import ClassVar, Literal
 
 import torch
@@ -25,6 +26,7 @@ from disttrain.compression.base import (
     pieces,
     to_bytes,
     unpack,
+    weighted_,
 )
 
 SCALE_BYTES = 4
@@ -82,11 +84,11 @@ class Blockwise(Compressor):
         for piece in pieces(payload, out.shape[-1], self.block):
             out[..., piece].add_(self._decoded(payload, out.shape[-1], piece).to(out.dtype), alpha=scale)
 
-    def add_decoded_mean_(self, out: Tensor, payloads: Tensor) -> None:
+    def add_decoded_mean_(self, out: Tensor, payloads: Tensor, weights: Sequence[float] | None = None) -> None:
         for piece in pieces(payloads, out.shape[-1], self.block):
             some = out[..., piece]
             decoded = self._decoded(payloads, out.shape[-1], piece).to(out.dtype)
-            for row in decoded.mul_(1 / payloads.shape[-2]).unbind(-2):
+            for row in weighted_(decoded, weights).unbind(-2):
                 some += row
 
     def _decoded(self, payload: Tensor, d: int, piece: slice) -> Tensor:

@@ -21,6 +21,7 @@ from disttrain.compression.quantize import OddLevels
 from disttrain.compression.zeros import TINY
 from disttrain.parameters import Unit
 from disttrain.worlds.traffic import all_gather_wire_bytes, all_reduce_wire_bytes, transpose_wire_bytes
+from disttrain.worlds.weighing import EQUAL, Weighing
 from disttrain.worlds.world import World
 
 SERVER_ERROR = "server_error"
@@ -61,8 +62,8 @@ class Exchange:
     def wire_bytes(self, units: Sequence[Unit], num_workers: int) -> int:
         raise NotImplementedError
 
-    def run(self, world: World, proposals: Sequence[Proposal]) -> Iterable[Exchanged]:
-        """Averages the proposals, of the same parameters on all workers."""
+    def run(self, world: World, proposals: Sequence[Proposal], weighing: Weighing = EQUAL) -> Iterable[Exchanged]:
+        """Averages the proposals, of the same parameters on all workers. The work of ``weighing`` rides with the messages."""
         raise NotImplementedError
 
 
@@ -78,15 +79,17 @@ class Gather(Exchange):
     def wire_bytes(self, units: Sequence[Unit], num_workers: int) -> int:
         return all_gather_wire_bytes(sum(self.compressor.payload_bytes(unit.numel) for unit in units), num_workers)
 
-    def run(self, world: World, proposals: Sequence[Proposal]) -> Iterator[Exchanged]:
+    def run(self, world: World, proposals: Sequence[Proposal], weighing: Weighing = EQUAL) -> Iterator[Exchanged]:
         """Decodes a payload when it is asked for, so that not all vectors need memory at once."""
         payloads = [self.compressor.encode(each.x, each.keys) for each in proposals]
         message = as_message(payloads)
         payloads = taken_apart(message, payloads)  # now they are views, and need no memory of their own
+        everybodys = taken_apart(weighing.gather(world, message)[0], payloads)
+        weights = () if weighing.weights is None else (weighing.weights,)  # a user's compressor may know nothing of them
         # ``own`` need not be among what is heard: a round of an elastic run may close without it.
-        for each, own, heard in zip(proposals, payloads, taken_apart(world.gather(message)[0], payloads), strict=True):
+        for each, own, heard in zip(proposals, payloads, everybodys, strict=True):
             mean = each.x.new_zeros(len(each.x), 1, each.unit.numel, dtype=each.sum_dtype) if each.into is None else each.into
-            self.compressor.add_decoded_mean_(mean[:, 0], heard)
+            self.compressor.add_decoded_mean_(mean[:, 0], heard, *weights)
             yield Exchanged(mean, is_finite(heard).all(), partial(self.compressor.add_decoded_, payload=own))
 
 
@@ -115,7 +118,8 @@ class TwoPhase(Exchange):
         part, mean = (sum(map(each.payload_bytes, sizes)) for each in (self.compressor, self.mean_compressor))
         return transpose_wire_bytes(num_workers * part, num_workers) + all_gather_wire_bytes(mean, num_workers)
 
-    def run(self, world: World, proposals: Sequence[Proposal]) -> Iterator[Exchanged]:
+    def run(self, world: World, proposals: Sequence[Proposal], weighing: Weighing = EQUAL) -> Iterator[Exchanged]:
+        assert weighing.work is None, "vectors are scaled before two phases"
         firsts = [self._for_servers(each, world.size) for each in proposals]
         parts = zip(proposals, taken_apart(world.transpose(as_message(firsts)), firsts), strict=True)
         means = [self._as_server(each, part, world) for each, part in parts]
@@ -165,14 +169,14 @@ class AllReduce(Exchange):
     def wire_bytes(self, units: Sequence[Unit], num_workers: int) -> int:
         return all_reduce_wire_bytes(4 * sum(unit.numel for unit in units), num_workers)
 
-    def run(self, world: World, proposals: Sequence[Proposal]) -> list[Exchanged]:
+    def run(self, world: World, proposals: Sequence[Proposal], weighing: Weighing = EQUAL) -> list[Exchanged]:
         own = [each.x.to(each.sum_dtype, copy=True) for each in proposals]
-        return [as_sent(mean, each) for mean, each in zip(all_reduced(world, own), own, strict=True)]
+        return [as_sent(mean, each) for mean, each in zip(all_reduced(world, own, weighing), own, strict=True)]
 
 
-def all_reduced(world: World, parts: Sequence[Tensor]) -> list[Tensor]:
+def all_reduced(world: World, parts: Sequence[Tensor], weighing: Weighing) -> list[Tensor]:
     """The means ``[c, 1, d]`` of parts ``[c, L, d]``, by one all-reduce."""
-    return taken_apart(world.mean(as_message(parts)), parts)
+    return taken_apart(weighing.mean(world, as_message(parts)), parts)
 
 
 def as_sent(mean: Tensor, own: Tensor) -> Exchanged:

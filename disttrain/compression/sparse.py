@@ -10,6 +10,7 @@ bits a place above that of the best code.
 """
 
 import math
+from collections.abc import Sequence
 from typing import ClassVar, Literal
 
 import torch
@@ -31,6 +32,7 @@ from disttrain.compression.base import (
     packed_bytes,
     to_bytes,
     unpack,
+    weighted_,
 )
 from disttrain.compression.quantize import QSGD, Int8, LowBit, ScaledSign, needed
 
@@ -114,9 +116,9 @@ class Sparsifier(Compressor):
         values, places = self._unpacked(payload, out.shape[-1])
         out.scatter_add_(-1, places, values.to(out.dtype).mul_(scale))
 
-    def add_decoded_mean_(self, out: Tensor, payloads: Tensor) -> None:
+    def add_decoded_mean_(self, out: Tensor, payloads: Tensor, weights: Sequence[float] | None = None) -> None:
         values, places = self._unpacked(payloads, out.shape[-1])
-        values = values.to(out.dtype).mul_(1 / payloads.shape[-2])
+        values = weighted_(values.to(out.dtype), weights)
         if payloads.device.type == "cpu":  # one thread adds a row's entries in their order
             out.scatter_add_(-1, places.flatten(-2), values.flatten(-2))
             return

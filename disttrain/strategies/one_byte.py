@@ -5,7 +5,8 @@
 
 All workers draw the same random signs z from the run's seed, so only c has to travel. "Just One Byte (per gradient)" (arXiv
 2306.10015) distributes in this way what "Fine-Tuning Language Models with Just Forward Passes" (arXiv 2305.17333) does on one
-machine. The mean of c·z is the gradient, but a single one is far from it: expect many steps.
+machine. The mean of c·z is the gradient, but a single one is far from it: expect many steps. Workers with unequal
+batches send eight bytes more, their work, by which their slopes count.
 
 Parameters are moved in place and back, and z is drawn anew each time, so no vector is ever stored. Moving them rounds some in the
 last bit. In the paper, every worker has a direction of its own, and rounds differently. Here all have the same one, so that they
@@ -23,6 +24,7 @@ from torch.optim import SGD, Optimizer
 from disttrain.parameters import Layout
 from disttrain.random import Stream, bits, key
 from disttrain.strategies.base import Strategy, StrategyConfig, strategies
+from disttrain.worlds.weighing import Weighing
 from disttrain.worlds.world import World
 
 BYTE = torch.float8_e5m2
@@ -71,8 +73,12 @@ class OneByte(Strategy):
         return (ahead + behind) / 2
 
     def before_step(self) -> bool:
-        heard = self._slopes.gather(self._own).view(BYTE).double().flatten().tolist()
-        self.slope = sum(heard) / len(heard)
+        weighing = Weighing(self.work)
+        heard = weighing.gather(self._slopes, self._own).view(BYTE).double().flatten().tolist()
+        if weighing.weights is None:
+            self.slope = sum(heard) / len(heard)
+        else:
+            self.slope = sum(weight * slope for weight, slope in zip(weighing.weights, heard, strict=True) if weight)
         return abs(self.slope) < float("inf")
 
     def after_step(self) -> None:
