@@ -280,6 +280,13 @@ class Lane(World):
     def start(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
         """Runs ``job(*arguments)`` on this lane, whose primitives it may call. It must not start another job here."""
 
+    def start_beside(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
+        """Like :meth:`start`, for a job that calls one primitive once, and needs nothing of the jobs that are still in flight.
+
+        A lane may then send its message while earlier jobs of this kind wait for their answers. Results keep their order.
+        """
+        return self.start(job, *arguments)
+
 
 def row_bytes(x: Tensor) -> int:
     return x.shape[1:].numel() * x.element_size()
