@@ -6,10 +6,9 @@ the hub, for as long as anybody trains.
 
 from __future__ import annotations
 
-import shutil
 import sys
-from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -23,8 +22,6 @@ from disttrain.protocol.messages import Charter
 if TYPE_CHECKING:
     from disttrain.mailbox.joining import JoinLine
 
-GONE_AFTER_SECONDS, GONE_HERE_AFTER_SECONDS = 30.0, 2.0
-"""A hub is gone once its host has refused connections for so long. Between hosts, a firewall may do that for a moment."""
 SILENCES_TO_LINGER = 3
 
 
@@ -42,20 +39,6 @@ def is_loopback(line: JoinLine) -> bool:
     return line.host is not None and (line.host.startswith("127.") or line.host in ("localhost", "::1"))
 
 
-@contextmanager
-def own_hub(listen: str, folder: Path) -> Iterator[JoinLine]:
-    """Serves a hub for one new run, whose objects lie in the run folder meanwhile; yields the run's line."""
-    from disttrain.mailbox.joining import OwnHub, new_line
-
-    objects = folder / ".hub"
-    shutil.rmtree(objects, ignore_errors=True)
-    try:
-        with closing(OwnHub(listen, objects)) as hub:
-            yield new_line(hub.address)
-    finally:
-        shutil.rmtree(objects, ignore_errors=True)
-
-
 def open_board(line: JoinLine, timeout_seconds: float, charter: Charter | None = None) -> Board:
     """Opens a launcher's view of a run. It leaves it to the workers to speak of outages."""
     from disttrain.mailbox.joining import open_medium
@@ -67,6 +50,7 @@ def open_board(line: JoinLine, timeout_seconds: float, charter: Charter | None =
 
 def train(command: Sequence[str], folder: Path, config: RunConfig, workers: int, terms: Terms, restarts: int) -> int:
     """Runs the first host's part to its end; returns the exit code. ``command`` is what follows ``python`` for a worker."""
+    from disttrain.launch.executor import own_hub
     from disttrain.mailbox.joining import new_line
 
     stop = StopRequest().listen()
@@ -90,13 +74,12 @@ def lead(
     from disttrain.launch.crew import Crew
 
     serves = terms.hub is None
-    gone_after = GONE_HERE_AFTER_SECONDS if is_loopback(line) else GONE_AFTER_SECONDS
     charter = new_charter(
         workers,
         config=dump(config.in_new_folder(config.run.name)),
         least=terms.least,
         stops=terms.stops,
-        hub_gone_after=gone_after if serves else None,
+        serves_hub=serves,
     )
     forget_reports(folder)
     with closing(open_board(line, config.launch.timeout, charter)) as board:

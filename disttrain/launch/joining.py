@@ -1,8 +1,8 @@
 """``disttrain join``: adds workers of this host to an elastic run, whose config comes from there.
 
-If the first host serves the hub, this one offers itself as an heir: it keeps a hub of its own ready. Should the first host be
-known to be gone, the earliest heir continues the run from its checkpoint, and the others join it there. Silence is never enough
-for that.
+If the first host serves the hub, this one offers itself as an heir: it keeps a hub of its own ready. Should the first host say
+that its launcher has died (`executor.py`), one heir continues the run from its checkpoint, and the others join it there. Neither
+silence nor refused connections are ever enough for that.
 """
 
 import re
@@ -20,10 +20,11 @@ from disttrain.config.yaml import Origin, dotted, leaves, read_yaml
 from disttrain.errors import UserError
 from disttrain.launch.claimed import claimed_folder, with_directory
 from disttrain.launch.crew import Crew
-from disttrain.launch.elastic import Terms, is_loopback, lead, open_board, own_hub
+from disttrain.launch.elastic import Terms, is_loopback, lead, open_board
+from disttrain.launch.executor import own_hub
 from disttrain.launch.supervision import Ending, forget_reports, say_ending, supervise
 from disttrain.mailbox.joining import JoinLine, open_medium
-from disttrain.mailbox.medium import MediumError, NobodyListens
+from disttrain.mailbox.medium import MediumError
 from disttrain.process.shutdown import STOPPED, StopRequest
 from disttrain.protocol import rules
 from disttrain.protocol.board import Board
@@ -33,8 +34,10 @@ from disttrain.recording.output import RunFolder
 WORKER = ("-m", "disttrain.launch.worker")
 IMPORT_PATH = re.compile(r"'[^\W\d][\w.]*:[^\W\d][\w.]*'")
 """Finds ``package.module:attribute`` in the ``repr`` of a value, however deep it stands there."""
+TURN_SECONDS = 15.0
+"""The time for which an heir lets each earlier one claim the run."""
 HEIR_SECONDS = 300.0
-"""The time that an heir gets to save its checkpoint and to begin the run anew."""
+"""The time that an heir gets to begin the run anew."""
 
 
 def join(text: str, workers: int, overrides: Sequence[str], restarts: int = 0, approved: bool = False) -> int:
@@ -90,6 +93,7 @@ class Guest:
         self._workers, self._restarts, self._stack = workers, restarts, stack
         self._stop = StopRequest("saving and leaving the run").listen()
         self._own_line: JoinLine | None = None
+        self._successor: JoinLine | None = None
 
     def take_part(self, line: JoinLine, board: Board) -> Ending:
         ending = self._work(line, board)
@@ -97,11 +101,11 @@ class Guest:
             return Ending(STOPPED, "this host has left the run")
         if ending.code != STOPPED:
             return ending
-        if not self._hub_is_gone(board):
+        if not board.is_abandoned:
             return Ending(STOPPED, "the run was stopped from elsewhere, and saved" if board.is_over else "")
         if board.charter.stops:
             return Ending(STOPPED, "stopped by the loss of the first host and saved")
-        return self._go_on_elsewhere(board) or Ending(STOPPED, "the run's first host is lost, and no other has taken its place")
+        return self._go_on_elsewhere(board)
 
     def _work(self, line: JoinLine, board: Board) -> Ending:
         place = secrets.token_hex(8)
@@ -115,13 +119,14 @@ class Guest:
         command = [*WORKER, str(self._path), *self._overrides]
         crew = Crew(command, self._folder.path, board, line, numbers, self._restarts, others_here)
         ending = supervise(crew.processes, self._stop, self._folder.path, crew.watch)
-        crew.report_the_rest()
+        self._successor = self._agree_on_a_successor(board) if ending.code == STOPPED and not self._stop else None
+        crew.report_the_rest()  # only now, for the first host's executor ends once all have reported
         return ending
 
     # --- when the first host is gone ---------------------------------------------------------------------------------
 
     def _offer_to_inherit(self, line: JoinLine, board: Board, place: str) -> None:
-        if board.charter.hub_gone_after is None or board.charter.stops or line.host is None:
+        if not board.charter.serves_hub or board.charter.stops or line.host is None:
             return
         try:
             self._own_line = self._own_line or self._stack.enter_context(own_hub(_address_towards(line.host), self._folder.path))
@@ -130,30 +135,42 @@ class Guest:
         else:
             board.post("heir", text=self._own_line.text(), place=place)
 
-    def _hub_is_gone(self, board: Board) -> bool:
-        """Waits a moment, because the workers may have found that out sooner than their launcher."""
-        if board.charter.hub_gone_after is not None:
-            with suppress(Cancelled):
-                board.connection.wait_for(lambda: board.is_over, board.connection.patience.silence)
-        return board.connection.hub_is_gone and not board.is_over
-
-    def _go_on_elsewhere(self, board: Board) -> Ending | None:
-        """Continues with the earliest heir that is still there, which may be this host."""
-        for line in _heirs(board):
-            if self._own_line is not None and line.text() == self._own_line.text():
-                return self._inherit(line, board) if self._folder.holds_checkpoints() else None
-            try:
-                if not _has_begun(line, self._stop):
-                    return None  # it may be training where this host cannot see it
-            except NobodyListens:
-                continue
-            print(f"disttrain: the run's first host is lost, and {line.host} has taken its place", file=sys.stderr, flush=True)
-            with closing(open_board(line, Patience.stuck)) as next_board:
-                if named_code(next_board.charter.config) != named_code(board.charter.config):
-                    ask_about_code(next_board.charter.config)
-                self._path.write_text(next_board.charter.config)
-                return self.take_part(line, next_board)
+    def _agree_on_a_successor(self, board: Board) -> JoinLine | None:
+        """Returns the line of the heir that continues an abandoned run. Heirs claim it in turn, and the first claim stands."""
+        connection = board.connection
+        if not board.charter.serves_hub or board.charter.stops:
+            return None
+        with suppress(Cancelled):
+            connection.wait_for(
+                lambda: board.is_over or board.is_abandoned, connection.patience.silence
+            )
+            if not board.is_abandoned:
+                return None
+            heirs, own = _heirs(board), self._own_line and self._own_line.text()
+            claims = own in heirs and self._folder.holds_checkpoints()
+            for _ in range(heirs.index(own) if own and claims else len(heirs)):
+                if found := connection.get("successor", TURN_SECONDS):
+                    return JoinLine.parse(found.decode())
+            if own and claims:
+                connection.create("successor", own.encode())
+                return JoinLine.parse(connection.await_object("successor").decode())
         return None
+
+    def _go_on_elsewhere(self, board: Board) -> Ending:
+        """Continues with the successor, which may be this host."""
+        line = self._successor
+        if line is None:
+            return Ending(STOPPED, "the run's first host is lost, and this one knows of no other that has taken its place")
+        if self._own_line is not None and line.text() == self._own_line.text():
+            return self._inherit(line, board)
+        if not _has_begun(line, self._stop):
+            return Ending(STOPPED, f"the run's first host is lost, and {line.host}, which takes its place, cannot be reached")
+        print(f"disttrain: the run's first host is lost, and {line.host} has taken its place", file=sys.stderr, flush=True)
+        with closing(open_board(line, Patience.stuck)) as next_board:
+            if named_code(next_board.charter.config) != named_code(board.charter.config):
+                ask_about_code(next_board.charter.config)
+            self._path.write_text(next_board.charter.config)
+            return self.take_part(line, next_board)
 
     def _inherit(self, line: JoinLine, board: Board) -> Ending:
         before: RunConfig = load_config(self._path, self._overrides).config
@@ -167,23 +184,21 @@ class Guest:
         return lead(line, command, self._folder.path, config, self._workers, terms, self._restarts, stop)
 
 
-def _heirs(board: Board) -> list[JoinLine]:
+def _heirs(board: Board) -> list[str]:
     """Returns the lines of the hosts that have offered to inherit the run and still had a worker, the earliest first."""
     places = rules.places(board.charter, board.notices)
     alive = {place for worker, place in enumerate(places) if worker not in board.ended}
-    return [JoinLine.parse(each.text) for each in board.notices if each.kind == "heir" and each.place in alive]
+    return [each.text for each in board.notices if each.kind == "heir" and each.place in alive]
 
 
 def _has_begun(line: JoinLine, stop: StopRequest) -> bool:
-    """Waits for an heir's run. Raises ``NobodyListens`` if that heir is known to be gone, too."""
+    """Waits for an heir's run."""
     deadline = time.monotonic() + HEIR_SECONDS
     with open_medium(line) as medium:
         while time.monotonic() < deadline and not stop:
             try:
                 if medium.get("run", wait=2.0) is not None:
                     return True
-            except NobodyListens:
-                raise
             except MediumError:
                 time.sleep(2.0)
     return False

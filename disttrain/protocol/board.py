@@ -49,14 +49,15 @@ class Board:
         self.notices: list[Notice] = []
         self.newest = rules.first_record(charter)
         self.is_far_behind: Callable[[], bool] = lambda: True
+        self.on_notice: Callable[[], None] = lambda: None
 
     @classmethod
     def open(cls, medium: Medium, patience: Patience | None = None, proposal: Charter | None = None) -> Self:
         """Reads all that there is, and goes on reading. With a ``proposal``, starts the run unless somebody else has."""
         connection = Connection(medium, patience)
         board = cls(connection, read_charter(medium, connection.patience, proposal))
-        if board.charter.hub_gone_after is not None:
-            connection.patience = replace(connection.patience, refused=board.charter.hub_gone_after)
+        if board.charter.serves_hub:
+            connection.patience = replace(connection.patience, refused=connection.patience.stuck)
         try:
             board._skip_to_newest()
             while board._read_notice(len(board.notices), 0.0):
@@ -107,7 +108,16 @@ class Board:
     @property
     def is_over(self) -> bool:
         """Whether some worker has reached the end of the run, or has stopped it."""
-        return any(each.kind in ("done", "halt") for each in self.notices)
+        return self._end in ("done", "halt")
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the first host, which served the hub, is known to have died before the run's end."""
+        return self._end == "abandoned"
+
+    @property
+    def _end(self) -> str | None:
+        return next((each.kind for each in self.notices if each.kind in ("done", "halt", "abandoned")), None)
 
     def is_deserted(self, but: int) -> bool:
         """Whether all workers except one have ended."""
@@ -133,6 +143,7 @@ class Board:
             if len(self.notices) == number:
                 self.notices = [*self.notices, notice]  # a new list, so that readers need no lock
                 self.connection.changed.notify_all()
+                self.on_notice()
 
     # --- records -----------------------------------------------------------------------------------------------------
 

@@ -15,7 +15,7 @@ from disttrain.mailbox.medium import Damaged, Medium, NobodyListens, Refused, Un
 T = TypeVar("T")
 Condition = Callable[[], Any]
 READS_OF_DAMAGED = 3
-QUIET_ATTEMPTS = 8
+QUIET_ATTEMPTS = 4
 """A call that fails while others succeed, as on a full disk, is reported after so many attempts."""
 LOOKS = 4
 """A member counts as silent after so many looks in a row that found nothing new."""
@@ -32,7 +32,7 @@ class Patience:
     unreachable: float = 1800.0
     """For the medium. Then it gives up."""
     refused: float = math.inf
-    """For a hub that cannot come back, if its host begins to refuse connections. Then that hub is known to be gone."""
+    """For a hub that cannot come back, while its host refuses connections. Then it gives up."""
 
     @classmethod
     def from_timeout(cls, seconds: float) -> Self:
@@ -63,7 +63,6 @@ class Connection:
 
     Attributes:
         given_up: why this process has stopped using the medium; empty while it does.
-        hub_is_gone: whether the reason is that the hub is known to be gone.
         failures: the number of failed calls so far.
         speaks: whether the user is told about long waits.
     """
@@ -73,10 +72,10 @@ class Connection:
         self.patience = patience or Patience()
         self.changed = threading.Condition()
         self.given_up = ""
-        self.hub_is_gone = False
         self.failures = 0
         self.speaks = True
-        self._complaints = 0
+        self._is_out = False  # whether the user has been told of an outage that still lasts
+        self._stuck_calls = self._answers = 0
         self._answered_at = time.time()  # unlike the monotonic clock, this one goes on while a laptop sleeps
         self._refused_at: float | None = None
 
@@ -145,9 +144,9 @@ class Connection:
 
     def _repeat(self, call: Callable[[], T], unless: Condition, may_be_damaged: bool = False) -> T:
         pause = self.patience.beat / 32
-        attempts = damages = 0
+        lone_failures = damages = 0  # the first counts the attempts that fail although other calls get answers
         failing_since: float | None = None
-        complains = False
+        answers_before = self._answers
         try:
             while not (self.given_up or unless()):
                 try:
@@ -158,57 +157,64 @@ class Connection:
                     damages += isinstance(error, Damaged)
                     if may_be_damaged and damages >= READS_OF_DAMAGED:
                         raise
-                    attempts += 1
                     self.failures += 1
-                    self._note_refusal(error)
-                    failing_since = failing_since or time.monotonic()
-                    if (seconds := time.monotonic() - failing_since) > self.patience.unreachable:
-                        self.give_up(f"{error}, for {seconds:.0f} s")
-                    complains = complains or self._complain(error, attempts)
+                    if failing_since is None:
+                        failing_since, answers_before = time.monotonic(), self._answers
+                    self._give_up_in_time(error, time.monotonic() - failing_since)
+                    if not self._is_in_touch:
+                        self._tell_outage(error)
+                    elif self._answers > answers_before:
+                        lone_failures += 1
+                        if lone_failures == QUIET_ATTEMPTS:
+                            self._tell_stuck_call(error, 1)
                     self.wait_for(unless, _jittered(pause))
                     pause = min(2 * pause, self.patience.beat)
                 else:
-                    self._answered_at, self._refused_at = time.time(), None
+                    self._note_answer()
                     return result
             raise Cancelled(self.given_up)
         finally:
-            if complains:
-                self._end_complaint()
+            if lone_failures >= QUIET_ATTEMPTS:
+                self._tell_stuck_call(None, -1)
 
-    def _note_refusal(self, error: Unreachable) -> None:
-        """Refusals prove a loss only if they begin while this process is in touch. After an outage, the run may have ended."""
-        if not isinstance(error, NobodyListens):
-            self._refused_at = None
-            return
-        now = time.time()
-        since = self._refused_at = self._refused_at or now
-        if now - since < self.patience.refused:
-            return
-        if since - self._answered_at > self.patience.silence:
-            self.give_up("the first host no longer serves the run, which may have ended there")
-        else:
-            self.hub_is_gone = self.hub_is_gone or not self.given_up
-            self.give_up("the run's first host is lost, and its hub with it")
+    def _give_up_in_time(self, error: Unreachable, seconds: float) -> None:
+        now = time.monotonic()
+        self._refused_at = (self._refused_at or now) if isinstance(error, NobodyListens) else None
+        if (refused_seconds := now - (self._refused_at or now)) > self.patience.refused:
+            self.give_up(f"the first host has refused connections for {refused_seconds:.0f} s: the run may have ended there")
+        if seconds > self.patience.unreachable:
+            self.give_up(f"{error}, for {seconds:.0f} s")
 
     @property
     def _is_in_touch(self) -> bool:
         return time.time() - self._answered_at < self.patience.poll + self.patience.beat
 
-    def _complain(self, error: Unreachable, attempts: int) -> bool:
-        """Returns whether the failure is worth a complaint. Of the calls that fail together, only the first one speaks."""
-        if not self.speaks or (self._is_in_touch and attempts < QUIET_ATTEMPTS):
-            return False
-        with self.changed:
-            self._complaints += 1
-            if self._complaints == 1:
-                logger.warning(f"{error}; this worker waits, and tries again")
-        return True
+    def _note_answer(self) -> None:
+        self._answered_at, self._refused_at = time.time(), None
+        self._answers += 1
+        if self._is_out:
+            self._tell_outage(None)
 
-    def _end_complaint(self) -> None:
+    def _tell_outage(self, error: Unreachable | None) -> None:
+        """Tells of an outage once, and of its end at the first answer. Calls that began in it may fail much later."""
         with self.changed:
-            self._complaints -= 1
-            if self._is_in_touch and not self._complaints and not self.given_up:
-                logger.info("the connection is back")
+            is_news, self._is_out = self._is_out != (error is not None), error is not None
+            if is_news:
+                self._tell(error)
+
+    def _tell_stuck_call(self, error: Unreachable | None, more: int) -> None:
+        """Tells of the first call that fails although others succeed, and of the end of the last."""
+        with self.changed:
+            self._stuck_calls += more
+            if self._stuck_calls == max(more, 0) and not self._is_out:
+                self._tell(error, "the store answers all requests again")
+
+    def _tell(self, error: Unreachable | None, relief: str = "the connection is back") -> None:
+        if self.speaks and not self.given_up:
+            if error is None:
+                logger.info(relief)
+            else:
+                logger.warning(f"{error}; this worker waits, and tries again")
 
 
 def _jittered(seconds: float) -> float:

@@ -2,6 +2,8 @@
 
 A worker proposes a record once it holds the payloads of all members that still show life. So a record names only payloads that
 are whole, and a sender's death no longer matters. Whoever loses the race, or gets no answer, reads the record that stands.
+
+Payloads travel from the moment a round is opened, also while earlier rounds are still open. Only the records follow each other.
 """
 
 from collections.abc import Callable, Sequence
@@ -12,9 +14,9 @@ from disttrain.log import logger
 from disttrain.mailbox.medium import Damaged
 from disttrain.protocol import rules
 from disttrain.protocol.board import Board
-from disttrain.protocol.connection import LOOKS
+from disttrain.protocol.connection import LOOKS, Connection
 from disttrain.protocol.messages import INLINE_BYTES, Contribution, Record
-from disttrain.protocol.pieces import STREAMS, Transfer
+from disttrain.protocol.pieces import STREAMS, Streams, Transfer
 
 Payload = bytes | bytearray | memoryview
 DOWNLOADS = 2 * STREAMS
@@ -25,19 +27,40 @@ class OutOfStep(RuntimeError):
     """This worker does not run what the others run, or does not read the same log."""
 
 
+class Routes:
+    """The streams for a worker's uploads, and for its downloads from each other worker. Rounds that share them take turns."""
+
+    def __init__(self, connection: Connection) -> None:
+        self.up = Streams(connection)
+        self._down: dict[int, Streams] = {}
+
+    def down(self, worker: int, senders: int) -> Streams:
+        streams = self._down.setdefault(worker, Streams(self.up.connection))
+        streams.count = min(STREAMS, max(2, DOWNLOADS // senders))
+        return streams
+
+
 @dataclass(frozen=True)
-class Terms:
-    """Where a round takes place, and when it may close."""
+class Venue:
+    """Where a round takes place."""
 
     folder: str
     record_name: str
+    routes: Routes
+    number: int = 0
+    is_closed: bool = False
+    """Whether the record is known to exist, so that there is no use in an upload."""
+
+
+@dataclass(frozen=True)
+class Terms:
+    """When a round may close, and with what record."""
+
     previous: Record
     """Names the members."""
     propose: Callable[[Sequence[Contribution]], Record]
     least: int = 1
     waits_for_silent: bool = False
-    is_closed: bool = False
-    """Whether the record is known to exist, so that there is no use in an upload."""
     has_moved_on: Callable[[int], bool] = lambda worker: False
     """Finds out whether a member, although alive, will never come to this round."""
 
@@ -62,27 +85,39 @@ class Parcel:
 
 
 class Gathering:
-    """Runs a round. All calls to the medium are made by other threads, so giving up the connection ends it at once."""
+    """Opens a round. All calls to the medium are made by other threads, so giving up the connection ends it at once."""
 
-    def __init__(self, board: Board, terms: Terms, own: Contribution, payload: Payload, on_progress: Callable[[], None]) -> None:
-        self._board, self._connection, self._terms = board, board.connection, terms
-        self._own, self._payload, self._on_progress = own, payload, on_progress
+    _terms: Terms
+
+    def __init__(self, board: Board, venue: Venue, own: Contribution, payload: Payload, on_progress: Callable[[], None]) -> None:
+        self._board, self._connection, self.venue = board, board.connection, venue
+        self.own, self._payload, self._on_progress = own, payload, on_progress
         self._parcels: dict[int, Parcel] = {}
         self._record: Record | None = None
         self._upload: Transfer | None = None
         self._head_is_up = self._is_over = False
+        if not venue.is_closed:
+            self._connection.spawn(self._send_head)
+            if own.size > INLINE_BYTES:
+                self._upload = Transfer(venue.routes.up, own.size, self._send_piece, venue.number)
+            self._expect(board.present)
+        self._connection.spawn(self._await_record)
 
-    def run(self) -> tuple[Record, list[Payload] | None]:
+    def run(self, terms: Terms) -> tuple[Record, list[Payload] | None]:
         """Returns the record and its payloads; None if one is not to be had. Raises ``Cancelled`` if the worker gives up."""
+        self._terms = terms
         try:
-            self._connection.spawn(self._await_record)
-            if not self._terms.is_closed:
+            if not (self.venue.is_closed or self._is_closed()):
                 self._take_part()
             self._connection.wait_for(self._is_closed)
             assert self._record is not None
             return self._record, self._collect(self._record)
         finally:
-            self._is_over = True
+            self.end()
+
+    def end(self) -> None:
+        """Stops all that is still under way."""
+        self._is_over = True
 
     def _is_closed(self) -> bool:
         return self._record is not None or self._is_over
@@ -90,35 +125,46 @@ class Gathering:
     def _close(self, record: Record) -> None:
         with self._connection.changed:
             self._record = self._record or record
+            if all(map(self._fits, record.contributions)):
+                self._expect(record.contributors)
 
     def _await_record(self) -> None:
-        self._close(Record.decode(self._connection.await_object(self._terms.record_name, self._is_closed)))
+        self._close(Record.decode(self._connection.await_object(self.venue.record_name, self._is_closed)))
+
+    def _expect(self, workers: Sequence[int]) -> None:
+        """Begins to fetch what these workers send, unless it has begun already."""
+        others = [worker for worker in workers if worker != self.own.worker]
+        with self._connection.changed:
+            for worker in (each for each in others if each not in self._parcels):
+                parcel = self._parcels[worker] = Parcel(self.own.size)
+                if parcel.payload:
+                    streams, fetch = self.venue.routes.down(worker, len(others)), partial(self._fetch_piece, worker, parcel)
+                    parcel.transfer = Transfer(streams, self.own.size, fetch, self.venue.number)
+                if not self._is_closed():
+                    self._connection.spawn(self._fetch_head, worker)
 
     # --- while the round is open -------------------------------------------------------------------------------------
 
     def _take_part(self) -> None:
-        connection = self._connection
-        connection.spawn(self._send_head)
-        if self._own.size > INLINE_BYTES:
-            self._upload = Transfer(connection, self._own.size, self._send_piece)
-        others = [worker for worker in self._terms.previous.members if worker != self._own.worker]
-        for worker in others:
-            self._fetch(worker, len(others))
-            connection.spawn(self._fetch_head, worker)
-            connection.spawn(self._listen_for_beats, worker)
-        if not connection.wait_for(self._may_close, connection.patience.silence / 2):
-            self._say_why_it_waits()
-            connection.wait_for(self._may_close)
+        connection, members = self._connection, self._terms.previous.members
+        self._expect(members)
+        seen = {worker: self._signs(worker, 0, 0) for worker in members if worker != self.own.worker}
+        if not connection.wait_for(self._may_close, connection.patience.beat):
+            for worker, signs in seen.items():
+                connection.spawn(self._listen_for_beats, worker, signs)
+            if not connection.wait_for(self._may_close, connection.patience.beat):
+                self._say_why_it_waits()
+                connection.wait_for(self._may_close)
         if not self._is_closed():
             self._refuse_to_overrule()
-            connection.spawn(self._propose, self._terms.propose([self._own, *self._whole().values()]))
+            connection.spawn(self._propose, self._terms.propose([self.own, *self._whole().values()]))
 
     def _send_head(self) -> None:
-        self._connection.create(self._name(self._own.worker, "head"), self._own.encode(), self._is_closed)
+        self._connection.create(self._name(self.own.worker, "head"), self.own.encode(), self._is_closed)
         self._head_is_up = True
 
     def _send_piece(self, number: int, place: slice) -> bool:
-        self._connection.create(self._name(self._own.worker, number), bytes(self._payload[place]), self._is_closed)
+        self._connection.create(self._name(self.own.worker, number), bytes(self._payload[place]), self._is_closed)
         self._on_progress()
         return True
 
@@ -132,22 +178,26 @@ class Gathering:
             logger.warning(f"{error}; the round goes on without worker {worker}")
             parcel.will_not_come = True
 
-    def _listen_for_beats(self, worker: int) -> None:
+    def _signs(self, worker: int, round: int, beats: int) -> tuple[int, int, int, int]:
+        """Returns what changes while a worker lives, or while this one cannot tell."""
+        transfer = self._parcels[worker].transfer
+        return round if beats else 0, beats, transfer.moved if transfer else 0, self._connection.failures
+
+    def _listen_for_beats(self, worker: int, seen: tuple[int, int, int, int]) -> None:
         """Counts the looks in a row that find nothing new. A clock would also count the time in which this worker slept."""
         connection, parcel = self._connection, self._parcels[worker]
-        seen = (0, 0, 0, connection.failures)
-        while not connection.wait_for(lambda: self._is_closed() or worker in self._whole(), connection.patience.beat):
+        pause = 0.0
+        while not connection.wait_for(lambda: self._is_closed() or worker in self._whole(), pause):
             round = self._board.newest.number + 1
-            beats = self._board.count_beats(round, worker, seen[1] if seen[0] == round else 0)
-            now = (round if beats else 0, beats, parcel.transfer.moved if parcel.transfer else 0, connection.failures)
+            now = self._signs(worker, round, self._board.count_beats(round, worker, seen[1] if seen[0] == round else 0))
             parcel.quiet_looks = parcel.quiet_looks + 1 if now == seen else 0
-            seen = now
+            seen, pause = now, connection.patience.beat
             if parcel.head is None and self._terms.has_moved_on(worker):
                 parcel.will_not_come = True
             connection.wake()
 
     def _fits(self, part: Contribution) -> bool:
-        return (part.step, part.size) == (self._own.step, self._own.size)
+        return (part.step, part.size) == (self.own.step, self.own.size)
 
     def _whole(self) -> dict[int, Contribution]:
         """Returns the others' contributions whose payloads have arrived."""
@@ -167,7 +217,7 @@ class Gathering:
         return self._terms.waits_for_silent or parcel.quiet_looks < LOOKS
 
     def _headcount(self) -> int:
-        return rules.headcount(self._terms.previous, self._board.notices, [self._own.worker, *self._whole()])
+        return rules.headcount(self._terms.previous, self._board.notices, [self.own.worker, *self._whole()])
 
     def _may_close(self) -> bool:
         if self._is_closed():
@@ -179,51 +229,45 @@ class Gathering:
     def _say_why_it_waits(self) -> None:
         silent = [worker for worker in self._missing() if self._parcels[worker].quiet_looks]
         if silent and not self._terms.waits_for_silent:
-            logger.info(f"step {self._own.step}: waiting for worker {', '.join(map(str, silent))}, of which nothing is heard")
+            logger.info(f"step {self.own.step}: waiting for worker {', '.join(map(str, silent))}, of which nothing is heard")
         elif not self._missing() and self._headcount() < self._terms.least:
-            logger.info(f"step {self._own.step}: training waits until --min-workers {self._terms.least} are there")
+            logger.info(f"step {self.own.step}: training waits until --min-workers {self._terms.least} are there")
 
     def _refuse_to_overrule(self) -> None:
         """Of two workers that do not fit together, the one that has served longer stays."""
         for worker in self._terms.previous.members:
-            if worker == self._own.worker:
+            if worker == self.own.worker:
                 return
             if (head := self._parcels[worker].head) is not None:
                 self._check(head)
 
     def _check(self, part: Contribution) -> None:
         if not self._fits(part):
-            there, here = (f"{each.size:,} bytes at step {each.step}" for each in (part, self._own))
+            there, here = (f"{each.size:,} bytes at step {each.step}" for each in (part, self.own))
             raise OutOfStep(f"worker {part.worker} sends {there}, and this one {here}: all must run the same model and strategy")
 
     def _propose(self, record: Record) -> None:
-        if self._connection.create(self._terms.record_name, record.encode(), self._is_closed):
+        if self._connection.create(self.venue.record_name, record.encode(), self._is_closed):
             self._close(record)
 
     # --- payloads ----------------------------------------------------------------------------------------------------
 
     def _name(self, worker: int, part: int | str) -> str:
-        return f"{self._terms.folder}from/{worker}/{part}"
+        return f"{self.venue.folder}from/{worker}/{part}"
 
-    def _fetch(self, worker: int, senders: int) -> None:
-        parcel = self._parcels[worker] = Parcel(self._own.size)
-        if parcel.payload:
-            streams = min(STREAMS, max(2, DOWNLOADS // senders))
-            parcel.transfer = Transfer(self._connection, self._own.size, partial(self._fetch_piece, worker, parcel), streams)
-
-    def _fetch_piece(self, worker: int, parcel: Parcel, number: int, place: slice) -> bool:
+    def _fetch_piece(self, worker: int, parcel: Parcel, number: int, place: slice) -> bool | None:
         def is_needless() -> bool:
             return self._is_over or (self._record is not None and worker not in self._record.contributors)
 
-        data, is_last_look = None, False
-        while data is None and not is_last_look:
-            is_last_look = self._record is not None  # a piece that a record names is there, or has been deleted
-            wait = 0.0 if is_last_look else self._connection.patience.poll
-            try:
-                data = self._connection.get(self._name(worker, number), wait, is_needless, may_be_damaged=True)
-            except Damaged as error:
-                logger.warning(f"{error}; it is not used")
-                return False
+        is_last_look = self._record is not None  # a piece that a record names is there, or has been deleted
+        wait = 0.0 if is_last_look else self._connection.patience.poll
+        try:
+            data = self._connection.get(self._name(worker, number), wait, is_needless, may_be_damaged=True)
+        except Damaged as error:
+            logger.warning(f"{error}; it is not used")
+            return False
+        if data is None and not is_last_look:
+            return None
         if data is None or len(data) != place.stop - place.start:
             return False
         parcel.payload[place] = data
@@ -233,12 +277,9 @@ class Gathering:
     def _collect(self, record: Record) -> list[Payload] | None:
         for part in record.contributions:
             self._check(part)
-        if self._own.size <= INLINE_BYTES:
+        if self.own.size <= INLINE_BYTES:
             return [part.inline for part in record.contributions]
-        others = [worker for worker in record.contributors if worker != self._own.worker]
-        for worker in others:
-            if worker not in self._parcels:
-                self._fetch(worker, len(others))
+        others = [worker for worker in record.contributors if worker != self.own.worker]
         parcels = [self._parcels[worker] for worker in others]
         self._connection.wait_for(lambda: all(each.has_all_pieces for each in parcels) or any(each.failed for each in parcels))
         if any(each.failed for each in parcels):

@@ -10,7 +10,7 @@ from disttrain.log import logger
 from disttrain.protocol import rules
 from disttrain.protocol.board import Board
 from disttrain.protocol.connection import Cancelled, never
-from disttrain.protocol.gathering import Gathering, OutOfStep, Payload, Terms
+from disttrain.protocol.gathering import Gathering, OutOfStep, Payload, Routes, Terms, Venue
 from disttrain.protocol.messages import INLINE_BYTES, Contribution, Progress, Record
 
 ROUNDS_TO_GAIN = 8
@@ -26,11 +26,15 @@ class Outcome:
 
 
 class Log:
-    """One worker's place in a run. One thread at a time may call :meth:`exchange`, and another :meth:`exchange_aside`.
+    """One worker's place in a run.
+
+    Rounds are opened in order by :meth:`send`, and closed in that order by :meth:`receive`. One thread at a time may be in each
+    of these, and another in :meth:`exchange_aside`.
 
     Attributes:
         last: the record of the last round that this worker has been through.
         has_lost_track: whether it has missed payloads, so that only a snapshot can bring it back.
+        last_sent: the last round for which it has begun an upload. It can never send another payload for that round.
         orders: the rounds that have ordered a snapshot from this worker, which is still to be written.
         state_bytes: about the size of a snapshot.
         on_record: is called with every record that this worker goes through.
@@ -40,6 +44,9 @@ class Log:
         self.board, self.connection, self.worker = board, board.connection, worker
         self.last = rules.first_record(board.charter)
         self.has_lost_track = not self.is_founder
+        self.last_sent = 0
+        self._last_opened = 0
+        self._routes = Routes(self.connection)
         self.orders: deque[int] = deque()
         self.state_bytes = 0
         self.on_record: Callable[[Record], None] = lambda _: None
@@ -48,6 +55,8 @@ class Log:
         self._lags: deque[int] = deque(maxlen=ROUNDS_TO_GAIN)
         self._was_in = self.is_founder
         board.is_far_behind = lambda: board.newest.number > self.last.number + 1
+        board.on_notice = self._stop_if_abandoned
+        self._stop_if_abandoned()
         self.connection.spawn(self._beat)
 
     @property
@@ -62,22 +71,42 @@ class Log:
     def note_progress(self) -> None:
         self._progress_at = time.monotonic()
 
+    def _stop_if_abandoned(self) -> None:
+        if self.board.is_abandoned:
+            self.connection.give_up("the run's first host is lost, and its hub with it")
+
     # --- rounds ------------------------------------------------------------------------------------------------------
 
     def exchange(self, step: int, payload: Payload, progress: Progress | None = None) -> Outcome | None:
         """Takes part in the next round, or replays it if it has closed. Returns None if this worker is cut off."""
-        previous, board = self.last, self.board
-        number = previous.number + 1
-        self.has_lost_track |= board.newest.kept_from > number
+        return self.receive(self.send(step, payload, progress))
+
+    def send(self, step: int, payload: Payload, progress: Progress | None = None) -> Gathering | None:
+        """Opens the next round, without waiting. ``payload`` must stay as it is until the round has been received."""
+        number, newest = self._last_opened + 1, self.board.newest
+        self._last_opened = number
+        if newest.kept_from > number:
+            self.has_lost_track = True
         if self.is_cut_off:
             return None
+        venue = Venue(f"round/{number}/", f"record/{number}", self._routes, number, is_closed=newest.number >= number)
+        if not venue.is_closed:
+            self.last_sent = number
+        return self._open(venue, step, payload, progress or Progress())
+
+    def receive(self, round: Gathering | None) -> Outcome | None:
+        """Waits for the outcome of the oldest open round. Returns None if this worker is cut off."""
+        previous, board = self.last, self.board
+        number = previous.number + 1
+        if round is None or self.is_cut_off:
+            self._drop(round)
+            return None
+        assert round.venue.number == number
 
         def propose(parts: Sequence[Contribution]) -> Record:
             return rules.next_record(board.charter, previous, board.notices, parts, self.worker, self.state_bytes)
 
-        terms = Terms(f"round/{number}/", f"record/{number}", previous, propose, board.charter.least)
-        terms = replace(terms, is_closed=board.newest.number >= number)
-        record, payloads = self._gather(terms, step, payload, progress or Progress())
+        record, payloads = self._gather(round, Terms(previous, propose, board.charter.least))
         if record is None:
             return None
         if (record.number, record.previous) != (number, previous.digest):
@@ -89,6 +118,12 @@ class Log:
             self.has_lost_track = True
             return None
         self._pass(previous, record)
+        if (senior := rules.stray_from(previous, record, round.own)) is not None:
+            logger.warning(
+                f"step {record.step}: this worker's model has drifted away from that of worker {senior}, and is replaced by it; "
+                "if that happens again, check the memory and the GPUs of both hosts"
+            )
+            self.has_lost_track = True
         return Outcome(record.contributors, payloads)
 
     def exchange_aside(self, name: str, step: int, payload: Payload, needs_all: bool = False) -> Outcome | None:
@@ -99,12 +134,13 @@ class Log:
         def propose(parts: Sequence[Contribution]) -> Record:
             return Record(number=0, author=self.worker, contributions=tuple(sorted(parts, key=lambda each: each.worker)))
 
-        terms = Terms(f"aside/{name}/", f"agreed/{name}", self.board.newest, propose, waits_for_silent=needs_all)
+        venue = Venue(f"aside/{name}/", f"agreed/{name}", Routes(self.connection))
+        terms = Terms(self.board.newest, propose, waits_for_silent=needs_all)
         if not needs_all:
             terms = replace(terms, has_moved_on=partial(self._is_beyond, step))
-        record, payloads = self._gather(terms, step, payload, Progress())
+        record, payloads = self._gather(self._open(venue, step, payload, Progress()), terms)
         if record is not None and record.author == self.worker and len(payload) <= INLINE_BYTES:
-            self.connection.spawn(self.connection.delete, terms.folder)
+            self.connection.spawn(self.connection.delete, venue.folder)
         return None if record is None or payloads is None else Outcome(record.contributors, payloads)
 
     def _is_beyond(self, step: int, worker: int) -> bool:
@@ -114,19 +150,31 @@ class Log:
         head = self.connection.get(f"round/{newest.number + 1}/from/{worker}/head")
         return head is not None and Contribution.decode(head).step > step
 
-    def _gather(
-        self, terms: Terms, step: int, payload: Payload, progress: Progress
-    ) -> tuple[Record | None, list[Payload] | None]:
+    def _open(self, venue: Venue, step: int, payload: Payload, progress: Progress) -> Gathering:
         inline = bytes(payload) if len(payload) <= INLINE_BYTES else b""
         own = Contribution(worker=self.worker, step=step, size=len(payload), inline=inline, progress=progress)
+        return Gathering(self.board, venue, own, payload, self.note_progress)
+
+    def _gather(self, round: Gathering, terms: Terms) -> tuple[Record | None, list[Payload] | None]:
         try:
-            record, payloads = Gathering(self.board, terms, own, payload, self.note_progress).run()
+            record, payloads = round.run(terms)
         except Cancelled:
             return None, None
         self.note_progress()
-        if self.worker not in record.contributors and not terms.is_closed:  # the round's cleanup may be over
-            self.connection.spawn(self.connection.delete, f"{terms.folder}from/{self.worker}/")
+        if self.worker not in record.contributors:
+            self._take_back(round.venue)
         return record, payloads
+
+    def _drop(self, round: Gathering | None) -> None:
+        if round is not None:
+            round.end()
+            if round.venue.number < self.board.newest.kept_from:
+                self._take_back(round.venue)
+
+    def _take_back(self, venue: Venue) -> None:
+        """Deletes an upload that nobody needs, because the round's cleanup may be over."""
+        if not venue.is_closed:
+            self.connection.spawn(self.connection.delete, f"{venue.folder}from/{self.worker}/")
 
     def _pass(self, previous: Record, record: Record) -> None:
         self.last = record
@@ -176,6 +224,7 @@ class Log:
     def go_on_after(self, record: Record) -> None:
         """Continues after a round that this worker has not been through, because it has the state after it."""
         self.last, self.has_lost_track, self._was_in = record, False, False
+        self._last_opened = record.number
         self.orders.clear()
         self._lags.clear()
         self._ready_notice = -1

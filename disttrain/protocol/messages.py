@@ -5,6 +5,7 @@
     run                         Charter        once, by whoever starts the run
     start/TOPIC                 Facts          what the first workers told each other, for newcomers to compare
     notice/K                    Notice         K = 0, 1, 2, ...: a worker comes, is ready, or has gone
+    successor                   text           the join line of the heir that continues an abandoned run
     round/R/from/W/head         Contribution   R = 1, 2, 3, ...: worker W's part in round R
     round/R/from/W/I            bytes          piece I of its payload
     round/R/alive/W/K           empty          a beat of worker W, while round R is open for long
@@ -12,7 +13,7 @@
     aside/NAME/from/W/...                      as in a round, for numbers that do not enter the model
     agreed/NAME                 Record         closes that exchange
     snapshot/R/head             SnapshotHead   the state that record R has ordered
-    snapshot/R/I                bytes          its piece I; empty if all its bytes are zero
+    snapshot/R/I                bytes          its piece I; deflated if that is shorter
 """
 
 import hashlib
@@ -22,7 +23,7 @@ from pydantic import BaseModel, ConfigDict, NonNegativeInt, PositiveInt, Validat
 
 from disttrain.mailbox.medium import Refused
 
-PROTOCOL = 1
+PROTOCOL = 2
 """The version of these messages and of their rules."""
 INLINE_BYTES = 512
 """A payload up to this size has no pieces. It stands in its contribution, and so in the record."""
@@ -56,8 +57,8 @@ class Charter(Message):
     """No round closes with fewer workers. Those that are catching up count."""
     stops: bool = False
     """Whether the run stops once no worker of the first host is left."""
-    hub_gone_after: float | None = None
-    """If the first host serves the hub: that is known to be gone after it has refused connections for so many seconds."""
+    serves_hub: bool = False
+    """Whether the first host serves the hub, which then ends with it."""
 
 
 class Facts(Message):
@@ -74,9 +75,10 @@ class Notice(Message):
     - done: it has reached the run's end, or the step at which all have agreed to stop.
     - halt: it has stopped the whole run, without time to agree on a step.
     - heir: a host offers to continue the run if the hub is gone, under the join line in ``text``.
+    - abandoned: the launcher that served the hub has died. Its own host says so, and no worker trains on.
     """
 
-    kind: Literal["hello", "load", "ready", "gone", "done", "halt", "heir"]
+    kind: Literal["hello", "load", "ready", "gone", "done", "halt", "heir", "abandoned"]
     nonce: str
     """Tells its author that it is its own, after a lost answer."""
     worker: NonNegativeInt | None = None
@@ -95,6 +97,8 @@ class Progress(Message):
     wish: Literal["stop", "finish"] | None = None
     lag: NonNegativeInt = 0
     """So many steps after this round, every worker has read its record."""
+    anchor: tuple[float, float] | None = None
+    """The norm and the sum of some entries of its anchor, which are the same entries for all."""
 
 
 class Contribution(Message):
@@ -114,7 +118,7 @@ class Record(Message):
     previous: str = ""
     """The digest of the record before."""
     contributions: tuple[Contribution, ...] = ()
-    """The payloads that count, by their workers' numbers. All have the same weight."""
+    """The payloads that count, by their workers' numbers."""
     members: tuple[NonNegativeInt, ...] = ()
     """The workers that the next round waits for, the longest-serving first."""
     notices: NonNegativeInt = 0

@@ -11,6 +11,8 @@ FEWEST_KEPT, MOST_KEPT = 8, 512
 """Bounds for the number of rounds whose payloads are kept."""
 LOADING_FACTOR = 16
 """So many times as many rounds are kept for a worker that loads a snapshot."""
+ANCHOR_TOLERANCE = 1e-3
+"""Unlike GPUs round differently, so anchors may differ by this share of their norm."""
 SILENT = "it fell silent"
 
 
@@ -45,6 +47,15 @@ def headcount(previous: Record, notices: Sequence[Notice], contributors: Sequenc
     last = news(previous, notices)
     coming = {worker for worker in (*previous.loading, *last) if worker not in last or last[worker].kind in ("load", "ready")}
     return len(coming | set(contributors))
+
+
+def stray_from(previous: Record, record: Record, own: Contribution) -> int | None:
+    """Returns the longest-serving contributor, if its anchor is not the one of ``own``."""
+    theirs = {each.worker: each.progress.anchor for each in record.contributions}
+    senior = next((worker for worker in previous.members if worker in theirs), None)
+    if senior is None or (there := theirs[senior]) is None or (here := own.progress.anchor) is None:
+        return None
+    return senior if max(abs(one - other) for one, other in zip(here, there, strict=True)) > ANCHOR_TOLERANCE * there[0] else None
 
 
 def kept_rounds(state_bytes: int, round_bytes: int) -> int:

@@ -4,6 +4,7 @@ The worker posts a notice. The next record orders a snapshot from the longest-se
 worker fetches the snapshot while it is uploaded, and replays the rounds since.
 """
 
+import zlib
 from functools import partial
 
 from disttrain.mailbox.medium import Damaged
@@ -11,10 +12,11 @@ from disttrain.protocol import rules
 from disttrain.protocol.connection import LOOKS
 from disttrain.protocol.log import Log
 from disttrain.protocol.messages import Record, SnapshotHead
-from disttrain.protocol.pieces import STREAMS, Transfer
+from disttrain.protocol.pieces import STREAMS, Streams, Transfer
 
 UPLOADS = STREAMS // 4
 """The pieces of a snapshot that are uploaded at a time. Payloads get most of the link."""
+SAMPLE_BYTES = 4096
 SILENCES_UNTIL_DESERTED = 6
 DESERTED = "no worker trains in this run any more, so its line is used up; a new start needs a new line"
 
@@ -37,15 +39,31 @@ def _upload(log: Log, order: int, head: SnapshotHead, state: bytes) -> None:
         return order not in log.board.newest.loading.values()
 
     def send(number: int, place: slice) -> bool:
-        piece = state[place]
-        connection.create(f"snapshot/{order}/{number}", b"" if piece.count(0) == len(piece) else piece, is_needless)
+        connection.create(f"snapshot/{order}/{number}", _packed(state[place]), is_needless)
         return True
 
     connection.create(f"snapshot/{order}/head", head.encode(), is_needless)
-    transfer = Transfer(connection, head.size, send, UPLOADS)
+    transfer = Transfer(Streams(connection, UPLOADS), head.size, send)
     connection.wait_for(lambda: transfer.complete or is_needless())
     if is_needless():
         connection.delete(f"snapshot/{order}/")
+
+
+def _packed(piece: bytes) -> bytes:
+    """Deflates a piece if its ends show that to pay, as it does for zeros and for the mean of a few workers' signs."""
+    sample = piece[:SAMPLE_BYTES] + piece[-SAMPLE_BYTES:]
+    if len(zlib.compress(sample, 1)) > 0.8 * len(sample):
+        return piece
+    return min(piece, zlib.compress(piece, 1), key=len)
+
+
+def _unpacked(data: bytes, size: int) -> bytes | None:
+    """Returns the piece of ``size`` bytes that ``data`` holds; None if it holds none."""
+    try:
+        piece = data if len(data) == size else zlib.decompressobj().decompress(data, size)
+    except zlib.error:
+        return None
+    return piece if len(piece) == size else None
 
 
 def load(log: Log) -> bytearray:
@@ -104,19 +122,20 @@ def _download(log: Log, order: Record) -> tuple[Record, bytearray] | None:
     if data is None:
         return None
     head = SnapshotHead.decode(data)
+    if head.after_round < log.last_sent:
+        return None  # the worker would go through a round again in which the others may count its old payload
     state = bytearray(head.size)
-    transfer = Transfer(log.connection, head.size, partial(_fetch_piece, log, order, state))
+    transfer = Transfer(Streams(log.connection), head.size, partial(_fetch_piece, log, order, state))
     log.connection.wait_for(lambda: transfer.complete or transfer.failed)
     return None if transfer.failed else (log.board.record(head.after_round), state)
 
 
 def _fetch_piece(log: Log, order: Record, state: bytearray, number: int, place: slice) -> bool:
     data = _await_part(log, order, number)
-    if data is None or len(data) not in (0, place.stop - place.start):
-        return False
-    if data:
-        state[place] = data
-    return True
+    piece = None if data is None else _unpacked(data, place.stop - place.start)
+    if piece is not None:
+        state[place] = piece
+    return piece is not None
 
 
 def _await_part(log: Log, order: Record, part: int | str) -> bytes | None:

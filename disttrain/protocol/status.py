@@ -37,7 +37,7 @@ def _shows_life(board: Board) -> bool:
     """Returns whether a round closes or a worker beats. The records alone would not tell that all have died."""
     round = board.newest.number + 1
     workers = [worker for worker in range(len(rules.hosts(board.charter, board.notices))) if worker not in board.ended]
-    if board.is_over or not workers:
+    if board.is_over or board.is_abandoned or not workers:
         return False
     beats = {worker: board.count_beats(round, worker) for worker in workers}
     for _ in range(2 * LOOKS):
@@ -53,6 +53,8 @@ def _state(board: Board, is_alive: bool) -> str:
         was_stopped = board.newest.stop_at is not None and not board.newest.finished
         was_halted = any(notice.kind == "halt" for notice in board.notices)
         return "The run was stopped." if was_stopped or was_halted else "The run has finished."
+    if board.is_abandoned:
+        return "The run's first host has died. Another may continue the run, with a new line."
     if not is_alive:
         return "No worker shows life. Workers that are starting, asleep or cut off may still come."
     if rules.headcount(board.newest, board.notices, board.present) < board.charter.least:

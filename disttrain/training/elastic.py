@@ -76,7 +76,7 @@ def ending_facts(world: ElasticWorld, completed: bool) -> dict[str, Any]:
     hosts = rules.hosts(board.charter, board.notices)
     lost = {worker: f"on {hosts[worker]}, {reason}" for worker, reason in world.lost.items() if worker < len(hosts)}
     reason = log.connection.given_up or ("it has missed the last rounds" if log.has_lost_track else "")
-    all_have_stopped = log.connection.hub_is_gone or board.is_over
+    all_have_stopped = board.is_abandoned or board.is_over
     cut_off = None if completed or not reason else {"reason": reason, "others_may_go_on": not all_have_stopped}
     return {"lost_workers": lost, "cut_off": cut_off}
 

@@ -29,7 +29,7 @@ from disttrain.mailbox import metering, serving
 from disttrain.mailbox.joining import OwnHub, new_line, open_medium
 from disttrain.process.shutdown import StopRequest
 from disttrain.protocol.connection import Connection
-from disttrain.protocol.pieces import Transfer
+from disttrain.protocol.pieces import Streams, Transfer
 from disttrain.quantities import parse_bit_rate, parse_duration
 
 HUB, WORKER = "10.78.0.1", "10.78.0.2"
@@ -68,7 +68,7 @@ def carry(one: int, other: int, options: argparse.Namespace) -> None:
 def timed(connection: Connection, size: int, move: Callable[[int, slice], bool]) -> float:
     time.sleep(PAUSE_SECONDS)
     began = time.monotonic()
-    transfer = Transfer(connection, size, move)
+    transfer = Transfer(Streams(connection), size, move)
     connection.wait_for(lambda: transfer.complete)
     return time.monotonic() - began
 

@@ -10,13 +10,13 @@ from hypothesis import given, settings, strategies as st
 from disttrain.errors import UserError
 from disttrain.mailbox.medium import Damaged, NobodyListens, Refused, Unreachable
 from disttrain.mailbox.memory import Faults, FaultyMedium, MemoryMedium
-from disttrain.protocol import messages, rules
+from disttrain.protocol import messages, rules, snapshots
 from disttrain.protocol.board import Board, new_charter
-from disttrain.protocol.connection import Cancelled, Connection, Patience
+from disttrain.protocol.connection import Connection, Patience
 from disttrain.protocol.gathering import OutOfStep
 from disttrain.protocol.log import Log
 from disttrain.protocol.messages import Notice, Progress
-from tests.protocol.workers import QUICK, Run, Worker
+from tests.protocol.workers import QUICK, Run, Worker, payload_of
 
 CALM = Patience(silence=20)
 
@@ -25,6 +25,8 @@ def with_faults(seed):
     """Every call may be lost, repeated, slow or the last. Worker 0 never crashes, and links go down for longer than the grace."""
     draw = random.Random(seed)
     run = Run(draw.randint(1, 4), rounds=25, size=draw.choice([8, 1000]), patience=Patience(0.04, 30, 30))
+
+    run.ahead = seed % 4
 
     def faults(crash):
         return Faults(*(draw.choice([0, 0.03, 0.1]) for _ in range(4)), crash=crash, sleep_seconds=draw.choice([0.002, 0.06]))
@@ -200,18 +202,14 @@ def test_payloads_are_kept_for_a_newcomer_until_it_has_contributed():
     assert after(record, 0, 1).kept_from == after(record, 0).kept_from == 33 - rules.FEWEST_KEPT
 
 
-@pytest.mark.parametrize("silent_seconds", [0.0, 0.6])
-def test_a_hub_that_refuses_is_known_to_be_gone_unless_silence_came_first(silent_seconds):
-    medium, start = MemoryMedium(), time.monotonic()
-
-    def fail(*_):
-        raise (Unreachable if time.monotonic() < start + silent_seconds else NobodyListens)("no answer")
-
-    medium.get = fail
-    connection = Connection(medium, Patience(silence=0.5, refused=0.05))
-    with pytest.raises(Cancelled):
-        connection.get("run")
-    assert connection.hub_is_gone == (silent_seconds == 0)
+def test_refused_connections_end_a_worker_in_time_but_never_prove_that_the_first_host_is_gone():
+    run = Run(1, rounds=0, serves_hub=True)
+    medium = MemoryMedium(run.store)
+    board = Board.open(medium, Patience(silence=0.1, stuck=0.2))
+    medium.get = Mock(side_effect=NobodyListens("nobody listens"))
+    run.wait_until(lambda: board.connection.given_up)
+    assert "has refused connections" in board.connection.given_up
+    assert not board.is_abandoned
 
 
 def test_a_damaged_piece_leaves_its_sender_out_or_brings_its_reader_a_snapshot():
@@ -247,3 +245,49 @@ def test_an_outage_is_told_once_with_its_end_and_a_single_failure_is_not(caplog)
     medium.get = Mock(side_effect=[Unreachable("a stale connection"), None])
     connection.get("run")
     assert caplog.messages == ["the request was lost; this worker waits, and tries again", "the connection is back"]
+
+
+def test_the_end_of_an_outage_is_told_at_the_first_answer_and_a_call_that_fails_later_says_nothing(caplog):
+    medium = MemoryMedium()
+    connection = Connection(medium, Patience(silence=0.4))
+    time.sleep(0.31)
+    answered = threading.Event()
+
+    def attempts():
+        yield Unreachable("no route")
+        answered.wait()
+        yield Unreachable("a connection from the outage has stalled")
+        yield None
+
+    medium.get = Mock(side_effect=attempts())
+    with ThreadPoolExecutor(1) as threads:
+        call = threads.submit(connection.get, "run")
+        while not caplog.messages:
+            time.sleep(0.01)
+        connection.create("piece", b"")
+        assert caplog.messages == ["no route; this worker waits, and tries again", "the connection is back"]
+        answered.set()
+    assert call.result() is None
+    assert len(caplog.messages) == 2
+
+
+def test_payloads_of_later_rounds_travel_while_an_earlier_round_is_open():
+    run = Run(2, rounds=0)
+    first, second = logs = [Log(Board.open(MemoryMedium(run.store, piece_bytes=400), CALM), number) for number in range(2)]
+    sent = {log: [log.send(step, payload_of(log.worker, step, 1000)) for step in (1, 2, 3)] for log in logs}
+    run.wait_until(lambda: all(log.connection.medium.traffic.received_bytes > 3000 for log in logs))
+    assert run.records() == []
+    for step in (1, 2, 3):
+        for log in (first, second):
+            assert log.receive(sent[log].pop(0)).payloads == [payload_of(worker, step, 1000) for worker in (0, 1)]
+    for log in logs:
+        log.board.close()
+
+
+@given(st.binary(max_size=40), st.integers(1, 300), st.binary(max_size=60))
+@settings(max_examples=50, derandomize=True, deadline=None)
+def test_a_piece_of_a_snapshot_never_grows_and_other_bytes_give_a_piece_of_its_size_or_none(pattern, times, other):
+    piece = pattern * times + b"!"
+    assert len(snapshots._packed(piece)) <= len(piece)
+    assert snapshots._unpacked(snapshots._packed(piece), len(piece)) == piece
+    assert len(snapshots._unpacked(other, len(piece)) or piece) == len(piece)

@@ -3,6 +3,7 @@
 import hashlib
 import threading
 import time
+from collections import deque
 
 from disttrain.errors import UserError
 from disttrain.mailbox.memory import FaultyMedium, MemoryMedium, MemoryStore
@@ -15,8 +16,9 @@ from disttrain.protocol.messages import Progress, Record
 QUICK = Patience(silence=0.2, stuck=30, unreachable=30)
 
 
-def payload_of(worker, round, size):
-    return hashlib.shake_128(f"{worker} {round}".encode()).digest(size)
+def payload_of(worker, round, size, loads=0):
+    """A worker that has loaded a snapshot would send something else in the same round."""
+    return hashlib.shake_128(f"{worker} {round} {loads}".encode()).digest(size)
 
 
 class Worker(threading.Thread):
@@ -26,7 +28,7 @@ class Worker(threading.Thread):
         self.medium = FaultyMedium(MemoryMedium(run.store, piece_bytes=400), faults, seed)
         self.states, self.loads, self.error, self.log = {0: bytes(32)}, 0, None, None
         self.before_round = lambda round: None
-        self.progress = lambda round: Progress(steps=1, tokens=1)
+        self.progress = lambda round: Progress(steps=self.loads, tokens=1)
 
     def run(self):
         try:
@@ -43,15 +45,21 @@ class Worker(threading.Thread):
             self.error = error
 
     def train(self, log):
-        while log.last.number < (log.last.stop_at or self.the_run.rounds) and not log.connection.given_up:
+        """Keeps ``ahead`` rounds open beyond the one that it waits for."""
+        sent = deque()
+        while log.last.number < (last := log.last.stop_at or self.the_run.rounds) and not log.connection.given_up:
             if log.has_lost_track:
+                while sent:
+                    assert log.receive(sent.popleft()) is None
                 state = snapshots.load(log)
                 self.states[log.last.number] = bytes(state[-32:])
                 self.loads += 1
                 continue
+            while len(sent) <= self.the_run.ahead and (round := log.last.number + len(sent) + 1) <= last:
+                self.before_round(round)
+                sent.append(log.send(round, payload_of(self.number, round, self.the_run.size, self.loads), self.progress(round)))
             round, state = log.last.number + 1, self.states[log.last.number]
-            self.before_round(round)
-            if outcome := log.exchange(round, payload_of(self.number, round, self.the_run.size), self.progress(round)):
+            if outcome := log.receive(sent.popleft()):
                 self.states[round] = hashlib.sha256(state + b"".join(outcome.payloads)).digest()
                 snapshots.write(log, bytes(1000) + self.states[round])
         log.board.post_briefly("done", self.number)
@@ -62,6 +70,8 @@ class Worker(threading.Thread):
 
 
 class Run:
+    ahead = 0
+
     def __init__(self, founders, rounds, size=1000, patience=QUICK, **terms):
         self.store, self.rounds, self.size, self.patience = MemoryStore(), rounds, size, patience
         MemoryMedium(self.store).create("run", new_charter(founders, **terms).encode())
@@ -95,7 +105,8 @@ class Run:
         states = [bytes(32)]
         for record in self.records():
             assert len(set(record.contributors)) == len(record.contributors) > 0
-            payloads = b"".join(payload_of(worker, record.number, self.size) for worker in record.contributors)
+            parts = record.contributions
+            payloads = b"".join(payload_of(each.worker, record.number, self.size, each.progress.steps) for each in parts)
             states.append(hashlib.sha256(states[-1] + payloads).digest())
         for worker in self.workers:
             assert worker.error is None
