@@ -140,10 +140,8 @@ class Guest:
         connection = board.connection
         if not board.charter.serves_hub or board.charter.stops:
             return None
-        with suppress(Cancelled):
-            connection.wait_for(
-                lambda: board.is_over or board.is_abandoned, connection.patience.silence
-            )
+        with suppress(Cancelled):  # the workers may have heard of the end sooner than their launcher
+            connection.wait_for(lambda: board.is_over or board.is_abandoned, connection.patience.silence)
             if not board.is_abandoned:
                 return None
             heirs, own = _heirs(board), self._own_line and self._own_line.text()

@@ -17,9 +17,9 @@
 """
 
 import hashlib
-from typing import Any, Literal, Self
+from typing import Annotated, Any, Literal, Self
 
-from pydantic import BaseModel, ConfigDict, NonNegativeInt, PositiveInt, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, NonNegativeInt, PositiveInt, ValidationError
 
 from disttrain.mailbox.medium import Refused
 
@@ -99,6 +99,8 @@ class Progress(Message):
     """So many steps after this round, every worker has read its record."""
     anchor: tuple[float, float] | None = None
     """The norm and the sum of some entries of its anchor, which are the same entries for all."""
+    effort: Annotated[tuple[NonNegativeInt, ...], Field(max_length=6)] | None = None
+    """A measurement of its speed, in some rounds: see ``driver/speeds.py``."""
 
 
 class Contribution(Message):
@@ -146,9 +148,11 @@ class Record(Message):
 
     @property
     def loss(self) -> float | None:
-        """The mean of the contributors' losses."""
-        losses = [each.progress.loss for each in self.contributions if each.progress.loss is not None]
-        return sum(losses) / len(losses) if losses else None
+        """The mean of the contributors' losses, by their tokens if all have counted some."""
+        parts = [(each.progress.loss, each.progress.tokens) for each in self.contributions if each.progress.loss is not None]
+        if not all(tokens for _, tokens in parts):
+            parts = [(loss, 1) for loss, _ in parts]
+        return sum(loss * weight for loss, weight in parts) / sum(weight for _, weight in parts) if parts else None
 
     @property
     def digest(self) -> str:

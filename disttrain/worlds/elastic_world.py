@@ -310,7 +310,7 @@ class RoundLane(_Gathering, TorchLane):
             self._started.popleft().wait()
 
     def wait_for_due_rounds(self, step: int) -> None:
-        """Waits for the rounds that could name ``step`` as the last. Each has its own lag, for a strategy may change its delay."""
+        """Waits for the rounds that could name ``step`` as the last. Each has its own lag, for the delay may change."""
         self.wait_for_rounds(max((round.step for round in self._started if round.due_step <= step), default=-1))
 
     @property
