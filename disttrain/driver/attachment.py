@@ -23,6 +23,7 @@ from disttrain.driver.buffers import settle_buffers
 from disttrain.driver.copies import merge_average
 from disttrain.driver.ddp_hook import GradientHook, in_ddp
 from disttrain.driver.ddp_join import CatchUpHook
+from disttrain.driver.pace import Pace
 from disttrain.driver.rates import WARM_UP_STEPS, Rates
 from disttrain.driver.trained import in_16_bits, rounding_warning
 from disttrain.driver.weights import Weights
@@ -80,6 +81,7 @@ class Attachment:
         self.strategy = strategy
         self.counts, self.gradient_norm, self.seconds = StepCounts(), float("nan"), 0.0
         self.passes, self.passes_made, self.completes = 1, 0, True
+        self.pace = Pace(strategy, lambda: self.counts.steps)
         self._ddp = ddp
         self._hook: GradientHook | None = None
         self._weights = None if vector is None else Weights(module, strategy, vector, ddp.parameters_to_ignore if ddp else ())
@@ -146,7 +148,11 @@ class Attachment:
         ``also_meets`` tells of a step whether the loop itself may start an exchange in it, or wait for the other workers.
         Strategies that average gradients in every step are as torch's DDP: they need its ``join()``.
         """
-        if self._weights is not None and self._weights.calls_the_roll(also_meets) and self._ddp is not None:
+
+        def meets(step: int) -> bool:
+            return also_meets(step) or self.pace.exchanges_after(step)
+
+        if self._weights is not None and self._weights.calls_the_roll(meets) and self._ddp is not None:
             self._ends.callback(CatchUpHook(self._ddp, self.catch_up, self.strategy.averages_gradients).remove)
 
     @property
@@ -195,6 +201,7 @@ class Attachment:
     def take(self, result: Callable[[], Tensor]) -> None:
         """Overwrites the parameters with what ``result`` returns."""
         self.reclaim()
+        self.pace.settle()
         with self._moving():
             parameters = result()
             if parameters.data_ptr() != self.strategy.x.data_ptr():
@@ -219,6 +226,7 @@ class Attachment:
             self.take(self.strategy.finish)
         else:
             self._weights.merge(self.catch_up)
+            self.pace.settle()
 
     @torch.no_grad()
     def undo_drift(self) -> None:
@@ -261,7 +269,7 @@ class Attachment:
     def own_state(self) -> dict[str, Any]:
         """Returns what the driver itself must remember. :meth:`make_room` and :meth:`restore_own` take it."""
         weights = {} if self._weights is None else self._weights.state(self._num_first_groups)
-        return weights | {"rate_factors": self._rates.state()}
+        return weights | {"rate_factors": self._rates.state(), "pace": self.pace.state()}
 
     def make_room(self, saved: dict[str, Any]) -> None:
         """Begins a restore: trains the parameters and groups that were added during the saved run. All workers must call it."""
@@ -273,6 +281,7 @@ class Attachment:
         self._rates.restore(saved.get("rate_factors", []))
         if self._weights is not None:
             self._weights.restore(saved)
+        self.pace.restore(saved.get("pace"))
         self.listen()
 
     def state_dict(self) -> dict[str, Any]:
@@ -362,6 +371,9 @@ class Attachment:
         if traffic.trace is not None:
             traffic.trace.fill("compute", "forward and backward")
         parameters = [p for group in self.optimizer.param_groups for p in group["params"] if p.grad is not None]
+        if not self.pace.open_step(has_trained=bool(parameters) or self.strategy.forward_only):
+            while parameters:  # zeros that zero_grad() has left would move the optimizer's moments
+                parameters.pop().grad = None
         with traffic.during("optimizer", "clip"):
             self.gradient_norm = self._clip(parameters)
         if self.gradient_norm > 0:  # otherwise there was no backward pass
@@ -388,6 +400,7 @@ class Attachment:
             with torch.no_grad(), traffic.during("strategy", "after the step"):
                 self._close_step()
         self._rates.give_back()
+        self.pace.end_step(may_exchange=not self._is_in_join())
         self.listen()
 
     def _open_step(self) -> bool:
@@ -423,6 +436,7 @@ class Attachment:
             self.counts.updates += 1
             self._close_step()
             self._rates.give_back()
+        self.pace.end_step()
         self.listen()
 
     def _widen_if_needed(self, step: int) -> None:
@@ -435,10 +449,11 @@ class Attachment:
 
     def hold_gradients(self, hold: bool) -> None:
         """Lets ``zero_grad()`` do nothing for now: many loops call it before backward, also in a step's later passes."""
-        for each in (self.optimizer, self.module, self.model) if self.passes > 1 else ():
-            vars(each).pop("zero_grad", None)
+        for each in (self.optimizer, self.module, self.model):
             if hold:
-                vars(each)["zero_grad"] = lambda set_to_none=True: None
+                vars(each)["zero_grad"] = _keep_gradients
+            elif vars(each).get("zero_grad") is _keep_gradients:
+                del vars(each)["zero_grad"]
 
     def _check_exchange(self) -> None:
         if self._hook is not None and self.strategy.gradients_due and not self._hook.was_called():
@@ -465,6 +480,10 @@ class Attachment:
         if self._clip_norm is not None:
             nn.utils.clip_grads_with_norm_(parameters, self._clip_norm, norm)
         return float(norm)
+
+
+def _keep_gradients(set_to_none: bool = True) -> None:
+    """Stands in for ``zero_grad``."""
 
 
 def use_scaler(strategy: Strategy, scaler: torch.amp.GradScaler | None) -> None:

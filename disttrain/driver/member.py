@@ -8,6 +8,7 @@ import hashlib
 import math
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from dataclasses import asdict
 from typing import Any, Literal
@@ -17,13 +18,14 @@ from torch import Tensor
 
 from disttrain.driver.attachment import Attachment, StepCounts
 from disttrain.driver.packing import pack, unpack
+from disttrain.driver.speeds import Effort
 from disttrain.errors import UserError
 from disttrain.log import logger
 from disttrain.parameters import first_difference, sha256_of
 from disttrain.process.differences import refuse_differences
 from disttrain.protocol import rules, snapshots
 from disttrain.protocol.connection import Cancelled
-from disttrain.protocol.messages import Progress
+from disttrain.protocol.messages import Progress, Record
 from disttrain.worlds.elastic_world import LEFT, ElasticWorld
 from disttrain.worlds.same_start import sha256_of_frozen
 
@@ -61,6 +63,9 @@ class Member:
         self._is_asked: Callable[[], bool] = lambda: False
         world.step = lambda: attached.counts.steps
         world.take_progress = self._take_progress
+        self._efforts: deque[tuple[int, dict[int, Effort]]] = deque()  # that have not been heard, with their round's step
+        self._note_record = self.log.on_record
+        self.log.on_record = self._note_efforts
 
     @property
     def step(self) -> int:
@@ -117,6 +122,8 @@ class Member:
         self.log.note_progress()
         if self.world.rounds is not None:
             self.world.rounds.wait_for_rounds(self.step - self._lag)  # they may have named this step as the last
+        while self._efforts and self._efforts[0][0] <= self.step - self._lag:  # all have these by now, and perhaps no later one
+            self.attached.pace.hear(self._efforts.popleft()[1])
         if self.log.has_lost_track and not self.log.connection.given_up:
             self._load()
         elif self.log.orders and not self.log.is_cut_off and self.step != self._strategy.total_steps:
@@ -126,8 +133,9 @@ class Member:
 
     @property
     def is_behind(self) -> bool:
-        """Whether a round of a later step has closed. Training up to there would be in vain."""
-        return self.log.board.newest.step > self.step and not self.log.connection.given_up
+        """Whether the next step is to be passed: a later round has closed, or this worker is slow and its loop does not ask."""
+        is_behind = self.log.board.newest.step > self.step or self.attached.pace.passes_unasked
+        return is_behind and not self.log.connection.given_up
 
     @property
     def must_stop(self) -> bool:
@@ -151,12 +159,24 @@ class Member:
     def _take_progress(self) -> Progress:
         loss = float(sum(self._losses)) / len(self._losses) if self._losses else math.nan
         progress = Progress(
-            steps=self._steps, tokens=self._tokens, loss=loss if math.isfinite(loss) else None, wish=self.wish, lag=self._lag
+            steps=self._steps,
+            tokens=self._tokens,
+            loss=loss if math.isfinite(loss) else None,
+            wish=self.wish,
+            lag=self._lag,
+            effort=self.attached.pace.take_effort(),
         )
         if self._tokens:
             self._tokens_under_way[self.step] = self._tokens
         self._steps, self._tokens, self._losses = 0, 0, []
         return progress
+
+    def _note_efforts(self, record: Record) -> None:
+        """Runs on the lane, for every record that this worker goes through."""
+        efforts = {each.worker: each.progress.effort for each in record.contributions}
+        if any(efforts.values()):
+            self._efforts.append((record.step, {worker: Effort(*each or ()) for worker, each in efforts.items()}))
+        self._note_record(record)
 
     # --- snapshots ---------------------------------------------------------------------------------------------------
 
@@ -183,7 +203,8 @@ class Member:
         self._steps_with_order = 0
         with self.attached.live():
             state = self._state()
-            data = pack({"state": state, "counts": asdict(self.attached.counts), "more": self.capture_more()})
+            speeds = {"pace": self.attached.pace.state(), "efforts": list(self._efforts)}
+            data = pack({"state": state, "counts": asdict(self.attached.counts), "more": self.capture_more()} | speeds)
         if not self.log.is_cut_off:
             snapshots.write(self.log, data)
 
@@ -212,6 +233,8 @@ class Member:
         self.attached.counts = StepCounts(**received["counts"])
         self.attached.fresh_steps = 0
         self._steps, self._tokens, self._losses = 0, 0, []
+        self.attached.pace.restore(received["pace"], of_this_run=True)
+        self._efforts = deque((step, {w: Effort(*each) for w, each in heard.items()}) for step, heard in received["efforts"])
         self.restore_more(received["more"])
         logger.info(f"step {self.step}: worker {self.log.worker} has loaded the state of the run ({decimal(len(data))})")
 

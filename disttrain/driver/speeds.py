@@ -1,0 +1,224 @@
+"""Measures how fast each worker computes, and decides when their speeds have changed for good.
+
+A worker times windows of a few steps, without its waiting. All workers hear all measurements, as integers, and reach the same
+verdict in the same step. Equal workers must stay equal on a busy machine, so evidence has to be large, or to last long.
+"""
+
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from statistics import median_high
+from typing import Any, NamedTuple
+
+SCHEDULER = Path("/proc/thread-self/schedstat")
+"""Linux's account of this thread. Its second number is the nanoseconds for which it has waited for a processor."""
+COLD_STEPS = 2
+"""A process's first steps are not timed, because they compile and warm caches up."""
+
+
+class Effort(NamedTuple):
+    """One worker's measurement of a window."""
+
+    busy: int = 0
+    """Microseconds without waiting for other workers, evaluations and checkpoints."""
+    queued: int = 0
+    """The part of ``busy`` in which other programs had the processor."""
+    steps: int = 0
+    """The steps in which it has trained."""
+    work: int = 0
+    """The samples of these steps."""
+    may_pass: int = 0
+    """1 if its loop can pass steps."""
+    most: int = 0
+    """The most samples of a step that fit into its memory; 0 if no limit is known."""
+
+    def plus(self, other: "Effort") -> "Effort":
+        return Effort(self.busy + other.busy, self.queued + other.queued, self.steps + other.steps, self.work + other.work)
+
+
+class Speed(NamedTuple):
+    cost: int
+    """Nanoseconds for a sample."""
+    work: int
+    """Samples in a step, lately."""
+    most: int = 0
+
+
+class Stopwatch:
+    """Times this worker's windows. ``idle`` returns the seconds so far that do not count."""
+
+    def __init__(self, idle: Callable[[], float]) -> None:
+        self._idle = idle
+        self._start: tuple[float, float, float] | None = None
+        self._steps = self._work = 0
+        self._cold_steps = COLD_STEPS
+
+    def count(self, work: int) -> None:
+        """Counts a step in which this worker trains."""
+        if self._cold_steps:
+            self._cold_steps -= 1
+            self._start = self._read()
+        else:
+            self._steps += 1
+            self._work += work
+
+    def lap(self) -> Effort:
+        if self._start is None:
+            return Effort()
+        now = self._read()
+        busy, queued, computed = (max(0, round(1e6 * (end - start))) for start, end in zip(self._start, now, strict=True))
+        effort = Effort(busy, max(0, min(queued, busy - computed)), self._steps, self._work)  # it also queues after a wait
+        self._start = now
+        self._steps = self._work = 0
+        return effort
+
+    def _read(self) -> tuple[float, float, float]:
+        return time.perf_counter() - self._idle(), _queued_seconds(), time.thread_time()
+
+
+def _queued_seconds() -> float:
+    try:
+        return int(SCHEDULER.read_text().split()[1]) / 1e9
+    except (OSError, IndexError, ValueError):
+        return 0.0
+
+
+class Rule(NamedTuple):
+    """Evidence that is enough: a worker takes ``percent`` of the time expected, for so many windows and seconds."""
+
+    percent: int
+    windows: int
+    seconds: float
+    also_unqueued: bool = False
+    """Whether that must hold without its waiting for a processor, too. Workers on one busy machine take turns in being slow."""
+
+
+WHILE_EQUAL = (Rule(250, 2, 1, True), Rule(150, 3, 3, True), Rule(120, 12, 30, True), Rule(500, 3, 10), Rule(150, 30, 120))
+WHILE_UNEVEN = (Rule(250, 2, 0.5), Rule(130, 3, 1), Rule(110, 6, 3), Rule(104, 16, 20))
+EQUAL_PERCENT = 115
+"""Workers are equal again if the slowest takes less than this share of the fastest one's time."""
+SHORTEST_STEP = 10_000_000
+"""Nanoseconds. A shorter step does not count as slow without its waiting for a processor: that is within the noise."""
+WINDOWS_KEPT = 5
+
+
+class Streak(NamedTuple):
+    """The windows in which a rule has held for a worker, their microseconds, and those of the longest."""
+
+    windows: int = 0
+    busy: int = 0
+    longest: int = 0
+
+    def after(self, holds: bool, busy: int) -> "Streak":
+        if holds:
+            return Streak(self.windows + 1, self.busy + busy, max(self.longest, busy))
+        return Streak(self.windows // 2, self.busy // 2, self.longest // 2) if self.windows > 1 else Streak()
+
+    def proves(self, rule: Rule) -> bool:
+        """The longest window's time does not count, because a single pause says nothing about speed."""
+        return self.windows >= rule.windows and self.busy - self.longest >= 1e6 * rule.seconds
+
+
+class Evidence:
+    """The verdict on the workers' speeds. It depends on nothing but the efforts that it has heard."""
+
+    def __init__(self) -> None:
+        self._adopted: dict[int, int] = {}  # the cost of a sample; empty while workers are equal
+        self._recent: dict[int, list[int]] = {}
+        self._work: dict[int, int] = {}
+        self._most: dict[int, int] = {}
+        self._equal_work: dict[int, int] = {}  # a step's samples when workers were last equal
+        self._streaks: dict[int, list[Streak]] = {}
+        self._present: list[int] = []
+
+    @property
+    def speeds(self) -> dict[int, Speed] | None:
+        """The speeds of the workers that are there; None if they are about equal. A newcomer counts as the fastest."""
+        if not self._adopted:
+            return None
+        known = {worker: Speed(cost, self._work[worker], self._most[worker]) for worker, cost in self._adopted.items()}
+        fastest = min([known[worker] for worker in self._present if worker in known] or known.values())._replace(most=0)
+        return {worker: known.get(worker, fastest) for worker in self._present}
+
+    def hear(self, efforts: Mapping[int, Effort]) -> bool:
+        """Takes a window of all workers that are there. Returns whether :attr:`speeds` has changed."""
+        has_changed = bool(self._adopted) and sorted(efforts) != self._present
+        self._present = sorted(efforts)
+        measured = {worker: effort for worker, effort in sorted(efforts.items()) if effort.steps and effort.work}
+        if len(measured) < 2:
+            return has_changed
+        for worker, effort in measured.items():
+            self._note(worker, effort)
+        windows = self._proven_windows(measured)
+        if windows:
+            self._adopt(measured, windows)
+        return has_changed or bool(windows)
+
+    def _note(self, worker: int, effort: Effort) -> None:
+        self._recent[worker] = [*self._recent.get(worker, []), _cost(effort)][-WINDOWS_KEPT:]
+        self._work[worker] = max(1, effort.work // effort.steps)
+        self._most[worker] = effort.most
+        if not self._adopted or worker not in self._equal_work:
+            self._equal_work[worker] = self._work[worker]
+
+    def _proven_windows(self, measured: Mapping[int, Effort]) -> int:
+        """Extends the streaks. Returns the length of the shortest that proves a change, or 0."""
+        rules = WHILE_UNEVEN if self._adopted else WHILE_EQUAL
+        speeds = self.speeds
+        if speeds is None:
+            times = {worker: 1000 * effort.busy // effort.steps for worker, effort in measured.items()}
+        else:
+            times = {worker: 10**6 * _cost(effort) // speeds[worker].cost for worker, effort in measured.items()}
+        unqueued = {worker: 1000 * (effort.busy - effort.queued) // effort.steps for worker, effort in measured.items()}
+        slower = _percent_of_the_least(times)
+        slower_unqueued = _percent_of_the_least(unqueued, SHORTEST_STEP)
+        proven = []
+        for worker, effort in measured.items():
+            streaks = self._streaks.setdefault(worker, [Streak()] * len(rules))
+            for number, rule in enumerate(rules):
+                percent = min(slower[worker], slower_unqueued[worker]) if rule.also_unqueued else slower[worker]
+                streaks[number] = streaks[number].after(percent >= rule.percent, effort.busy)
+                proven += [streaks[number].windows] * streaks[number].proves(rule)
+        return min(proven, default=0)
+
+    def _adopt(self, measured: Mapping[int, Effort], windows: int) -> None:
+        self._streaks = {}
+        self._adopted |= {worker: median_high(self._recent[worker][-windows:]) for worker in measured}
+        times = [self._adopted[worker] * self._equal_work[worker] for worker in self._present if worker in self._adopted]
+        if 100 * max(times) < EQUAL_PERCENT * min(times):
+            self._adopted = {}
+
+    def state(self) -> dict[str, Any]:
+        streaks = {worker: [list(each) for each in own] for worker, own in self._streaks.items()}
+        return {
+            "adopted": rows(self._adopted),
+            "recent": rows(self._recent),
+            "work": rows(self._work),
+            "most": rows(self._most),
+            "equal_work": rows(self._equal_work),
+            "streaks": rows(streaks),
+            "present": list(self._present),
+        }
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        self._adopted = dict(state["adopted"])
+        self._recent = dict(state["recent"])
+        self._work = dict(state["work"])
+        self._most = dict(state["most"])
+        self._equal_work = dict(state["equal_work"])
+        self._streaks = {worker: [Streak(*each) for each in own] for worker, own in state["streaks"]}
+        self._present = list(state["present"])
+
+
+def rows(table: Mapping[int, Any]) -> list[list[Any]]:
+    """Returns a table by worker in a form that JSON keeps, whose keys are strings."""
+    return [[worker, list(value) if isinstance(value, tuple) else value] for worker, value in table.items()]
+
+
+def _cost(effort: Effort) -> int:
+    return max(1, 1000 * effort.busy // effort.work)
+
+
+def _percent_of_the_least(times: Mapping[int, int], shortest: int = 0) -> dict[int, int]:
+    least = max(1, min(times.values()))
+    return {worker: 100 * own // least if own >= shortest else 100 for worker, own in times.items()}
