@@ -63,7 +63,8 @@ class Member:
         self._is_asked: Callable[[], bool] = lambda: False
         world.step = lambda: attached.counts.steps
         world.take_progress = self._take_progress
-        self._efforts: deque[tuple[int, dict[int, Effort]]] = deque()  # that have not been heard, with their round's step
+        world.anchor = lambda: self._strategy.shared.get("anchor")
+        self._efforts: deque[tuple[int, dict[int, Effort]]] = deque()  # not heard yet, with the step at which they are due
         self._note_record = self.log.on_record
         self.log.on_record = self._note_efforts
 
@@ -121,8 +122,8 @@ class Member:
         """Runs after every step, passed ones too. If it loads a snapshot, :attr:`step` jumps."""
         self.log.note_progress()
         if self.world.rounds is not None:
-            self.world.rounds.wait_for_rounds(self.step - self._lag)  # they may have named this step as the last
-        while self._efforts and self._efforts[0][0] <= self.step - self._lag:  # all have these by now, and perhaps no later one
+            self.world.rounds.wait_for_due_rounds(self.step)  # they may have named this step as the last
+        while self._efforts and self._efforts[0][0] <= self.step:  # all have these by now, and perhaps no later one
             self.attached.pace.hear(self._efforts.popleft()[1])
         if self.log.has_lost_track and not self.log.connection.given_up:
             self._load()
@@ -175,7 +176,8 @@ class Member:
         """Runs on the lane, for every record that this worker goes through."""
         efforts = {each.worker: each.progress.effort for each in record.contributions}
         if any(efforts.values()):
-            self._efforts.append((record.step, {worker: Effort(*each or ()) for worker, each in efforts.items()}))
+            due = record.step + max(each.progress.lag for each in record.contributions)
+            self._efforts.append((due, {worker: Effort(*each or ()) for worker, each in efforts.items()}))
         self._note_record(record)
 
     # --- snapshots ---------------------------------------------------------------------------------------------------

@@ -103,7 +103,7 @@ class Weights:
     def holding(self, parameters: Tensor) -> Iterator[None]:
         """Context in which the module holds other ``parameters [1, d]``. Weights that the script loads inside it stay."""
         memory = [self.vector.x, *self.vector.rounded]
-        kept = [tensor.clone() for tensor in memory]
+        kept = [tensor.to(parameters.device, copy=True) for tensor in memory]  # on the host, if the strategy spares the GPU
         with self.vector.live():
             self.vector.x.copy_(parameters)
         try:
@@ -138,7 +138,7 @@ class Weights:
         """Gives workers that have loaded different weights one common model again. Each keeps what it has learned since."""
         if speaks(self._world):
             logger.warning("the workers have not all loaded the same weights in the same step: they go on from the mean")
-        own = self._strategy.evaluation()
+        own = self._strategy.evaluation().to(self.vector.x.device)
         common = own.clone()
         make_equal({"weights": common}, self._world, average=True, what="weights")
         self.vector.x.add_(common - own)
