@@ -18,6 +18,7 @@ import ctypes
 import linecache
 import sys
 import threading
+import weakref
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -62,6 +63,7 @@ class CudaTensor(Tensor):
         layout: dict[str, Any] = {"strides": host.stride(), "storage_offset": host.storage_offset(), "dtype": host.dtype}
         made: CudaTensor = Tensor._make_wrapper_subclass(cls, host.shape, device=CUDA, **layout)
         made.host, made.gpu = host, gpu
+        gpu.hold(made)
         if host.ndim > 1:
             gpu.dtypes.add(host.dtype)
         return made
@@ -109,8 +111,11 @@ class FakeCuda(TorchDispatchMode):
     ``dtypes`` has those of its tensors with two axes or more.
     """
 
-    def __init__(self, capability: tuple[int, int] = (9, 0)) -> None:
+    def __init__(self, capability: tuple[int, int] = (9, 0), free_bytes: int = 80 * 2**30) -> None:
         super().__init__()
+        self.free_bytes = free_bytes
+        self.held_bytes = self.peak_bytes = 0
+        self._tensors_at = Counter[int]()
         self.capability, self.dtypes = capability, set[torch.dtype]()
         self.kernels, self.waits = Counter[str](), list[str]()
         self._patches = ExitStack()
@@ -118,6 +123,7 @@ class FakeCuda(TorchDispatchMode):
     def __enter__(self) -> FakeCuda:
         self._patches.enter_context(patch("torch.cuda._lazy_init", lambda: None))
         self._patches.enter_context(patch("torch.cuda.get_device_capability", lambda device=None: self.capability))
+        self._patches.enter_context(patch("torch.cuda.mem_get_info", lambda device=None: (self.free_bytes, self.free_bytes)))
         for where in ("torch.utils._foreach_utils", "torch.optim.optimizer"):  # else optimizers loop over our tensors
             self._patches.enter_context(patch(f"{where}._foreach_supported_types", [Tensor, torch.nn.Parameter, CudaTensor]))
         overwrites = torch.__future__.get_overwrite_module_params_on_conversion()
@@ -142,6 +148,23 @@ class FakeCuda(TorchDispatchMode):
         """Begins to count anew."""
         self.kernels.clear()
         self.waits.clear()
+        self.peak_bytes = self.held_bytes
+
+    def hold(self, tensor: CudaTensor) -> None:
+        """Counts a tensor's memory until the last view of it is gone."""
+        storage = tensor.host.untyped_storage()
+        address, size = storage.data_ptr(), storage.nbytes()
+        self._tensors_at[address] += 1
+        if self._tensors_at[address] == 1:
+            self.held_bytes += size
+            self.peak_bytes = max(self.peak_bytes, self.held_bytes)
+        weakref.finalize(tensor, self._release, address, size)
+
+    def _release(self, address: int, size: int) -> None:
+        self._tensors_at[address] -= 1
+        if not self._tensors_at[address]:
+            self.held_bytes -= size
+            del self._tensors_at[address]
 
     def wait(self, what: str) -> None:
         """Notes that the host waits for the GPU here; while a lane's thread does, training goes on."""

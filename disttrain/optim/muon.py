@@ -155,12 +155,21 @@ class Muon(MatrixOptimizer):
     def scale(self, m: int, n: int, group: dict[str, Any]) -> float:
         return math.sqrt(max(1, m / n)) if group["adjust"] == "original" else 0.2 * math.sqrt(max(m, n))
 
-    def pull_momentum(self, deltas: Mapping[Tensor, tuple[Tensor, Tensor]], share: float) -> None:
-        """Moves momenta this ``share`` of the way to the workers' mean. ``deltas`` has each parameter's own and mean delta."""
+    def pull_momentum(
+        self, deltas: Mapping[Tensor, tuple[Tensor, Tensor]], share: float, first_rows: Mapping[Tensor, int] | None = None
+    ) -> None:
+        """Moves momenta this ``share`` of the way to the workers' mean. ``deltas`` has each parameter's own and mean delta.
+
+        Deltas may have some rows only, from the parameter's entry in ``first_rows`` on. Those count as a matrix of their own.
+        """
         for block in (block for group in self._groups() for block in blocks(group)):
-            if block.parameter in deltas and self._owns(block):
-                momentum = self.state[block.parameter][f"momentum{block.suffix}"]
+            if block.parameter not in deltas or not self._owns(block):
+                continue
+            both, first = deltas[block.parameter], (first_rows or {}).get(block.parameter, 0)
+            start, stop = max(block.start, first), min(block.stop, first + len(both[0]))
+            if start < stop:
+                momentum = self.state[block.parameter][f"momentum{block.suffix}"][start - block.start : stop - block.start]
                 momentum = momentum.view(-1, *momentum.shape[-2:])
-                own, mean = (x[block.start : block.stop].view_as(momentum).to(momentum.dtype) for x in deltas[block.parameter])
+                own, mean = (x[start - first : stop - first].view_as(momentum).to(momentum) for x in both)
                 with torch.autocast(momentum.device.type, enabled=False):  # a script may step inside one
                     pull_(momentum, own, mean, share)

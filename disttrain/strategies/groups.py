@@ -4,6 +4,7 @@
     across   [0, 2, 4] [1, 3, 5]      slow links between groups; workers at the same place in their groups are peers
 
 Data that is equal inside a group crosses the slow links once: the member at place j sends part j, over its own connections.
+Compressed data is small, and the first member sends all of it.
 """
 
 from collections.abc import Callable, Sequence
@@ -33,6 +34,7 @@ class Groups:
         self._rounds = self._inside(world, "rounds")
         self._places = world.positions % size
         self._across = [world.lane(f"rounds across place {place}", range(place, world.size, size)) for place in range(size)]
+        self._as_workers = GroupsAsWorkers(world, self._across[0], self._rounds)
 
     @property
     def own_steps(self) -> Lane:
@@ -49,6 +51,10 @@ class Groups:
         wholes = [lane.gather(own[lane.rows]) for lane in self._rounds]  # all alike, [0 or 1, size, part]
         whole = next(each for each in wholes if len(each))
         return whole.reshape(1, -1)[:, : x.shape[1]].contiguous()
+
+    def between(self, sharded: bool = False) -> World:
+        """Returns a world whose workers are the groups; if members hold shards, that of the peers with this worker's shard."""
+        return next(lane for lane in self._across if len(lane.rows)) if sharded else self._as_workers
 
     def own_part(self, x: Tensor) -> Tensor:
         """Returns the part ``[L, ⌈d/size⌉]`` that each worker carries of vectors ``[L, d]`` that are equal inside each group."""
@@ -77,6 +83,51 @@ class Groups:
 
     def part_size(self, numel: int) -> int:
         return -(-numel // self.size)
+
+
+class GroupsAsWorkers(World):
+    """A world with a worker for each group. The ``firsts`` of the groups exchange, and pass the result on ``inside`` theirs.
+
+    Every member has a row here, and only those of the firsts are sent.
+    """
+
+    def __init__(self, world: World, firsts: Lane, inside: Sequence[Lane]) -> None:
+        self._firsts, self._inside = firsts, inside
+        group_size = world.size // firsts.size
+        self.size, self.rank = firsts.size, world.rank // group_size
+        self.ids, self.positions = world.ids // group_size, world.positions // group_size
+        self.traffic, self.debug = world.traffic, world.debug
+
+    def lane(self, name: str, ranks: Sequence[int] | None = None, in_step: bool = False) -> Lane:
+        raise TypeError("the groups' world is used inside the jobs of a lane, and has no lanes of its own")
+
+    def _call(self, name: str, x: Tensor, wire_bytes: int | None, primitive: Callable[[Tensor], Tensor]) -> Tensor:
+        return primitive(x)  # the lanes below count the bytes
+
+    def _passed_on(self, x: Tensor, exchange: Callable[[Tensor], Tensor]) -> Tensor:
+        """Returns, for each row, what ``exchange`` has given the first of its group."""
+        theirs = exchange(x[self._firsts.rows])
+        results = theirs.new_zeros(len(x), *theirs.shape[1:])
+        results[self._firsts.rows] = theirs
+        rows = results.view(len(x), -1)
+        for lane in self._inside:
+            rows[lane.rows] = lane.broadcast(rows[lane.rows])
+        return results
+
+    def _mean(self, x: Tensor) -> Tensor:
+        return self._passed_on(x, self._firsts.mean)[:1]
+
+    def _gather(self, x: Tensor) -> Tensor:
+        return self._passed_on(x, self._firsts.gather)[:1]
+
+    def _transpose(self, x: Tensor) -> Tensor:
+        return self._passed_on(x, self._firsts.transpose)
+
+    def _broadcast(self, x: Tensor) -> Tensor:
+        return self._passed_on(x, self._firsts.broadcast)[:1]
+
+    def _exchange(self, x: Tensor, senders: Tensor, receivers: list[int]) -> Tensor:
+        raise TypeError("groups exchange with all others, not with some peers")
 
 
 def check_division(num_workers: int, size: int) -> None:

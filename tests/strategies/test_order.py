@@ -73,8 +73,8 @@ def check(everybodys):
             assert all(its[name] == theirs[name] for name in its.keys() & theirs.keys())
 
 
-EVERY = [(name, {}) for name in OURS if name not in ("auto", "local", "one_byte")]
-GROUPS = [(name, {"group_size": 2}) for name in ("co2", "diloco", "dpsgd")]
+EVERY = [(name, {}) for name in OURS if name not in ("auto", "local", "one_byte")] + [("thin_link", {"fragments": 4})]
+GROUPS = [(name, {"group_size": 2}) for name in ("co2", "diloco", "dpsgd", "thin_link")]
 
 
 def test_two_workers(workers):

@@ -1,19 +1,17 @@
 """The engine of local updates: workers train alone for a round, then exchange their changes, perhaps during the next round.
 
 The engine holds the common state of all methods: the anchor, from which rounds begin and which is equal on all workers; the outer
-momentum; and one pending reduction for each fragment, on a separate lane. It also has the schedule of a round. A method defines
+momentum; and one pending reduction for each fragment, on a separate lane. It also has the timetable of rounds. A method defines
 what happens when a round closes, and when its reduction lands.
 
 Workers exchange the delta: parameters at the start minus parameters at the end of the round, in float32. If all workers began at
 the same anchor, the mean delta is equivalent to the mean of the parameters. But it has smaller rounding errors, and
 can be compressed.
 
-A fragment is a part of the parameters whose rounds close at steps of its own; most methods have one fragment, with all of them.
+Most methods have one fragment, with all parameters.
 """
 
-import re
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 import torch
@@ -23,77 +21,23 @@ from torch import Tensor
 from disttrain import random
 from disttrain.compression import EF14, Compressor, Identity
 from disttrain.compression.mean import CompressedMean, CompressedMeanConfig
-from disttrain.parameters import Layout, Unit
+from disttrain.compression.reducers import AllReduce, Gather
+from disttrain.parameters import Layout
 from disttrain.strategies.base import StrategyConfig
 from disttrain.strategies.groups import Groups, check_division
+from disttrain.strategies.local_updates.fragments import (
+    Fragment as Fragment,
+    fragments_of as fragments_of,
+    layers_of as layers_of,
+)
 from disttrain.strategies.local_updates.outer import OuterStep
+from disttrain.strategies.local_updates.timetable import Timetable
 from disttrain.strategies.rounds import InRounds, Pending
 from disttrain.worlds.traffic import all_reduce_wire_bytes
+from disttrain.worlds.weighing import EQUAL, Weighing
 from disttrain.worlds.world import InFlight, Lane, World
 
-
-@dataclass(frozen=True)
-class Fragment:
-    number: int
-    units: tuple[Unit, ...]
-    ranges: tuple[slice, ...]  # the units' places in the flat vector, with neighbours joined
-    lead: int  # local steps by which its rounds close earlier than those of fragment 0
-
-    def of(self, x: Tensor) -> Tensor:
-        """Returns this part of vectors ``[R, d]``: a view if it is contiguous, otherwise a copy."""
-        parts = [x[:, each] for each in self.ranges]
-        return parts[0] if len(parts) == 1 else torch.cat(parts, dim=1)
-
-    def put(self, x: Tensor, part: Tensor) -> None:
-        for each, piece in zip(self.ranges, part.split([each.stop - each.start for each in self.ranges], dim=1), strict=True):
-            x[:, each] = piece.to(x.dtype)
-
-    @property
-    def layout(self) -> Layout:
-        moved, place = [], 0
-        for each in self.ranges:
-            inside = (unit for unit in self.units if each.start <= unit.offset < each.stop)
-            moved += [Unit(unit.name, unit.shape, unit.offset - each.start + place) for unit in inside]
-            place += each.stop - each.start
-        return Layout(tuple(moved), place)
-
-
-def layers_of(layout: Layout) -> dict[str, list[Unit]]:
-    """Groups parameters into layers by the part of their names up to the first number (``blocks.3``), or up to the first dot."""
-    layers: dict[str, list[Unit]] = {}
-    for unit in layout.units:
-        numbered = re.match(r"(?:.*?\.)??\d+(?=\.|$)", unit.name)
-        layers.setdefault(numbered[0] if numbered else unit.name.split(".")[0], []).append(unit)
-    return layers
-
-
-def fragments_of(layout: Layout, number: int, period: int) -> list[Fragment]:
-    """Divides the layers into fragments, and spreads the fragments' exchanges evenly over a round.
-
-    Layers are dealt out in turn, so that every fragment has layers of all depths ("strided", arXiv 2501.18512).
-    """
-    if number == 1:
-        return [Fragment(0, layout.units, (slice(0, layout.d),), 0)]
-    named = layers_of(layout)
-    if number > len(named):
-        raise ValueError(f"strategy.fragments={number} exceeds the model's {len(named)} layers ({', '.join(named)})")
-    ends = dict(zip(layout.units, [unit.offset for unit in layout.units[1:]] + [layout.d], strict=True))
-    layers, fragments = list(named.values()), []
-    for index in range(number):
-        units = tuple(unit for layer in layers[index::number] for unit in layer)
-        ranges = _joined([slice(unit.offset, ends[unit]) for unit in units])
-        fragments.append(Fragment(index, units, ranges, index * period // number))
-    return fragments
-
-
-def _joined(ranges: Sequence[slice]) -> tuple[slice, ...]:
-    joined: list[slice] = []
-    for each in sorted(ranges, key=lambda each: each.start):
-        if joined and joined[-1].stop == each.start:
-            joined[-1] = slice(joined[-1].start, each.stop)
-        else:
-            joined.append(each)
-    return tuple(joined)
+NOTING_STEPS = 2
 
 
 class Landing(NamedTuple):
@@ -111,33 +55,57 @@ class LocalUpdates(InRounds):
 
     one_result = True
     groups: Groups | None = None
-    delay: int
-    """Local steps from a round's end to the landing of its exchange, from 0 to ``period``."""
+    home: torch.device | None = None
+    """The device of the anchor and all other state, and of the exchanges; None: that of the parameters."""
 
     def __init__(self, config: "LocalUpdatesConfig") -> None:
         super().__init__(config)
         self.outer = config.outer
-        self.period, self.group_size, self.sharded = config.period, config.group_size, config.inner == "fsdp"
-        self.delay, self.num_fragments, self.mix = config.landing
+        self.group_size, self.sharded = config.group_size, config.inner == "fsdp"
+        delay, self.num_fragments, self.mix = config.landing
+        self.timetable = Timetable(config.period, delay)
         self.averages_gradients = not self.sharded and (config.warmup_steps > 0 or config.group_size > 1)
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         super().begin(x, layout, world, seed)
-        self.fragments = fragments_of(layout, self.num_fragments, self.period)
+        self.fragments = self.divide(layout)
+        self.timetable = Timetable(self.period, self.delay, [fragment.lead for fragment in self.fragments])
         self.lane = world.lane("deltas")
         if self.group_size > 1 and self.groups is None:  # with fsdp, attach_sharded() has made them
             self.groups = Groups(world, self.group_size)
         self.dtype = torch.promote_types(x.dtype, torch.float32)
-        self.anchor = x[:1].to(self.dtype, copy=True)
+        self.anchor = x[:1].to(self.home or x.device, self.dtype, copy=True)
         self.momentum = torch.zeros_like(self.anchor) if self.outer.momentum else self.anchor.new_zeros(1, 0)
         self._means = [CompressedMean(self.config) for _ in self.fragments] if self.config.compresses else []
-        for number, mean in enumerate(self._means):
-            key = random.key(seed, random.Stream.COMPRESSION, number)
-            mean.begin(self.fragments[number].layout, world, self.dtype, x.device, key, may_skip=world.elastic)
+        self._between = None if self.groups is None else self.groups.between(self.sharded)
+        for fragment, mean in zip(self.fragments, self._means, strict=False):
+            key = random.key(seed, random.Stream.COMPRESSION, fragment.number)
+            mean.begin(fragment.layout, self._between or world, self.dtype, self.anchor.device, key, may_skip=world.elastic)
+        self._weighings = [EQUAL] * len(self.fragments)  # of each fragment's latest exchange
         self._pending = Pending([fragment.layout.d for fragment in self.fragments], self.anchor, self._receive)
         self._seconds_in_flight = self._seconds_waited = 0.0
 
+    def divide(self, layout: Layout) -> list[Fragment]:
+        return fragments_of(layout, self.num_fragments, self.period)
+
     # --- the schedule ------------------------------------------------------------------------------------------------
+
+    @property
+    def period(self) -> int:
+        return self.timetable.period
+
+    @period.setter
+    def period(self, steps: int) -> None:
+        self.timetable.period = steps
+
+    @property
+    def delay(self) -> int:
+        """Local steps from a round's end to the landing of its exchange, from 0 to ``period``."""
+        return self.timetable.delay
+
+    @delay.setter
+    def delay(self, steps: int) -> None:
+        self.timetable.delay = steps
 
     @property
     def gradients_due(self) -> bool:
@@ -160,29 +128,31 @@ class LocalUpdates(InRounds):
 
     @property
     def exchange_due(self) -> bool:
-        return self.steps >= 0 and any(self._since_close(fragment, self.steps + 1) == 0 for fragment in self.fragments)
+        return self.steps >= 0 and 0 in self.timetable.ages(self.steps + 1)
 
     @property
     def lag(self) -> int:
         landed = self.steps - self.delay
         if landed <= 0:
             return max(0, self.steps)
-        return self.delay + max(self._since_close(fragment, landed) for fragment in self.fragments)
+        return self.delay + max(0, *self.timetable.ages(landed))
 
     def after_step(self) -> None:
         self._steps += 1
-        for fragment in self.fragments:
-            if self._means and self._means[fragment.number].holds_errors and 0 < self.steps < self.period - fragment.lead:
-                self._means[fragment.number].note_changes(self.delta(fragment))  # in the first round only
-            due = 0 < self.delay < min(self.period, self.steps)
-            if due and self._since_close(fragment, self.steps - self.delay) == 0:
+        if (steps := self.steps) <= 0:
+            return
+        for fragment, age, lands in zip(self.fragments, self.timetable.ages(steps), self.timetable.landings(steps), strict=True):
+            if age == steps and self._notes_changes and self._means[fragment.number].holds_errors:
+                self._means[fragment.number].note_changes(self.delta(fragment))
+            if lands:
                 self.land(fragment)
-            if self.steps > 0 and self._since_close(fragment, self.steps) == 0:
+            if age == 0:
                 self.close(fragment)
 
-    def _since_close(self, fragment: Fragment, steps: int) -> int:
-        """Returns the age of a fragment's round, in local steps, after ``steps`` steps."""
-        return (steps + fragment.lead) % self.period if steps + fragment.lead >= self.period else steps
+    @property
+    def _notes_changes(self) -> bool:
+        """Whether this step of a first round notes which entries have changed. In long rounds, a few steps show enough."""
+        return bool(self._means) and (len(self.fragments) == 1 or self.steps <= NOTING_STEPS)
 
     def open(self) -> None:
         self.anchor.copy_(self.x[:1])
@@ -214,24 +184,32 @@ class LocalUpdates(InRounds):
 
         Otherwise the anchor's rounding error would count as progress.
         """
-        return fragment.of(self.anchor).to(self.x.dtype).to(self.dtype) - fragment.of(self.x)
+        return fragment.of(self.anchor).to(self.x.dtype).to(self.dtype) - fragment.of(self.x).to(self.anchor.device)
 
     def post(self, fragment: Fragment, delta: Tensor) -> None:
         """Starts to average a fragment's deltas ``[L, d_f]``, which are lent until :meth:`take`."""
-        self._pending.post(fragment.number, self.lane.start(self.average, self.lane, fragment, delta))
+        self._weighings[fragment.number] = EQUAL if self.work is None else Weighing(self.work.clone())
+        gathers_once = self.groups is None and (not self._means or isinstance(self._means[0].exchange, Gather | AllReduce))
+        start = self.lane.start_beside if gathers_once else self.lane.start
+        self._pending.post(fragment.number, start(self.average, self.lane, fragment, delta))
 
     def average(self, lane: World, fragment: Fragment, delta: Tensor) -> tuple[Tensor, Tensor, int]:
         """Runs on the lane: returns the mean ``[1, d_f]`` of ``[L, d_f]``, whether all were finite, and the fragment's number."""
+        weighing = self._weighings[fragment.number]
+        if self.groups is not None:
+            delta = weighing.scaled(lane, delta, self.group_size)
+            weighing = EQUAL
         if not self._means:
             if self.groups is None:
-                mean = lane.mean(delta)
+                mean = weighing.mean(lane, delta)
             else:
                 mean = self.groups.mean_of_shards(delta) if self.sharded else self.groups.mean(delta)
             finite = torch.linalg.vector_norm(mean, float("inf")).isfinite()  # isfinite() alone would copy all entries
             return mean, finite, fragment.number
         compressed = self._means[fragment.number]
         units, whole = compressed.layout.units, torch.zeros_like(delta[:1], dtype=self.dtype)
-        _, finite = compressed.compress(lane, units, [unit.flat(delta) for unit in units], into=whole)
+        vectors = [unit.flat(delta) for unit in units]
+        _, finite = compressed.compress(self._between or lane, units, vectors, into=whole, weighing=weighing)
         return whole, finite, fragment.number
 
     def take(self, fragment: Fragment) -> Tensor | None:
@@ -271,8 +249,8 @@ class LocalUpdates(InRounds):
     def finish(self) -> Tensor:
         """Lands pending exchanges, closes open rounds, and returns the anchor. Training cannot continue afterwards."""
         if self.steps > 0:
-            for fragment in self.fragments:
-                self.drain(fragment, self._since_close(fragment, self.steps))
+            for fragment, age in zip(self.fragments, self.timetable.ages(self.steps), strict=True):
+                self.drain(fragment, age)
         return self.evaluation()
 
     @property
@@ -339,8 +317,10 @@ class LocalUpdates(InRounds):
         share = self.share_of_ddp(sent, shards=self.group_size if self.sharded else 1)
         how = "waited for" if self.delay == 0 else f"landing {self.delay} local steps later"
         inside = f"gradients inside groups of {self.group_size} in every step; " if self.group_size > 1 else ""
-        between = f"{inside}every {self.period} local steps, {compressed}{how}"
-        return f"{between}: {sent:,} bytes per round and worker{share}"
+        parts = f"{len(self.fragments)} fragments in turn, each " if len(self.fragments) > 1 else ""
+        between = f"{inside}{parts}every {self.period} local steps, {compressed}{how}"
+        sender = "group" if self._means and self.groups is not None and not self.sharded else "worker"
+        return f"{between}: {sent:,} bytes per round and {sender}{share}"
 
 
 class LocalUpdatesConfig(CompressedMeanConfig, StrategyConfig):
@@ -385,8 +365,6 @@ class LocalUpdatesConfig(CompressedMeanConfig, StrategyConfig):
             raise ValueError(f"inner=fsdp averages gradients inside groups only: warmup_steps={self.warmup_steps} must be 0")
         if self.find_unused_parameters and not (self.warmup_steps or (self.group_size > 1 and self.inner != "fsdp")):
             raise ValueError("find_unused_parameters=true is for gradients that DDP averages, in warmup_steps or in groups")
-        if self.group_size > 1 and self.compresses:
-            raise ValueError("groups cannot compress deltas yet: set compressor=identity and reducer=auto, or group_size=1")
 
     def check_world(self, world_size: int) -> None:
         check_division(world_size, self.group_size)

@@ -40,6 +40,11 @@ class OuterStep:
     clip: float | None = None
     isotropic: bool = False  # applied by the caller, which knows the matrices
 
+    @property
+    def description(self) -> str:
+        momentum = f", outer_momentum {self.momentum:.3g}" if self.momentum else ""
+        return f"outer_lr {self.lr:.3g}{momentum}" + (", isotropic" if self.isotropic else "")
+
     def step_(self, anchor: Tensor, momentum: Tensor, delta: Tensor) -> Tensor:
         """Updates an anchor and its momentum in place; overwrites ``delta [R, d]``, and returns the direction that was taken."""
         direction = delta

@@ -9,6 +9,8 @@ So a worker takes back its own delta, and keeps what it has learned since. Nothi
 taken from the new anchor. The decayed error feedback is SparseLoCo's (arXiv 2508.15706), the landing LOSCAR-SGD's (arXiv
 2605.20866).
 
+In fragments, each part of the model has such rounds of its own, and they close in turn (as in Streaming DiLoCo, arXiv 2501.18512).
+
 Uncompressed, with α = 1 and a whole round of delay, this is CoCoD-SGD (arXiv 1906.12043).
 
 In 16 bits, small steps move only a few weights, by whole units of their last bit. Signs need several rounds for such a delta, and
@@ -19,10 +21,11 @@ and takes noise of its own small batches out of its steps. The mean of Muon's st
 the number of workers. Neither rule is from a paper: `docs/explanations/local_updates.md` has the measurements.
 """
 
-from typing import Annotated, ClassVar, Literal
+from math import prod
+from typing import Annotated, Any, ClassVar, Literal
 
 import torch
-from pydantic import Field
+from pydantic import Field, model_validator
 from torch import Tensor
 from torch.optim import Optimizer
 
@@ -31,9 +34,12 @@ from disttrain.compression.base import pieces
 from disttrain.optim import Muon
 from disttrain.parameters import Layout, Unit
 from disttrain.strategies.base import strategies
-from disttrain.strategies.local_updates.engine import Fragment, Landing, LocalUpdates, LocalUpdatesConfig
+from disttrain.strategies.local_updates import defaults
+from disttrain.strategies.local_updates.engine import Landing, LocalUpdates, LocalUpdatesConfig
+from disttrain.strategies.local_updates.fragments import Fragment, equal_fragments
+from disttrain.strategies.local_updates.offload import is_short_of_memory
 from disttrain.strategies.local_updates.outer import OuterStep, isotropic
-from disttrain.worlds.world import World
+from disttrain.worlds.world import CPU, World
 
 DECAYING = EF14(decay=0.95)
 LAST_EXCHANGES, LAST_EXCHANGES_IN_16_BITS = 3, 8
@@ -42,28 +48,34 @@ NEGLIGIBLE = 0.05
 """These exchanges stop when a mean's largest entry is below this share of the largest in the whole run."""
 MOST_MISSES = 2
 """A worker whose delta is left out of a round sends it with the next. After more rounds in a row, it drops it as too old."""
-PULL = 0.8
-GROWTH, MOST_OUTER_LR = 0.35, 2.0
-"""With a pull, n workers have the outer learning rate n^0.35, up to the limit beyond which it can diverge."""
 
 
 class ThinLink(LocalUpdates):
     temporary_copies = 2.0
+    may_retime = False
+    """Whether :meth:`retime` may be called; set it before :meth:`begin`."""
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         self._in_16_bits = self.weights_have_16_bits or x.element_size() == 2
         if self._in_16_bits and self.config.feedback == DECAYING:
             self.config = self.config.model_copy(update={"feedback": EF14()})
+        offload = is_short_of_memory(x) if self.config.offload is None else self.config.offload
+        self.home = CPU if offload and x.device != CPU else None
+        self._senders = torch.full((1, self.num_fragments), world.size // self.group_size, dtype=torch.float64)
+        self._muons: list[tuple[Muon, dict[Tensor, tuple[int, Unit]]]] = []  # with each parameter's row and place in x
+        self._pull = 0.0
+        self._ends = False  # whether exchanges are no rounds any more, and get a plain mean
+        self._fit_outer(0)
         super().begin(x, layout, world, seed)
         # D, while it is on its way. Few bits need no more than bfloat16: what it rounds off stays in x, for the next delta.
         coarse = x.dtype == torch.float32 and isinstance(self.config.compressor, ScaledSign | LowBit)
-        self.sent = torch.zeros_like(x, dtype=torch.bfloat16 if coarse and self.delay else self.dtype)
-        self._muons: list[tuple[Muon, dict[Tensor, tuple[int, Unit]]]] = []  # with each parameter's row and place in x
-        self._pull = 0.0
-        self._misses = 0
-        self._senders = torch.full((1, 1), world.size // self.group_size)  # of the last exchange; in an elastic run they vary
-        self._latest = torch.zeros(1, 1, device=x.device)  # the largest entry of the last mean
-        self._largest = torch.zeros(1, 1, device=x.device)  # and that of all means
+        self.sent = self.anchor.new_zeros(x.shape, dtype=torch.bfloat16 if coarse and self.delay else self.dtype)
+        self._misses = [0] * len(self.fragments)
+        self._latest = torch.zeros(1, 1, device=self.anchor.device)  # the largest entry of the last mean
+        self._largest = self._latest.new_zeros(1, len(self.fragments))  # and that of each fragment's means
+
+    def divide(self, layout: Layout) -> list[Fragment]:
+        return equal_fragments(layout, self.num_fragments, self.period)
 
     def follow(self, optimizer: Optimizer) -> None:
         if not isinstance(optimizer, Muon):
@@ -73,54 +85,88 @@ class ThinLink(LocalUpdates):
         elif self.config.momentum_pull != 0:
             parameters = (each for group in optimizer.param_groups for each in group["params"])
             self._muons.append((optimizer, self.layout.places(parameters, self.x)))
-            self._pull = self.config.momentum_pull or PULL
-            self._fit_outer_lr()
+            self._pull = self.config.momentum_pull or defaults.PULL
+            self._fit_outer(0)
 
-    def _fit_outer_lr(self) -> None:
-        """Fits the outer learning rate to the number of workers, unless the user has set an outer step."""
-        if self._pull and not (self.config.outer_lr or self.config.outer_momentum or self.config.isotropic):
-            self.outer = OuterStep(lr=min(int(self._senders) ** GROWTH, MOST_OUTER_LR))
+    def _fit_outer(self, number: int) -> None:
+        """Fits the outer step to the senders of a fragment's exchange, unless the user has set a part of it."""
+        config, senders = self.config, float(self._senders[0, number])
+        if self._ends:
+            self.outer = OuterStep()
+        elif config.outer_lr or config.outer_momentum or config.isotropic:
+            self.outer = config.outer
+        elif self.num_fragments == 1:
+            self.outer = defaults.for_whole_models(senders, bool(self._pull))
+        else:
+            self.outer = defaults.for_fragments(senders, bool(self._pull), self.period, self.total_steps)
+
+    def retime(self, period: int, delay: int, anew: bool = False) -> None:
+        """Changes the length of rounds and their delay. All workers must call it between the same two steps.
+
+        With ``anew``, all fragments' rounds begin at this step. Nothing may be in flight then.
+        """
+        assert self.may_retime, "otherwise checkpoints would lack the change"
+        if period < 1 or not 0 <= delay <= period:
+            raise ValueError(f"rounds of {period} steps cannot have a delay of {delay}")
+        self.timetable.change(max(0, self.steps), period, delay, anew)
+        self._fit_outer(0)
+
+    # --- a round -----------------------------------------------------------------------------------------------------
 
     def close(self, fragment: Fragment) -> None:
-        if self.delay == self.period:
-            self.land(fragment)
-        torch.sub(self.anchor.to(self.x.dtype).to(self.dtype), self.x, out=self.sent)  # as delta(), in the memory that is there
-        self.post(fragment, self.sent)
+        self.land(fragment)  # if its delay is a whole round
+        anchor, x, sent = map(fragment.of, (self.anchor, self.x, self.sent))  # views, for our fragments are contiguous
+        for piece in pieces(sent, fragment.layout.d):  # as delta(), in the memory that is there
+            torch.sub(anchor[:, piece].to(x.dtype).to(self.dtype), x[:, piece].to(sent.device), out=sent[:, piece])
+        self.post(fragment, sent)
         if self.delay == 0:
             self.land(fragment)
-            if not self._misses:
-                self.x.copy_(self.anchor)
+            if not self._misses[fragment.number]:
+                x.copy_(anchor)
 
     def average(self, lane: World, fragment: Fragment, delta: Tensor) -> tuple[Tensor, Tensor, int]:
         averaged = super().average(lane, fragment, delta)
-        self._senders.fill_(lane.size // self.group_size)  # only now does an elastic run know them
+        senders = self._weighings[fragment.number].effective_number(lane.size // self.group_size)
+        self._senders[0, fragment.number] = senders  # only now does an elastic run know them
         return averaged
 
     def note_arrival(self, fragment: Fragment, left_out: bool) -> None:
         """A worker that was left out takes back nothing, so its work is part of its next delta."""
-        self._misses = self._misses + 1 if left_out else 0
+        misses = self._misses[fragment.number] = self._misses[fragment.number] + 1 if left_out else 0
         if left_out:
-            self.sent.zero_()
-        if self._misses > MOST_MISSES:
-            self.x.copy_(self.anchor)
+            fragment.of(self.sent).zero_()
+        if misses > MOST_MISSES:
+            fragment.of(self.x).copy_(fragment.of(self.anchor))
 
     def apply(self, fragment: Fragment, mean: Tensor) -> Tensor:
         low, high = mean.aminmax()  # a norm might round differently on another host, and drain() would hang
         self._latest.copy_(torch.maximum(-low, high))
-        self._largest.clamp_(min=self._latest)
-        self._fit_outer_lr()
-        for muon, places in self._muons if self._pull else ():
-            own, (common,) = self.sent.unbind(), mean
-            deltas = {parameter: (unit.of(own[row]), unit.of(common)) for parameter, (row, unit) in places.items()}
-            stepped = {parameter: both for parameter, both in deltas.items() if muon.state.get(parameter)}
-            muon.pull_momentum(stepped, self._pull)
-        for unit in fragment.units:
+        self._largest[:, fragment.number].clamp_(min=self._latest[0])
+        self._fit_outer(fragment.number)
+        if not self._ends:
+            self._pull_momenta(fragment, mean)
+        for unit in fragment.layout.units:
             if self.outer.isotropic and len(unit.shape) == 2:
-                unit.of(mean).copy_(isotropic(unit.of(mean)))
+                unit.of(mean).copy_(isotropic(unit.of(mean).to(self.x.device)))
         direction = super().apply(fragment, mean)
-        for piece in pieces(self.x, self.layout.d):  # all at once would need another copy of the model
-            self.x[:, piece].add_(self.sent[:, piece].to(self.dtype, copy=True).sub_(direction[:, piece], alpha=self.outer.lr))
+        x, sent = fragment.of(self.x), fragment.of(self.sent)
+        for piece in pieces(sent, fragment.layout.d):  # all at once would need another copy of the model
+            shift = sent[:, piece].to(self.dtype, copy=True).sub_(direction[:, piece], alpha=self.outer.lr)
+            x[:, piece].add_(shift.to(x.device))
         return direction
+
+    def _pull_momenta(self, fragment: Fragment, mean: Tensor) -> None:
+        here = {unit.name: (unit, inside) for unit, inside in zip(fragment.units, fragment.layout.units, strict=True)}
+        for muon, places in self._muons:
+            deltas, first_rows = {}, {}
+            for parameter, (row, whole) in places.items():
+                if whole.name in here and muon.state.get(parameter):
+                    unit, inside = here[whole.name]
+                    deltas[parameter] = unit.of(self.sent[row]), inside.of(mean[0])
+                    first_rows[parameter] = (unit.offset - whole.offset) // max(1, prod(whole.shape[1:]))
+            muon.pull_momentum(deltas, self._pull, first_rows)
+
+    # --- the end -----------------------------------------------------------------------------------------------------
 
     def drain(self, fragment: Fragment, steps: int) -> None:
         """Lands what is pending and closes the open round. Further exchanges send what its compression has left out.
@@ -128,20 +174,23 @@ class ThinLink(LocalUpdates):
         If errors fade, the anchor moves to about the mean of the workers' models, without an outer step. Old errors are dropped,
         because workers have made up for them. A pending exchange moves only the anchor: no step is left to make up for its error.
         """
-        if self._means and getattr(self.config.feedback, "decay", 1) < 1:
-            self.outer, self._pull = OuterStep(), 0.0
+        compressed = self._means[fragment.number] if self._means else None
+        fades = self._ends = compressed is not None and getattr(self.config.feedback, "decay", 1) < 1
+        if compressed is not None and fades:
             if (mean := self.take(fragment)) is not None:
-                self.anchor.sub_(mean)
-            self._means[0].forget_errors()
+                fragment.of(self.anchor).sub_(mean)
+            compressed.forget_errors()
         self.land(fragment)
         most = LAST_EXCHANGES_IN_16_BITS if self._in_16_bits else LAST_EXCHANGES
-        for _ in range(most if self._means else min(steps, 1)):
+        for _ in range(min(steps, 1) if compressed is None else most):
             self.close(fragment)
             self.land(fragment)
-            self.outer, self._pull = OuterStep(), 0.0  # further exchanges are no rounds, and get a plain mean
-            for compressed in self._means:
+            self._ends = True
+            if compressed is not None and compressed.holds_errors:
                 compressed.holds_errors = False
-            if self._latest <= NEGLIGIBLE * self._largest:
+                if not fades and steps == 0:
+                    continue  # nothing has changed since the last round, so all errors were held back
+            if not self.sharded and self._latest <= NEGLIGIBLE * self._largest[:, fragment.number]:  # shards would disagree
                 break
 
     def restart(self, origin: Tensor) -> None:
@@ -150,11 +199,16 @@ class ThinLink(LocalUpdates):
 
     @property
     def description(self) -> str:
-        pull = f"; momentum_pull {self._pull:g}, outer_lr {self.outer.lr:.3g}" if self._pull else ""
-        kept = (
-            "; errors do not decay, for the weights have 16 bits" if self._in_16_bits and self.config.feedback == EF14() else ""
-        )
-        return super().description + pull + (kept if self._means else "")
+        notes = [super().description]
+        chosen = [f"momentum_pull {self._pull:g}"] if self._pull else []
+        if self._pull or self.num_fragments > 1:
+            notes.append(", ".join([*chosen, self.outer.description]))
+        if self._means and self._in_16_bits and self.config.feedback == EF14():
+            notes.append("errors do not decay, for the weights have 16 bits")
+        if self.home is not None:
+            why = "" if self.config.offload else ", for the GPU would be short of it"
+            notes.append(f"its state is in the host's memory{why}")
+        return "; ".join(notes)
 
     @property
     def warning(self) -> str:
@@ -164,7 +218,9 @@ class ThinLink(LocalUpdates):
     @property
     def shared(self) -> dict[str, Tensor]:
         largest = {"largest": self._largest} if self._means else {}
-        return super().shared | largest | ({"senders": self._senders} if self._muons else {})
+        senders = {"senders": self._senders} if self._muons or self.num_fragments > 1 else {}
+        timetable = {"timetable": self.timetable.state} if self.may_retime else {}
+        return super().shared | largest | senders | timetable
 
     @property
     def local(self) -> dict[str, Tensor]:
@@ -180,12 +236,15 @@ class ThinLinkConfig(LocalUpdatesConfig):
     runs: ClassVar = ThinLink
     period: int = Field(8, ge=1)
     """Local steps in a round. More of them send fewer bytes, and cost more in loss."""
+    fragments: int = Field(1, ge=1)
+    """Parts of about equal size that are exchanged in turn. The link is then busy all the time, and each part lands soon. Take 8
+    if an exchange needs more than a few steps."""
     compressor: Compressor = ScaledSign()
     feedback: Feedback = DECAYING
     """What happens to the part of a delta that compression leaves out. With weights in 16 bits, the default's decay is 1."""
     delay: int = Field(2, ge=0)
     """Local steps that an exchange may take, up to a whole round. Workers wait if it takes longer. Fewer are a little better for
-    the loss. With a whole round, the momentum pull gains nothing."""
+    the loss. With a whole round, the momentum pull gains nothing. With fragments, the default is period ÷ fragments."""
     momentum_pull: Annotated[float, Field(ge=0, le=1)] | None = None
     """For Muon: the share of the way by which each worker moves its momentum towards the mean of all, when an exchange lands. It
     sends nothing more. null: 0.8 with disttrain's Muon, and none with other optimizers. 0 also changes the default of
@@ -197,6 +256,18 @@ class ThinLinkConfig(LocalUpdatesConfig):
     """Nesterov momentum for the mean deltas. It needs 4 bytes per parameter."""
     isotropic: bool = False
     """Make the singular values of each matrix's mean delta equal (IsoLoCo, arXiv 2607.03011). See configs/isoloco.yaml."""
+    offload: bool | None = None
+    """Keep the anchor and all other state in the host's memory, and compress there. It saves 14 bytes of GPU memory for each
+    parameter. null: if the GPU would be short of memory."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _delay_of_fragments(cls, given: Any) -> Any:
+        if not isinstance(given, dict) or "delay" in given:
+            return given
+        period, fragments = given.get("period", cls.model_fields["period"].default), given.get("fragments")
+        are_valid = type(period) is int and type(fragments) is int and period > 0
+        return given | {"delay": -(-period // fragments)} if are_valid and fragments > 1 else given  # type: ignore[operator]
 
     @property
     def outer(self) -> OuterStep:
@@ -204,7 +275,7 @@ class ThinLinkConfig(LocalUpdatesConfig):
 
     @property
     def landing(self) -> Landing:
-        return Landing(self.delay)
+        return Landing(self.delay, self.fragments)
 
     @property
     def mean_compressor(self) -> Compressor:
@@ -215,5 +286,7 @@ class ThinLinkConfig(LocalUpdatesConfig):
         super().check_settings()
         if self.delay > self.period:
             raise ValueError(f"delay={self.delay} must be at most period={self.period}: one exchange is on its way at a time")
+        if self.fragments > 1 and self.inner == "fsdp":
+            raise ValueError(f"inner=fsdp exchanges all shards at once: fragments={self.fragments} must be 1, or take zero1")
         if self.isotropic and self.inner == "fsdp":
             raise ValueError("isotropic=true needs whole matrices, and inner=fsdp has shards: take inner=zero1")

@@ -10,7 +10,7 @@ from hypothesis import given, settings, strategies as st
 from disttrain.compression import Int8
 from disttrain.parameters import Layout, Unit
 from disttrain.strategies import LocalSGDConfig, StreamingDiLoCoConfig
-from disttrain.strategies.local_updates.engine import fragments_of, layers_of
+from disttrain.strategies.local_updates.fragments import fragments_of, layers_of
 from disttrain.worlds import StackedWorld
 from tests.strategies.local_updates.drive import begun, layout_of, local_step, quadratic, recorded, run, start
 

@@ -32,6 +32,7 @@ COMPRESSED = {
     ),
     "thin_link, isotropic": ThinLinkConfig(period=4, compressor=LowBit(), isotropic=True, outer_lr=1.8, outer_momentum=0.5),
     "thin_link": ThinLinkConfig(period=4, delay=3),
+    "thin_link, fragments": ThinLinkConfig(period=6, fragments=6, delay=2),
     "thin_link, a round late": ThinLinkConfig(period=3, delay=3),
     "overlap, estimates": OverlapLocalSGDConfig(period=3, compressor=Int8(), feedback=EF21(), reducer="two_phase"),
 }

@@ -22,6 +22,7 @@ TELLING = (
     "streaming",
     "thin_link",
     "thin_link, isotropic",
+    "thin_link, fragments",
     "co2, warmed up",
     "streaming, drawn nibbles",
     "overlap, estimates",

@@ -1,0 +1,117 @@
+"""Fragments are parts of the parameters whose rounds close at steps of their own, so that their exchanges take turns."""
+
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import pairwise
+from math import prod
+
+import torch
+from torch import Tensor
+
+from disttrain.parameters import Layout, Unit
+
+LEEWAY = 1 / 16
+"""The share of a fragment's size by which a cut moves to keep a parameter whole."""
+
+
+@dataclass(frozen=True)
+class Fragment:
+    number: int
+    units: tuple[Unit, ...]  # whole parameters, or some of their rows
+    ranges: tuple[slice, ...]  # the units' places in the flat vector, with neighbours joined
+    lead: int  # local steps by which its rounds close earlier than those of fragment 0
+
+    def of(self, x: Tensor) -> Tensor:
+        """Returns this part of vectors ``[R, d]``: a view if it is contiguous, otherwise a copy."""
+        parts = [x[:, each] for each in self.ranges]
+        return parts[0] if len(parts) == 1 else torch.cat(parts, dim=1)
+
+    def put(self, x: Tensor, part: Tensor) -> None:
+        for each, piece in zip(self.ranges, part.split([each.stop - each.start for each in self.ranges], dim=1), strict=True):
+            x[:, each] = piece.to(x.dtype)
+
+    @cached_property
+    def layout(self) -> Layout:
+        moved, place = [], 0
+        for each in self.ranges:
+            inside = (unit for unit in self.units if each.start <= unit.offset < each.stop)
+            moved += [Unit(unit.name, unit.shape, unit.offset - each.start + place) for unit in inside]
+            place += each.stop - each.start
+        return Layout(tuple(moved), place)
+
+
+def layers_of(layout: Layout) -> dict[str, list[Unit]]:
+    """Groups parameters into layers by the part of their names up to the first number (``blocks.3``), or up to the first dot."""
+    layers: dict[str, list[Unit]] = {}
+    for unit in layout.units:
+        numbered = re.match(r"(?:.*?\.)??\d+(?=\.|$)", unit.name)
+        layers.setdefault(numbered[0] if numbered else unit.name.split(".")[0], []).append(unit)
+    return layers
+
+
+def fragments_of(layout: Layout, number: int, period: int) -> list[Fragment]:
+    """Divides the layers into fragments, and spreads the fragments' exchanges evenly over a round.
+
+    Layers are dealt out in turn, so that every fragment has layers of all depths ("strided", arXiv 2501.18512).
+    """
+    if number == 1:
+        return [Fragment(0, layout.units, (slice(0, layout.d),), 0)]
+    named = layers_of(layout)
+    if number > len(named):
+        raise ValueError(f"strategy.fragments={number} exceeds the model's {len(named)} layers ({', '.join(named)})")
+    ends = dict(zip(layout.units, [unit.offset for unit in layout.units[1:]] + [layout.d], strict=True))
+    layers, fragments = list(named.values()), []
+    for index in range(number):
+        units = tuple(unit for layer in layers[index::number] for unit in layer)
+        ranges = _joined([slice(unit.offset, ends[unit]) for unit in units])
+        fragments.append(Fragment(index, units, ranges, index * period // number))
+    return fragments
+
+
+def equal_fragments(layout: Layout, number: int, period: int) -> list[Fragment]:
+    """Cuts the vector into at most ``number`` contiguous fragments of about equal size, and spreads them over a round.
+
+    A cut lies between two parameters if such a place is near, and otherwise between two rows of one, as in a large embedding.
+    """
+    cuts = {_cut_near(layout, index * layout.d // number, LEEWAY * layout.d / number) for index in range(1, number)}
+    ranges = [slice(start, stop) for start, stop in pairwise(sorted({0, *cuts, layout.d}))]
+    if len(ranges) < 2:
+        return fragments_of(layout, 1, period)
+    return [
+        Fragment(index, tuple(_units_in(layout, each)), (each,), index * period // len(ranges))
+        for index, each in enumerate(ranges)
+    ]
+
+
+def _cut_near(layout: Layout, place: int, leeway: float) -> int:
+    units = [unit for unit in layout.units if unit.numel]
+    between = min([*(unit.offset for unit in units), layout.d], key=lambda each: abs(each - place))
+    unit = next((unit for unit in units if unit.offset <= place < unit.offset + unit.numel), None)
+    if unit is None or abs(between - place) <= leeway:
+        return between
+    row = prod(unit.shape[1:])
+    inside = round((place - unit.offset) / row) * row
+    return unit.offset + inside if inside < unit.numel else between
+
+
+def _units_in(layout: Layout, entries: slice) -> Iterator[Unit]:
+    for unit in layout.units:
+        start, stop = max(unit.offset, entries.start), min(unit.offset + unit.numel, entries.stop)
+        if start < stop:
+            yield unit if stop - start == unit.numel else Unit(unit.name, _shape_of(stop - start, unit), start)
+
+
+def _shape_of(numel: int, unit: Unit) -> tuple[int, ...]:
+    return numel // prod(unit.shape[1:]), *unit.shape[1:]
+
+
+def _joined(ranges: Sequence[slice]) -> tuple[slice, ...]:
+    joined: list[slice] = []
+    for each in sorted(ranges, key=lambda each: each.start):
+        if joined and joined[-1].stop == each.start:
+            joined[-1] = slice(joined[-1].start, each.stop)
+        else:
+            joined.append(each)
+    return tuple(joined)

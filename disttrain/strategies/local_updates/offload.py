@@ -1,0 +1,20 @@
+"""Decides whether a strategy's state lives in the host's memory, because the GPU would be short of it."""
+
+import torch
+from torch import Tensor
+
+TRAINING_BYTES = 12
+"""Bytes for each parameter that training allocates after the strategy has begun: gradients and AdamW's two moments."""
+STATE_BYTES = 14
+"""Bytes for each parameter of the anchor, the errors, the delta in flight and the mean."""
+MOST_SHARE = 1 / 3
+"""The share of the remaining memory that the state may take. Activations get the rest, for their size is not known yet."""
+
+
+def is_short_of_memory(x: Tensor) -> bool:
+    """Whether the device of the parameters ``x [L, d]`` should not hold the state."""
+    if x.device.type != "cuda":
+        return False
+    free, _ = torch.cuda.mem_get_info(x.device)
+    cached = torch.cuda.memory_reserved(x.device) - torch.cuda.memory_allocated(x.device)
+    return STATE_BYTES * x.numel() > MOST_SHARE * (free + cached - TRAINING_BYTES * x.numel())
