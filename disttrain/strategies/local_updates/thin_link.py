@@ -9,7 +9,7 @@ So a worker takes back its own delta, and keeps what it has learned since. Nothi
 taken from the new anchor. The decayed error feedback is SparseLoCo's (arXiv 2508.15706), the landing LOSCAR-SGD's (arXiv
 2605.20866).
 
-In fragments, each part of the model has such rounds of its own, and they close in turn (as in Streaming DiLoCo, arXiv 2501.18512).
+In fragments, each part of the model has such rounds of its own, and they close in turn (Streaming DiLoCo, arXiv 2501.18512).
 
 Uncompressed, with α = 1 and a whole round of delay, this is CoCoD-SGD (arXiv 1906.12043).
 
