@@ -48,14 +48,11 @@ class Strategy:
     work: Tensor | None = None
     """float64 ``[L]``: the samples or tokens behind each worker's present step, by which it counts in a mean; 0 for a step that
     it passes. None: workers count equally. The driver sets it before a step, and turns it on or off alike on all workers."""
-<<<<<<< ours
     gradient_weights: Tensor | None = None
     """float64 ``[L]``: the factor of each worker's gradient before gradients are averaged. Those that are averaged together have
     a mean of 1. None: all count equally. Whoever deals the data sets it before backward."""
-=======
     tell: Callable[[str], None] | None = None
     """Shows the user a choice that is made during the run. None: the logger does."""
->>>>>>> theirs
     loss_scale: Callable[[], float] | None = None
     """Returns the GradScaler's factor of this step's loss. A strategy that stores gradients must divide them by it."""
 
