@@ -50,7 +50,13 @@ def _checkpoint_of_0_2(parts: Stored, fresh: Fresh) -> Stored:
 def _checkpoint_of_0_3(parts: Stored, fresh: Fresh) -> Stored:
     shared = parts["shared"]
     config = config_in_checkpoint(shared["config"], 6, "the checkpoint's config")
-    return parts | {"shared": shared | {"config": legacy("settings").translated(config)}}
+    return parts | {"shared": _senders_by_weight(shared, None) | {"config": legacy("settings").translated(config)}}
+
+
+def _senders_by_weight(state: Stored, fresh: Fresh) -> Stored:
+    """thin_link counted the senders of an exchange. Now they have weights, and their effective number is no integer."""
+    strategy = state.get("strategy", {})
+    return state | {"strategy": strategy | {"senders": strategy["senders"].double()}} if "senders" in strategy else state
 
 
 def _config_of_0_2(tree: Stored, fresh: Fresh) -> Stored:
@@ -79,7 +85,7 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (CONFIG, 2): (3, _config_of_0_2),
     (CONFIG, 3): (4, _unchanged),
     (ATTACH_STATE, 1): (2, _unchanged),
-    (ATTACH_STATE, 2): (3, _unchanged),
+    (ATTACH_STATE, 2): (3, _senders_by_weight),
     (TOKENS, 1): (2, _unchanged),
     (PREPARATION, 1): (2, _inputs_by_path),
 }
