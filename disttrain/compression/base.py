@@ -7,9 +7,8 @@ all of the input was finite: a quantizer would hide a NaN, and with it a worker 
 An entry that is exactly zero decodes to exactly zero, so weights that no worker changes stay as they are.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from math import prod
 from typing import ClassVar, Literal
 
 import numpy as np
@@ -17,6 +16,7 @@ import torch
 from torch import Tensor
 
 from disttrain.component import ComponentConfig, Registry
+from disttrain.compression.passes import pieces as pieces
 
 
 @dataclass(frozen=True)
@@ -91,10 +91,6 @@ class Compressor(ComponentConfig):
 compressors = Registry(Compressor, "compressor")
 
 
-PIECES = {"cpu": 2**20}
-"""Entries of a piece, of all rows together: four megabytes in float32."""
-OTHER_PIECES = 2**25
-"""The same for other devices, where only the temporaries' size matters."""
 HEADER_BYTES = 1
 
 
@@ -143,7 +139,7 @@ def packed_bytes(n: int, bits: int) -> int:
 
 def pack(x: Tensor, bits: int) -> Tensor:
     """Packs integers ``[..., n]`` in [0, 2^bits) into uint8 ``[..., packed_bytes(n, bits)]``, the first in the lowest bits."""
-    x = x.to(torch.uint8)
+    x = x.view(torch.uint8) if x.dtype == torch.bool else x.to(torch.uint8)
     if bits == 8:
         return x
     if bits == 1 and x.device.type == "cpu":  # numpy's is twenty times as fast
@@ -163,14 +159,6 @@ def unpack(packed: Tensor, n: int, bits: int) -> Tensor:
         return torch.from_numpy(np.unpackbits(packed.numpy(), axis=-1, count=n, bitorder="little"))
     parts = [(packed >> (bits * place)) & (2**bits - 1) for place in range(8 // bits)]
     return torch.stack(parts, dim=-1).flatten(-2)[..., :n]
-
-
-def pieces(x: Tensor, d: int, block: int = 1) -> Iterator[slice]:
-    """Cuts ``d`` entries for each row of ``x [..., any]`` between blocks, and between whole bytes of packed integers."""
-    unit, entries = 8 * block, PIECES.get(x.device.type, OTHER_PIECES) // max(1, prod(x.shape[:-1]))
-    step = max(1, entries // unit) * unit
-    for start in range(0, max(1, d), step):  # a vector without entries has one empty piece
-        yield slice(start, min(d, start + step))
 
 
 DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16, "fp32": torch.float32, "fp64": torch.float64}

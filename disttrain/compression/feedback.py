@@ -17,6 +17,7 @@ from torch import Tensor
 
 from disttrain.component import ComponentConfig, Registry
 from disttrain.compression.base import Compressor, Contraction
+from disttrain.compression.passes import in_pieces
 from disttrain.compression.quantize import LowBit
 
 State = Mapping[str, Tensor]
@@ -103,7 +104,8 @@ class EF14(Feedback):
         new["error"].zero_()
 
     def propose(self, g: Tensor, old: State, new: State) -> Tensor:
-        return torch.add(g, old["error"], alpha=self.decay, out=new["error"])
+        in_pieces(lambda out, g, error: torch.add(g, error, alpha=self.decay, out=out), new["error"], g, old["error"])
+        return new["error"]
 
     def commit(self, exchanged: Exchanged, old: State, new: State) -> Tensor:
         exchanged.add_own_(new["error"], scale=-1.0)

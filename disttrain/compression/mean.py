@@ -23,10 +23,11 @@ from disttrain import random
 from disttrain.component import Config
 from disttrain.compression.base import Compressor
 from disttrain.compression.feedback import EF14, Exchanged, Feedback, NoFeedback
+from disttrain.compression.passes import fill_, fresh_zeros, in_pieces, is_at_least, is_zero
 from disttrain.compression.power_sgd import PowerSGD
 from disttrain.compression.quantize import Int8
 from disttrain.compression.reducers import SERVER_ERROR, AllReduce, Exchange, Gather, Proposal, TwoPhase, cut, part_of
-from disttrain.compression.zeros import at_rest, may_have_zeros
+from disttrain.compression.zeros import at_rest
 from disttrain.parameters import Layout, Unit
 from disttrain.worlds.weighing import EQUAL, Weighing, times
 from disttrain.worlds.world import World
@@ -214,10 +215,9 @@ class CompressedMean:
             keys = torch.stack(own).to(x.device, non_blocking=True)
         place = None if into is None or len(units) > 1 else units[0].flat(into)[None]
         proposed = self.feedback.propose(x, old, new)
-        if self.holds_errors and may_have_zeros(x):
-            resting = at_rest(x, units[0].shape)
-            proposed.masked_fill_(resting & (proposed.abs() <= CHANGED), 0)  # this is the new error too
-            proposed = proposed.masked_fill(resting, 0)
+        if self.holds_errors and (resting := at_rest(x, units[0].shape)) is not None:
+            errors, proposed = proposed, fresh_zeros(proposed)
+            in_pieces(_hold_back_, errors, resting, proposed)
         return Proposal(units[0], proposed, old, new, keys, place)
 
     # --- states ------------------------------------------------------------------------------------------------------
@@ -237,7 +237,7 @@ class CompressedMean:
         A change that later steps happen to cancel is then not taken for a frozen entry, which would cost its block precision.
         """
         for unit in self.layout.units if self.holds_errors else ():
-            self.memory.of(unit)["error"].masked_fill_(unit.flat(x) != 0, CHANGED)
+            fill_(self.memory.of(unit)["error"], ~is_zero(unit.flat(x)), CHANGED)
 
     def forget_errors(self) -> None:
         """Drops all that this process's workers still owe, but not the knowledge of which entries they have changed."""
@@ -298,6 +298,12 @@ def alike(units: Sequence[Unit], vectors: Sequence[Tensor]) -> list[Group]:
 def stack(parts: Sequence[Tensor]) -> Tensor:
     """``torch.stack``, but a single part is not copied."""
     return parts[0][None] if len(parts) == 1 else torch.stack(list(parts))
+
+
+def _hold_back_(errors: Tensor, resting: Tensor, sent: Tensor) -> None:
+    """Copies the ``errors`` to ``sent`` without those that are ``resting``, which lose their mark :data:`CHANGED`."""
+    fill_(sent.copy_(errors), resting, 0.0)
+    fill_(errors, resting & is_at_least(errors.abs().neg_(), -CHANGED), 0.0)
 
 
 def _without_idle(result: Exchanged, x: Tensor, idle: Sequence[int]) -> Exchanged:

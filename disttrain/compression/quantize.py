@@ -1,7 +1,8 @@
 """Quantizers: they round every entry, to a shorter float or to a grid of integers with a scale for each block."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import ClassVar, Literal
 
 import torch
@@ -10,7 +11,7 @@ from pydantic import Field
 from torch import Tensor
 
 from disttrain import random
-from disttrain.compression import zeros
+from disttrain.compression import sign_tables, zeros
 from disttrain.compression.base import (
     HEADER_BYTES,
     Bound,
@@ -23,11 +24,11 @@ from disttrain.compression.base import (
     nan_unless_finite,
     pack,
     packed_bytes,
-    pieces,
     to_bytes,
     unpack,
     weighted_,
 )
+from disttrain.compression.passes import count, is_at_least, is_on_cpu, is_zero, may_be_any, pieces
 
 SCALE_BYTES = 4
 INT8_MAX = 127
@@ -93,10 +94,13 @@ class Blockwise(Compressor):
 
     def _decoded(self, payload: Tensor, d: int, piece: slice) -> Tensor:
         """The entries ``[..., piece]`` of :meth:`decode`, as a fresh tensor."""
-        blocks, m = self._blocks(piece), piece.stop - piece.start
+        return self.scaled(payload[..., self._bytes(d, piece)], self._steps(payload, piece), piece.stop - piece.start)
+
+    def _steps(self, payload: Tensor, piece: slice) -> Tensor:
+        """The scales ``[..., blocks]`` of a piece, divided by the levels; NaN where the input was not finite."""
+        blocks = self._blocks(piece)
         scales = payload[..., HEADER_BYTES + SCALE_BYTES * blocks.start : HEADER_BYTES + SCALE_BYTES * blocks.stop]
-        steps = nan_unless_finite(from_bytes(scales, torch.float32) / self.levels, payload)
-        return self.scaled(payload[..., self._bytes(d, piece)], steps, m)
+        return nan_unless_finite(from_bytes(scales, torch.float32) / self.levels, payload)
 
     def scaled(self, packed: Tensor, steps: Tensor, m: int) -> Tensor:
         """Packed integers times their blocks' ``steps [..., blocks]``: a fresh tensor ``[..., m]``."""
@@ -202,32 +206,55 @@ class OddLevels(Blockwise):
     def quantize(self, x: Tensor, keys: Tensor | None, start: int) -> tuple[Tensor, Tensor]:
         scales, integers = self.odd(x, start)
         if min(self.block, x.shape[-1]) > 1 and zeros.may_have_zeros(x):
-            blocks, lengths = self.blocks_of(x, start), self._lengths(x.shape[-1], x.device)
-            mixed = ((blocks != 0).sum(-1) < lengths) & (scales > 0) & scales.isfinite()
-            other_scales, others = zeros.coded(blocks, lengths, self.entry_bits)
-            scales = torch.where(mixed, other_scales, scales)
-            integers = _in_blocks(mixed, others, integers.to(torch.uint8))
+            scales, integers = self._with_zeros(self.blocks_of(x, start), scales.contiguous(), integers.to(torch.uint8))
         return scales, pack(integers, self.entry_bits)
+
+    def _with_zeros(self, blocks: Tensor, scales: Tensor, integers: Tensor) -> tuple[Tensor, Tensor]:
+        """Codes anew those ``blocks [..., n, width]`` that have zeros beside other entries."""
+        m, width = integers.shape[-1], blocks.shape[-1]
+        lengths = self._lengths(m, blocks.device)
+        mixed = (width - count(is_zero(blocks)) < lengths) & (scales > 0) & scales.isfinite()
+        integers = _in_blocks(integers, width)
+        _replace_(mixed, (scales, integers), partial(zeros.coded, bits=self.entry_bits), blocks, lengths.expand_as(mixed))
+        return scales, integers.flatten(-2)[..., :m]
 
     def expand(self, packed: Tensor, m: int) -> Tensor:
         return odd_integers(packed, m, self.entry_bits)
 
     def scaled(self, packed: Tensor, steps: Tensor, m: int) -> Tensor:
         values, width = super().scaled(packed, steps, m), min(self.block, m)
-        if width < 2 or not zeros.may_be_any(mixed := steps.signbit() & steps.isfinite()):
+        if width < 2 or not may_be_any(mixed := steps.signbit() & steps.isfinite()):
             return values
-        integers = F.pad(unpack(packed, m, self.entry_bits), (0, -m % width)).unflatten(-1, (-1, width))
-        return _in_blocks(mixed, zeros.decoded(steps, integers, self._lengths(m, packed.device), self.entry_bits), values)
+        values, integers = _in_blocks(values, width), _in_blocks(unpack(packed, m, self.entry_bits), width)
+        lengths = self._lengths(m, packed.device).expand_as(mixed)
+        _replace_(mixed, (values,), lambda *some: (zeros.decoded(*some, bits=self.entry_bits),), steps, integers, lengths)
+        return values.flatten(-2)[..., :m]
 
     def _lengths(self, m: int, device: torch.device) -> Tensor:
         """The number of entries in each block of m entries."""
         return (m - torch.arange(0, m, self.block, device=device)).clamp_(max=self.block)
 
 
-def _in_blocks(chosen: Tensor, blocks: Tensor, otherwise: Tensor) -> Tensor:
-    """Returns ``otherwise [..., m]`` with the entries of ``blocks [..., n, width]`` in those that are ``chosen [..., n]``."""
-    m = otherwise.shape[-1]
-    return torch.where(chosen[..., None].expand_as(blocks).flatten(-2)[..., :m], blocks.flatten(-2)[..., :m], otherwise)
+def _in_blocks(x: Tensor, width: int) -> Tensor:
+    """``[..., m]`` as ``[..., blocks, width]``, with zeros after the end."""
+    missing = -x.shape[-1] % width
+    blocks: Tensor = (F.pad(x, (0, missing)) if missing else x.contiguous()).unflatten(-1, (-1, width))
+    return blocks
+
+
+def _replace_(chosen: Tensor, outs: Sequence[Tensor], function: Callable[..., Sequence[Tensor]], *arguments: Tensor) -> None:
+    """Writes the results of ``function`` to the blocks of ``outs`` that are ``chosen [..., n]``. All begin with these axes.
+
+    A CPU computes only those blocks. A GPU computes all, because the host would have to wait to learn which they are.
+    """
+    outs = [each.view(-1, *each.shape[chosen.ndim :]) for each in outs]
+    inputs = [each.flatten(0, chosen.ndim - 1) for each in arguments]
+    if not is_on_cpu(chosen):
+        for out, result in zip(outs, function(*inputs), strict=True):
+            out.copy_(torch.where(chosen.reshape(-1, *[1] * (out.ndim - 1)), result, out))
+    elif len(places := chosen.flatten().nonzero()[:, 0]):
+        for out, result in zip(outs, function(*(each.index_select(0, places) for each in inputs)), strict=True):
+            out[places] = result
 
 
 @compressors.register
@@ -244,7 +271,36 @@ class ScaledSign(OddLevels):
 
     def odd(self, x: Tensor, start: int) -> tuple[Tensor, Tensor]:
         sums = self.blocks_of(x, start).abs().sum(-1)
-        return sums / self._lengths(x.shape[-1], x.device), x >= 0
+        return sums / self._lengths(x.shape[-1], x.device), is_at_least(x, 0)
+
+    def add_decoded_(self, out: Tensor, payload: Tensor, scale: float = 1.0) -> None:
+        if abs(scale) == 1 and self._has_tables_for(out):  # another scale would be rounded in another place
+            self._add_by_tables_(out, payload[..., None, :], [scale])
+        else:
+            super().add_decoded_(out, payload, scale)
+
+    def add_decoded_mean_(self, out: Tensor, payloads: Tensor, weights: Sequence[float] | None = None) -> None:
+        if self._has_tables_for(out):
+            self._add_by_tables_(out, payloads, weights)
+        else:
+            super().add_decoded_mean_(out, payloads, weights)
+
+    def _has_tables_for(self, out: Tensor) -> bool:
+        return is_on_cpu(out) and out.dtype == torch.float32 and self.block % 8 == 0 and out.shape[-1] >= self.block
+
+    def _add_by_tables_(self, out: Tensor, payloads: Tensor, weights: Sequence[float] | None) -> None:
+        """Like :meth:`add_decoded_mean_`, in two passes for each sender. A level times a size is exact, so the bits agree."""
+        d, end = out.shape[-1], out.shape[-1] // self.block * self.block
+        whole = slice(0, end)
+        packed, steps = payloads[..., self._bytes(d, whole)].unflatten(-1, (-1, self.block // 8)), self._steps(payloads, whole)
+        sums = out[..., whole].unflatten(-1, (-1, self.block))
+        for blocks in map(self._blocks, pieces(payloads, end, self.block)):
+            levels, sizes = sign_tables.factored(packed[..., blocks, :], steps[..., blocks])
+            some = sums[..., blocks, :]
+            for level, size in zip(levels.unbind(-3), weighted_(sizes, weights)[..., None].unbind(-3), strict=True):
+                some.addcmul_(level, size)
+        for row in weighted_(self._decoded(payloads, d, slice(end, d)), weights).unbind(-2) if end < d else ():
+            out[..., end:] += row
 
     def bound(self, d: int) -> Bound:
         """A block has δ = ‖x‖₁² / (d‖x‖₂²), which is 1 / block if a single entry is not zero.
@@ -279,7 +335,7 @@ class LowBit(OddLevels):
         odd = (2 * steps + 1) * present
         scales = largest[..., 0] * ((sizes * odd).sum(-1) / odd.square().sum(-1))
         steps = steps.flatten(-2)[..., : x.shape[-1]]
-        return scales, torch.where(x >= 0, half + steps, half - 1 - steps)
+        return scales, torch.where(is_at_least(x, 0), half + steps, half - 1 - steps)
 
     def bound(self, d: int) -> Bound:
         """At worst that of signs. Normally distributed entries have δ = 0.88 with two bits, and 0.99 with four."""

@@ -174,7 +174,7 @@ class AllReduce(Exchange):
         return [as_sent(mean, each) for mean, each in zip(all_reduced(world, own, weighing), own, strict=True)]
 
 
-def all_reduced(world: World, parts: Sequence[Tensor], weighing: Weighing) -> list[Tensor]:
+def all_reduced(world: World, parts: Sequence[Tensor], weighing: Weighing = EQUAL) -> list[Tensor]:
     """The means ``[c, 1, d]`` of parts ``[c, L, d]``, by one all-reduce."""
     return taken_apart(weighing.mean(world, as_message(parts)), parts)
 

@@ -16,6 +16,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from disttrain.compression.passes import all_along, count, is_at_least, is_on_cpu, is_zero, may_be_any
+
 SPACING = {2: 1.224, 4: 0.3534}
 """By bits, the distance between 3 or 15 levels that round a standard normal variable with the least squared error."""
 OFFSETS = 3
@@ -26,13 +28,8 @@ LEAST_SHARE = 1 / 32
 """Scattered zeros that are a smaller share of a parameter may be changes that have cancelled by chance."""
 
 
-def may_be_any(condition: Tensor) -> bool:
-    """Whether any entry is true. On a GPU the answer is yes without looking, because the host would have to wait."""
-    return condition.device.type != "cpu" or bool(condition.any())
-
-
 def may_have_zeros(x: Tensor) -> bool:
-    return x.numel() > 0 and may_be_any(~(x.abs().amin() > 0))  # NaN hides zeros, so it counts as one
+    return x.numel() > 0 and (not is_on_cpu(x) or may_be_any(is_zero(x)))
 
 
 def coded(blocks: Tensor, lengths: Tensor, bits: int) -> tuple[Tensor, Tensor]:
@@ -45,9 +42,10 @@ def coded(blocks: Tensor, lengths: Tensor, bits: int) -> tuple[Tensor, Tensor]:
         return -scales, (integers + 2 ** (bits - 1)).to(torch.uint8)
     half, offsets = _stronger_half(blocks, lengths)
     scales, integers = _rounded(half, 2)
-    pairs = torch.stack([integers != 0, integers > 0], dim=-1).flatten(-2)
+    moves, is_positive = (each.to(torch.int16) for each in (~is_zero(integers), is_at_least(integers, 1)))
+    pairs = moves.add_(is_positive, alpha=256).view(torch.uint8)  # the lower byte comes first; torch.stack is slow
     marked = (-scales).view(torch.int32) & ~OFFSET_BITS | offsets.to(torch.int32)
-    return marked.view(torch.float32), F.pad(pairs.to(torch.uint8), (0, blocks.shape[-1] % 2))
+    return marked.view(torch.float32), F.pad(pairs, (0, blocks.shape[-1] % 2))
 
 
 def decoded(scales: Tensor, integers: Tensor, lengths: Tensor, bits: int) -> Tensor:
@@ -65,12 +63,14 @@ def decoded(scales: Tensor, integers: Tensor, lengths: Tensor, bits: int) -> Ten
 def _stronger_half(blocks: Tensor, lengths: Tensor) -> tuple[Tensor, Tensor]:
     """Returns every second entry of each block, ``[..., blocks, width // 2]``, and the place of the first."""
     width = blocks.shape[-1]
-    padded = F.pad(blocks, (0, 1))
-    halves = torch.stack([padded[..., offset::2][..., : width // 2] for offset in range(OFFSETS)], dim=-2)
-    halves *= _has_room(lengths, width)[:, None]
+    evens, odds = (blocks[..., offset::2].contiguous() for offset in range(2))
+    halves = torch.stack([each[..., : width // 2] for each in (evens, odds, F.pad(evens[..., 1:], (0, 1)))], dim=-2)
+    if may_be_any(lengths < width):
+        halves *= _has_room(lengths, width)[:, None]
     largest = blocks.abs().amax(-1).clamp_min(TINY)[..., None, None]  # squares of 1e30 overflow
     offsets = (halves / largest).square_().sum(-1).argmax(-1)
-    return halves.take_along_dim(offsets[..., None, None], dim=-2)[..., 0, :], offsets
+    chosen = offsets.flatten() + torch.arange(0, OFFSETS * offsets.numel(), OFFSETS, device=blocks.device)
+    return halves.flatten(0, -2).index_select(0, chosen).view(*offsets.shape, width // 2), offsets
 
 
 def _has_room(lengths: Tensor, width: int) -> Tensor:
@@ -82,17 +82,22 @@ def _rounded(blocks: Tensor, bits: int) -> tuple[Tensor, Tensor]:
     """Rounds to integers, spaced for the entries that are not zero. Returns the scales that fit them best, and the integers."""
     largest, most = blocks.abs().amax(-1, keepdim=True).clamp_min(TINY), 2 ** (bits - 1) - 1
     relative = blocks / largest
-    moving = (blocks != 0).sum(-1, keepdim=True)
+    moving = count(~is_zero(blocks))[..., None]
     spacing = SPACING[bits] * (relative.square().sum(-1, keepdim=True) / moving).sqrt()
     integers = (relative / spacing).nan_to_num_(0.0).round_().clamp_(-most, most)
     return largest[..., 0] * ((relative * integers).sum(-1) / integers.square().sum(-1).clamp_min(1)), integers
 
 
-def at_rest(changes: Tensor, shape: tuple[int, ...]) -> Tensor:
-    """Finds the entries of a parameter's ``changes [..., d]`` that are zero, and not by chance: whole rows, or many."""
-    zero = changes == 0
-    resting = zero & (zero.sum(-1, keepdim=True) >= max(2, LEAST_SHARE * zero.shape[-1]))
-    if prod(shape[1:]) > 1:
-        rows = zero.unflatten(-1, (shape[0], -1))
-        resting |= rows.all(-1, keepdim=True).expand_as(rows).flatten(-2)
-    return resting
+def at_rest(changes: Tensor, shape: tuple[int, ...]) -> Tensor | None:
+    """Finds the entries of a parameter's ``changes [..., d]`` that are zero, and not by chance: whole rows, or many.
+
+    Returns None if there surely are none.
+    """
+    zero, row_length = is_zero(changes), prod(shape[1:])
+    number = count(zero)
+    many = number >= max(2, LEAST_SHARE * zero.shape[-1])
+    if not may_be_any(~many) or row_length <= 1 or not may_be_any(number >= row_length):
+        return zero.logical_and_(many[..., None]) if may_be_any(many) else None
+    rows = zero.unflatten(-1, (shape[0], -1))
+    counts = all_along(rows) | many[..., None]
+    return (rows & counts[..., None]).flatten(-2) if may_be_any(counts) else None

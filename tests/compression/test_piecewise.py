@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from disttrain import random
-from disttrain.compression import QSGD, BlockTopK, Cast, Identity, Int8, RandK, ScaledSign, base, sparse
-from disttrain.compression.base import pieces
+from disttrain.compression import QSGD, BlockTopK, Cast, Identity, Int8, RandK, ScaledSign, passes, sparse
+from disttrain.compression.passes import pieces
 
 QUANTIZERS = [
     Identity(),
@@ -39,7 +39,7 @@ def test_pieces_change_no_bits(monkeypatch, compressor, d):
     x = torch.randn(2, d)
     x[1, d // 2 :] = torch.nan
     whole = results(compressor, x)
-    monkeypatch.setitem(base.PIECES, "cpu", 2048)
+    monkeypatch.setitem(passes.PIECES, "cpu", 2048)
     for one, other in zip(whole, results(compressor, x), strict=True):
         torch.testing.assert_close(one, other, rtol=0, atol=0, equal_nan=True)
 

@@ -1,0 +1,98 @@
+"""Passes over long vectors, at about the speed of memory. Each gives the bits of the plain torch expression that it names.
+
+Three things make torch slow here on a CPU. Its comparisons and masked writes handle one entry at a time, where numpy's are seven
+times as fast. An operation on mixed dtypes first converts whole operands. And the system maps a large new tensor in small pages,
+which takes as long as five copies. On other devices, these functions are the plain expressions.
+"""
+
+from collections.abc import Callable, Iterator
+from math import prod
+
+import numpy as np
+import torch
+from torch import Tensor
+
+PIECES = {"cpu": 2**19}
+"""Entries of a piece, of all rows together: two megabytes in float32."""
+OTHER_PIECES = 2**25
+"""The same for other devices, where only the temporaries' size matters."""
+LARGE_BYTES = 4 << 20
+"""From this size on, numpy asks Linux for huge pages."""
+ALIGNMENT_BYTES = 64
+"""As torch has it. Matrix products may round differently at other addresses."""
+ONES_IN_BYTE = np.array([each.bit_count() for each in range(256)], dtype=np.int64)
+
+
+def pieces(x: Tensor, d: int, block: int = 1) -> Iterator[slice]:
+    """Cuts ``d`` entries for each row of ``x [..., any]`` between blocks, and between whole bytes of packed integers."""
+    unit, entries = 8 * block, PIECES.get(x.device.type, OTHER_PIECES) // max(1, prod(x.shape[:-1]))
+    step = max(1, entries // unit) * unit
+    for start in range(0, max(1, d), step):  # a vector without entries has one empty piece
+        yield slice(start, min(d, start + step))
+
+
+def in_pieces(function: Callable[..., object], *vectors: Tensor) -> None:
+    """Calls ``function`` with one piece after the other of ``vectors [..., d]``, so that its temporaries stay in the cache."""
+    for piece in pieces(vectors[0], vectors[0].shape[-1]):
+        function(*(each[..., piece] for each in vectors))
+
+
+def is_on_cpu(x: Tensor) -> bool:
+    return x.device.type == "cpu" and type(x) is Tensor  # a subclass may have no memory for numpy to see
+
+
+def fresh_zeros(like: Tensor, dtype: torch.dtype | None = None) -> Tensor:
+    """``torch.zeros_like(like, dtype=dtype)``, contiguous."""
+    dtype = dtype or like.dtype
+    num_bytes = like.numel() * dtype.itemsize
+    if num_bytes < LARGE_BYTES or not is_on_cpu(like):
+        return like.new_zeros(like.shape, dtype=dtype)
+    memory = np.zeros(num_bytes + ALIGNMENT_BYTES, dtype=np.uint8)
+    start = -memory.ctypes.data % ALIGNMENT_BYTES
+    return torch.from_numpy(memory[start : start + num_bytes]).view(dtype).view(like.shape)
+
+
+def is_zero(x: Tensor) -> Tensor:
+    """``x == 0`` for floats ``[..., d]``."""
+    if not is_on_cpu(x):
+        return x == 0
+    if x.element_size() > 2:
+        return torch.from_numpy(x.detach().numpy() == 0)
+    bits, zero = x.detach().view(torch.int16).numpy(), np.empty(x.shape, dtype=bool)  # numpy has no bfloat16
+    for piece in pieces(x, x.shape[-1]):
+        np.equal(bits[..., piece] & 0x7FFF, 0, out=zero[..., piece])
+    return torch.from_numpy(zero)
+
+
+def is_at_least(x: Tensor, least: float) -> Tensor:
+    """``x >= least`` for floats ``[..., d]``."""
+    if not is_on_cpu(x) or x.element_size() == 2:
+        return x >= least
+    return torch.from_numpy(x.detach().numpy() >= least)
+
+
+def count(mask: Tensor) -> Tensor:
+    """``mask.sum(-1)`` for booleans."""
+    if not is_on_cpu(mask):
+        return mask.sum(-1)
+    if prod(mask.shape[:-1]) == 1:
+        return torch.full(mask.shape[:-1], np.count_nonzero(mask.numpy()))
+    return torch.from_numpy(ONES_IN_BYTE.take(np.packbits(mask.numpy(), axis=-1)).sum(-1))
+
+
+def all_along(mask: Tensor) -> Tensor:
+    """``mask.all(-1)``."""
+    return torch.from_numpy(np.asarray(mask.numpy().all(-1))) if is_on_cpu(mask) else mask.all(-1)
+
+
+def may_be_any(mask: Tensor) -> bool:
+    """Whether any entry is true. On a GPU the answer is yes without looking, because the host would have to wait."""
+    return not is_on_cpu(mask) or bool(mask.numpy().any())
+
+
+def fill_(x: Tensor, mask: Tensor, value: float) -> Tensor:
+    """``x.masked_fill_(mask, value)`` for float32 or float64."""
+    if not is_on_cpu(x):
+        return x.masked_fill_(mask, value)
+    np.copyto(x.detach().numpy(), value, where=mask.numpy())
+    return x
