@@ -44,6 +44,7 @@ class Disk:
         self._max_bytes = max_bytes
         self._changed = threading.Condition()
         self._unfinished: dict[Path, int] = {}  # the objects that are being written, with their sizes
+        self._lasting: dict[Path, list[bool]] = {}  # whether a folder's own place would survive a power cut
         shutil.rmtree(self._incoming, ignore_errors=True)
         self._incoming.mkdir(exist_ok=True)
         self._runs.mkdir(exist_ok=True)
@@ -69,14 +70,16 @@ class Disk:
         try:
             with self._synced_file(data) as written:
                 self._link(written, path, name)
-            for parent in path.parents[: name.count("/") + 1]:
-                with suppress(FileNotFoundError):  # deleted meanwhile
-                    sync_folder(parent)
+            self._sync_folders(path.parent, name.count("/"))
         finally:
             with self._changed:
                 del self._unfinished[path]
                 self._changed.notify_all()
         return True
+
+    def may_have(self, run: str, name: str) -> bool:
+        """Looks without reading, which is quick enough for an event loop."""
+        return os.path.isfile(f"{self._runs}/{run}/{name}")
 
     def read(self, run: str, name: str) -> bytes | None:
         path = self._runs / run / name
@@ -104,6 +107,16 @@ class Disk:
             if Path(parent) != root:
                 with self._changed, suppress(OSError):  # something new is in it
                     os.rmdir(parent)
+                    self._lasting.pop(Path(parent), None)
+
+    def _sync_folders(self, folder: Path, depth: int) -> None:
+        """Syncs an object's folder, and the ``depth`` folders above it unless that has been done since it was made."""
+        with self._changed:
+            state = self._lasting.setdefault(folder, [False])  # a folder that is deleted and made again gets a new one
+        with suppress(FileNotFoundError):  # deleted meanwhile
+            for each in (folder, *(() if state[0] else folder.parents[:depth])):
+                sync_folder(each)
+            state[0] = True
 
     @contextmanager
     def _synced_file(self, data: bytes) -> Iterator[str]:
@@ -116,7 +129,9 @@ class Disk:
     def _link(self, written: str, path: Path, name: str) -> None:
         with self._changed:
             try:
-                path.parent.mkdir(parents=True, exist_ok=True)
+                if not path.parent.is_dir():
+                    self._lasting.pop(path.parent, None)
+                    path.parent.mkdir(parents=True)
                 os.link(written, path)
             except (FileExistsError, NotADirectoryError):
                 raise Refused(f"{name} cannot be created: no object's name may be the folder of another") from None

@@ -82,7 +82,7 @@ class HubServer(web.Server):
         self._token = secret.token.encode()
         self._limits = limits
         self._allowances: dict[str, _Allowance] = {}
-        self._waiting: dict[tuple[str, str], set[asyncio.Event]] = {}
+        self._waiting: dict[tuple[str, str], set[asyncio.Future[bytes | None]]] = {}
         self._transports: dict[object, asyncio.Transport] = {}
         self._strangers: dict[object, asyncio.TimerHandle] = {}
         self._arriving_bytes = 0
@@ -160,11 +160,14 @@ class HubServer(web.Server):
 
     async def _create(self, request: web.BaseRequest, run: str, name: str) -> bool:
         data = await self._receive(request)
+        is_new = False
         try:
-            return await asyncio.to_thread(self._disk.create, run, name, data)
+            is_new = await asyncio.to_thread(self._disk.create, run, name, data)
+            return is_new
         finally:
             for appeared in self._waiting.get((run, name), ()):
-                appeared.set()
+                if not appeared.done():
+                    appeared.set_result(data if is_new else None)
 
     async def _receive(self, request: web.BaseRequest) -> bytes:
         size = MAX_SEALED_BYTES if request.content_length is None else request.content_length
@@ -192,20 +195,23 @@ class HubServer(web.Server):
             self._arriving_bytes -= size
 
     async def _await_object(self, run: str, name: str, wait: float) -> bytes | None:
-        appeared = asyncio.Event()
+        appeared: asyncio.Future[bytes | None] = asyncio.get_running_loop().create_future()
         waiting = self._waiting.setdefault((run, name), set())
         waiting.add(appeared)  # before the first look, or an object could appear unnoticed
         try:
-            data = await asyncio.to_thread(self._disk.read, run, name)
+            data = await self._read(run, name)
             if data is None and wait:
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(appeared.wait(), wait)
-                    data = await asyncio.to_thread(self._disk.read, run, name)
+                    data = await asyncio.wait_for(appeared, wait)
+                    return await self._read(run, name) if data is None else data
             return data
         finally:
             waiting.discard(appeared)
             if not waiting:
                 del self._waiting[run, name]
+
+    async def _read(self, run: str, name: str) -> bytes | None:
+        return await asyncio.to_thread(self._disk.read, run, name) if self._disk.may_have(run, name) else None
 
     def _disk_trouble(self, error: OSError) -> str:
         full = error.errno in (errno.ENOSPC, errno.EDQUOT)
