@@ -242,6 +242,7 @@ class Attachment:
     def detach(self) -> nn.Module:
         """Lets go of the model and the optimizer; returns the user's module, whose parameters have memory of their own again."""
         self._ends.close()
+        self.pace.end()
         if self._weights is not None:
             self._weights.close()
         if self._ddp is not None:

@@ -11,8 +11,18 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from disttrain.driver.speeds import Effort, Evidence, Speed, Stopwatch, rows
-from disttrain.driver.step_counts import FULL, SHORTEST_ROUND, Plan, Setting, counts_for, reach_of, why_no_passing
+from disttrain.driver.speeds import EQUAL_PERCENT, Effort, Evidence, Speed, Stopwatch, rows
+from disttrain.driver.step_counts import (
+    FULL,
+    SHORTEST_REACH,
+    Plan,
+    Setting,
+    counts_for,
+    delay_of,
+    gap_of,
+    reach_of,
+    why_no_passing,
+)
 from disttrain.errors import UserError, users_mistakes
 from disttrain.log import logger
 from disttrain.strategies.base import Strategy
@@ -28,6 +38,7 @@ class Pace:
     Attributes:
         decide: is called alike on all workers, after a step in which the verdict on their speeds has changed. None: equal.
         aside: returns the seconds so far that the loop has spent on evaluations and checkpoints.
+        asks: whether the loop calls :meth:`trains`.
         hindrance: why this loop cannot pass steps although it asks, and the cure; empty if it can.
         trusts_clock: whether waiting for a processor is no excuse, as when compute is emulated by sleeping until a deadline.
         most: the most samples of a step that fit into this worker's memory, for ``decide``; 0 if no limit is known.
@@ -46,7 +57,8 @@ class Pace:
         self._strategy = strategy
         self._steps = steps
         self._earlier_steps = 0  # of a resumed loop that counts from 0 again
-        self._measures = self._has_asked = self._was_told_to_pass = self._has_told_the_cure = False
+        self._measures = self.asks = self._was_told_to_pass = self._has_told_the_cure = False
+        self._has_ended = False
         self._samples = self._weight = 1
         self._work_differs = False
         self._stopwatch = Stopwatch(self._idle_seconds)
@@ -72,22 +84,31 @@ class Pace:
     def step(self) -> int:
         return self._earlier_steps + self._steps()
 
+    @property
+    def speeds(self) -> dict[int, Speed] | None:
+        """The last verdict, as ``decide`` has got it."""
+        return self._evidence.speeds
+
+    def end(self) -> None:
+        """Lets the loop train in all further steps, because the strategy has let go of it."""
+        self._has_ended = True
+
     # --- the loop's side ---------------------------------------------------------------------------------------------
 
     def trains(self) -> bool:
         """Returns whether this worker trains in the next step. If not, the loop leaves out forward and backward only."""
-        self._has_asked = True
+        self.asks = True
         self._was_told_to_pass = not self._is_to_train
         return not self._was_told_to_pass
 
     @property
     def passes_unasked(self) -> bool:
         """Whether the next step is to be passed behind the back of a loop that never asks. Only an elastic one can bear that."""
-        return not self._has_asked and not self._is_to_train
+        return not self.asks and not self._is_to_train
 
     @property
     def _is_to_train(self) -> bool:
-        return self.plan.trains(self._strategy.world.rank, self.step + 1, self._strategy)
+        return self._has_ended or self.plan.trains(self._strategy.world.rank, self.step + 1, self._strategy)
 
     def set_work(self, samples: int, differs: bool, tokens: int | None = None) -> None:
         """Sets this worker's samples in a step, from the next one on. It counts in means by them, or else by ``tokens``.
@@ -139,13 +160,18 @@ class Pace:
             strategy.work = None
         if hasattr(strategy, "may_average_gradients") and (is_uneven or self.plan.is_uneven(self.step)):
             strategy.may_average_gradients = not is_uneven
+        if hasattr(strategy, "longest_step"):
+            counts = self.plan.counts(self.step + 1) or [1]
+            spans = (-(-max(counts) // count) for count in counts)
+            strategy.longest_step = max(span for span in spans if span <= reach_of(strategy))
 
     # --- measurements ------------------------------------------------------------------------------------------------
 
     @property
     def _window(self) -> int:
-        period = self._strategy.period
-        return -(-SHORTEST_WINDOW // period) * period
+        """The steps of a measurement. It has whole exchanges, and leaves the last one's numbers the time that deltas get."""
+        gap = gap_of(self._strategy)
+        return -(-max(SHORTEST_WINDOW, delay_of(self._strategy)) // gap) * gap
 
     def _idle_seconds(self) -> float:
         traffic = self._strategy.world.traffic
@@ -154,7 +180,7 @@ class Pace:
 
     @property
     def _may_pass(self) -> bool:
-        return (self._has_asked or self._strategy.world.elastic) and not self.hindrance
+        return (self.asks or self._strategy.world.elastic) and not self.hindrance
 
     def take_effort(self) -> Effort | None:
         """Returns this worker's measurement, once in every window."""
@@ -199,14 +225,19 @@ class Pace:
     def _by_the_clock(self, step: int, speeds: dict[int, Speed] | None) -> None:
         self.count_by(step, speeds and {worker: speed.cost * speed.work for worker, speed in speeds.items()})
 
-    def count_by(self, step: int, step_times: Mapping[int, int] | None) -> None:
-        """Lets slower workers pass steps after ``step``, by the nanoseconds of each one's step. None: all make every step."""
+    def count_by(self, step: int, step_times: Mapping[int, int] | None, keeps_total: bool = False) -> None:
+        """Lets slower workers pass steps after ``step``, by the nanoseconds of each one's step. None: all make every step.
+
+        ``keeps_total`` is whether other workers get the samples of a step that one passes.
+        """
         if not self.plan.is_automatic:
             return
-        counts = counts_for(step_times, reach_of(self._strategy)) if step_times else {}
-        if step_times and min(counts.values()) < FULL and (obstacle := self._obstacle):
+        counts: dict[int, int] = {}
+        if step_times and (obstacle := self._obstacle):
             self._tell_the_cure(step_times, obstacle)
-            counts = {}
+        elif step_times:
+            barrier = 0 if delay_of(self._strategy) else gap_of(self._strategy)
+            counts = counts_for(step_times, reach_of(self._strategy), barrier)
         before = self.plan.counts(step + 1)
         size = max(self._strategy.world.size, len(before), *(worker + 1 for worker in counts))
         before = [*before, *[FULL] * (size - len(before))]
@@ -214,7 +245,7 @@ class Pace:
         if now != before:
             self.plan.add(step + 1, now)
             for worker in step_times or range(size):
-                self._tell_of_count(worker, before[worker], now[worker], step_times or {})
+                self._tell_of_count(worker, before[worker], now[worker], step_times or {}, keeps_total)
 
     @property
     def _obstacle(self) -> str:
@@ -222,8 +253,8 @@ class Pace:
         strategy = self._strategy
         if reason := why_no_passing(strategy):
             return reason
-        if strategy.period < SHORTEST_ROUND:
-            return f"rounds of {strategy.period} steps have no room for fewer: set period={SHORTEST_WINDOW} or more"
+        if reach_of(strategy) < SHORTEST_REACH:
+            return "the workers meet in almost every step: choose a longer period or delay"
         return self._why_not_this_loop if self._unable else ""
 
     @property
@@ -232,23 +263,26 @@ class Pace:
 
     def _tell_the_cure(self, step_times: Mapping[int, int], obstacle: str) -> None:
         slowest = max(step_times, key=step_times.__getitem__)
-        if not self._has_told_the_cure and self._speaks_of(slowest):
+        if self._has_told_the_cure or 100 * step_times[slowest] < EQUAL_PERCENT * min(step_times.values()):
+            return
+        if self._speaks_of(slowest):
             self.say(
                 f"{self._slowness(slowest, step_times)}, and all wait for it. It cannot make fewer steps, because {obstacle}"
             )
         self._has_told_the_cure = True
 
-    def _tell_of_count(self, worker: int, before: int, now: int, step_times: Mapping[int, int]) -> None:
+    def _tell_of_count(self, worker: int, before: int, now: int, step_times: Mapping[int, int], keeps_total: bool) -> None:
         if 10 * abs(now - before) < before or not self._speaks_of(worker):
             return
         if now == FULL:
             self.say(f"step {self.step}: {self._name(worker)} keeps up again, and trains in every step")
         elif 2 * now * step_times[worker] < FULL * min(step_times.values()):
-            self.say(f"{self._slowness(worker, step_times)}, which is longer than a round: it trains in {now / 10:.2g} % of the "
-                     "steps, only to be measured. With a longer period or a smaller batch, it would help")  # fmt: skip
+            self.say(f"{self._slowness(worker, step_times)}, and would hold the others up: it trains in {now / 10:.2g} % of the "
+                     "steps, only to be measured. With a longer period or delay, or a smaller batch, it would help")  # fmt: skip
         else:
-            self.say(f"{self._slowness(worker, step_times)}: it trains in {now / 10:.0f} % of the steps from now on, so that "
-                     "nobody waits, and the run sees fewer samples. With pace=equal, all make every step")  # fmt: skip
+            rest = "others take its samples in the rest" if keeps_total else "the run sees fewer samples for that"
+            self.say(f"{self._slowness(worker, step_times)}: so that nobody waits, it trains in {now / 10:.0f} % of the steps "
+                     f"from now on, and {rest}. With pace=equal, all make every step")  # fmt: skip
 
     def _slowness(self, worker: int, step_times: Mapping[int, int]) -> str:
         own, least = step_times[worker], min(step_times.values())

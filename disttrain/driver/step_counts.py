@@ -9,14 +9,16 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
 from disttrain.strategies.base import Strategy
+from disttrain.strategies.local_updates.engine import LocalUpdates
+from disttrain.strategies.local_updates.timetable import SINCE
 
 Setting = Literal["auto", "equal"] | Sequence[int] | Mapping[int, Sequence[int]]
 """Counts for all steps, or by the first step for which they hold."""
 FULL = 1000
 """The count of the fastest worker, where counts come from measured speeds."""
 NEARLY_FULL = 950
-SHORTEST_ROUND = 4
-"""Shorter rounds have no room for fewer steps."""
+SHORTEST_REACH = 3
+"""Workers that meet sooner than after so many steps gain nothing by passing some."""
 PROBING_LOSS = 20
 """The thousandths of the time that others may wait for a worker that does not help, so that its recovery is noticed."""
 
@@ -54,7 +56,8 @@ class Plan:
         counts = self.counts(step)
         if worker >= len(counts) or strategy.gradients_due:
             return True
-        return trains_at(getattr(strategy, "steps", step - 1) + self.shift, counts[worker], max(counts), strategy.period)
+        position = strategy.steps - int(strategy.timetable.state[0, SINCE]) if isinstance(strategy, LocalUpdates) else step - 1
+        return trains_at(position + self.shift, counts[worker], max(counts), gap_of(strategy))
 
     def check(self, strategy: Strategy) -> None:
         """Raises ValueError if counts that were set by hand do not fit a strategy that has begun."""
@@ -66,21 +69,23 @@ class Plan:
                 raise ValueError(f"pace={counts} cannot be kept, because {reason}")
 
 
-def trains_at(position: int, count: int, most: int, period: int) -> bool:
+def trains_at(position: int, count: int, most: int, gap: int) -> bool:
     """Returns whether a worker that makes ``count`` of ``most`` steps trains after ``position`` steps of rounds.
 
-    Its steps are spread evenly over a round, from the round's first one. So it computes while the last round's exchange travels.
+    An exchange starts every ``gap`` steps. The worker's steps are spread evenly between two exchanges, from the first step on.
+    So it computes while an exchange travels.
     """
-    number, place = divmod(position, period)
-    in_round = (-number * period * count) // most - (-(number + 1) * period * count) // most
-    return place * in_round % period < in_round
+    number, place = divmod(position, gap)
+    own = (-number * gap * count) // most - (-(number + 1) * gap * count) // most
+    return place * own % gap < own
 
 
-def counts_for(step_times: Mapping[int, int], reach: int) -> dict[int, int]:
+def counts_for(step_times: Mapping[int, int], reach: int, barrier: int = 0) -> dict[int, int]:
     """Returns the counts with which nobody waits, from each worker's time for a step.
 
     ``reach`` is the most steps by which a worker may lag before others wait. A step that takes longer holds them up. If that
-    costs more than the step gives, the worker makes only enough steps to be measured.
+    costs more than the step gives, the worker makes only enough steps to be measured. If workers wait for each
+    other after every ``barrier`` steps, only whole steps fit in between.
     """
     least = min(step_times.values())
     counts = {worker: max(1, FULL * least // own) for worker, own in step_times.items()}
@@ -89,12 +94,25 @@ def counts_for(step_times: Mapping[int, int], reach: int) -> dict[int, int]:
         held_up = own - reach * least
         if held_up * (total - counts[worker]) > FULL * least:
             counts[worker] = max(1, min(counts[worker], PROBING_LOSS * least // held_up))
+        elif barrier and (fewer := barrier * least // own) < barrier:
+            others = (total - counts[worker]) * barrier
+            more_pays = (others + FULL * (fewer + 1)) * barrier * least > (others + FULL * fewer) * (fewer + 1) * own
+            counts[worker] = FULL * max(1, fewer + more_pays) // barrier or 1
     return {worker: FULL if count >= NEARLY_FULL else count for worker, count in counts.items()}
 
 
+def gap_of(strategy: Strategy) -> int:
+    """Returns the steps from the start of one exchange to that of the next."""
+    return max(1, strategy.period // len(strategy.fragments)) if isinstance(strategy, LocalUpdates) else strategy.period
+
+
+def delay_of(strategy: Strategy) -> int:
+    return strategy.delay if isinstance(strategy, LocalUpdates) else 0
+
+
 def reach_of(strategy: Strategy) -> int:
-    """Returns the most steps from the start of one exchange to the landing of the next."""
-    return strategy.period // int(getattr(strategy, "num_fragments", 1)) + int(getattr(strategy, "delay", 0))
+    """Returns the steps from the start of one exchange to the landing of the next, or as many as a strategy would grant."""
+    return max(gap_of(strategy) + delay_of(strategy), getattr(strategy, "most_reach", 0))
 
 
 def why_no_passing(strategy: Strategy) -> str:

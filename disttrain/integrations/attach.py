@@ -17,9 +17,11 @@ from disttrain.config import load_config
 from disttrain.config.load import Settings, validate
 from disttrain.config.yaml import Origin
 from disttrain.driver.attachment import Attachment, attach as attach_strategy, followed
+from disttrain.driver.step_counts import Setting
 from disttrain.errors import UserError, users_mistakes
 from disttrain.integrations.first_broadcast import tell_the_cost
 from disttrain.integrations.handle import Handle, Training
+from disttrain.integrations.pacing import AUTOMATIC, Pacing
 from disttrain.integrations.site import Site, between_sites
 from disttrain.log import logger
 from disttrain.optim import OptimizerConfig
@@ -46,6 +48,8 @@ def attach(
     scaler: torch.amp.GradScaler | None = None,
     join: str | None = None,
     scheduler: Any = None,
+    pace: Setting = "auto",
+    batch_size: int | None = None,
     **settings: Any,
 ) -> Handle:
     """Lets a strategy decide what the workers exchange in a training loop that stays as it is.
@@ -70,12 +74,17 @@ def attach(
         join: the line of an elastic run, from ``disttrain new-run``. The script is then one site of that run, which it starts
             if nobody has. It needs ``steps``, and no process group. End the loop once ``exchange.should_stop`` is true.
         scheduler: with ``join``, the scheduler that the loop steps after every step. It is moved on when the run is ahead.
+        pace: ``"auto"`` lets workers that are slower for good make fewer steps, and ``"equal"`` never does. By hand: the
+            workers' counts, such as ``[3, 1]``, or an earlier run's ``summary()["pace"]``. Under torchrun, a loop of your own
+            must ask ``exchange.trains()``.
+        batch_size: this worker's samples in a step, by which its part in a round counts. A Trainer knows it.
         settings: of the strategy, as in a config file.
 
     Raises:
         UserError: if these do not fit together.
     """
     config = chosen(strategy, settings)
+    pacing = Pacing(pace, batch_size)
     if join is not None:
         config = between_sites(config)
     elif scheduler is not None:
@@ -85,14 +94,14 @@ def attach(
             logger.warning("attach(steps=%s) has no effect, because a Trainer knows its steps: set its max_steps", steps)
         if scaler is not None:
             logger.warning("attach(scaler=...) has no effect, because a Trainer makes its own: set its precision")
-        handle: Handle = import_module(home).attach(model, optimizer, config, seed, join)
+        handle: Handle = import_module(home).attach(model, optimizer, config, seed, join, pacing)
         return handle
     if join is not None:
-        return _as_site(Site(join), model, optimizer, config, steps, seed, scaler, scheduler)
+        return _as_site(Site(join), model, optimizer, config, steps, seed, scaler, scheduler, pacing)
     inner = _innermost(model)
     if isinstance(inner, DistributedDataParallel) and dist.get_rank() == 0 and dist.get_world_size() > 1:
         tell_the_cost(model, inner)
-    return Handle(Training(begin(model, optimizer, config, steps, seed, scaler), config.name))
+    return Handle(Training(begin(model, optimizer, config, steps, seed, scaler, pacing=pacing), config.name))
 
 
 def _as_site(
@@ -104,8 +113,9 @@ def _as_site(
     seed: int,
     scaler: torch.amp.GradScaler | None,
     scheduler: Any,
+    pacing: Pacing,
 ) -> Handle:
-    attached = begin(model, optimizer, config, steps, seed, scaler, site=site)
+    attached = begin(model, optimizer, config, steps, seed, scaler, site=site, pacing=pacing)
     if scheduler is not None:
         site.schedulers = [getattr(scheduler, "scheduler", scheduler)]  # Accelerate's wrapper would skip or repeat steps
     elif "initial_lr" in attached.optimizer.param_groups[0]:
@@ -148,6 +158,7 @@ def begin(
     scaler: torch.amp.GradScaler | None = None,
     world: TorchWorld | StackedWorld | None = None,
     site: Site | None = None,
+    pacing: Pacing = AUTOMATIC,
 ) -> Attachment:
     """Begins a strategy on a model and an optimizer, as the loop's library has wrapped them."""
     model = _innermost(model)
@@ -162,7 +173,7 @@ def begin(
             raise UserError("the processes of a site average their gradients themselves: put the model into torch's DDP")
         if isinstance(model, DistributedDataParallel):  # it may have skipped its broadcast, and a run hands on only what trains
             start_alike(module, world or connect(model), model.parameters_to_ignore)
-        return site.attach(module, [*wrappers, optimizer], config, steps, seed, scaler)
+        return site.attach(module, [*wrappers, optimizer], config, steps, seed, scaler, pacing)
     world = world or connect(model)
     if isinstance(world, StackedWorld):
         module = model.module if isinstance(model, DistributedDataParallel) else model
@@ -184,6 +195,7 @@ def begin(
         runs.total_steps = steps
         attached = attach_strategy(model, runs, world, seed, scaler, uneven=True)
         attached.follow(optimizer, sees_skipped=False, wrappers=wrappers)
+    pacing.begin(attached)
     atexit.register(_miss_the_end, ref(attached))
     if speaks(world):
         logger.info("%s on %d workers%s", config.name, world.size, f": {runs.description}" if runs.description else "")

@@ -84,17 +84,28 @@ _inside = threading.local()  # some of these functions call each other
 
 
 @contextmanager
-def counting(traffic: Traffic) -> Iterator[None]:
-    """Adds the bytes and the waiting of other people's collectives to ``traffic``. A world counts its own."""
+def counting(traffic: Traffic, before: Callable[[], None] = lambda: None) -> Iterator[None]:
+    """Adds the bytes and the waiting of other people's collectives to ``traffic``, and calls ``before`` ahead of each.
+
+    A world counts its own.
+    """
     with ExitStack() as stack:
         for module in (dist, distributed_c10d):  # the collectives for objects call the second one's
             for name, formula in FORMULAS.items():
                 if hasattr(module, name):
-                    stack.enter_context(wrapped(module, name, partial(_count, traffic, formula)))
+                    stack.enter_context(wrapped(module, name, partial(_count, traffic, formula, before)))
         yield
 
 
-def _count(traffic: Traffic, formula: Callable[..., Sent], collective: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+def _count(
+    traffic: Traffic,
+    formula: Callable[..., Sent],
+    before: Callable[[], None],
+    collective: Callable[..., Any],
+    /,
+    *args: Any,
+    **kwargs: Any,
+) -> Any:
     caller = sys._getframe(1).f_globals.get("__name__", "")
     if getattr(_inside, "call", False):
         return collective(*args, **kwargs)
@@ -102,6 +113,7 @@ def _count(traffic: Traffic, formula: Callable[..., Sent], collective: Callable[
     try:
         if caller.startswith("disttrain."):
             return collective(*args, **kwargs)
+        before()
         tensor, wire_bytes = formula(*args, **kwargs)
         traffic.add(_bytes(tensor), wire_bytes)
         with traffic.waiting(tensor.device, "the trainer's own collective"):

@@ -32,6 +32,7 @@ class Training:
         self.name = name
         self.world = attached.strategy.world
         self.clock = Clock(self.world.traffic)
+        attached.pace.aside = lambda: sum(self.clock.aside.values())
         self.merged = False
         self.last: dict[str, Any] = {}
         self.first_step = 0
@@ -45,6 +46,10 @@ class Training:
     def has_others(self) -> bool:
         """Whether this process exchanges with other workers, or may do so."""
         return self.world.size > 1 or self.world.elastic
+
+    def trains(self) -> bool:
+        """Returns whether this process trains in the next step."""
+        return (self.site or self.attached.pace).trains()
 
     def merge(self) -> None:
         """Gives every worker the result, unless it has it already."""
@@ -86,6 +91,7 @@ class Training:
             "optimizer": type(self.attached.optimizer).__name__,
             "strategy": self.name,
             **self.totals(),
+            **self.attached.pace.facts(),
         }
         if isinstance(self.world, ElasticWorld):
             summary |= {"workers": len(self.world.members)} | ending_facts(self.world, is_finished)
@@ -138,6 +144,17 @@ class Handle:
         """This site's number in an elastic run, for choosing its data; 0 for the first, and in other runs."""
         site = self._started().site
         return 0 if site is None else site.number
+
+    def trains(self) -> bool:
+        """Returns whether this worker trains in the next step. A loop that asks lets a slower worker make fewer steps.
+
+        ::
+
+            if exchange.trains():
+                loss_function(model(inputs), targets).backward()
+            optimizer.step()  # in every step, as everything else
+        """
+        return self._started().trains()
 
     def summary(self) -> dict[str, Any]:
         """Returns steps, seconds, bytes and waiting so far, under the names that they have in a run's ``summary.json``."""

@@ -14,6 +14,7 @@ from disttrain.errors import UserError
 from disttrain.integrations import worker_files
 from disttrain.integrations.collectives import counting
 from disttrain.integrations.handle import Training
+from disttrain.integrations.pacing import Passing
 from disttrain.integrations.records import Records
 from disttrain.integrations.site import Site
 from disttrain.integrations.worker_files import Saved
@@ -30,6 +31,7 @@ class HostedTraining(Training):
 
     Attributes:
         undo: what :meth:`close` takes back, such as wrapped methods.
+        passing: knows the steps that this worker passes.
     """
 
     def __init__(self, attached: Attachment, config: StrategyConfig, step: Callable[[], int], site: Site | None = None) -> None:
@@ -43,12 +45,18 @@ class HostedTraining(Training):
         self._lag_explained = False
         self.undo = ExitStack()
         self.undo.callback(self._let_go)
-        if self.world.size > 1:
-            self.undo.enter_context(counting(self.world.traffic))
+        self.passing = Passing(attached, self.trains)
+        if self.world.size > 1 and site is None:  # the processes of a site pass steps together
+            self.undo.enter_context(counting(self.world.traffic, self.passing.note_collective))
 
     @property
     def step(self) -> int:
         return self._step()
+
+    @property
+    def is_paced(self) -> bool:
+        """Whether some workers pass steps now. Without a site, it is the same on all."""
+        return self.attached.pace.plan.is_uneven(self.attached.pace.step + 1)
 
     # --- the end ---------------------------------------------------------------------------------------------------------
 

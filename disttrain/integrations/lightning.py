@@ -21,6 +21,8 @@ from disttrain.integrations.attach import begin, connect
 from disttrain.integrations.handle import Handle
 from disttrain.integrations.hosted import HostedTraining
 from disttrain.integrations.lightning_averages import Averages
+from disttrain.integrations.lightning_passes import LightningPasses, batch_size_of
+from disttrain.integrations.pacing import AUTOMATIC, Pacing
 from disttrain.integrations.site import Site
 from disttrain.integrations.worker_files import Saved
 from disttrain.integrations.wrapping import wrapped
@@ -39,9 +41,12 @@ class Exchange:
     _training: HostedTraining
     _averages: Averages
 
-    def __init__(self, package: str, strategy: StrategyConfig, seed: int, line: str | None = None) -> None:
+    def __init__(
+        self, package: str, strategy: StrategyConfig, seed: int, line: str | None = None, pacing: Pacing = AUTOMATIC
+    ) -> None:
         self.handle = Handle()
-        self._made_from = package, strategy, seed, line
+        self._made_from = package, strategy, seed, line, pacing
+        self._pacing = pacing
         self._line = line
         self._site: Site | None = None
         self._config = strategy
@@ -96,9 +101,9 @@ class Exchange:
         output = trainer.log_dir if trainer.loggers else None  # a broadcast, so all workers ask
         world = connect(trainer.strategy.model)
         saved = worker_files.agree(self._saved(trainer), trainer.global_step, world)
-        attached = begin(
-            trainer.strategy.model, trainer.optimizers[0], self._config, steps, self._seed, scaler, world, self._site
-        )
+        pacing = self._pacing.or_batch_size(batch_size_of(trainer, 1 if self._site is None else trainer.world_size))
+        model, optimizer = trainer.strategy.model, trainer.optimizers[0]
+        attached = begin(model, optimizer, self._config, steps, self._seed, scaler, world, self._site, pacing)
         training = HostedTraining(attached, self._config, lambda: trainer.global_step, self._site)
         self._training = self.handle.training = training
         self._undo.callback(training.close)
@@ -111,6 +116,7 @@ class Exchange:
         self._in_last_batch = False
         self._logged_step = trainer.global_step
         training.resume(saved)
+        self._passes = LightningPasses(trainer, training)
         self._averages = Averages(trainer.callbacks, training)
         if output is not None and "://" not in str(output) and trainer.is_global_zero:
             training.open_records(Path(output), {"model": {"name": type(pl_module).__name__}})
@@ -147,6 +153,7 @@ class Exchange:
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
         self._training.attached.listen()  # Lightning wakes DDP in every batch if the module steps its optimizer itself
+        self._passes.begin_batch(batch_idx)
         ends_epoch = trainer.is_last_batch or batch_idx + 1 >= trainer.num_training_batches
         self._in_last_batch = ends_epoch and trainer.current_epoch + 1 == trainer.max_epochs
 
@@ -232,7 +239,9 @@ class Exchange:
         return Saved(states[trainer.global_rank]) if trainer.global_rank < len(states) else Saved()
 
 
-def attach(trainer: Any, optimizer: None, strategy: StrategyConfig, seed: int = 0, line: str | None = None) -> Handle:
+def attach(
+    trainer: Any, optimizer: None, strategy: StrategyConfig, seed: int = 0, line: str | None = None, pacing: Pacing = AUTOMATIC
+) -> Handle:
     """Gives a trainer a strategy. Its optimizer comes from the module's ``configure_optimizers``, as always."""
     if optimizer is not None:
         raise UserError("return the optimizer from configure_optimizers(), such as MuonConfig().build(self)")
@@ -244,7 +253,7 @@ def attach(trainer: Any, optimizer: None, strategy: StrategyConfig, seed: int = 
         prepare_gloo()  # for Lightning's own process group, too
     getattr(trainer.strategy, "_ddp_kwargs", {})["init_sync"] = False
     legacy = any(kind.__module__.startswith("pytorch_lightning.") for kind in type(trainer).__mro__)
-    exchange = _callback("pytorch_lightning" if legacy else "lightning.pytorch", strategy, seed, line)
+    exchange = _callback("pytorch_lightning" if legacy else "lightning.pytorch", strategy, seed, line, pacing)
     trainer.callbacks.append(exchange)
     return exchange.handle
 
@@ -266,8 +275,8 @@ def _follow_the_run(site: Site, trainer: Any) -> None:
     trainer.should_stop |= site.should_stop
 
 
-def _callback(package: str, strategy: StrategyConfig, seed: int, line: str | None = None) -> Exchange:
-    return _callback_class(package)(package, strategy, seed, line)
+def _callback(package: str, strategy: StrategyConfig, seed: int, line: str | None = None, pacing: Pacing = AUTOMATIC) -> Exchange:
+    return _callback_class(package)(package, strategy, seed, line, pacing)
 
 
 @cache

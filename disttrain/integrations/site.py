@@ -19,6 +19,7 @@ from disttrain.driver.attachment import Attachment, attach
 from disttrain.driver.buffers import settle_buffers
 from disttrain.driver.member import Member
 from disttrain.errors import UserError, users_mistakes
+from disttrain.integrations.pacing import Pacing
 from disttrain.log import logger
 from disttrain.optim import Muon
 from disttrain.process.rendezvous import prepare_gloo
@@ -74,9 +75,10 @@ class Site:
         self.cut_off = ""
         self.schedulers: Sequence[Any] = ()
         self._member: Member | None = None
-        self._has_started = self._has_warned = False
+        self._has_started = self._has_warned = self._passes = False
         self._result: Tensor | None = None
         self._jump = 0
+        self._trains: bool | None = None  # the answer for the next step, once the loop has asked
         self._hooks: list[Any] = []
         atexit.register(self.leave)
 
@@ -116,6 +118,7 @@ class Site:
         steps: int | None,
         seed: int,
         scaler: torch.amp.GradScaler | None,
+        pacing: Pacing,
     ) -> Attachment:
         """Begins the strategy on a module without its DDP. The last of ``optimizers`` steps, and the others wrap it."""
         *wrappers, optimizer = optimizers
@@ -137,6 +140,7 @@ class Site:
                 strategy.total_steps = steps
                 self.attached = attach(module, strategy, self.world, common_seed, scaler)
                 self.attached.follow(optimizer, sees_skipped=False, wrappers=wrappers)
+            pacing.begin(self.attached)
             self._member = Member(self.attached, self.world)
             what = "has joined the run" if self.number else "has started the run"
             logger.info("site %d %s, with %s: %s", self.number, what, config.name, strategy.description)
@@ -171,7 +175,18 @@ class Site:
 
     # --- steps -------------------------------------------------------------------------------------------------------
 
+    def trains(self) -> bool:
+        """Returns whether this site trains in the next step. Its first process decides for all."""
+        if self._trains is None:
+            own = torch.tensor([[self.attached.pace.trains()]])
+            self._trains = bool(own if self._processes is None else self._news.broadcast(own))
+        return self._trains
+
     def _before_step(self, *_: Any) -> None:
+        self._passes = self._trains is False
+        self._trains = None
+        if self._passes:  # only the first process's driver knows
+            self.attached.optimizer.zero_grad(set_to_none=True)
         if not self._has_started:
             self.start()
         if self.cut_off:
@@ -184,7 +199,8 @@ class Site:
             self._undo_step(self._result)
             return
         if (member := self._member) is not None:
-            member.count()
+            if not self._passes:
+                member.count()
             member.end_step()
             self._keep_up(member, self._steps)
             if member.step >= self._steps and not member.log.is_cut_off:

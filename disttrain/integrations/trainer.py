@@ -24,7 +24,9 @@ from disttrain.integrations.attach import SHARDED, begin, connect
 from disttrain.integrations.first_broadcast import without_broadcast
 from disttrain.integrations.handle import Handle
 from disttrain.integrations.hosted import HostedTraining
+from disttrain.integrations.pacing import AUTOMATIC, Pacing
 from disttrain.integrations.site import Site
+from disttrain.integrations.trainer_passes import TrainerPasses
 from disttrain.integrations.worker_files import Saved
 from disttrain.integrations.wrapping import replaced, wrap, wrapped
 from disttrain.log import logger
@@ -46,10 +48,18 @@ REPORTED_ARGUMENTS = ("learning_rate", "per_device_train_batch_size", "gradient_
 
 class Exchange(TrainerCallback):  # type: ignore[misc]
     _training: HostedTraining
+    _passes: TrainerPasses
 
     def __init__(
-        self, trainer: Any, optimizer: OptimizerConfig | None, strategy: StrategyConfig, seed: int = 0, line: str | None = None
+        self,
+        trainer: Any,
+        optimizer: OptimizerConfig | None,
+        strategy: StrategyConfig,
+        seed: int = 0,
+        line: str | None = None,
+        pacing: Pacing = AUTOMATIC,
     ) -> None:
+        self._pacing = pacing
         self._line = line
         self._site: Site | None = None
         self.handle = Handle()
@@ -127,12 +137,16 @@ class Exchange(TrainerCallback):  # type: ignore[misc]
         _save_on_every_host(args, output, world)
         seed = self._seed or args.seed
         scaler = trainer.accelerator.scaler
-        attached = begin(trainer.model_wrapped, trainer.optimizer, self._config, state.max_steps, seed, scaler, world, self._site)
+        processes = 1 if self._site is None else args.world_size
+        pacing = self._pacing.or_batch_size(processes * trainer._train_batch_size * args.gradient_accumulation_steps)
+        model, optimizer = trainer.model_wrapped, trainer.optimizer
+        attached = begin(model, optimizer, self._config, state.max_steps, seed, scaler, world, self._site, pacing)
         self._training = self.handle.training = HostedTraining(attached, self._config, lambda: state.global_step, self._site)
         self._undo.callback(self._training.close)
         self._between_steps = False
         self._training.resume(saved)
         self._wrap_methods()
+        self._passes = TrainerPasses(trainer, self._training)
         if args.should_save:
             self._training.open_records(output, _settings(trainer))
         if self._site is not None:
@@ -182,6 +196,7 @@ class Exchange(TrainerCallback):  # type: ignore[misc]
     def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self._between_steps = False
         self._training.release()
+        self._passes.begin_step()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self._between_steps = True
@@ -221,20 +236,27 @@ class Exchange(TrainerCallback):  # type: ignore[misc]
         training = self._training
         if "train_runtime" in logs:  # the last log of a run, which may have stopped early
             training.merge()
+        if training.passing.passes:
+            logs.pop("grad_norm", None)
         ours = training.logs()
         logs.update(ours)
         log(logs, *args, **kwargs)
         if self._evaluates:  # evaluate() returns this dict, and a search for hyperparameters adds up all that is in it
             for key in ours:
                 logs.pop(key, None)
-        elif tokens := logs.get("num_tokens") or logs.get("num_input_tokens_seen"):
-            training.clock.tokens = int(tokens)
+        elif tokens := self._passes.tokens_of_all(logs):
+            training.clock.tokens = tokens
         if metrics := _metrics(logs):
             training.record(metrics)
 
 
 def attach(
-    trainer: Any, optimizer: OptimizerConfig | None, strategy: StrategyConfig, seed: int = 0, line: str | None = None
+    trainer: Any,
+    optimizer: OptimizerConfig | None,
+    strategy: StrategyConfig,
+    seed: int = 0,
+    line: str | None = None,
+    pacing: Pacing = AUTOMATIC,
 ) -> Handle:
     """Gives a trainer a strategy, and an optimizer if there is one; the trainer's own schedule drives its learning rates."""
     if trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:
@@ -255,7 +277,7 @@ def attach(
         _tell(
             trainer, logger.info, f"optimizer {optimizer.name}{rates}; the Trainer's schedule applies, its weight_decay does not"
         )
-    exchange = Exchange(trainer, optimizer, strategy, seed, line)
+    exchange = Exchange(trainer, optimizer, strategy, seed, line, pacing)
     trainer.add_callback(exchange)
     for name in ("remove_callback", "pop_callback"):  # these take what attach() has returned
         wrap(trainer, name, lambda method, callback: method(exchange if callback is exchange.handle else callback))
