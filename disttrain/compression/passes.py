@@ -20,6 +20,7 @@ LARGE_BYTES = 4 << 20
 """From this size on, numpy asks Linux for huge pages."""
 ALIGNMENT_BYTES = 64
 """As torch has it. Matrix products may round differently at other addresses."""
+INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 ONES_IN_BYTE = np.array([each.bit_count() for each in range(256)], dtype=np.int64)
 
 
@@ -62,6 +63,12 @@ def is_zero(x: Tensor) -> Tensor:
     for piece in pieces(x, x.shape[-1]):
         np.equal(bits[..., piece] & 0x7FFF, 0, out=zero[..., piece])
     return torch.from_numpy(zero)
+
+
+def num_zeros(x: Tensor) -> int:
+    """``int((x == 0).sum())`` for floats ``[..., d]`` on a CPU."""
+    bits = x.detach().view(INTEGERS[x.element_size()]).numpy()
+    return x.numel() - sum(int(np.count_nonzero(bits[..., piece] << 1)) for piece in pieces(x, x.shape[-1]))  # without signs
 
 
 def is_at_least(x: Tensor, least: float) -> Tensor:

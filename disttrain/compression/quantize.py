@@ -11,7 +11,7 @@ from pydantic import Field
 from torch import Tensor
 
 from disttrain import random
-from disttrain.compression import sign_tables, zeros
+from disttrain.compression import sign_kernels, zeros
 from disttrain.compression.base import (
     HEADER_BYTES,
     Bound,
@@ -94,13 +94,10 @@ class Blockwise(Compressor):
 
     def _decoded(self, payload: Tensor, d: int, piece: slice) -> Tensor:
         """The entries ``[..., piece]`` of :meth:`decode`, as a fresh tensor."""
-        return self.scaled(payload[..., self._bytes(d, piece)], self._steps(payload, piece), piece.stop - piece.start)
-
-    def _steps(self, payload: Tensor, piece: slice) -> Tensor:
-        """The scales ``[..., blocks]`` of a piece, divided by the levels; NaN where the input was not finite."""
-        blocks = self._blocks(piece)
+        blocks, m = self._blocks(piece), piece.stop - piece.start
         scales = payload[..., HEADER_BYTES + SCALE_BYTES * blocks.start : HEADER_BYTES + SCALE_BYTES * blocks.stop]
-        return nan_unless_finite(from_bytes(scales, torch.float32) / self.levels, payload)
+        steps = nan_unless_finite(from_bytes(scales, torch.float32) / self.levels, payload)
+        return self.scaled(payload[..., self._bytes(d, piece)], steps, m)
 
     def scaled(self, packed: Tensor, steps: Tensor, m: int) -> Tensor:
         """Packed integers times their blocks' ``steps [..., blocks]``: a fresh tensor ``[..., m]``."""
@@ -206,15 +203,16 @@ class OddLevels(Blockwise):
     def quantize(self, x: Tensor, keys: Tensor | None, start: int) -> tuple[Tensor, Tensor]:
         scales, integers = self.odd(x, start)
         if min(self.block, x.shape[-1]) > 1 and zeros.may_have_zeros(x):
-            scales, integers = self._with_zeros(self.blocks_of(x, start), scales.contiguous(), integers.to(torch.uint8))
+            scales, integers = self._with_zeros(x, start, scales, integers)
         return scales, pack(integers, self.entry_bits)
 
-    def _with_zeros(self, blocks: Tensor, scales: Tensor, integers: Tensor) -> tuple[Tensor, Tensor]:
-        """Codes anew those ``blocks [..., n, width]`` that have zeros beside other entries."""
-        m, width = integers.shape[-1], blocks.shape[-1]
+    def _with_zeros(self, x: Tensor, start: int, scales: Tensor, integers: Tensor) -> tuple[Tensor, Tensor]:
+        """Returns the results of :meth:`odd`, with another code for the blocks that have zeros beside other entries."""
+        blocks = self.blocks_of(x, start)
+        m, width = x.shape[-1], blocks.shape[-1]
         lengths = self._lengths(m, blocks.device)
         mixed = (width - count(is_zero(blocks)) < lengths) & (scales > 0) & scales.isfinite()
-        integers = _in_blocks(integers, width)
+        scales, integers = scales.contiguous(), _in_blocks(integers.to(torch.uint8), width)
         _replace_(mixed, (scales, integers), partial(zeros.coded, bits=self.entry_bits), blocks, lengths.expand_as(mixed))
         return scales, integers.flatten(-2)[..., :m]
 
@@ -270,37 +268,36 @@ class ScaledSign(OddLevels):
     bits: ClassVar[int] = 1
 
     def odd(self, x: Tensor, start: int) -> tuple[Tensor, Tensor]:
-        sums = self.blocks_of(x, start).abs().sum(-1)
-        return sums / self._lengths(x.shape[-1], x.device), is_at_least(x, 0)
+        return self._means_of_blocks(x.float().abs(), start), is_at_least(x, 0)
+
+    def quantize(self, x: Tensor, keys: Tensor | None, start: int) -> tuple[Tensor, Tensor]:
+        if not sign_kernels.serve(x, self.block):
+            return super().quantize(x, keys, start)
+        sizes, signs, has_zeros = sign_kernels.split(x)
+        scales = self._means_of_blocks(sizes, start)
+        if has_zeros:
+            scales, signs = self._with_zeros(x, start, scales, signs)
+        return scales, pack(signs, 1)
+
+    def _means_of_blocks(self, sizes: Tensor, start: int) -> Tensor:
+        return self.blocks_of(sizes, start).sum(-1) / self._lengths(sizes.shape[-1], sizes.device)
 
     def add_decoded_(self, out: Tensor, payload: Tensor, scale: float = 1.0) -> None:
-        if abs(scale) == 1 and self._has_tables_for(out):  # another scale would be rounded in another place
-            self._add_by_tables_(out, payload[..., None, :], [scale])
+        if abs(scale) == 1 and self._is_for_kernels(out, payload):  # with another scale, they would round twice
+            sign_kernels.add_decoded_(out, payload[..., None, :], [scale], self.block)
         else:
             super().add_decoded_(out, payload, scale)
 
     def add_decoded_mean_(self, out: Tensor, payloads: Tensor, weights: Sequence[float] | None = None) -> None:
-        if self._has_tables_for(out):
-            self._add_by_tables_(out, payloads, weights)
+        if self._is_for_kernels(out, payloads):
+            sign_kernels.add_decoded_(out, payloads, weights or [1 / payloads.shape[-2]] * payloads.shape[-2], self.block)
         else:
             super().add_decoded_mean_(out, payloads, weights)
 
-    def _has_tables_for(self, out: Tensor) -> bool:
-        return is_on_cpu(out) and out.dtype == torch.float32 and self.block % 8 == 0 and out.shape[-1] >= self.block
-
-    def _add_by_tables_(self, out: Tensor, payloads: Tensor, weights: Sequence[float] | None) -> None:
-        """Like :meth:`add_decoded_mean_`, in two passes for each sender. A level times a size is exact, so the bits agree."""
-        d, end = out.shape[-1], out.shape[-1] // self.block * self.block
-        whole = slice(0, end)
-        packed, steps = payloads[..., self._bytes(d, whole)].unflatten(-1, (-1, self.block // 8)), self._steps(payloads, whole)
-        sums = out[..., whole].unflatten(-1, (-1, self.block))
-        for blocks in map(self._blocks, pieces(payloads, end, self.block)):
-            levels, sizes = sign_tables.factored(packed[..., blocks, :], steps[..., blocks])
-            some = sums[..., blocks, :]
-            for level, size in zip(levels.unbind(-3), weighted_(sizes, weights)[..., None].unbind(-3), strict=True):
-                some.addcmul_(level, size)
-        for row in weighted_(self._decoded(payloads, d, slice(end, d)), weights).unbind(-2) if end < d else ():
-            out[..., end:] += row
+    def _is_for_kernels(self, out: Tensor, payloads: Tensor) -> bool:
+        """Compiled loops check no bounds, so whatever else comes is left to torch."""
+        is_plain = is_on_cpu(payloads) and payloads.dtype == torch.uint8 and payloads.stride(-1) == 1
+        return is_plain and payloads.shape[-1] == self.payload_bytes(out.shape[-1]) and sign_kernels.serve(out, self.block)
 
     def bound(self, d: int) -> Bound:
         """A block has δ = ‖x‖₁² / (d‖x‖₂²), which is 1 / block if a single entry is not zero.

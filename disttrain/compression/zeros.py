@@ -16,7 +16,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from disttrain.compression.passes import all_along, count, is_at_least, is_on_cpu, is_zero, may_be_any
+from disttrain.compression.passes import all_along, count, is_at_least, is_on_cpu, is_zero, may_be_any, num_zeros
 
 SPACING = {2: 1.224, 4: 0.3534}
 """By bits, the distance between 3 or 15 levels that round a standard normal variable with the least squared error."""
@@ -93,11 +93,15 @@ def at_rest(changes: Tensor, shape: tuple[int, ...]) -> Tensor | None:
 
     Returns None if there surely are none.
     """
-    zero, row_length = is_zero(changes), prod(shape[1:])
-    number = count(zero)
-    many = number >= max(2, LEAST_SHARE * zero.shape[-1])
-    if not may_be_any(~many) or row_length <= 1 or not may_be_any(number >= row_length):
-        return zero.logical_and_(many[..., None]) if may_be_any(many) else None
+    least, row_length = max(2, LEAST_SHARE * changes.shape[-1]), prod(shape[1:])
+    if is_on_cpu(changes) and num_zeros(changes) < (min(least, row_length) if row_length > 1 else least):
+        return None
+    zero = is_zero(changes)
+    are_many = (count(zero) >= least)[..., None]
+    if not may_be_any(~are_many):
+        return zero
+    if row_length <= 1:
+        return zero & are_many
     rows = zero.unflatten(-1, (shape[0], -1))
-    counts = all_along(rows) | many[..., None]
-    return (rows & counts[..., None]).flatten(-2) if may_be_any(counts) else None
+    may_rest = all_along(rows) | are_many
+    return (rows & may_rest[..., None]).flatten(-2) if may_be_any(may_rest) else None

@@ -1,12 +1,15 @@
 """The fast ways of a CPU give the bits of the plain torch expressions, which other devices use."""
 
+import shutil
+import sys
+from functools import cache
 from math import prod
 
 import pytest
 import torch
 from hypothesis import given, settings, strategies as st
 
-from disttrain.compression import LowBit, ScaledSign, passes, quantize, zeros
+from disttrain.compression import LowBit, ScaledSign, passes, quantize, sign_kernels, zeros
 
 SPECIAL = [0.0, -0.0, 1.0, -1.0, 1e-40, -1e-40, 1e-7, torch.inf, -torch.inf, torch.nan]
 
@@ -26,6 +29,7 @@ def test_passes_are_their_torch_expressions(monkeypatch, dtype, shape):
     monkeypatch.setitem(passes.PIECES, "cpu", 32)
     x = torch.tensor(SPECIAL, dtype=dtype)[torch.randint(len(SPECIAL), (*shape, 2))][..., 0]  # not contiguous
     assert_same(passes.is_zero(x), x == 0)
+    assert passes.num_zeros(x) == (x == 0).sum()
     assert_same(passes.is_at_least(x, 0), x >= 0)
     assert_same(passes.count(x > 0), (x > 0).sum(-1))
     assert_same(passes.all_along(x != 1), (x != 1).all(-1))
@@ -59,10 +63,40 @@ def test_a_cpu_codes_as_other_devices_do(compressor, d, zeros_ratio, weights, di
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(passes.PIECES, "cpu", 1024)
-        ours = results()
-        for module in (passes, quantize, zeros):
+        without_kernels = results()
+        patch.setattr(sign_kernels, "LEAST_ENTRIES", 1)
+        with_kernels = results()
+        for module in (passes, quantize, sign_kernels, zeros):
             patch.setattr(module, "is_on_cpu", lambda _: False)
-        assert_same(ours, results())
+        plain = results()
+    assert_same(without_kernels, plain)
+    assert_same(with_kernels, plain)
+
+
+@pytest.mark.skipif(sys.platform != "linux" or not shutil.which("cc"), reason="needs Linux and a C compiler")
+def test_long_vectors_of_signs_take_the_compiled_loops(monkeypatch):
+    monkeypatch.setattr(quantize, "unpack", None)
+    monkeypatch.setattr(ScaledSign, "odd", None)
+    x = torch.tensor([2.0, -2.0]).repeat(sign_kernels.LEAST_ENTRIES)
+    ScaledSign().add_decoded_(x, ScaledSign().encode(x), -1.0)
+    assert not x.any()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux compiles")
+@pytest.mark.parametrize("compiler", ["/nowhere/cc", "false"])
+def test_without_a_working_compiler_torch_does_it_and_the_user_is_told(monkeypatch, caplog, compiler):
+    monkeypatch.setattr(sign_kernels, "COMPILER", (compiler,))
+    monkeypatch.setattr(sign_kernels, "library", cache(sign_kernels.library.__wrapped__))
+    x = torch.tensor([2.0, -2.0]).repeat(sign_kernels.LEAST_ENTRIES)
+    ScaledSign().add_decoded_(x, ScaledSign().encode(x), -1.0)
+    assert not x.any()
+    assert caplog.text.count("install gcc") == 1
+
+
+def test_a_short_payload_is_an_error_and_no_read_beyond_its_end():
+    x = torch.ones(sign_kernels.LEAST_ENTRIES)
+    with pytest.raises(RuntimeError):
+        ScaledSign().add_decoded_(x, ScaledSign().encode(x)[:100])
 
 
 @settings(max_examples=60)
