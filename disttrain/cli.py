@@ -275,20 +275,31 @@ def _reported(code: int) -> int:
 
 @app.command
 def plan(
-    path: Config, /, *overrides: Overrides, workers: Workers = 2, link: str | None = None, latency: str | None = None
+    path: Config,
+    /,
+    *overrides: Overrides,
+    workers: Workers = 2,
+    link: str | None = None,
+    latency: str | None = None,
+    step_time: str | None = None,
+    speeds: str | None = None,
 ) -> None:
-    """Say which strategy suits a link, and what it will cost in time, bytes, memory and loss. Does not train.
+    """Say which strategy suits a link, what it costs in time, bytes and memory, and whether it beats one machine. Does not train.
 
-    Measures a step of the config's model in this process. Everything else is computed.
+    Measures a step of the config's model in this process. With --step-time it loads no weights, and also takes a model's name on
+    the Hugging Face hub, or its folder, in place of a config.
 
     Args:
-        link: The bandwidth of each worker's link, such as 10mbit. Default: strategy.link, else 100mbit.
+        link: The bandwidth of each worker's link, such as 10mbit. 100mbit/20mbit: to and from it. With commas: one for each
+            worker. Default: strategy.link, else 100mbit.
         latency: The time that a message takes from one worker to another, such as 20ms. Default: none.
+        step_time: How long the fastest worker takes for a step with an equal share of the batch, such as 150ms.
+        speeds: Each worker's speed, compared with the others', such as 3,1. Default: all are equal.
     """
     preload("disttrain.planning")
-    from disttrain.planning.command import plan
+    from disttrain.planning.command import load_subject, plan
 
-    plan(_checked(path, overrides, workers), workers, link, latency)
+    plan(load_subject(path, overrides, step_time), workers, link, latency, step_time, speeds)
 
 
 @app.command

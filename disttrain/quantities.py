@@ -22,6 +22,9 @@ SIZES: Units = {
 DURATIONS: Units = {"s": Decimal(1), "ms": Decimal("0.001"), "us": Decimal("0.000001"), "min": Decimal(60), "h": Decimal(3600)}
 BIT_RATES: Units = {"kbit": Decimal(1000), "mbit": Decimal(1000**2), "gbit": Decimal(1000**3)}  # as tc(8) writes them
 
+PAYLOAD_SHARE = 0.95
+"""The share of a link's rate that large messages get; the rest are headers (`simulations/checks/link_rate.py`)."""
+
 DURATION_WORDS = {
     "s": ("sec", "secs", "second", "seconds"),
     "ms": ("msec", "millisecond", "milliseconds"),

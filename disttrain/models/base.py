@@ -72,6 +72,12 @@ class ModelConfig(ComponentConfig):
         """Like :meth:`build`, with the defaults for a worker that will move the module to ``device``."""
         return self.build(task)
 
+    def outline(self, task: Callable[[], Task]) -> nn.Module:
+        """Returns the module on the meta device, without fetching weights. It calls ``task`` only if its sizes depend on that."""
+        sizes = task()
+        with torch.device("meta"):
+            return self.build(sizes)
+
     def choices_made(self, module: nn.Module) -> dict[str, str]:
         """Returns lines for the start of a run, about what the defaults have become in ``module``."""
         return {}
@@ -142,6 +148,12 @@ class ImportedConfig(Imported, ModelConfig):
 
     def check_settings(self) -> None:
         self.check_call(_ANY_TASK, "a class or function that makes a model")
+
+    def outline(self, task: Callable[[], Task]) -> nn.Module:
+        try:
+            return super().outline(task)
+        except RuntimeError:  # its constructor reads a tensor's values
+            return self.build(task())
 
     def build(self, task: Task) -> nn.Module:
         make, sizes = resolve(self.target), asdict(task)

@@ -4,7 +4,7 @@ No code of a checkpoint is run, and weights must be safetensors. A pretrained mo
 loads it, so it trains without its own dropout.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from importlib.util import find_spec
@@ -153,6 +153,16 @@ class HuggingFaceConfig(PretrainedConfig):
                 recomputation.recompute(block)
         return module  # type: ignore[no-any-return]
 
+    def outline(self, task: Callable[[], Task]) -> nn.Module:
+        sources = self.sources
+        module = self._outline(ANY_VOCABULARY if sources else token_task(self.name, task()).vocabulary_size)
+        with torch.device("meta"):
+            if len(sources) > 1:
+                adapters.with_described_adapter(module, described_in(sources[0]), self.lora)
+            elif self.lora is not None:
+                adapters.with_new_adapter(module, self.lora)
+        return module  # type: ignore[no-any-return]
+
     def choices_made(self, module: nn.Module) -> dict[str, str]:
         lines = {}
         if base_of(module).adapter:
@@ -203,9 +213,9 @@ class HuggingFaceConfig(PretrainedConfig):
         description.is_decoder = True  # BERT and its kin look ahead without it; decoders do not read it
         return description
 
-    def _outline(self) -> Any:
+    def _outline(self, vocabulary_size: int = ANY_VOCABULARY) -> Any:
         """The model without weights or adapters."""
-        description = self._description(ANY_VOCABULARY)
+        description = self._description(vocabulary_size)
         with torch.device("meta"):
             return _transformers().AutoModelForCausalLM.from_config(description, trust_remote_code=False)
 

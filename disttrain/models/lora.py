@@ -121,17 +121,24 @@ def with_saved_adapter(module: Any, folder: Path, lora: Lora | None) -> Any:
     if not (folder / ADAPTER_WEIGHTS).is_file():
         raise UserError(f"model.path: {folder} has no {ADAPTER_WEIGHTS}, and pickled weights are not loaded")
     peft, weights = needs_peft(), read_weights(folder / ADAPTER_WEIGHTS)
+    adapted = with_described_adapter(module, folder, lora)
     with blamed_on("path"):
-        settings = peft.LoraConfig.from_pretrained(str(folder))
-        settings.inference_mode = False
-        settings.base_model_name_or_path = None
-        settings.lora_dropout = settings.lora_dropout if lora is None else lora.dropout
-        adapted = _adapted(module, settings)
         result = peft.set_peft_model_state_dict(adapted, weights)
     trained = {name for name, parameter in adapted.named_parameters() if parameter.requires_grad}
     if wrong := [*result.unexpected_keys, *trained.intersection(result.missing_keys)]:
         raise UserError(f"model.path: the adapter in {folder} does not fit its base or its settings, as in {min(wrong)}")
     return adapted
+
+
+def with_described_adapter(module: Any, folder: Path, lora: Lora | None) -> Any:
+    """Like :func:`with_saved_adapter`, but with new weights."""
+    peft = needs_peft()
+    with blamed_on("path"):
+        settings = peft.LoraConfig.from_pretrained(str(folder))
+        settings.inference_mode = False
+        settings.base_model_name_or_path = None
+        settings.lora_dropout = settings.lora_dropout if lora is None else lora.dropout
+        return _adapted(module, settings)
 
 
 def _adapted(module: Any, settings: Any) -> Any:

@@ -14,7 +14,7 @@ with RMSNorm, tied embeddings, no biases, no dropout, weights drawn from N(0, 0.
 DeepSeek's order, so published weights fit. The widths above are defaults: see :class:`InnerSizes`.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import ClassVar, Literal, NamedTuple
@@ -163,6 +163,11 @@ class PlmConfig(TransformerConfig, PretrainedConfig):
             load_tensors(module.to_empty(device="cpu"), plm_weights(published))
         mark_base(module, dict(module.named_parameters()))
         return module
+
+    def outline(self, task: Callable[[], Task]) -> nn.Module:
+        if self.path is None:
+            return super().outline(task)
+        return self._described().outline(lambda: TokenTask(1, 1))
 
     def whole_weights(self, weights: Path) -> Weights:
         if not read_base_hash(weights):

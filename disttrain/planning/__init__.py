@@ -1,4 +1,4 @@
-"""Chooses a strategy for a link: ``disttrain plan`` before a run, and ``strategy.name=auto`` at its start."""
+"""``disttrain plan``: says before a run which strategy suits a link, and whether several machines beat one."""
 
 from disttrain.planning.command import plan as plan
 

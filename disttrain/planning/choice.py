@@ -1,89 +1,99 @@
-"""Chooses the strategy for a link, for ``strategy.name=auto`` and ``disttrain plan``.
+"""Compares strategies for a link, and with one machine alone, for ``disttrain plan``.
 
 A strategy that sends less makes more steps in the same time, and learns a little less in each. The best one is the first to reach
-the loss that ``ddp`` would have. Where a strategy is b nats behind, that takes about 2^(b / 0.26) times as many steps.
+a given loss. ``strategies/choosing/`` has the rules, by which ``auto`` goes too.
 """
 
-import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
+from functools import lru_cache
 from typing import NamedTuple
 
-from torch import Tensor
+import torch
 
 from disttrain.component import Config
-from disttrain.errors import UserError
+from disttrain.compression import PowerSGD
 from disttrain.parameters import Layout
-from disttrain.planning.prediction import Link, rehearse
-from disttrain.quantities import format_bit_rate
+from disttrain.planning.prediction import Link, Rehearsal, rehearse, stand_in
 from disttrain.strategies.base import StrategyConfig
+from disttrain.strategies.choosing.pace import FRAGMENTS, SECOND, SHORTEST_ROUND, Timing, fitting
+from disttrain.strategies.choosing.worth import NEARLY, Worth, worth_of_gradients, worth_of_rounds
 from disttrain.strategies.every_step import DDPCastConfig, DDPConfig
 from disttrain.strategies.local_updates.thin_link import ThinLinkConfig
 
-BEHIND_DDP: Mapping[StrategyConfig, float] = {
-    DDPConfig(): 0.0,
-    DDPCastConfig(): 0.0,
-    ThinLinkConfig(): 0.0,
-    ThinLinkConfig(period=12): 0.02,
-    ThinLinkConfig(period=16): 0.05,
-}
-"""Nats by which the validation loss was higher than under ddp, with Muon and two workers. These figures and the next ones are
-from `simulations/benchmarks/thin_link_loss.py`."""
-MORE_WORKERS = 0.04
-"""What thin_link lost besides with Muon whenever twice as many workers shared the batch: 0.04 with four, 0.08 with eight."""
-WITHOUT_MUON = 0.11
-"""What it lost with AdamW and two workers. It is taken to lose as much again whenever there are twice as many."""
-MEASURED_WITH = "a model of 0.8 million parameters and 500 steps; shorter runs lose more"
-NATS_PER_DOUBLING = 0.26
-"""What that training gains with ddp if it is twice as long: `disttrain simulate configs/quickstart.yaml --workers 2
-strategy.name=ddp training.steps=250` ends at 1.597, and with 500 steps at 1.337."""
-NEARLY = 1.05
-"""A strategy that is not faster than this does not replace a simpler one."""
-LEEWAY = 1.1
-"""The time that an exchange gets on the link, as a multiple of what it should take. It gets one step more to be compressed."""
-MOST_WAITING = 0.5
-"""A link is refused if workers would wait for it for more than this share of the time."""
+LONGEST_REHEARSAL = 256
+"""Longer rounds of thin_link are rehearsed with fewer steps, which are longer in turn."""
+
+
+class Worker(NamedTuple):
+    step_seconds: float
+    """The time in which it would compute an equal share of the batch."""
+    link: Link
 
 
 class Situation(NamedTuple):
-    x: Tensor
     layout: Layout
-    num_workers: int
-    compute_seconds: float
-    link: Link
+    workers: tuple[Worker, ...]
     optimizer: str = "muon"
+    steps: int | None = None
+    is_here: bool = False
+    """Whether workers compute on processors like this one, so that compression takes as long as it does here."""
+
+    @property
+    def compute_seconds(self) -> float:
+        """The time of a step, once each worker's share fits its speed."""
+        return self.batch_seconds / self.speed
+
+    @property
+    def batch_seconds(self) -> float:
+        """The time in which the fastest worker would compute the whole batch."""
+        return len(self.workers) * min(each.step_seconds for each in self.workers)
+
+    @property
+    def speed(self) -> float:
+        """The sum of the workers' speeds, over the fastest one's."""
+        least = min(each.step_seconds for each in self.workers)
+        return sum(least / each.step_seconds for each in self.workers)
+
+    @property
+    def link(self) -> Link:
+        """The slowest one. Every exchange waits for it."""
+        return min(each.link for each in self.workers)
+
+    def without(self, number: int) -> "Situation":
+        """Returns the situation in which the other workers divide the same batch."""
+        others, longer = self.workers[:number] + self.workers[number + 1 :], len(self.workers) / (len(self.workers) - 1)
+        return self._replace(workers=tuple(each._replace(step_seconds=each.step_seconds * longer) for each in others))
 
 
 class Forecast(NamedTuple):
-    strategy: StrategyConfig
+    strategy: StrategyConfig | None
+    """None for the fastest machine alone."""
     step_seconds: float
     waiting: float
     """The share of the time in which a worker waits for the others."""
-    link_seconds: float
-    """The time for which the link is busy, per step."""
     wire_bytes: float
     memory_bytes: int
     """The strategy's state, and what an exchange needs for a time."""
-    behind_ddp: float | None
-    """Nats by which the loss will be higher than under ddp; None if that was not measured."""
+    worth: Worth | None
+    """None if it was not measured how well this strategy learns."""
 
     @property
-    def seconds_to_same_loss(self) -> float:
-        """The time in which this strategy learns as much as ddp does in a step."""
-        return math.inf if self.behind_ddp is None else self.step_seconds * 2 ** (self.behind_ddp / NATS_PER_DOUBLING)
+    def speedup(self) -> float:
+        return 0.0 if self.worth is None else self.worth.speedup
 
     @property
     def settings(self) -> dict[str, str]:
         """The settings that choose this strategy, as on the command line."""
-        return {"name": self.strategy.name} | dict(_changed(self.strategy))
-
-    @property
-    def loss(self) -> str:
-        if self.behind_ddp is None:
-            return "not measured"
-        return f"+{self.behind_ddp:.3f}" + ("" if self.strategy in BEHIND_DDP else " or more")
+        if self.strategy is None:
+            return {}
+        settings = {"name": self.strategy.name} | dict(_changed(self.strategy))
+        if isinstance(self.strategy, ThinLinkConfig) and self.strategy.fragments > 1:  # the default follows from the period
+            settings["delay"] = str(self.strategy.delay)
+        return settings
 
     def __str__(self) -> str:
-        return " ".join(value if key == "name" else f"{key}={value}" for key, value in self.settings.items())
+        words = (value if key == "name" else f"{key}={value}" for key, value in self.settings.items())
+        return " ".join(words) or "one machine alone"
 
 
 def _changed(config: Config) -> Iterator[tuple[str, str]]:
@@ -97,54 +107,82 @@ def _changed(config: Config) -> Iterator[tuple[str, str]]:
             yield key, getattr(value, "name", str(value))
 
 
-def forecast(config: StrategyConfig, situation: Situation, behind_ddp: float | None = None) -> Forecast:
-    """Predicts what a strategy costs there; the caller knows about the loss."""
-    strategy, x = config.build(), situation.x
-    rehearsal = rehearse(strategy, x.clone(), situation.layout, situation.num_workers)
-    compute = situation.compute_seconds + rehearsal.own_seconds
-    seconds = rehearsal.step_seconds(compute, situation.link)
-    memory = rehearsal.state_bytes + round(strategy.temporary_copies * x.nbytes)
-    waiting, busy = max(0.0, 1 - compute / seconds), rehearsal.link_seconds(situation.link)
-    return Forecast(config, seconds, waiting, busy, rehearsal.wire_bytes, memory, behind_ddp)
+@lru_cache(maxsize=16)
+def rehearsal_of(config: StrategyConfig, layout: Layout, num_workers: int) -> Rehearsal:
+    """Rehearses a strategy for a model of any size, in little time and memory."""
+    small = stand_in(layout)
+    size = bytes_sent = layout.numel / small.numel
+    if isinstance(compressor := getattr(config, "compressor", None), PowerSGD):  # its bytes follow the matrices' sides
+        bytes_sent = compressor.wire_bytes(layout.units, 2) / compressor.wire_bytes(small.units, 2)
+    return rehearse(config.build(), torch.zeros(1, small.d), small, num_workers, size).scaled(size, bytes_sent)
 
 
-def forecasts(situation: Situation, steps: int) -> list[Forecast]:
-    """Returns what the strategies cost whose loss was measured, for a run of that length; ddp is the first."""
-    doublings = math.log2(situation.num_workers)
-    more = MORE_WORKERS * max(0, doublings - 1) if situation.optimizer == "muon" else WITHOUT_MUON * doublings
-    fitting = {_shortened(config, steps): loss + more * isinstance(config, ThinLinkConfig) for config, loss in BEHIND_DDP.items()}
-    return [in_time(forecast(config, situation, loss), situation) for config, loss in fitting.items()]
+def forecast(config: StrategyConfig, situation: Situation) -> Forecast:
+    rehearsed, longer = config, 1.0
+    if isinstance(config, ThinLinkConfig) and config.period > LONGEST_REHEARSAL:
+        longer = config.period / LONGEST_REHEARSAL
+        rehearsed = config.model_copy(update={"period": LONGEST_REHEARSAL, "delay": round(config.delay / longer)})
+    rehearsal = rehearsal_of(rehearsed, situation.layout, len(situation.workers))
+    compute = situation.compute_seconds + situation.is_here * rehearsal.own_seconds / longer
+    seconds = rehearsal.step_seconds(compute * longer, situation.link) / longer
+    memory = rehearsal.state_bytes + round(config.build().temporary_copies * 4 * situation.layout.numel)
+    computing, worth = situation.compute_seconds / seconds, None
+    if isinstance(config, DDPConfig | DDPCastConfig):
+        worth = worth_of_gradients(situation.speed, computing)
+    elif isinstance(config, ThinLinkConfig) and config == _rounds(config.period, config.delay):
+        link_steps = config.period * rehearsal.link_seconds(situation.link) / longer / situation.compute_seconds
+        worth = worth_of_rounds(situation.speed, computing, config.period, link_steps, situation.optimizer, situation.steps)
+    return Forecast(config, seconds, max(0.0, 1 - compute / seconds), rehearsal.wire_bytes / longer, memory, worth)
 
 
-def _shortened(config: StrategyConfig, steps: int) -> StrategyConfig:
-    if not isinstance(config, ThinLinkConfig) or config.period <= steps:
-        return config
-    return config.model_copy(update={"period": steps, "delay": min(config.delay, steps)})
+def _rounds(period: int, delay: int) -> ThinLinkConfig:
+    return ThinLinkConfig(period=period, fragments=FRAGMENTS, delay=delay)
 
 
-def in_time(first: Forecast, situation: Situation) -> Forecast:
-    """Returns the forecast for a strategy whose exchanges get as many steps to arrive as the link needs."""
-    if not isinstance(config := first.strategy, ThinLinkConfig):
-        return first
-    delay = min(config.period, 1 + math.ceil(LEEWAY * config.period * first.link_seconds / situation.compute_seconds))
-    return first if delay <= config.delay else forecast(config.model_copy(update={"delay": delay}), situation, first.behind_ddp)
+def fitting_rounds(situation: Situation) -> ThinLinkConfig:
+    """Returns the rounds that ``auto`` would take. They are no longer than the run."""
+    shortest = rehearsal_of(_rounds(SHORTEST_ROUND, 1), situation.layout, len(situation.workers))
+    own_seconds = situation.is_here * shortest.own_seconds
+    exchange = (shortest.link_seconds(situation.link) + own_seconds) * SHORTEST_ROUND / FRAGMENTS
+    times = (situation.compute_seconds, exchange, situation.link.latency_seconds)
+    step, exchange, latency = (round(SECOND * each) for each in times)
+    period, delay = fitting(Timing(step, exchange, latency))
+    period = min(period, situation.steps or period)
+    return _rounds(period, min(delay, period))
 
 
-def choose(among: Sequence[Forecast], compute_seconds: float) -> Forecast:
-    """Returns the one that learns fastest, or an earlier one that is nearly as fast; UserError if the link is too slow."""
-    least = min(each.seconds_to_same_loss for each in among)
-    best = next(each for each in among if each.seconds_to_same_loss <= NEARLY * least)
-    if best.waiting <= MOST_WAITING:
-        return best
-    fewest = min(each.wire_bytes for each in among)
-    enough = format_bit_rate(math.ceil(fewest * 8 / compute_seconds / 1e4) * 10_000)
-    raise UserError(f"the link is too slow: workers would wait for {best.waiting:.0%} of the time, even under {best}. {enough} "
-                    "would do, or longer steps, with a larger training.batch_size. Or take strategy.name=thin_link with a "
-                    "longer strategy.period, whose loss was not measured")  # fmt: skip
+def forecasts(situation: Situation) -> list[Forecast]:
+    """Returns what can be chosen, the simplest first: one machine alone, ddp, ddp_cast and thin_link."""
+    alone = Forecast(None, situation.batch_seconds, 0.0, 0.0, 0, Worth(1.0))
+    if len(situation.workers) == 1:
+        return [alone]
+    return [alone, *(forecast(config, situation) for config in (DDPConfig(), DDPCastConfig(), fitting_rounds(situation)))]
 
 
-def reason(best: Forecast, among: Sequence[Forecast]) -> str:
-    ddp = among[0]
-    if best == ddp:
-        return f"workers would wait for {ddp.waiting:.0%} of the time, which is less than other strategies cost"
-    return f"{ddp.step_seconds / best.step_seconds:.3g} times as fast as ddp, which would wait for {ddp.waiting:.0%} of the time"
+def choose(among: Sequence[Forecast]) -> Forecast:
+    """Returns the one that learns fastest, or an earlier one that is nearly as fast."""
+    most = max(each.speedup for each in among)
+    return next(each for each in among if NEARLY * each.speedup > most)
+
+
+def not_worth_adding(situation: Situation) -> dict[int, float]:
+    """Returns the workers without which the others learn nearly as fast or faster, and how many times as fast they do with it.
+
+    They are left out one after another, the least useful first. The last one always stays.
+    """
+    numbers, found = list(range(len(situation.workers))), {}
+    while len(set(situation.workers)) > 1:
+        kinds = {worker: place for place, worker in enumerate(situation.workers)}
+        rates = {place: _pace_of_learning(situation.without(place)) for place in kinds.values()}
+        place = max(rates, key=rates.__getitem__)
+        if (gain := _pace_of_learning(situation) / rates[place]) >= NEARLY:
+            break
+        found[numbers.pop(place)] = gain
+        situation = situation.without(place)
+    return found
+
+
+def _pace_of_learning(situation: Situation) -> float:
+    """Returns the batches in a second that one machine would need to learn as fast as these workers do together."""
+    among = forecasts(situation)
+    return max(each.speedup for each in among[1:] or among) / situation.batch_seconds

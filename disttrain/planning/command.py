@@ -1,14 +1,21 @@
-"""``disttrain plan``: predicts what strategies cost over a link. Only the time of a step is measured."""
+"""``disttrain plan``: predicts what strategies cost over a link. At most the time of a step is measured."""
 
-from collections.abc import Callable
-from typing import TypeVar
+import json
+import math
+import re
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import NamedTuple, TypeVar
 
-from disttrain.config import LoadedConfig, RunConfig
+from disttrain.config import LoadedConfig, RunConfig, load_config
 from disttrain.errors import UserError, users_mistakes
 from disttrain.frozen import left_out
 from disttrain.import_path import preload
 from disttrain.optim.matrices import MatrixOptimizerConfig
-from disttrain.planning.choice import MEASURED_WITH, Forecast, Situation, choose, forecast, forecasts, reason
+from disttrain.parameters import Layout, Unit, train_only
+from disttrain.planning.choice import Forecast, Situation, Worker, choose, forecast, forecasts, not_worth_adding
 from disttrain.planning.prediction import Link
 from disttrain.planning.trial import Trial
 from disttrain.process.rank_info import RankInfo
@@ -17,50 +24,86 @@ from disttrain.quantities import parse_bit_rate, parse_duration
 from disttrain.random import seed_model
 from disttrain.recording.display import Display, readable_bytes
 from disttrain.simulation.memory import activation_bytes, state_bytes
-from disttrain.strategies import StrategyConfig
-from disttrain.strategies.auto import AutoConfig
+from disttrain.strategies import AutoConfig, StrategyConfig
+from disttrain.strategies.choosing.pace import SECOND
+from disttrain.strategies.choosing.telling import CURES, budget_text, rounded_time
+from disttrain.training.revision import check_files
 from disttrain.worlds.world import CPU
 
-COLUMNS = ("strategy", "step", "waiting", "sent/step", "memory", "loss")
+COLUMNS = ("strategy", "step", "waiting", "sent/step", "memory", "learns")
 ASSUMED_LINK = 100_000_000
 T = TypeVar("T")
 
 
-def plan(loaded: LoadedConfig, num_workers: int, bandwidth: str | None, latency: str | None) -> None:
-    config, display = loaded.config.pinned(), Display(0, speaks=True)
+class Subject(NamedTuple):
+    """The model that a plan is for, and its step."""
+
+    layout: Layout
+    step_seconds: float
+    lines: dict[str, str]
+    worker_bytes: int | None = None
+    """The memory that a worker needs without a strategy, if that was measured."""
+    is_here: bool = False
+
+
+def load_subject(path: str, overrides: Sequence[str], step_time: str | None) -> LoadedConfig:
+    """Loads a config, or makes one for a model on the hub or in a folder."""
+    is_model = (Path(path) / "config.json").is_file() or not (Path(path).exists() or path.endswith((".yaml", ".yml")))
+    if not is_model:
+        return load_config(path, overrides)
+    if step_time is None:
+        raise UserError(f"{path} is no config file. To plan for a model of that name, say how long its steps take: --step-time")
+    with TemporaryDirectory() as folder:
+        file = Path(folder) / "model.yaml"
+        file.write_text(json.dumps({"model": {"name": "huggingface", "path": path}, "optimizer": {"name": "adamw"}}))
+        return load_config(file, overrides)
+
+
+def plan(
+    loaded: LoadedConfig,
+    num_workers: int,
+    bandwidth: str | None,
+    latency: str | None,
+    step_time: str | None = None,
+    speeds: str | None = None,
+) -> None:
+    display, strategy = Display(0, speaks=True), loaded.config.strategy
     loaded.print_notices()
-    link, origin = link_of(config.strategy, bandwidth, latency)
-    threads = start_cpu(config.launch.threads, local_world_size=1)
-    device = (None if config.launch.device == "cpu" else own_gpu(RankInfo())) or CPU
-    if not isinstance(config.optimizer, MatrixOptimizerConfig):
-        preload("torch._dynamo")  # which every optimizer of torch imports
-    seed_model(config.training.seed)
-    trial = Trial(config, num_workers, device)
-    vectors, seconds = trial.attached.strategy, trial.median_seconds()
-    display.announce({
-        "model": f"{config.model.description}, {vectors.layout.numel:,} parameters; {num_workers} workers",
-        **config.model.choices_made(trial.attached.module),
-        "compute": f"{seconds * 1e3:,.1f} ms a step, measured here on {device.type}; threads: {threads}",
-        "link": f"{link}, {origin}",
+    links, origin = link_of(strategy, bandwidth, latency, num_workers)
+    relative = [1.0] * num_workers if speeds is None else option("--speeds", speeds, partial(_speeds, num_workers))
+    seconds = getattr(strategy, "step_time", None) if step_time is None else option("--step-time", step_time, _step_seconds)
+    config = loaded.config.pinned()
+    subject = measured(config, num_workers) if seconds is None else outlined(config, num_workers, seconds)
+    workers = (Worker(subject.step_seconds * max(relative) / speed, link) for speed, link in zip(relative, links, strict=True))
+    situation = Situation(subject.layout, tuple(workers), config.optimizer.name, config.training.steps, subject.is_here)
+    display.announce(subject.lines | {
+        "run": f"{num_workers} worker{'s' * (num_workers > 1)}, {config.training.steps:,} steps, {config.optimizer.name}",
+        "speeds": f"together {situation.speed:.2f} times the fastest one's, with shares that fit them" if speeds else "",
+        "link": f"{situation.link}, {origin}",
+        "budget": budget_text(situation.link.bits_per_second, situation.compute_seconds, subject.layout.numel),
     })  # fmt: skip
-    among, own = compared(config, Situation(vectors.x, vectors.layout, num_workers, seconds, link, config.optimizer.name))
-    worker_bytes = memory_bytes(trial)
-    display.table(COLUMNS, [row(each, worker_bytes) for each in among + own])
-    best = choose(among, seconds)
-    optimizer = "muon" if config.optimizer.name == "muon" else "adamw"
-    display.announce({
-        "take": " ".join(f"strategy.{key}={value}" for key, value in best.settings.items()),
-        "because": reason(best, among),
-        "loss": f"an estimate, compared with ddp's; measured for {optimizer} with {MEASURED_WITH}",
-    })  # fmt: skip
+    among, own = compared(config, situation)
+    display.table(COLUMNS, [row(each, subject.worker_bytes, each in own) for each in among + own])
+    display.announce(
+        {"learns": "an estimate of how many times as fast as one machine a loss is reached"} | advice(among, situation)
+    )
+    for number, gain in not_worth_adding(situation).items():
+        effect = f"makes the others learn only {gain - 1:.0%} faster" if gain >= 1 else f"slows the others down by {1 - gain:.0%}"
+        display.announce({"leave out": f"worker {number} is not worth adding: it {effect}"})
 
 
-def link_of(strategy: StrategyConfig, bandwidth: str | None, latency: str | None) -> tuple[Link, str]:
-    own = strategy if isinstance(strategy, AutoConfig) else AutoConfig()
-    rate = own.link or ASSUMED_LINK if bandwidth is None else option("--link", bandwidth, parse_bit_rate)
-    seconds = own.latency if latency is None else option("--latency", latency, parse_duration)
-    origin = "as given" if bandwidth or own.link else "assumed: set --link"
-    return Link(rate, seconds, measured=False), origin
+def advice(among: Sequence[Forecast], situation: Situation) -> dict[str, str]:
+    best, num_workers = choose(among), len(situation.workers)
+    take = " ".join(f"strategy.{key}={value}" for key, value in best.settings.items()) or str(best)
+    if num_workers == 1:
+        return {"take": take}
+    together = choose(among[1:]) if best.strategy is None else best
+    assert together.worth is not None
+    is_the_links_fault = best.strategy is None and together.speedup < 0.9 * situation.speed
+    return {"take": take, "because": together.worth.verdict(num_workers) + f"; {CURES}" * is_the_links_fault}
+
+
+# --- options -----------------------------------------------------------------------------------------------------------------
 
 
 def option(name: str, text: str, parse: Callable[[str], T]) -> T:
@@ -70,15 +113,83 @@ def option(name: str, text: str, parse: Callable[[str], T]) -> T:
         raise UserError(f"{name}: {error} (got {text!r})") from None
 
 
-def compared(config: RunConfig, situation: Situation) -> tuple[list[Forecast], list[Forecast]]:
-    """Returns the strategies to choose from, and the config's own if it is none of them."""
-    among, own = forecasts(situation, config.training.steps), config.strategy
-    if isinstance(own, AutoConfig) or own in [each.strategy for each in among]:
-        return among, []
-    if getattr(own, "inner", None) == "fsdp":
-        raise UserError("strategy.inner=fsdp also exchanges parameters inside the model, which no plan sees: set it to ddp")
+def link_of(strategy: StrategyConfig, bandwidth: str | None, latency: str | None, num_workers: int) -> tuple[list[Link], str]:
+    """Returns each worker's link in its slower direction, because a worker sends as much as it receives; and their origin."""
+    own = strategy if isinstance(strategy, AutoConfig) else AutoConfig()
+    rates = [own.link or ASSUMED_LINK] * num_workers
+    origin = "as given" if bandwidth or own.link else "assumed: set --link"
+    if bandwidth is not None:
+        given = option("--link", bandwidth, partial(_rates, num_workers))
+        rates = [min(each) for each in given]
+        origin = "the slowest of those given" if len({rate for each in given for rate in each}) > 1 else origin
+    seconds = own.latency if latency is None else option("--latency", latency, parse_duration)
+    return [Link(rate, seconds, measured=False) for rate in rates], origin
+
+
+def _rates(num_workers: int, text: str) -> list[list[int]]:
+    links = text.split(",")
+    if len(links) not in (1, num_workers):
+        raise ValueError(f"must be one bandwidth for all, or one for each of the {num_workers} workers, not {len(links)}")
+    directions = (re.split("/(?![sS])", each, maxsplit=1) for each in links)  # not the slash of Mbit/s
+    return [list(map(parse_bit_rate, each)) for each in directions] * (num_workers // len(links))
+
+
+def _speeds(num_workers: int, text: str) -> list[float]:
+    speeds = [float(each) if re.fullmatch(r"\s*\d*\.?\d+\s*", each) else 0.0 for each in text.split(",")]
+    if len(speeds) != num_workers or not all(0 < each < math.inf for each in speeds):
+        raise ValueError(f"must be a positive number for each of the {num_workers} workers (--workers), with commas between")
+    return speeds
+
+
+def _step_seconds(text: str) -> float:
+    if not (seconds := parse_duration(text)):
+        raise ValueError("must be more than 0")
+    return seconds
+
+
+# --- the model ---------------------------------------------------------------------------------------------------------------
+
+
+def measured(config: RunConfig, num_workers: int) -> Subject:
+    config.check_world(num_workers)
+    check_files(config)
+    threads = start_cpu(config.launch.threads, local_world_size=1)
+    device = (None if config.launch.device == "cpu" else own_gpu(RankInfo())) or CPU
+    if not isinstance(config.optimizer, MatrixOptimizerConfig):
+        preload("torch._dynamo")  # which every optimizer of torch imports
+    seed_model(config.training.seed)
+    trial = Trial(config, num_workers, device)
+    layout, seconds = trial.attached.strategy.layout, trial.median_seconds()
+    lines = {
+        "model": f"{config.model.description}, {layout.numel:,} trained parameters",
+        **config.model.choices_made(trial.attached.module),
+        "compute": f"{seconds * 1e3:,.1f} ms a step, measured here on {device.type}; threads: {threads}",
+    }
+    return Subject(layout, seconds, lines, memory_bytes(trial), is_here=device == CPU)
+
+
+def outlined(config: RunConfig, num_workers: int, step_seconds: float) -> Subject:
+    """Counts the model's parameters without making or fetching them."""
+    with users_mistakes("strategy: "):
+        config.strategy.check_world(num_workers)
     with users_mistakes():
-        return among, [forecast(own, situation)]
+        module = config.model.outline(lambda: config.build_corpus().task)
+        if config.training.trainable:
+            train_only(module, config.training.trainable)
+    units, numel = [], 0
+    for name, parameter in module.named_parameters():
+        if parameter.requires_grad:
+            units.append(Unit(name, tuple(parameter.shape), numel))
+            numel += parameter.numel()
+    if not numel:
+        raise UserError("the model has no parameter that is trained")
+    total = sum(parameter.numel() for parameter in module.parameters())
+    share = f", of which {numel:,} are trained" if numel < total else ""
+    lines = {
+        "model": f"{getattr(config.model, 'path', None) or config.model.name}, {total:,} parameters{share}",
+        "compute": f"{step_seconds * 1e3:,.1f} ms a step, as given",
+    }
+    return Subject(Layout(tuple(units), numel), step_seconds, lines)
 
 
 def memory_bytes(trial: Trial) -> int:
@@ -91,12 +202,30 @@ def memory_bytes(trial: Trial) -> int:
     return (2 + references) * attached.strategy.x.nbytes + frozen + state_bytes(attached.optimizer) + activations
 
 
-def row(forecast: Forecast, worker_bytes: int) -> tuple[str, ...]:
+# --- the table ---------------------------------------------------------------------------------------------------------------
+
+
+def compared(config: RunConfig, situation: Situation) -> tuple[list[Forecast], list[Forecast]]:
+    """Returns the strategies to choose from, and the config's own if it is none of them."""
+    among, own = forecasts(situation), config.strategy
+    if isinstance(own, AutoConfig) or len(situation.workers) == 1 or own in [each.strategy for each in among]:
+        return among, []
+    if getattr(own, "inner", None) == "fsdp":
+        raise UserError("strategy.inner=fsdp also exchanges parameters inside the model, which no plan sees: set it to ddp")
+    if own.build().forward_only:
+        return among, []  # its steps are not those that were timed
+    with users_mistakes():
+        return among, [forecast(own, situation)]
+
+
+def row(forecast: Forecast, worker_bytes: int | None, in_full: bool) -> tuple[str, ...]:
+    """Without ``worker_bytes``, the memory is what the strategy adds."""
+    worth = forecast.worth
     return (
-        str(forecast),
-        f"{forecast.step_seconds * 1e3:,.1f} ms",
+        str(forecast) if in_full else str(forecast).partition(" fragments=")[0],
+        rounded_time(forecast.step_seconds * SECOND),
         f"{forecast.waiting:.0%}",
         readable_bytes(forecast.wire_bytes),
-        readable_bytes(worker_bytes + forecast.memory_bytes),
-        forecast.loss,
+        "+" * (worker_bytes is None) + readable_bytes((worker_bytes or 0) + forecast.memory_bytes),
+        "not measured" if worth is None else f"{worth.speedup:.2f}" + " (a guess)" * (not worth.is_measured),
     )

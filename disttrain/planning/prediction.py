@@ -2,6 +2,7 @@
 
 :func:`rehearse` runs the strategy for a few rounds in this process, without computing gradients, and notes what it sends and when
 it waits. :func:`replay` adds up the times that these events take over a given link. So a prediction knows no strategy by name.
+A small :func:`stand_in` takes the place of a large model, and its bytes are scaled up.
 
 Two things are left out: a run's last exchange, which nothing hides, and the time lost to workers that are slower than others.
 Gathers among four workers take up to 18 % longer than their bytes explain, most with small messages.
@@ -18,18 +19,20 @@ import torch
 from torch import Tensor
 
 from disttrain.parameters import Layout, Unit
-from disttrain.quantities import format_bit_rate, format_duration
+from disttrain.quantities import PAYLOAD_SHARE
 from disttrain.strategies.base import Strategy
+from disttrain.strategies.choosing.pace import BUCKET
+from disttrain.strategies.choosing.telling import link_text
 from disttrain.worlds.stacked_world import AbsentLane
 from disttrain.worlds.world import InFlight, Lane, World, members_of
 
-FIRST_BUCKET, BUCKET = 2**20, 25 * 2**20
-"""The bytes of gradients that DDP collects before it sends its first bucket, and each later one."""
+FIRST_BUCKET = 2**20
+"""The bytes of gradients that DDP collects before it sends its first bucket."""
 BACKWARD_SHARE = 0.5
 """The share of a step's time in which gradients appear, one after another. The rest is forward and the optimizer."""
 ROUNDS = 3
-PAYLOAD_SHARE = 0.96
-"""What the headers of Ethernet, IP and TCP leave of a link's bandwidth."""
+STAND_IN_LAYERS, STAND_IN_WIDTH = 64, 128
+"""A model with more parameters than so many square matrices have is rehearsed with those."""
 
 
 class Link(NamedTuple):
@@ -43,8 +46,7 @@ class Link(NamedTuple):
         return message.wire_bytes * 8 / (self.bits_per_second * share) + message.hops * self.latency_seconds
 
     def __str__(self) -> str:
-        rate, latency = (float(f"{value:.3g}") for value in (self.bits_per_second, self.latency_seconds))
-        return f"{format_bit_rate(rate)}, latency {format_duration(latency)}"
+        return link_text(self.bits_per_second, self.latency_seconds)
 
 
 class Compute(NamedTuple):
@@ -107,25 +109,48 @@ class Rehearsal(NamedTuple):
     def wire_bytes(self) -> float:
         return sum(message.wire_bytes for message in self._sent) / (self.steps - self.first_steps)
 
+    def scaled(self, size: float, bytes_sent: float) -> Rehearsal:
+        """Returns that of a model which is ``size`` times as large, and sends ``bytes_sent`` times as much."""
+        events = (
+            each._replace(wire_bytes=round(each.wire_bytes * bytes_sent)) if isinstance(each, Send) else each
+            for each in self.events
+        )
+        return self._replace(
+            events=tuple(events), state_bytes=round(self.state_bytes * size), own_seconds=self.own_seconds * size
+        )
+
     @property
     def _sent(self) -> list[Send]:
         return [event for event in self.events[self.first_events :] if isinstance(event, Send)]
 
 
+def stand_in(layout: Layout) -> Layout:
+    """Returns the layout with which to rehearse for a model: its own, if that is small."""
+    numel = STAND_IN_WIDTH**2
+    if layout.numel <= STAND_IN_LAYERS * numel:
+        return layout
+    units = (Unit(f"layers.{each}.weight", (STAND_IN_WIDTH,) * 2, each * numel) for each in range(STAND_IN_LAYERS))
+    return Layout(tuple(units), STAND_IN_LAYERS * numel)
+
+
 @torch.no_grad()
-def rehearse(strategy: Strategy, x: Tensor, layout: Layout, num_workers: int) -> Rehearsal:
-    """Runs a new strategy for a few rounds from the parameters ``x [1, d]``, which it moves at random."""
+def rehearse(strategy: Strategy, x: Tensor, layout: Layout, num_workers: int, size: float = 1.0) -> Rehearsal:
+    """Runs a new strategy for a few rounds from the parameters ``x [1, d]``, which it moves at random.
+
+    DDP's buckets are those of a model that is ``size`` times as large.
+    """
     stage = Stage(num_workers)
     strategy.begin(x, layout, stage)
     gradients = torch.randn_like(x) * 1e-3
     ends, clock = [], [time.thread_time()]  # which stands still while others use the processor
     for _ in range(ROUNDS * strategy.period):
         if strategy.gradients_due:
-            _reduce(strategy, gradients, stage)
+            _reduce(strategy, gradients, stage, size)
         else:
             stage.events.append(Compute(1.0))
         if strategy.before_step():
-            x.sub_(gradients)
+            if strategy.exchange_due:  # rounds may have hundreds of steps
+                x.sub_(gradients)
             strategy.after_step()
         ends.append(len(stage.events))
         clock.append(time.thread_time())
@@ -135,12 +160,12 @@ def rehearse(strategy: Strategy, x: Tensor, layout: Layout, num_workers: int) ->
     return Rehearsal(tuple(stage.events), len(ends), ends[first - 1], first, state, own_seconds)
 
 
-def _reduce(strategy: Strategy, gradients: Tensor, stage: Stage) -> None:
+def _reduce(strategy: Strategy, gradients: Tensor, stage: Stage, size: float) -> None:
     """Exchanges gradients as DDP does: each bucket is sent while backward computes the next one."""
     stage.events.append(Compute(1 - BACKWARD_SHARE))
     lane = next((each for each in strategy.gradient_lanes if len(each.rows)), stage)
     flights = []
-    for units in buckets(strategy.layout.units):
+    for units in buckets(strategy.layout.units, size):
         parts = [unit.flat(gradients) for unit in units]
         stage.events.append(Compute(BACKWARD_SHARE * sum(unit.numel for unit in units) / strategy.layout.numel))
         if strategy.gradients is None:
@@ -151,11 +176,11 @@ def _reduce(strategy: Strategy, gradients: Tensor, stage: Stage) -> None:
         flight.take()
 
 
-def buckets(units: Sequence[Unit]) -> list[list[Unit]]:
+def buckets(units: Sequence[Unit], size: float = 1.0) -> list[list[Unit]]:
     """Divides parameters as DDP does, the last ones first."""
     found: list[list[Unit]] = [[]]
     for unit in reversed(units):
-        full = 4 * sum(each.numel for each in found[-1]) >= (FIRST_BUCKET if len(found) == 1 else BUCKET)
+        full = 4 * size * sum(each.numel for each in found[-1]) >= (FIRST_BUCKET if len(found) == 1 else BUCKET)
         found += [[]] if full else []
         found[-1].append(unit)
     return found

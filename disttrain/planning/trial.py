@@ -1,4 +1,4 @@
-"""Measures how long a worker's step takes, for ``disttrain plan`` and ``strategy.name=auto``."""
+"""Measures how long a worker's step takes, for ``disttrain plan``."""
 
 import statistics
 import time

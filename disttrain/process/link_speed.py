@@ -87,14 +87,6 @@ def measure() -> tuple[list[Link], dict[str, str]]:
     return links, failures
 
 
-def slowest_neighbour(world: World) -> tuple[float, float]:
-    """Returns bits per second and latency of the slowest link in the ring of all workers, on the interface that they use."""
-    neighbours = [(rank, (rank + 1) % world.size) for rank in range(world.size)]
-    own = _measure_on(os.environ.get(GLOO), neighbours)
-    links = [link for each in world.exchange_facts({"links": own}) for link in each["links"]]
-    return min(8 * link[3] for link in links), max(link[2] for link in links)
-
-
 def pairs(size: int) -> list[tuple[int, int]]:
     every = list(combinations(range(size), 2))
     return every if len(every) <= MOST_PAIRS else [(rank, (rank + 1) % size) for rank in range(size)]

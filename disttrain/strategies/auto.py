@@ -1,30 +1,428 @@
-"""The settings of ``strategy.name=auto``. A run replaces it at its start by the choice of ``planning/choice.py``."""
+"""``auto``: ``thin_link`` with rounds as short as the link allows, or averaged gradients if the link is fast enough for them.
 
-from typing import Annotated, Literal
+Workers make their first steps alone, and time them. Then they probe the link with messages that grow only while they are quick,
+and choose. So a thin link never has to carry a whole gradient.
 
+Once in a round, each worker reports how long its steps and an exchange have taken. The reports are integers, and travel on the
+lane of the exchanges. The median of the last three decides, so one slow round changes nothing. All that decides is in the state.
+
+Workers that change from rounds to gradients take the mean of their models, and worker 0's optimizer state.
+"""
+
+import statistics
+from enum import IntEnum
+from typing import Annotated, ClassVar, Literal, NamedTuple
+
+import torch
 from pydantic import Field
+from torch import Tensor
+from torch.optim import Optimizer
 
-from disttrain.errors import UserError
-from disttrain.quantities import BitRate, Duration
-from disttrain.strategies.base import Strategy, StrategyConfig, strategies
+from disttrain.log import logger
+from disttrain.parameters import Layout
+from disttrain.quantities import PAYLOAD_SHARE, BitRate, Duration
+from disttrain.strategies.base import StrategyConfig, strategies
+from disttrain.strategies.choosing import optimizers, telling
+from disttrain.strategies.choosing.measuring import LinkSpeed, Measures, Stopwatch, probe, summed_up
+from disttrain.strategies.choosing.pace import (
+    FRAGMENTS,
+    SECOND,
+    SHORTEST_ROUND,
+    Pace,
+    Timing,
+    adapted,
+    fitting,
+    suits_gradients,
+    transfer_time,
+    waiting_for_gradients,
+)
+from disttrain.strategies.choosing.worth import Worth, worth_of_gradients, worth_of_rounds
+from disttrain.strategies.local_updates.fragments import Fragment
+from disttrain.strategies.local_updates.thin_link import ThinLink, ThinLinkConfig
+from disttrain.strategies.rounds import Pending
+from disttrain.worlds.same_start import speaks
+from disttrain.worlds.traffic import all_reduce_wire_bytes
+from disttrain.worlds.world import CPU, InFlight, World
+
+FIRST_STEPS = 4
+REMEMBERED = 3
+TIMES = ("step", "fastest_step", "exchange", "latency")
+"""Measures that a report may lack, as after a resume."""
+LEAST_PROBE = 2**18
+HOPE = 4
+"""During rounds, the link is probed again if so many times its last speed would do for gradients."""
+LOCAL_NETWORK = 125_000_000
+"""Bytes per second from which GPUs may have a faster way between them than the hosts' one."""
+
+
+class Way(IntEnum):
+    UNDECIDED = 0
+    ROUNDS = 1
+    GRADIENTS = 2
+
+
+class Choice(NamedTuple):
+    """What the workers do, and the steps after which they look again."""
+
+    way: int = Way.UNDECIDED
+    since: int = 0
+    probe_at: int = FIRST_STEPS
+    report_from: int = 0
+    read_at: int = 0
+    bytes_per_second: int = 0
+    latency: int = 0
+    workers: int = 0
+    late: int = 0
+
+    def probes_in(self, step: int) -> bool:
+        return step >= self.probe_at if self.way == Way.UNDECIDED else step == self.probe_at
+
+    def reports_in(self, step: int) -> bool:
+        return self.way != Way.UNDECIDED and step >= self.report_from and step > self.read_at and not self.probes_in(step)
+
+
+class Auto(ThinLink):
+    may_retime = True
+    may_average_gradients = True
+    """A driver that cannot average them clears this, alike on all workers."""
+    longest_step = 1
+    """The common steps that one step of the slowest worker spans. The driver sets it between steps, alike on all workers."""
+    most_reach = 12
+    """The most that it may span."""
+
+    def __init__(self, config: "AutoConfig") -> None:
+        super().__init__(ThinLinkConfig(period=SHORTEST_ROUND, fragments=FRAGMENTS, buffers=config.buffers))
+        self.settings, self.find_unused_parameters = config, config.find_unused_parameters
+        self._choice = torch.tensor([Choice()], device=CPU)
+        self._history = torch.tensor([[Measures()] * REMEMBERED], device=CPU)
+        self._reports = Pending([len(Measures._fields)], self._choice, _summary)
+        self._optimizers: list[Optimizer] = []
+        self._has_told = False
+        self._last_verdict: tuple[int, bool] | None = None
+
+    def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
+        self.averages_gradients = self.may_average_gradients and not world.elastic and world.size > 1
+        super().begin(x, layout, world, seed)
+        self._watch = Stopwatch(world.traffic)
+        if world.size == 1 and not world.elastic:
+            self._note(way=Way.GRADIENTS, probe_at=0, workers=1)
+
+    def follow(self, optimizer: Optimizer) -> None:
+        super().follow(optimizer)
+        if optimizer not in self._optimizers:
+            self._optimizers.append(optimizer)
+
+    @property
+    def choice(self) -> Choice:
+        return Choice(*self._choice[0].tolist())
+
+    def _note(self, **changes: int) -> None:
+        self._choice.copy_(torch.tensor([self.choice._replace(**changes)], device=CPU))
+
+    # --- a step ------------------------------------------------------------------------------------------------------
+
+    @property
+    def gradients_due(self) -> bool:
+        return self.averages_gradients and self.choice.way == Way.GRADIENTS
+
+    @property
+    def exchange_due(self) -> bool:
+        """Always true for gradients, where workers wait for each other in every step anyway."""
+        choice = self.choice
+        if choice.way == Way.GRADIENTS or choice.probes_in(self.steps + 1):
+            return True
+        return choice.way == Way.ROUNDS and super().exchange_due
+
+    def before_step(self) -> bool:
+        if self.gradients_due and self.steps == self.choice.since:  # not earlier: the driver moves copies of the weights in it
+            optimizers.copy_first_state(self._optimizers, self.lane)
+        return super().before_step()
+
+    def after_step(self) -> None:
+        self._watch.end_step(1.0 if self.work is None else float(self.work[0]))
+        choice, step = self.choice, self.steps + 1
+        if choice.reports_in(step) and self.exchange_due:
+            self._reports.post(0, self.lane.start(self._watch.meet, self.lane, self._own_reports()))
+            self._note(report_from=step + self.period, read_at=step + self.delay)
+        if choice.way == Way.ROUNDS:
+            super().after_step()
+        else:
+            self._steps += 1
+        if choice.probes_in(step):
+            self._choose()
+        elif step == self.choice.read_at and (report := self._reports.take(0)) is not None:
+            self._adapt(Measures(*report[0].tolist()))
+        if self.choice.way != Way.UNDECIDED and not self._has_told:
+            self._tell("goes on with")
+        self._watch.begin_step()
+
+    def average(self, lane: World, fragment: Fragment, delta: Tensor) -> tuple[Tensor, Tensor, int]:
+        averaged = super().average(lane, fragment, delta)
+        self._watch.end_exchange()
+        return averaged
+
+    # --- what is known -----------------------------------------------------------------------------------------------
+
+    def _own_reports(self) -> Tensor:
+        """Returns ``[L, k]``. Gradients need equal weights, and a change to gradients needs optimizers of one kind."""
+        report = self._watch.take_report()
+        if self.gradients_due:
+            hashes = self.x.view(torch.int32).sum(1, dtype=torch.int32).tolist()
+        else:
+            hashes = [optimizers.fingerprint(self._optimizers[0]) if self._optimizers else 0] * len(self.x)
+        return torch.tensor([report._replace(fingerprint=each) for each in hashes], device=CPU)
+
+    @property
+    def measures(self) -> Measures:
+        """The medians of the last reports."""
+        return self._with_settings(Measures(*map(statistics.median_low, self._history[0].T.tolist())))
+
+    @property
+    def _worst_measures(self) -> Measures:
+        """Those of the last reports that need the longest rounds."""
+        least, most = (Measures(*each.tolist()) for each in self._history[0].aminmax(dim=0))
+        return self._with_settings(most._replace(step=least.step, latency=self.measures.latency))
+
+    def _with_settings(self, found: Measures) -> Measures:
+        """Replaces what was measured by what the user has set."""
+        if self.settings.step_time is not None:
+            step = max(1, round(self.settings.step_time * SECOND))
+            found = found._replace(step=step, fastest_step=step, speed=1000 * found.workers)
+        if self.settings.link is not None:
+            link = self._link()
+            found = found._replace(exchange=self._exchange_time(link), latency=link.latency, waiting=self._waiting(link, found))
+        return found
+
+    def _timing(self, measures: Measures) -> Timing:
+        times = measures.step, measures.exchange, measures.latency
+        return Timing(*times, self.world.elastic, len(self.fragments), self.choice.late)
+
+    def _link(self) -> LinkSpeed:
+        """Returns the link that the user has set, or else what the last probe has found."""
+        if self.settings.link is None:
+            return LinkSpeed(self.choice.bytes_per_second, self.choice.latency)
+        return LinkSpeed(round(self.settings.link * PAYLOAD_SHARE / 8), round(self.settings.latency * SECOND))
+
+    @property
+    def _fragment_bytes(self) -> int:
+        return self._round_bytes // len(self.fragments)
+
+    @property
+    def _gradient_bytes(self) -> int:
+        return self.layout.numel * self.x.element_size()
+
+    def _exchange_time(self, link: LinkSpeed) -> int:
+        return transfer_time(self._fragment_bytes, link.bytes_per_second) + link.latency
+
+    def _waiting(self, link: LinkSpeed, measures: Measures) -> int:
+        """Returns how long workers would wait for gradients in a step."""
+        size = self.world.size
+        sending = transfer_time(all_reduce_wire_bytes(self._gradient_bytes, size), link.bytes_per_second)
+        return waiting_for_gradients(sending + 2 * (size - 1) * link.latency, measures.step, self._gradient_bytes)
+
+    def _would_suit_gradients(self, link: LinkSpeed) -> bool:
+        measures = self.measures
+        is_possible = self.averages_gradients and self.may_average_gradients and measures.fingerprints == 1
+        return is_possible and suits_gradients(self._waiting(link, measures), measures.step, measures.fastest_step)
+
+    # --- choosing ----------------------------------------------------------------------------------------------------
+
+    def _choose(self) -> None:
+        """Probes the link while all workers wait, and changes to the way that suits it."""
+        before = self.choice.way
+        self._reports.discard()
+        if before == Way.UNDECIDED:
+            first = _summary(self.lane.start(self._watch.meet, self.lane, self._own_reports()))
+            self._history.copy_(first)
+            if not self.measures.step:  # the run was resumed just now
+                self._note(probe_at=self.steps + FIRST_STEPS)
+                return
+        if self.settings.link is None:
+            self._note(**self._probe()._asdict())
+        self._note(since=self.steps, report_from=self.steps + 1, workers=self.measures.workers)
+        self._watch.forget_exchange()
+        if before != Way.GRADIENTS and self._would_suit_gradients(self._link()):
+            self._begin_gradients()
+        elif before != Way.ROUNDS:
+            self._begin_rounds()
+        if self.choice.way != before:
+            self._tell("has chosen" if before == Way.UNDECIDED else "changes to")
+
+    def _probe(self) -> LinkSpeed:
+        enough = max(LEAST_PROBE, self._gradient_bytes if self.averages_gradients else 2 * self._fragment_bytes)
+        link: LinkSpeed = self.lane.start(probe, self.lane, enough).take()
+        may_be_faster = self.x.is_cuda and link.bytes_per_second >= LOCAL_NETWORK and self.choice.way != Way.GRADIENTS
+        if may_be_faster and self.averages_gradients and not self._would_suit_gradients(link):
+            return probe(self.world, enough, self.x.device)  # the way that gradients would take
+        return link
+
+    def _assume(self, **known: int) -> None:
+        """Overwrites some measures of the last reports."""
+        for name, value in known.items():
+            self._history[0, :, Measures._fields.index(name)] = value
+
+    def _begin_gradients(self) -> None:
+        self.x.copy_(self.lane.mean(self.x))  # which has the deltas that are still in flight
+        self.restart(self.x[:1])
+        self.retime(SHORTEST_ROUND, 1, anew=True)  # for the reports
+        self._assume(waiting=self._waiting(self._link(), self.measures))
+        self._note(way=Way.GRADIENTS, report_from=self.steps + SHORTEST_ROUND)
+
+    def _begin_rounds(self) -> None:
+        if self.choice.way == Way.GRADIENTS:
+            self._undo_drift()
+            self.restart(self.x[:1])
+        self._assume(exchange=self._exchange_time(self._link()), latency=self._link().latency)
+        self.retime(*fitting(self._timing(self.measures)), anew=True)
+        self._note(way=Way.ROUNDS)
+
+    def _undo_drift(self) -> None:
+        """Unlike processors round differently, so equal gradients do not keep their weights equal."""
+        self.x.copy_(self.lane.broadcast(self.x))
+
+    def _adapt(self, latest: Measures) -> None:
+        last = Measures(*self._history[0, -1].tolist())
+        unknown = {name: getattr(last, name) for name in TIMES if not getattr(latest, name)}
+        self._history.copy_(self._history.roll(-1, dims=1))
+        self._history[0, -1] = torch.tensor(latest._replace(**unknown), device=CPU)
+        if self.choice.way == Way.ROUNDS:
+            self._adapt_rounds()
+        elif self.averages_gradients:
+            if latest.fingerprints > 1:
+                self._undo_drift()
+            now = self.measures
+            suits = not self.settings.adapts or suits_gradients(now.waiting, now.step, now.fastest_step, has_them=True)
+            if not (suits and self.may_average_gradients):
+                self._note(probe_at=self.steps + 1)
+
+    def _adapt_rounds(self) -> None:
+        choice, measures, pace = self.choice, self.measures, Pace(self.period, self.delay)
+        self._note(late=self.longest_step // 2)
+        better = pace._replace(delay=max(1, min(pace.period, pace.delay + self.choice.late - choice.late)))
+        if self.settings.adapts:
+            better = adapted(better, self._timing(measures), self._timing(self._worst_measures))
+        if better != pace:
+            self.retime(*better)
+            self._note(report_from=min(choice.report_from, self.steps + better.period))
+            self._tell("changes to")
+        elif (self._history[0, :, Measures._fields.index("workers")] == measures.workers).all() and (
+            measures.workers != choice.workers
+        ):
+            self._note(workers=measures.workers)
+            self._tell("goes on with")
+        link = self._link()
+        if self.settings.link is None:
+            seen = self._fragment_bytes * SECOND // max(1, measures.exchange - measures.latency)
+            link = LinkSpeed(HOPE * max(seen, link.bytes_per_second), min(link.latency, measures.latency))
+        if self.settings.adapts and self.steps >= 2 * choice.since + 4 * SHORTEST_ROUND and self._would_suit_gradients(link):
+            self._note(probe_at=self.steps + 1)  # ever more seldom, so that workers cannot keep changing their way
+
+    # --- telling -----------------------------------------------------------------------------------------------------
+
+    @property
+    def worth(self) -> Worth:
+        measures = self.measures
+        speed, timing = measures.speed / 1000, self._timing(measures)
+        if self.choice.way == Way.GRADIENTS:
+            return worth_of_gradients(speed, measures.step / (measures.step + measures.waiting))
+        optimizer = type(self._optimizers[0]).__name__.lower() if self._optimizers else ""
+        link_steps = len(self.fragments) * measures.exchange / measures.step
+        computing = min(1.0, self.period * measures.step / max(1, timing.round))
+        return worth_of_rounds(speed, computing, self.period, link_steps, optimizer, self.total_steps)
+
+    def _tell(self, verb: str) -> None:
+        self._has_told = True
+        measures, link = self.measures, self._link()
+        if not measures.step or not speaks(self.world):
+            return
+        tell, found = self.tell or logger.info, [f"a step takes {telling.rounded_time(measures.step)}"]
+        if self.steps == self.choice.since:
+            rate = self.settings.link or 8 * link.bytes_per_second
+            found.append(
+                f"the link {'is set to' if self.settings.link else 'carries'} {telling.link_text(rate, link.latency / SECOND)}"
+            )
+            found.append(telling.budget_text(rate, measures.step / SECOND, self.layout.numel))
+        elif self.choice.way == Way.ROUNDS:
+            found.append(f"a fragment's exchange {telling.rounded_time(measures.exchange)}")
+        rounds = telling.rounds_text(Pace(self.period, self.delay), len(self.fragments))
+        chosen = rounds if self.choice.way == Way.ROUNDS else "gradients in every step, as ddp does with less memory"
+        tell(f"step {self.steps}: auto {verb} {chosen} ({'; '.join(found)})")
+        worth = self.worth
+        if measures.workers == 1 or self._last_verdict == (measures.workers, worth.beats_one_machine):
+            return
+        self._last_verdict = measures.workers, worth.beats_one_machine
+        if worth.beats_one_machine:
+            tell(worth.verdict(measures.workers))
+        else:
+            logger.warning(f"{worth.verdict(measures.workers)}; {telling.CURES}")
+
+    @property
+    def description(self) -> str:
+        if self.world.size == 1 and not self.world.elastic:
+            return "nothing, for there is one worker"
+        return f"chosen after {FIRST_STEPS} steps" + (
+            ", and again if the link or the steps change" if self.settings.adapts else ""
+        )
+
+    @property
+    def metrics(self) -> dict[str, float]:
+        way = self.choice.way
+        pace = Pace(self.period, self.delay) if way == Way.ROUNDS else Pace(1, 0)
+        return super().metrics | ({} if way == Way.UNDECIDED else pace._asdict())
+
+    # --- what leaves the strategy ------------------------------------------------------------------------------------
+
+    @property
+    def lag(self) -> int:
+        way = self.choice.way
+        return super().lag if way == Way.ROUNDS else self.steps * (way == Way.UNDECIDED)
+
+    def evaluation(self) -> Tensor:
+        return self.x[:1] if self.choice.way == Way.GRADIENTS else super().evaluation()
+
+    def finish(self) -> Tensor:
+        self._reports.discard()
+        if self.choice.way != Way.GRADIENTS:
+            return super().finish()
+        self._undo_drift()
+        return self.evaluation()
+
+    def settle(self) -> None:
+        super().settle()
+        self._reports.settle()
+
+    @property
+    def shared(self) -> dict[str, Tensor]:
+        reports = {f"report.{name}": state for name, state in self._reports.state.items()}
+        return super().shared | reports | {"choice": self._choice, "measures": self._history}
+
+
+def _summary(reports: InFlight) -> Tensor:
+    return torch.tensor([summed_up(reports.take())], device=CPU)
 
 
 @strategies.register
 class AutoConfig(StrategyConfig):
-    """The run chooses ``ddp``, ``ddp_cast`` or ``thin_link`` when it starts, as the link needs it, and writes the choice into its
-    config.yaml."""
+    """The run measures its first steps and the link. It then takes ``thin_link`` with rounds as short as the link allows, or
+    averages gradients as ``ddp`` does."""
 
     name: Literal["auto"] = "auto"
+    runs: ClassVar = Auto
     link: Annotated[BitRate, Field(ge=1_000)] | None = None
-    """The bandwidth of each worker's link. null: it is measured at the start."""
+    """The bandwidth of the slowest worker's link, in its slower direction. null: it is measured."""
     latency: Annotated[Duration, Field(ge=0)] = 0.0
     """The time that a message takes from one worker to another. It is measured if the link is."""
+    step_time: Annotated[Duration, Field(gt=0)] | None = None
+    """The time of a step. null: it is measured. If this and link are set, the choice depends on no clock, so the run can be
+    repeated exactly, and simulated."""
+    adapts: bool = True
+    """Choose again if the link or the steps change for some rounds. false: keep the first choice."""
+    find_unused_parameters: bool = False
+    """Set this if some parameters get no gradient in some steps. It matters only while gradients are averaged."""
 
     def check_settings(self) -> None:
         if self.latency and self.link is None:
             raise ValueError("latency is measured together with the link: set link too, or remove it")
 
-    def build(self) -> Strategy:
-        raise UserError(
-            "strategy.name=auto is for `disttrain train` and `emulate`: elsewhere take ddp_cast, or thin_link if the link is slow"
-        )
+    def check_elastic(self) -> None:
+        """Accepts all settings. An elastic run never averages gradients."""

@@ -1,6 +1,6 @@
-"""Does strategy.name=auto choose well? Compares its choice with the best of a sweep, for four links and three model sizes.
+"""Does strategy.name=auto choose well? Compares its choice with the best of a sweep, for four thin links.
 
-    python -m simulations.benchmarks.auto_sweep [--widths 16 32 64] [--steps 240] [--seeds 2]
+    python -m simulations.benchmarks.auto_sweep [--widths 32] [--steps 500] [--seeds 2]
 
 What counts is the time until two workers have the loss that ddp ends with. It is a product:
 
@@ -16,25 +16,29 @@ import argparse
 import json
 import math
 import statistics
-from unittest.mock import patch
 
 from disttrain.config import RunConfig, load_config
-from disttrain.planning.choice import Situation, choose, forecast, forecasts, in_time
+from disttrain.planning.choice import Situation, Worker, fitting_rounds, forecast
 from disttrain.planning.prediction import Link
 from disttrain.planning.trial import Trial
 from disttrain.process.start import start_cpu
-from disttrain.quantities import parse_bit_rate
-from disttrain.strategies import DDPCastConfig, DDPConfig, LocalSGDConfig, StrategyConfig, ThinLinkConfig
+from disttrain.strategies import DDPCastConfig, DDPConfig, StrategyConfig, ThinLinkConfig
 from disttrain.worlds.world import CPU
 from simulations.shared.emulated_runs import verdict
 from simulations.shared.places import CONFIGS, RESULTS
 from simulations.shared.side_by_side import validation_losses
 
 RESULT_FILE = RESULTS / "auto_sweep.json"
-LINKS = ("1mbit", "10mbit", "100mbit", "1gbit")
+BUDGETS = (32, 0.13, 0.06, 0.03)
+"""Bits for each parameter and step. From about 200 on, auto averages gradients."""
 WORKERS = 2
 COMPUTE_SECONDS = 0.05
-SWEEP = (DDPConfig(), DDPCastConfig(), LocalSGDConfig(period=8), *(ThinLinkConfig(period=each) for each in (4, 8, 12, 16, 24)))
+SWEEP = (
+    DDPConfig(),
+    DDPCastConfig(),
+    ThinLinkConfig(),
+    *(ThinLinkConfig(period=each, fragments=8) for each in (8, 16, 24, 32, 48)),
+)
 LONGER = 1.5
 """The length of the run that shows what further steps gain, as a multiple of the others'."""
 MOST_BEHIND = 0.1
@@ -43,34 +47,32 @@ MOST_BEHIND = 0.1
 def main() -> None:
     """Trains and prints."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--widths", type=int, nargs="+", default=[16, 32, 64])
-    parser.add_argument("--steps", type=int, default=240)
+    parser.add_argument("--widths", type=int, nargs="+", default=[32])
+    parser.add_argument("--steps", type=int, default=500)
     parser.add_argument("--seeds", type=int, default=2)
     options = parser.parse_args()
     start_cpu(threads=1, local_world_size=1)
-    print(f"{'parameters':>10} {'link':>8}  {'auto':<20} {'best':<30} {'auto needs':>10}")
-    with patch("time.thread_time", return_value=0.0):  # by which a prediction measures compression
-        behind = [each for width in options.widths for each in compare(width, options.steps, options.seeds)]
+    print(f"{'parameters':>10} {'budget':>8}  {'auto':<40} {'best':<40} {'auto needs':>10}")
+    behind = [each for width in options.widths for each in compare(width, options.steps, options.seeds)]
     verdict(
         max(behind) <= MOST_BEHIND, f"auto needs at most {max(behind):.0%} more time than the best (at most {MOST_BEHIND:.0%})"
     )
 
 
 def compare(width: int, steps: int, seeds: int) -> list[float]:
-    """Prints what auto chooses for each link, and what is best. Returns how much longer auto needs, as a share."""
-    config = model_of(width, steps)
-    vectors = Trial(config, WORKERS, CPU).attached.strategy
-    links = [Link(parse_bit_rate(each), measured=False) for each in LINKS]
-    situations = [Situation(vectors.x, vectors.layout, WORKERS, COMPUTE_SECONDS, link) for link in links]
-    chosen = [choose(forecasts(each, steps), COMPUTE_SECONDS) for each in situations]
-    swept = [[in_time(forecast(each, situation), situation) for each in SWEEP] for situation in situations]
-    factors = steps_needed(width, steps, seeds, {str(each): each.strategy for each in sum(swept, chosen)})
+    """Prints what auto chooses for each budget, and what is best. Returns how much longer auto needs, as a share."""
+    layout = Trial(model_of(width, steps), WORKERS, CPU).attached.strategy.layout
+    links = [Link(budget * layout.numel / COMPUTE_SECONDS) for budget in BUDGETS]
+    situations = [Situation(layout, (Worker(COMPUTE_SECONDS, link),) * WORKERS, "muon", steps) for link in links]
+    chosen = [forecast(fitting_rounds(each), each) for each in situations]
+    swept = [[forecast(each, situation) for each in SWEEP] for situation in situations]
+    factors = steps_needed(width, steps, seeds, {str(each): each.strategy for each in sum(swept, chosen) if each.strategy})
     behind = []
-    for bandwidth, choice, among in zip(LINKS, chosen, swept, strict=True):
+    for budget, choice, among in zip(BUDGETS, chosen, swept, strict=True):
         seconds = {str(each): each.step_seconds * factors[str(each)] for each in (choice, *among)}
         best = min(seconds, key=seconds.__getitem__)
         behind.append(seconds[str(choice)] / seconds[best] - 1)
-        print(f"{vectors.layout.numel:>10,} {bandwidth:>8}  {choice!s:<20} {best:<30} {behind[-1]:>+10.1%}", flush=True)
+        print(f"{layout.numel:>10,} {budget:>8}  {choice!s:<40} {best:<40} {behind[-1]:>+10.1%}", flush=True)
     return behind
 
 

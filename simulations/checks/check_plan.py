@@ -22,8 +22,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from disttrain.config import dump, load_config
-from disttrain.planning.choice import Situation, forecast
-from disttrain.planning.prediction import Link, rehearse
+from disttrain.planning.choice import Situation, Worker, forecast, rehearsal_of
+from disttrain.planning.prediction import Link
 from disttrain.planning.trial import Trial
 from disttrain.process.start import available_cores, start_cpu
 from disttrain.quantities import parse_bit_rate
@@ -102,10 +102,9 @@ def compare(folder: Path, workers: int, bandwidth: str, strategies: Sequence[str
 
 def predict(config: StrategyConfig, workers: int, compute: float, trial: Trial, link: Link) -> float:
     """Returns the seconds of a step, on this machine."""
-    vectors = trial.attached.strategy
-    own_seconds = rehearse(config.build(), vectors.x.clone(), vectors.layout, workers).own_seconds
-    waiting_for_cores = own_seconds * max(0.0, workers / available_cores() - 1)
-    return forecast(config, Situation(vectors.x, vectors.layout, workers, compute + waiting_for_cores, link)).step_seconds
+    layout = trial.attached.strategy.layout
+    waiting_for_cores = rehearsal_of(config, layout, workers).own_seconds * max(0.0, workers / available_cores() - 1)
+    return forecast(config, Situation(layout, (Worker(compute + waiting_for_cores, link),) * workers, is_here=True)).step_seconds
 
 
 def emulate(folder: Path, workers: int, bandwidth: str, configs: Sequence[Path]) -> None:

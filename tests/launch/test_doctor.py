@@ -12,7 +12,7 @@ import pytest
 from disttrain import doctor as checks
 from disttrain.doctor import doctor
 from disttrain.errors import install_hint
-from disttrain.process.link_speed import interfaces, measure, pairs, slowest_neighbour
+from disttrain.process.link_speed import interfaces, measure, pairs
 from tests.launch.launchers import FOREIGN, MPIEXEC, ROOT, TORCHRUN, finished
 
 SHAPED = """
@@ -105,13 +105,6 @@ def test_every_pair_is_measured_on_every_interface_and_all_know_it(launched):
     assert not failures
     assert {link[:3] for link in links} == {(name, *pair) for name in interfaces() for pair in pairs(3)}
     assert all(0 < latency < 1 and speed > 0 for *_, latency, speed in links)
-
-
-def test_all_workers_know_the_slowest_link(workers):
-    results = workers(3, slowest_neighbour)
-    assert results[0] == results[1] == results[2]
-    assert results[0][0] > 1e6
-    assert 0 < results[0][1] < 1
 
 
 def test_of_many_ranks_only_neighbours_are_measured():

@@ -1,5 +1,6 @@
 """`disttrain plan` as a user sees it."""
 
+import json
 import os
 import re
 import subprocess
@@ -27,19 +28,21 @@ def planned(capsys, config, *arguments):
 
 def test_a_plan_compares_strategies_and_names_one(capsys, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    code, output, error = planned(capsys, write_config(tmp_path), "strategy.name=dpsgd", "--link", "1mbit", "--latency", "5ms")
+    code, output, error = planned(
+        capsys, write_config(tmp_path), "strategy.name=dpsgd", "training.steps=2000", "--link", "1mbit", "--latency", "5ms"
+    )
     assert (code, error) == (0, "")
     assert "link      1mbit, latency 5ms, as given" in output
     compute = re.search(r"^compute +([\d.]+) ms a step, measured here", output, re.MULTILINE)
     assert 50 <= float(compute[1]) < 500, "a busy machine is late"
-    assert re.search(r"^ddp .* \+0\.000", output, re.MULTILINE)
+    assert re.search(r"^one machine alone .* 1\.00", output, re.MULTILINE)
     assert re.search(r"^dpsgd .* not measured", output, re.MULTILINE), "the config's own"
     assert re.search(r"^take +strategy.name=thin_link", output, re.MULTILINE)
     assert [each.name for each in tmp_path.iterdir()] == ["small.yaml"]
 
 
 def test_the_link_of_the_config_counts_unless_another_is_given(capsys, tmp_path):
-    auto = (write_config(tmp_path), "strategy.name=auto", "strategy.link=10gbit")
+    auto = (write_config(tmp_path), "strategy.name=auto", "strategy.link=10gbit", "training.steps=2000")
     assert "take      strategy.name=ddp\n" in planned(capsys, *auto)[1]
     assert "take      strategy.name=thin_link" in planned(capsys, *auto, "--link", "1mbit")[1]
 
@@ -50,7 +53,12 @@ def test_the_link_of_the_config_counts_unless_another_is_given(capsys, tmp_path)
         (("--link", "10"), "--link: must be a bit rate such as 100mbit"),
         (("--link", "0mbit"), "--link: must be a whole number of bits per second, more than 0"),
         (("--link", "1mbit", "--latency", "5"), "--latency: must be a duration"),
-        (("--link", "1kbit"), "would do"),
+        (("--link", "1mbit,2mbit,3mbit"), "--link: must be one bandwidth for all, or one for each of the 2 workers"),
+        (("--link", "1mbit/"), "--link: must be a bit rate"),
+        (("--step-time", "0ms"), "--step-time: must be more than 0"),
+        (("--step-time", "150"), "--step-time: must be a duration"),
+        (("--speeds", "1,2,3"), "--speeds: must be a positive number for each of the 2 workers"),
+        (("--speeds", "1,nan"), "--speeds: must be a positive number"),
         (("strategy.name=local_sgd", "strategy.group_size=2", "strategy.inner=fsdp"), "set it to ddp"),
         (("strategy.name=streaming_diloco", "strategy.fragments=9"), "exceeds the model's"),
     ],
@@ -59,6 +67,59 @@ def test_mistakes_are_named(capsys, tmp_path, arguments, complaint):
     code, _, error = planned(capsys, write_config(tmp_path), *arguments)
     assert code == 2
     assert complaint in error
+
+
+def test_a_link_that_is_too_slow_is_not_refused(capsys, tmp_path):
+    code, output, _ = planned(capsys, write_config(tmp_path), "--link", "1kbit", "--step-time", "50ms")
+    assert code == 0
+    assert "take      one machine alone\nbecause   this will probably not beat one machine alone" in output
+
+
+def test_the_slower_direction_and_the_sum_of_the_speeds_count(capsys, tmp_path):
+    arguments = (
+        "--workers",
+        "3",
+        "--link",
+        "1gbit/100 Mbit/s",
+        "--step-time",
+        "1s",
+        "--speeds",
+        "50,1,25",
+        "training.steps=2000",
+    )
+    output = planned(capsys, write_config(tmp_path), *arguments)[1]
+    assert "link      100mbit, latency 0s, the slowest of those given" in output
+    assert "together 1.52 times" in output
+    assert re.search(r"^one machine alone +3.0 s", output, re.MULTILINE)
+    assert re.findall(r"worker (\d) is not worth adding", output) == ["1"]
+
+
+def test_a_large_model_is_not_made(capsys, tmp_path):
+    (tmp_path / "large.yaml").write_text(
+        "model: {name: plm, preset: 1.8b}\ndata: {name: python_source, max_bytes: 400kB, validation_ratio: 0.2}"
+    )
+    output = planned(capsys, tmp_path / "large.yaml", "--link", "10gbit", "--step-time", "1s")[1]
+    assert re.search(r"^model +plm, 1,82\d,\d+,\d+ parameters", output, re.MULTILINE)
+
+
+def test_a_name_needs_a_step_time(capsys):
+    code, _, error = planned(capsys, "owner/model")
+    assert code == 2
+    assert "owner/model is no config file" in error
+
+
+@pytest.mark.slow
+def test_a_model_of_transformers_needs_only_its_description(capsys, tmp_path):
+    """These are the sizes of Llama 2 with 7 billion parameters."""
+    sizes = {"hidden_size": 4096, "intermediate_size": 11008, "num_hidden_layers": 32, "num_attention_heads": 32}
+    (tmp_path / "config.json").write_text(json.dumps({"model_type": "llama", "vocab_size": 32000} | sizes))
+    options = ("--link", "100mbit/20mbit", "--step-time", "2s", "training.steps=2000")
+    whole = planned(capsys, tmp_path, *options)[1]
+    assert "6,738,415,616 parameters\n" in whole
+    assert "0.0059 bits for each parameter and step" in whole
+    adapters = planned(capsys, tmp_path, "model.lora={rank: 16}", *options)[1]
+    assert "of which 39,976,960 are trained" in adapters
+    assert "should beat one machine alone" in adapters
 
 
 def test_preference_training_needs_memory_for_one_more_copy_of_the_model(tmp_path):

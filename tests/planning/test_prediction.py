@@ -43,7 +43,7 @@ def test_a_worker_waits_only_for_what_is_not_there_yet(events, seconds):
 
 def test_every_hop_takes_the_latency_and_headers_take_a_part_of_the_bandwidth():
     assert replay([Send(0, 12, hops=3), Wait(0)], 1, Link(8, latency_seconds=2)) == 18
-    assert replay([Send(0, 12), Wait(0)], 1, Link(8, measured=False)) == pytest.approx(12 / 0.96)
+    assert replay([Send(0, 12), Wait(0)], 1, Link(8, measured=False)) == pytest.approx(12 / 0.95)
 
 
 @pytest.mark.parametrize(("name", "hops"), [("ddp", 2 * 4), ("ddp_cast", 2)])

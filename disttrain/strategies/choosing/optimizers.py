@@ -1,0 +1,38 @@
+"""Lets workers that have trained apart go on as replicas, for which their optimizers must be equal."""
+
+import zlib
+from collections.abc import Iterator, Sequence
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from disttrain.worlds.world import World
+
+
+def fingerprint(optimizer: Optimizer) -> int:
+    """Returns a hash of an optimizer's class and of the shapes in its state. Only optimizers with the same can be made equal."""
+    shapes = [(tuple(each.shape), str(each.dtype)) for each in _states(optimizer)]
+    return zlib.crc32(repr((type(optimizer).__name__, shapes)).encode())
+
+
+def copy_first_state(optimizers: Sequence[Optimizer], world: World) -> None:
+    """Gives all workers worker 0's state. A mean would ruin some states, such as a basis.
+
+    There is an optimizer for each worker that lives here, or one whose states have a row for each.
+    """
+    if len(optimizers) == len(world.ids):
+        by_state = list(zip(*map(_states, optimizers), strict=True))
+    else:
+        by_state = [each.unbind() for each in _states(optimizers[0]) if each.ndim]
+    for rows in by_state:
+        first = world.broadcast(torch.stack(rows).reshape(len(rows), -1))
+        for row in rows:
+            row.copy_(first.view(row.shape))
+
+
+def _states(optimizer: Optimizer) -> Iterator[Tensor]:
+    for group in optimizer.param_groups:
+        for parameter in group["params"]:
+            state = optimizer.state.get(parameter, {})
+            yield from (state[key] for key in sorted(state) if isinstance(state[key], Tensor) and state[key].numel())
