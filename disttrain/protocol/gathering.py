@@ -85,13 +85,17 @@ class Parcel:
 
 
 class Gathering:
-    """Opens a round. All calls to the medium are made by other threads, so giving up the connection ends it at once."""
+    """Opens a round. All calls to the medium are made by other threads, so giving up the connection ends it at once.
+
+    A round that has closed can be fetched before this worker comes to it. ``own`` is then set later, to be checked against it.
+    """
 
     _terms: Terms
 
     def __init__(self, board: Board, venue: Venue, own: Contribution, payload: Payload, on_progress: Callable[[], None]) -> None:
         self._board, self._connection, self.venue = board, board.connection, venue
         self.own, self._payload, self._on_progress = own, payload, on_progress
+        self._size = own.size
         self._parcels: dict[int, Parcel] = {}
         self._record: Record | None = None
         self._upload: Transfer | None = None
@@ -125,7 +129,9 @@ class Gathering:
     def _close(self, record: Record) -> None:
         with self._connection.changed:
             self._record = self._record or record
-            if all(map(self._fits, record.contributions)):
+            if self.venue.is_closed and record.contributions:
+                self._size = record.contributions[0].size
+            if all(part.size == self._size for part in record.contributions):
                 self._expect(record.contributors)
 
     def _await_record(self) -> None:
@@ -136,10 +142,10 @@ class Gathering:
         others = [worker for worker in workers if worker != self.own.worker]
         with self._connection.changed:
             for worker in (each for each in others if each not in self._parcels):
-                parcel = self._parcels[worker] = Parcel(self.own.size)
+                parcel = self._parcels[worker] = Parcel(self._size)
                 if parcel.payload:
                     streams, fetch = self.venue.routes.down(worker, len(others)), partial(self._fetch_piece, worker, parcel)
-                    parcel.transfer = Transfer(streams, self.own.size, fetch, self.venue.number)
+                    parcel.transfer = Transfer(streams, self._size, fetch, self.venue.number)
                 if not self._is_closed():
                     self._connection.spawn(self._fetch_head, worker)
 

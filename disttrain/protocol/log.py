@@ -15,6 +15,8 @@ from disttrain.protocol.messages import INLINE_BYTES, Contribution, Progress, Re
 
 ROUNDS_TO_GAIN = 8
 """A worker that has replayed so many rounds without coming nearer asks the others to wait for it."""
+ROUNDS_AHEAD, BYTES_AHEAD = 8, 64 * 2**20
+"""A worker that replays fetches so much in advance. Otherwise every round would cost it two round trips."""
 
 
 @dataclass(frozen=True)
@@ -46,6 +48,7 @@ class Log:
         self.has_lost_track = not self.is_founder
         self.last_sent = 0
         self._last_opened = 0
+        self._ahead: dict[int, Gathering] = {}
         self._routes = Routes(self.connection)
         self.orders: deque[int] = deque()
         self.state_bytes = 0
@@ -89,10 +92,20 @@ class Log:
             self.has_lost_track = True
         if self.is_cut_off:
             return None
-        venue = Venue(f"round/{number}/", f"record/{number}", self._routes, number, is_closed=newest.number >= number)
-        if not venue.is_closed:
+        own = self._contribution(step, payload, progress or Progress())
+        if newest.number < number:
             self.last_sent = number
-        return self._open(venue, step, payload, progress or Progress())
+            return Gathering(self.board, self._venue(number, is_closed=False), own, payload, self.note_progress)
+        rounds = min(ROUNDS_AHEAD, BYTES_AHEAD // max(1, len(payload) * len(newest.members)))
+        for later in range(number, min(number + rounds, newest.number) + 1):
+            if later not in self._ahead:
+                self._ahead[later] = Gathering(self.board, self._venue(later, is_closed=True), own, b"", self.note_progress)
+        round = self._ahead.pop(number)
+        round.own = own
+        return round
+
+    def _venue(self, number: int, is_closed: bool) -> Venue:
+        return Venue(f"round/{number}/", f"record/{number}", self._routes, number, is_closed)
 
     def receive(self, round: Gathering | None) -> Outcome | None:
         """Waits for the outcome of the oldest open round. Returns None if this worker is cut off."""
@@ -138,7 +151,8 @@ class Log:
         terms = Terms(self.board.newest, propose, waits_for_silent=needs_all)
         if not needs_all:
             terms = replace(terms, has_moved_on=partial(self._is_beyond, step))
-        record, payloads = self._gather(self._open(venue, step, payload, Progress()), terms)
+        own = self._contribution(step, payload, Progress())
+        record, payloads = self._gather(Gathering(self.board, venue, own, payload, self.note_progress), terms)
         if record is not None and record.author == self.worker and len(payload) <= INLINE_BYTES:
             self.connection.spawn(self.connection.delete, venue.folder)
         return None if record is None or payloads is None else Outcome(record.contributors, payloads)
@@ -150,10 +164,9 @@ class Log:
         head = self.connection.get(f"round/{newest.number + 1}/from/{worker}/head")
         return head is not None and Contribution.decode(head).step > step
 
-    def _open(self, venue: Venue, step: int, payload: Payload, progress: Progress) -> Gathering:
+    def _contribution(self, step: int, payload: Payload, progress: Progress) -> Contribution:
         inline = bytes(payload) if len(payload) <= INLINE_BYTES else b""
-        own = Contribution(worker=self.worker, step=step, size=len(payload), inline=inline, progress=progress)
-        return Gathering(self.board, venue, own, payload, self.note_progress)
+        return Contribution(worker=self.worker, step=step, size=len(payload), inline=inline, progress=progress)
 
     def _gather(self, round: Gathering, terms: Terms) -> tuple[Record | None, list[Payload] | None]:
         try:
@@ -225,6 +238,8 @@ class Log:
         """Continues after a round that this worker has not been through, because it has the state after it."""
         self.last, self.has_lost_track, self._was_in = record, False, False
         self._last_opened = record.number
+        while self._ahead:
+            self._ahead.popitem()[1].end()
         self.orders.clear()
         self._lags.clear()
         self._ready_notice = -1

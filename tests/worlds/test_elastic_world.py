@@ -12,8 +12,10 @@ from disttrain.driver.packing import pack, unpack
 from disttrain.mailbox.memory import FaultyMedium, MemoryMedium, MemoryStore
 from disttrain.parameters import ParameterVector
 from disttrain.protocol.board import new_charter
+from disttrain.protocol.connection import Patience
 from disttrain.strategies import ThinLinkConfig
 from disttrain.worlds import ElasticWorld
+from disttrain.worlds.rules import LaneError
 
 TIMEOUT_SECONDS = 1.5  # a worker is silent after a third of this
 
@@ -33,9 +35,9 @@ def on_all(function, workers):
         return list(threads.map(function, workers))
 
 
-def thin_link(world, **settings):
-    vector = ParameterVector({"weight": nn.Parameter(torch.zeros(256))})
-    strategy = ThinLinkConfig(period=2, **settings).build()
+def thin_link(world, period=2, entries=256, **settings):
+    vector = ParameterVector({"weight": nn.Parameter(torch.zeros(entries))})
+    strategy = ThinLinkConfig(period=period, **settings).build()
     strategy.begin(vector.x, vector.layout, world)
     world.step = lambda: strategy.steps
     return strategy
@@ -85,6 +87,63 @@ def test_work_that_has_missed_three_rounds_is_dropped(worlds):
     first, second = [thin_link(world, compressor=Identity(), delay=0) for world in worlds]
     miss_rounds(first, second, 3, changes=(1.0, 16.0))
     assert second.x.unique().tolist() == [6.0]
+
+
+def in_fragments(world):
+    strategy = thin_link(world, period=4, entries=2**16, fragments=4, delay=3, compressor=Identity(), outer_lr=1.0)
+    assert len(strategy.fragments) == 4
+    return strategy
+
+
+def test_fragments_are_uploaded_while_earlier_ones_wait_and_each_counts_once(worlds):
+    for world in worlds:
+        world.log.connection.patience = Patience()
+    first, second = strategies = [in_fragments(world) for world in worlds]
+    medium = worlds[0].log.connection.medium
+    train(first, 3, 1.0)
+    for round in (1, 2, 3):
+        assert medium.get(f"round/{round}/from/0/0", wait=20)
+    assert medium.list("record/") == []
+    train(second, 3, 3.0)
+    on_all(lambda strategy: train(strategy, 9, 0.0), strategies)
+    assert [strategy.anchor.unique().tolist() for strategy in strategies] == [[6.0], [6.0]]
+
+
+def test_a_worker_that_misses_fragments_in_flight_replays_them_and_sends_its_work_later(worlds):
+    first, second = strategies = [in_fragments(world) for world in worlds]
+    worlds[1].log.connection.medium.down = True
+    train(second, 3, 16.0)
+    train(first, 6, 1.0)
+    first.settle()
+    worlds[1].log.connection.medium.down = False
+    train(second, 3, 0.0)
+    assert worlds[0].log.connection.wait_for(lambda: worlds[0].log.board.notices, 20)
+    train(first, 1, 0.0)  # this round's record admits it
+    first.settle()
+    train(second, 1, 0.0)
+    for world in worlds:
+        world.log.connection.patience = Patience()
+    on_all(lambda strategy: train(strategy, 12, 0.0), strategies)
+    assert torch.equal(first.anchor, second.anchor)
+    sent_alone = [4, 5, 6, 6]  # by the first worker, in the fragments' last rounds without the second
+    assert set(first.anchor.unique().tolist()) == {alone + (6 - alone + 48) / 2 for alone in sent_alone}
+
+
+def test_a_job_beside_others_may_not_gather_twice(worlds):
+    lane = worlds[0].lane("deltas")
+    worlds[0].log.connection.give_up("it needs nobody")
+    with pytest.raises(LaneError, match="only one primitive"):
+        lane.start_beside(lambda: lane.mean(lane.mean(torch.ones(1, 1)))).take()
+
+
+@pytest.mark.parametrize(("error", "is_noticed"), [(1e-6, False), (0.05, True)])
+def test_a_worker_whose_anchor_has_strayed_beyond_rounding_needs_a_snapshot(worlds, caplog, error, is_noticed):
+    anchor = torch.randn(1, 10_000, generator=torch.Generator().manual_seed(0))
+    worlds[0].anchor = lambda: anchor
+    worlds[1].anchor = lambda: anchor + error * anchor.flip(1)
+    on_all(lambda world: world.lane("deltas").mean(torch.ones(1, 1)), worlds)
+    assert [world.log.has_lost_track for world in worlds] == [False, is_noticed]
+    assert ("drifted away from that of worker 0" in caplog.text) == is_noticed
 
 
 def test_a_number_that_only_one_worker_asks_for_holds_up_nobody_for_good(worlds):
