@@ -141,7 +141,12 @@ def mistakes(folder):
         {"pace": ("auto", "equal")[rank()]},
         {"batch_size": (8, None)[rank()]},
     ]
-    return [str(pytest.raises(UserError, plain, **each).value) for each in cases]
+    messages = []
+    for each in cases:
+        with pytest.raises(UserError) as refusal:
+            plain(**each)
+        messages.append(str(refusal.value))
+    return messages
 
 
 def test_counts_that_cannot_be_kept_are_refused_on_all_workers(pair):

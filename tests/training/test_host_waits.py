@@ -106,7 +106,7 @@ OTHERS = [(f"strategy.name={name}", *([ROUNDS] if "period" in strategies[name].m
           for name in strategies.names() if name != "auto" and strategies[name].__module__.startswith("disttrain.")]  # fmt: skip
 ALLOWED = {
     r"strategies/one_byte.py:\d+ .*\.cpu\(\)": "the other workers get a byte of each step's losses",
-    r"driver/attachment.py:\d+ .*return float\(norm\)": "a step is skipped if its gradients are not finite",
+    r"driver/stepping.py:\d+ .*return float\(norm\)": "a step is skipped if its gradients are not finite",
     r"local_updates/engine.py:\d+ .*if not finite": "once a round: a worker that has diverged ends the run",
     r"gossip/engine.py:\d+ .*_peer_distance.isfinite\(\)": "the same, after an exchange",
     r"training/agreement.py:\d+ .*float\(self.total\)": "about once a second, workers exchange their losses",

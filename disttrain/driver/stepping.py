@@ -1,0 +1,324 @@
+"""Connects a strategy to a module and its optimizer by torch's own seams. Nothing is wrapped: both stay what the user made.
+
+- DDP's communication hook reduces the gradients while backward runs.
+- The switch behind DDP's ``no_sync()`` keeps DDP silent in steps without such an exchange.
+- The optimizer's step hooks run everything else before and after each step: clipping, schedule, and the strategy's rounds.
+"""
+
+import time
+from collections.abc import Callable, Collection
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from dataclasses import dataclass
+from typing import Any
+from weakref import WeakSet
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from disttrain.driver.ddp_hook import GradientHook
+from disttrain.driver.pace import Pace
+from disttrain.driver.rates import WARM_UP_STEPS, Rates
+from disttrain.driver.weights import Weights
+from disttrain.errors import UserError
+from disttrain.optim import MatrixOptimizer
+from disttrain.optim.base import refuse_closures
+from disttrain.parameters import ParameterVector, training_mode
+from disttrain.strategies.base import Strategy
+from disttrain.worlds.drift import Drift, replicated_state
+from disttrain.worlds.torch_world import TorchWorld
+
+followed: WeakSet[Optimizer] = WeakSet()
+"""The optimizers that a strategy follows now."""
+
+
+class PassesMissing(UserError):
+    """``optimizer.step()`` was called before the last backward pass of the step. ``Run.accumulate()`` catches this."""
+
+
+@dataclass
+class StepCounts:
+    steps: int = 0
+    updates: int = 0
+    """Steps in which the optimizer moved; the schedule counts these."""
+    consecutive_skips: int = 0
+
+
+class Stepping:
+    """A strategy's part in each step of a module, and of the optimizer that :meth:`follow` is given.
+
+    A step whose gradients are not finite changes nothing. Where gradients are averaged, every worker sees the same ones and
+    decides alike, so this needs no exchange.
+
+    ``gradient_norm`` is the last step's, before clipping. ``seconds`` is the total time in the optimizer's step, without the time
+    spent waiting for other workers. ``passes`` is the number of passes whose gradients a step averages. ``passes_made``
+    counts those before the present one, and ``completes`` tells whether that is the last.
+    """
+
+    optimizer: Optimizer
+    fresh_steps = WARM_UP_STEPS
+    """Steps of a warm-up of the learning rate so far. A newcomer sets it to 0, because its optimizer has no moments yet."""
+
+    def __init__(
+        self,
+        module: nn.Module,
+        strategy: Strategy,
+        vector: ParameterVector | None = None,
+        ddp: DistributedDataParallel | None = None,
+    ) -> None:
+        self.module = module
+        self.strategy = strategy
+        self.counts, self.gradient_norm, self.seconds = StepCounts(), float("nan"), 0.0
+        self.passes, self.passes_made, self.completes = 1, 0, True
+        self.pace = Pace(strategy, lambda: self.counts.steps)
+        self._ddp = ddp
+        self._hook: GradientHook | None = None
+        self._weights = None if vector is None else Weights(module, strategy, vector, ddp.parameters_to_ignore if ddp else ())
+        self._clip_norm: float | None = None
+        self._drift: Drift | None = None
+        self._ends, self._stepping = ExitStack(), ExitStack()
+        if ddp is not None and strategy.reduces_gradients:
+            assert vector is not None
+            assert isinstance(strategy.world, TorchWorld)
+            self._hook = GradientHook(strategy, vector.parameters, strategy.world)
+            ddp.register_comm_hook(None, self._hook.reduce)
+            self._drift = Drift(strategy.world) if strategy.replicated and strategy.world.size > 1 else None
+        self.listen()
+
+    @property
+    def model(self) -> nn.Module:
+        """The module to call: the user's, or torch's DDP around it where gradients are exchanged."""
+        return self.module if self._ddp is None else self._ddp
+
+    def follow(
+        self,
+        optimizer: Optimizer,
+        multiplier: Callable[[int], float] | None = None,
+        clip_norm: float | None = None,
+        sees_skipped: bool = True,
+        wrappers: Collection[Optimizer] = (),
+    ) -> None:
+        """Lets the strategy take part in every ``optimizer.step()`` from now on.
+
+        Args:
+            optimizer: holds parameters of the module; its present learning rates are the schedule's peak.
+            multiplier: learning rate as a share of the peak at update t = 0, 1, …; None leaves the rates alone.
+            clip_norm: gradients with a larger Euclidean norm are scaled down to it; None disables clipping.
+            sees_skipped: whether a GradScaler calls a step that it would skip, which then counts as a step. Lightning would take
+                that for an optimizer whose gradients cannot be clipped.
+            wrappers: optimizers around ``optimizer`` that may keep copies of the weights, as Lookahead does.
+        """
+        refuse_closures(optimizer)
+        if isinstance(optimizer, MatrixOptimizer):
+            optimizer.agree(self.strategy.world)
+        self._rates = Rates(optimizer, multiplier)
+        self.strategy.follow(optimizer)
+        self.optimizer = optimizer
+        self._clip_norm = clip_norm
+        self._num_first_groups = len(optimizer.param_groups)
+        if self._weights is not None:
+            self._weights.follow(optimizer, wrappers)
+            self._widen_if_needed(0)
+            if self._hook is not None:
+                self._hook.follow(optimizer, self._weights.ignored)
+        if sees_skipped:  # a GradScaler then calls every step, puts its scale into `grad_scale`, and lets us skip steps
+            optimizer._step_supports_amp_scaling = True  # type: ignore[attr-defined]
+        if hasattr(optimizer, "checks_gradients"):  # we do, and every look waits for a GPU
+            optimizer.checks_gradients = False
+            self._ends.callback(setattr, optimizer, "checks_gradients", True)
+        followed.add(optimizer)
+        self._ends.callback(followed.discard, optimizer)
+        self._ends.callback(optimizer.register_step_pre_hook(self._before_step).remove)
+        self._ends.callback(optimizer.register_step_post_hook(self._after_step).remove)
+
+    @property
+    def learning_rate(self) -> Any:
+        """The first parameter group's rate, with the schedule's share in it; None if the optimizer has none."""
+        return self._rates.first
+
+    @property
+    def keeper(self) -> Optimizer:
+        """The optimizer that holds the state: the followed one, or this worker's part of it under ZeRO."""
+        return getattr(self.optimizer, "members_part", self.optimizer)
+
+    # --- what differs if the parameters are sharded ------------------------------------------------------------------------
+
+    def accumulating(self) -> AbstractContextManager[None]:
+        """Context in which backward accumulates this worker's own gradients without exchanging them."""
+        return nullcontext() if self._ddp is None else self._ddp.no_sync()
+
+    def live(self) -> AbstractContextManager[None]:
+        """Context in which the strategy's vector equals the parameters, which get its changes."""
+        return nullcontext() if self._weights is None else self._weights.vector.live()
+
+    def norm(self, gradients: list[Tensor]) -> Tensor:
+        """Returns the Euclidean norm of the whole model's gradients; ``gradients`` are this worker's."""
+        return nn.utils.get_total_norm(gradients)
+
+    # --- a step --------------------------------------------------------------------------------------------------------------
+
+    def reclaim(self) -> None:
+        """Notices what the script has done to the parameters: given them other memory, or loaded other weights."""
+        if self._weights is not None:
+            self._weights.reclaim()
+
+    def listen(self) -> None:
+        """Lets DDP exchange gradients in the next backward, or keeps it silent. Call it when the strategy's state was changed."""
+        if self._ddp is not None:
+            self._ddp.require_backward_grad_sync = self.strategy.gradients_due
+
+    @torch.no_grad()
+    def _before_step(self, optimizer: Optimizer, args: Any, kwargs: dict[str, Any]) -> Any:
+        closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
+        loss = None
+        if self.strategy.forward_only:
+            loss = self._probe(closure)
+        elif closure is not None:  # forward and backward are in here, and come before the strategy's exchange
+            with torch.enable_grad():
+                loss = closure()
+        if not self.completes:
+            self.passes_made += 1
+            vars(optimizer).pop("grad_scale", None)  # otherwise a GradScaler multiplies it the next time
+            passes = f"training.gradient_accumulation={self.passes}"
+            raise PassesMissing(f"{passes}: put forward, backward and optimizer.step() into `with run.accumulate():`")
+        self._prepare_step()
+        return None if closure is None else ((optimizer,), kwargs | {"closure": lambda: loss})
+
+    def _probe(self, closure: Callable[[], Tensor] | None) -> Tensor:
+        """Lets the strategy call the model. Dropout would make the losses differ, so the module is in evaluation mode."""
+        if closure is None:
+            raise UserError("this strategy needs no gradients, but calls the model itself: instead of loss.backward(), call "
+                            "loss = optimizer.step(closure), with a function that returns the loss")  # fmt: skip
+        self.reclaim()
+
+        def loss() -> Tensor:
+            if self._weights is not None:
+                self._weights.vector.write()
+            return closure().reshape(1)
+
+        with training_mode(self.module, False), self.live():
+            return self.strategy.probe(loss)[0]
+
+    def _prepare_step(self) -> None:
+        self.passes_made = 0
+        self.hold_gradients(False)
+        self.reclaim()
+        self.counts.steps += 1
+        traffic = self.strategy.world.traffic
+        if traffic.trace is not None:
+            traffic.trace.fill("compute", "forward and backward")
+        parameters = [p for group in self.optimizer.param_groups for p in group["params"] if p.grad is not None]
+        if not self.pace.open_step(has_trained=bool(parameters) or self.strategy.forward_only):
+            while parameters:  # zeros that zero_grad() has left would move the optimizer's moments
+                parameters.pop().grad = None
+        with traffic.during("optimizer", "clip"):
+            self.gradient_norm = self._clip(parameters)
+        if self.gradient_norm > 0:  # otherwise there was no backward pass
+            self._check_exchange()
+        with traffic.during("strategy", "before the step"):
+            self._widen_if_needed(self.counts.steps)
+            self._proceeds = self._open_step()
+        if self._proceeds and self.gradient_norm < float("inf"):
+            self._set_rates()
+            self.counts.updates += 1
+            self.counts.consecutive_skips = 0
+        else:
+            self.counts.consecutive_skips += 1
+            for parameter in parameters:  # no optimizer moves a parameter that has no gradient
+                parameter.grad = None
+        self._stepping.enter_context(traffic.during("optimizer", type(self.optimizer).__name__))
+        self._start = time.perf_counter() - traffic.exposed_seconds  # workers that share the work wait for each other
+
+    def _after_step(self, *_: Any) -> None:
+        traffic = self.strategy.world.traffic
+        self.seconds += time.perf_counter() - traffic.exposed_seconds - self._start
+        self._stepping.close()
+        if self._proceeds:
+            with torch.no_grad(), traffic.during("strategy", "after the step"):
+                self._close_step()
+        self._rates.give_back()
+        self.pace.end_step(may_exchange=not self._is_in_join())
+        self.listen()
+
+    def _open_step(self) -> bool:
+        """Returns whether the strategy lets the optimizer step."""
+        return self.strategy.before_step() if self._weights is None else self._weights.before_step(self.counts.steps)
+
+    def _close_step(self) -> None:
+        with self._moving():
+            self.strategy.after_step()
+        if self._drift is not None and self._drift.is_due(self.counts.steps) and not self._is_in_join():
+            assert self._weights is not None
+            state = replicated_state(self.optimizer, self._weights.vector.parameters.values())
+            with self.live():
+                self._drift.check(self.counts.steps, self.strategy.x, [*state, *self.strategy.shared.values()])
+
+    def _is_in_join(self) -> bool:
+        """Whether DDP's ``join()`` is in use, or has been. Workers then count different steps."""
+        return self._ddp is not None and bool(self._ddp._join_config.enable)
+
+    def _moving(self) -> AbstractContextManager[None]:
+        """Context in which the strategy may move the parameters."""
+        return self.live() if self._weights is None else self._weights.moving()
+
+    @torch.no_grad()
+    def pass_update(self) -> None:
+        """Passes a step in which only other workers have trained. The strategy and the schedule go on, the optimizer does not."""
+        if self.strategy.forward_only:
+            with self.live():
+                self.strategy.probe(lambda: torch.zeros(1))  # it rounds the parameters as the others' does
+        self.counts.steps += 1
+        if self._open_step():
+            self._rates.set(self.counts.updates)
+            self.counts.updates += 1
+            self._close_step()
+            self._rates.give_back()
+        self.pace.end_step()
+        self.listen()
+
+    def _widen_if_needed(self, step: int) -> None:
+        """Gives the strategy the parameters that the optimizer has begun to move."""
+        if self._weights is None:
+            if len(self.optimizer.param_groups) != self._num_first_groups:
+                raise UserError("strategy.inner=fsdp has sharded the parameters already: add none later, or take inner=zero1")
+        elif self._weights.widen_if_needed(step) and self._hook is not None:
+            self._hook.lay_out(self._weights.vector.parameters)
+
+    def hold_gradients(self, hold: bool) -> None:
+        """Lets ``zero_grad()`` do nothing for now: many loops call it before backward, also in a step's later passes."""
+        for each in (self.optimizer, self.module, self.model):
+            if hold:
+                vars(each)["zero_grad"] = _keep_gradients
+            elif vars(each).get("zero_grad") is _keep_gradients:
+                del vars(each)["zero_grad"]
+
+    def _check_exchange(self) -> None:
+        if self._hook is not None and self.strategy.gradients_due and not self._hook.was_called():
+            raise UserError("optimizer.step() was called with gradients that no other worker has seen: call the model that "
+                            "prepare() returned, not your own, and run the last backward pass outside no_sync()")  # fmt: skip
+
+    def _set_rates(self) -> None:
+        warm_up = 1.0
+        if self.fresh_steps < WARM_UP_STEPS and self.gradient_norm > 0:
+            self.fresh_steps += 1
+            warm_up = self.fresh_steps / WARM_UP_STEPS
+        self._rates.set(self.counts.updates, warm_up)
+
+    def _clip(self, parameters: list[Tensor]) -> float:
+        gradients: list[Any] = [p.grad for p in parameters]
+        optimizer: Any = self.optimizer
+        if gradients and getattr(optimizer, "grad_scale", None) is not None:
+            torch._foreach_div_(gradients, optimizer.grad_scale)
+        if hasattr(optimizer, "found_inf"):  # otherwise a fused kernel divides again, and others refuse to step
+            optimizer.grad_scale = optimizer.found_inf = None
+        if gradients and self.passes > 1:
+            torch._foreach_div_(gradients, self.passes)
+        norm = self.norm([g.coalesce().values() if g.is_sparse else g for g in gradients])
+        if self._clip_norm is not None:
+            nn.utils.clip_grads_with_norm_(parameters, self._clip_norm, norm)
+        return float(norm)
+
+
+def _keep_gradients(set_to_none: bool = True) -> None:
+    """Stands in for ``zero_grad``."""
