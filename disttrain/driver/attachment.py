@@ -27,6 +27,7 @@ from disttrain.versions import ATTACH_STATE
 from disttrain.worlds.same_start import speaks, start_alike
 from disttrain.worlds.stacked_world import StackedWorld
 from disttrain.worlds.torch_world import TorchWorld
+from disttrain.worlds.world import World
 
 
 class Attachment(Stepping):
@@ -104,6 +105,11 @@ class Attachment(Stepping):
     def merge_average(self, average: nn.Module) -> None:
         """Makes a copy of the model, such as an average of its weights, equal on all workers. All must call it, at any time."""
         merge_average(average, self.strategy.world, self._buffers == "average")
+
+    def merge_copies(self, world: World, average: bool = True) -> None:
+        """Merges the copies of the weights over ``world``, for a loop that has not called :meth:`allow_uneven_ends`."""
+        if self._weights is not None:
+            self._weights.merge_copies(world, average)
 
     def detach(self) -> nn.Module:
         """Lets go of the model and the optimizer; returns the user's module, whose parameters have memory of their own again."""

@@ -57,11 +57,24 @@ def settle_buffers(
         averaged = everybody_is_here and average and buffer.is_floating_point()  # a mean of counters or masks is meaningless
         buffer.copy_((world.mean(own) if averaged else own)[0].view_as(buffer))
     if not everybody_is_here and (average or on_all):
-        make_equal(buffers, world, average)
+        merge_buffers(module, buffers, world, average)
     if policy == "recalibrate":
         if batches is None:
             raise UserError("strategy.buffers=recalibrate needs training inputs: call finish(batches=...)")
         _recalibrate(module, batches)
+
+
+def merge_buffers(module: nn.Module, buffers: Mapping[str, Tensor], world: World, average: bool) -> None:
+    """Makes some of a module's buffers equal on all workers.
+
+    Those that are not saved may have other shapes on each, as a cache of rotations has that grows with the longest input so far.
+    They then stay each worker's own.
+    """
+    try:
+        make_equal(buffers, world, average)
+    except UserError:  # all workers get it
+        saved = module.state_dict(keep_vars=True).keys()
+        make_equal({name: buffer for name, buffer in buffers.items() if name in saved}, world, average)
 
 
 def _recalibrate(module: nn.Module, batches: Iterator[Any]) -> None:

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.swa_utils import AveragedModel
 
+from disttrain.driver.buffers import merge_buffers
 from disttrain.log import logger
 from disttrain.optim import MatrixOptimizer
 from disttrain.parameters import ParameterVector, Unit, sha256_of
@@ -112,16 +113,16 @@ def _states(optimizer: Optimizer) -> list[dict[Any, Any]]:
     return [state for state in optimizer.state.values() if isinstance(state, dict)]
 
 
-def merge_common(tensors: Mapping[str, Tensor], world: World, what: str) -> None:
-    """Averages those of ``tensors`` that all workers have. An optimizer has no state for what its worker has never used."""
+def merge_common(tensors: Mapping[str, Tensor], world: World, what: str, average: bool = True) -> None:
+    """Merges those of ``tensors`` that all workers have. An optimizer has no state for what its worker has never used."""
     common = set.intersection(*(set(facts["names"]) for facts in world.exchange_facts({"names": list(tensors)})))
-    make_equal({name: tensor for name, tensor in tensors.items() if name in common}, world, True, what)
+    make_equal({name: tensor for name, tensor in tensors.items() if name in common}, world, average, what)
 
 
-def merge_average(average: nn.Module, world: World, average_buffers: bool) -> None:
-    """Makes a copy of the model, such as an average of its weights, equal on all workers."""
-    make_equal(dict(average.named_parameters()), world, True, "averages of the weights")
-    make_equal(dict(average.named_buffers()), world, average_buffers)
+def merge_average(average: nn.Module, world: World, average_buffers: bool, takes_mean: bool = True) -> None:
+    """Makes a copy of the model, such as an average of its weights, equal on all workers: their mean, or the first one's."""
+    make_equal(dict(average.named_parameters()), world, takes_mean, "averages of the weights")
+    merge_buffers(average, dict(average.named_buffers()), world, takes_mean and average_buffers)
 
 
 def differing_average(module: nn.Module, world: World) -> nn.Module | None:
@@ -133,9 +134,10 @@ def differing_average(module: nn.Module, world: World) -> nn.Module | None:
         gc.collect()  # or some workers would find one that the script has dropped
     mine = {sha256_of(dict(each.named_parameters()))[:16]: each for each in _averages_of(module)}
     everybodys = [set(facts["averages"]) for facts in world.exchange_facts({"averages": list(mine)})]
-    differing = [hashes - set.intersection(*everybodys) for hashes in everybodys]
+    common = set.intersection(*everybodys)
+    differing = [hashes - common for hashes in (*everybodys, set(mine))]  # an elastic run may not have heard this worker
     if all(len(hashes) == 1 for hashes in differing):
-        return mine[differing[world.rank].pop()]
+        return mine[differing[-1].pop()]
     if all(differing) and speaks(world):
         logger.warning("there are several averages of the weights, and each is one worker's own: call merge_average() with each")
     return None

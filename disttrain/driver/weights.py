@@ -23,6 +23,7 @@ from disttrain.log import logger
 from disttrain.parameters import ParameterVector, checksum
 from disttrain.strategies.base import Strategy
 from disttrain.worlds.same_start import make_equal, speaks
+from disttrain.worlds.world import World
 
 
 class Weights:
@@ -40,6 +41,7 @@ class Weights:
         self._optimizers: list[Optimizer] = []  # the one that steps, then its wrappers
         self._num_first = len(vector.parameters)
         self._roll: RollCall | None = None
+        self._has_a_script = False
         self._constraints = Constraints(strategy)
         self._step = 0
         self._watch(vector)
@@ -51,6 +53,7 @@ class Weights:
 
     def calls_the_roll(self, also_meets: Callable[[int], bool]) -> bool:
         """Begins a roll call with each exchange, if workers train apart between exchanges. Returns whether they do."""
+        self._has_a_script = self._apart or self._world.elastic
         if self._apart and not self._world.elastic:
             self._roll = RollCall(self._world, compares=self._strategy.one_result)
             self._also_meets = also_meets
@@ -96,7 +99,7 @@ class Weights:
         with self.vector.live(), self._copies.following():
             yield
         self._loads.forget()
-        if self._roll is not None:  # our own loop writes no weights
+        if self._has_a_script:  # our own loop writes no weights
             self._constraints.after_step()
 
     @contextmanager
@@ -194,6 +197,8 @@ class Weights:
         """Gives the parameters and their copies the result, after ``catch_up`` has waited for workers that still train."""
         if self._roll is None:
             self._take_result()
+            if self._has_a_script:
+                self.merge_copies(self._world)
             return
         self.vector.read()
         written = Written.IN_PLACE if self._constraints.written_since_the_step() else Written.NOTHING
@@ -207,23 +212,25 @@ class Weights:
             self._strategy.restart(result)  # nothing stays in flight, and the strategy exports the result from now on
             self.vector.x.copy_(result)
         if getattr(self._strategy.config, "merge", True):
-            self._merge_copies()
+            self.merge_copies(self._world)
 
     @torch.no_grad()
     def _take_result(self) -> None:
         with self.moving():
             if self._roll is not None and self._roll.origins_differ():
                 self._reunite()
-            result = self._strategy.finish() if self._roll is None else self._constraints.finish()
+            result = self._constraints.finish() if self._has_a_script else self._strategy.finish()
             if result.data_ptr() != self.vector.x.data_ptr():
                 self.vector.x.copy_(result)
 
-    def _merge_copies(self) -> None:
-        merge_common({name: copy for name, (_, copy) in self._copies.found().items()}, self._world, "optimizers' weights")
+    @torch.no_grad()
+    def merge_copies(self, world: World, average: bool = True) -> None:
+        """Gives the copies of the weights their mean over the workers of ``world``, or else the first worker's values."""
+        merge_common({name: copy for name, (_, copy) in self._copies.found().items()}, world, "optimizers' weights", average)
         frozen = {name: p for name, p in self._named().items() if p.is_floating_point() and not self._has(p)}
-        make_equal(frozen, self._world, average=True, what="frozen parameters")
-        if (average := differing_average(self._module, self._world)) is not None:
-            merge_average(average, self._world, getattr(self._strategy.config, "buffers", "local") == "average")
+        make_equal(frozen, world, average, what="frozen parameters")
+        if (model := differing_average(self._module, world)) is not None:
+            merge_average(model, world, getattr(self._strategy.config, "buffers", "local") == "average", average)
 
     # --- checkpoints ---------------------------------------------------------------------------------------------------------
 

@@ -51,6 +51,12 @@ class Training:
         """Returns whether this process trains in the next step."""
         return (self.site or self.attached.pace).trains()
 
+    def merge_average(self, average: nn.Module) -> None:
+        if self.site is None:
+            self.attached.merge_average(average)
+        else:
+            self.site.merge_at_the_end(average)
+
     def merge(self) -> None:
         """Gives every worker the result, unless it has it already."""
         if not self.merged:
@@ -111,8 +117,8 @@ class Handle:
         trainer.train()
         print(exchange.traffic.wire_bytes, exchange.summary()["exposed_seconds"])
 
-    It also has everything that :attr:`attached` has, such as ``exported()``, ``state_dict()``, ``load_state_dict()``,
-    ``merge_average()`` and ``strategy``. With a Trainer, the handle is of the latest ``train()`` or ``fit()``.
+    It also has everything that :attr:`attached` has, such as ``exported()``, ``state_dict()``, ``pace`` and ``strategy``.
+    With a Trainer, the handle is of the latest ``train()`` or ``fit()``.
     """
 
     def __init__(self, training: Training | None = None) -> None:
@@ -170,6 +176,13 @@ class Handle:
         if training.site is not None:
             training.site.raise_if_cut_off()
         return self.attached.module
+
+    def merge_average(self, average: nn.Module) -> None:
+        """Makes a copy of the model, such as an average of its weights, equal on all workers. All must call it.
+
+        With ``join``, call it before the loop: the copy is merged in the run's last step.
+        """
+        self._started().merge_average(average)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restores what ``state_dict()`` has returned. A site that has joined a run keeps the run's state, which is newer."""

@@ -27,6 +27,8 @@ class Averages:
     def _follow(self, callback: Any) -> None:
         average, undo = callback._average_model, self._training.undo
         self._models.append(average)
+        if self._training.site is not None:
+            self._training.merge_average(average)
         for owner in (average, callback):
             if hasattr(owner, "update_parameters"):
                 undo.enter_context(wrapped(owner, "update_parameters", self._update))
@@ -42,7 +44,7 @@ class Averages:
             if strategy.one_result or strategy.replicated:
                 training.merge_statistics(average)
             else:
-                training.attached.merge_average(average)
+                training.merge_average(average)
 
     def _update(self, update: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         with self._training.common_weights():
@@ -51,5 +53,5 @@ class Averages:
     def _end(self, overwrite: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         self._training.merge()
         for average in self._models:
-            self._training.attached.merge_average(average)
+            self._training.merge_average(average)
         overwrite(*args, **kwargs)

@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 
 from disttrain.driver.attachment import Attachment, attach
 from disttrain.driver.buffers import settle_buffers
+from disttrain.driver.copies import merge_average
 from disttrain.driver.member import Member
 from disttrain.errors import UserError, users_mistakes
 from disttrain.integrations.pacing import Pacing
@@ -75,10 +76,11 @@ class Site:
         self.cut_off = ""
         self.schedulers: Sequence[Any] = ()
         self._member: Member | None = None
-        self._has_started = self._has_warned = self._passes = False
+        self._has_started = self._has_stepped = self._has_warned = self._has_left = self._passes = False
         self._result: Tensor | None = None
         self._jump = 0
         self._trains: bool | None = None  # the answer for the next step, once the loop has asked
+        self._averages: list[nn.Module] = []
         self._hooks: list[Any] = []
         atexit.register(self.leave)
 
@@ -163,6 +165,7 @@ class Site:
         counts = self.attached.counts
         step = int(getattr(self.attached.strategy, "steps", 0)) if step is None else step
         counts.steps = counts.updates = 0 if self.number else step
+        self.attached.pace.restore(None)  # at that step
 
         def begin() -> None:
             assert self._member is not None
@@ -185,6 +188,7 @@ class Site:
     def _before_step(self, *_: Any) -> None:
         self._passes = self._trains is False
         self._trains = None
+        self._has_stepped = True
         if self._passes:  # only the first process's driver knows
             self.attached.optimizer.zero_grad(set_to_none=True)
         if not self._has_started:
@@ -210,6 +214,8 @@ class Site:
         self.should_stop = step >= self._steps or bool(self.cut_off)
         if self.should_stop and not self.cut_off:
             self._keep_the_result()
+            if self._processes is not None:
+                self._merge_copies(self._processes, takes_mean=False)
 
     def _keep_up(self, member: Member, last_step: int) -> None:
         while member.is_behind and member.step < last_step:
@@ -258,9 +264,27 @@ class Site:
         if member.log.is_cut_off:
             return
         self._keep_the_result()
+        self._merge_copies(member.world, takes_mean=True)
         own = {name: buffer[None] for name, buffer in attached.module.named_buffers()}
         settle_buffers(attached.strategy.config.buffers, attached.module, own, member.world, None, on_all=True)
         member.say_goodbye(is_done=True)
+
+    def _merge_copies(self, world: World, takes_mean: bool) -> None:
+        """Bounds and masks need no such care: the script applies them to the result, when the last step returns."""
+        for average in self._averages:
+            merge_average(average, world, getattr(self.attached.strategy.config, "buffers", "") == "average", takes_mean)
+        self.attached.merge_copies(world, takes_mean)
+
+    def merge_at_the_end(self, average: nn.Module) -> None:
+        """Notes a copy of the model that the last step is to merge. Sites are not in the same step at any other time."""
+        if any(each is average for each in self._averages):
+            return
+        if self.should_stop or self._has_left:
+            logger.warning("this site has left the run, so merge_average() leaves the average its own: call it once before "
+                           "the loop, and the run's last step merges it")  # fmt: skip
+        elif self._has_stepped:
+            logger.info("sites are not in the same step at the same time, so the run's last step merges this average")
+        self._averages.append(average)
 
     def _keep_the_result(self) -> None:
         if self._result is None:
@@ -299,6 +323,7 @@ class Site:
 
     def leave(self) -> None:
         atexit.unregister(self.leave)
+        self._has_left = True
         if self.world is not None and not self.world.log.connection.given_up:
             self.world.log.board.post_briefly("gone", self.world.rank, LEFT)
         if self.world is not None:

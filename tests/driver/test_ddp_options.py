@@ -50,5 +50,21 @@ def with_buffers_of_its_own():
     return module.own.tolist(), module.common.tolist()
 
 
+def with_a_cache_that_grows():
+    rank, module = dist.get_rank(), small_model()
+    module.register_buffer("cache", torch.zeros(1), persistent=False)
+    module.register_buffer("saved", torch.zeros(1))
+    for length in (2, 4):  # the second start finds what the first has left
+        model, optimizer, exchange = begun("thin_link", module, init_sync=False)
+        train(model, optimizer, range(4))
+        module.cache, module.saved = torch.ones(length + rank), torch.full((1,), float(rank))
+        exchange.finish()
+    return len(module.cache), module.saved.tolist()
+
+
+def test_buffers_that_are_not_saved_may_grow_differently(results):
+    assert results(with_a_cache_that_grows) == [(4, [0.0]), (5, [0.0])]
+
+
 def test_buffers_that_ddp_ignores_stay_each_workers_own(results):
     assert results(with_buffers_of_its_own) == [([0], [0.0]), ([1, 1], [0.0])]

@@ -1,20 +1,25 @@
 """Scripts and Trainers as sites of an elastic run: one starts it, one joins late, and both end with the same model."""
 
+import copy
 import json
 import os
 import time
+from contextlib import nullcontext
 
 import pytest
 import torch
 import torch.distributed as dist
-from hosts import TEXT, digest, llama, quiet, tokenizer
+from hosts import TEXT, callback, digest, llama, quiet, said, tokenizer, tokens
 from torch import nn
+from torch.optim.swa_utils import AveragedModel
 
 import disttrain
 from disttrain.errors import UserError
 from disttrain.integrations.site import CutOff
 from disttrain.mailbox.joining import OwnHub, new_line
 from disttrain.optim import MuonConfig
+from tests.driver.loops import flat
+from tests.driver.test_copies import Lookahead
 
 STEPS, JOINS_AT = 160, 30
 
@@ -219,6 +224,86 @@ def test_two_scripts_with_run_have_data_of_their_own_and_one_result(launched, tm
     assert first == second == (first[0], 0.5, True)
     summaries = [json.loads((tmp_path / name / "summary.json").read_text()) for name in "01"]
     assert [(each["status"], each["steps"], each["workers"]) for each in summaries] == [("finished", STEPS, 2)] * 2
+
+
+def with_copies(folder, line, kind):
+    """The first site of ``attach`` has two processes. Each site keeps two averages, Lookahead's slow weights, and a bound."""
+    number = as_a_site()
+    first_site_has, words = 1 + (kind == "attach"), said()
+    model = module = network(seed=0)
+    if number < first_site_has > 1:
+        dist.init_process_group("gloo", init_method=f"file://{folder}/site", rank=number, world_size=first_site_has)
+        model = nn.parallel.DistributedDataParallel(module)
+    optimizer, torchs, own = Lookahead(module.parameters(), lr=0.01), AveragedModel(module), copy.deepcopy(module)
+    if number >= first_site_has:
+        wait_for_the_first(folder)
+    if kind == "attach":
+        run = disttrain.attach(model, optimizer, "thin_link", steps=STEPS, join=line)
+        run.merge_average(own)
+    else:
+        run = disttrain.Run.from_config(folder / "script.yaml", [f"run.directory={folder / str(number)}"], join=line)
+        model, _ = run.prepare(module, optimizer)
+    torch.manual_seed(number)
+    while not run.should_stop:
+        loss_of(model, torch.randn(8, 8)).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        module[0].weight.data.clamp_(-0.1, 0.1)
+        torchs.update_parameters(module)
+        if kind == "attach":
+            own[0].bias.data.lerp_(module[0].bias.data, 0.01)
+        else:
+            run.record(0.0)
+        pace(folder, run.step, run.strategy.world)
+    run.finish()
+    if kind == "attach":
+        run.merge_average(own)
+        assert "has left the run" not in words()
+        run.merge_average(copy.deepcopy(module))
+        assert "call it once before the loop" in words()
+    slow = torch.cat([state["slow"].flatten() for state in optimizer.state.values()])
+    return digest(module), digest(own), flat(torchs).tolist(), slow.tolist(), module[0].weight.abs().max() <= 0.1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "processes"), [("attach", 3), ("run", 2)])
+def test_copies_of_the_weights_end_as_one_and_bounds_hold(launched, tmp_path, line, kind, processes):
+    (tmp_path / "script.yaml").write_text(
+        f"strategy: {{name: thin_link}}\ntraining: {{steps: {STEPS}}}\nrecording: {{report: false}}"
+    )
+    first, *others = launched(processes, with_copies, tmp_path, line, kind, timeout=400)
+    assert all(each == first for each in others)
+    assert first[-1]
+
+
+def lone_trainer(folder):
+    """A Trainer that is the only site: whole, cut off in step 13, and resumed with a new line."""
+    from transformers import Trainer, TrainingArguments
+
+    def train(name, cut_off_at=None, checkpoint=None):
+        usual = {"use_cpu": True, "report_to": [], "disable_tqdm": True, "per_device_train_batch_size": 2}
+        arguments = TrainingArguments(str(folder / name), max_steps=24, save_steps=100, learning_rate=0.01, **usual)
+        trainer = Trainer(llama(), arguments, train_dataset=[{"input_ids": row, "labels": row} for row in tokens()])
+        exchange = disttrain.attach(trainer, strategy="thin_link", join=new_line(str(folder)).text())
+
+        def lose_the_run(state, _):
+            if state.global_step + 1 == cut_off_at:
+                exchange.strategy.world.log.connection.give_up("no answer")
+
+        trainer.add_callback(callback(on_step_begin=lose_the_run))
+        with pytest.raises(CutOff, match="lost the run at step 13: no answer") if cut_off_at else nullcontext():
+            trainer.train(checkpoint)
+        return digest(trainer.model), trainer.state.global_step, exchange.summary()["status"]
+
+    as_a_site()
+    return train("whole"), train("cut", cut_off_at=13), train("cut", checkpoint=True)
+
+
+@pytest.mark.slow
+def test_a_trainer_that_is_cut_off_saves_and_its_checkpoint_begins_a_new_run(launched, tmp_path):
+    ((whole, cut_off, resumed),) = launched(1, lone_trainer, tmp_path, timeout=400)
+    assert cut_off[1:] == (13, "stopped")
+    assert whole == resumed == (whole[0], 24, "finished")
 
 
 def test_what_cannot_work_between_sites_is_refused(line):
