@@ -27,6 +27,7 @@ from disttrain.log import logger
 from disttrain.optim import OptimizerConfig
 from disttrain.process.rendezvous import prepare_gloo
 from disttrain.strategies import LocalConfig, OneByteConfig, StrategyConfig
+from disttrain.strategies.auto import Auto
 from disttrain.training.meeting import meet_attached
 from disttrain.worlds import StackedWorld, TorchWorld
 from disttrain.worlds.same_start import speaks, start_alike
@@ -188,6 +189,8 @@ def begin(
         if steps is not None:
             config.check_steps(steps)
         runs = config.build()
+        if isinstance(runs, Auto):  # a static graph would exchange gradients in the first step, before the link is known
+            runs.may_average_gradients = isinstance(model, DistributedDataParallel) and not model.static_graph
         if runs.reduces_gradients and not isinstance(model, DistributedDataParallel):
             raise ValueError("it exchanges gradients in backward, which needs the model in torch's DistributedDataParallel")
         if config.buffers == "recalibrate":

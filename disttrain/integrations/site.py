@@ -26,7 +26,7 @@ from disttrain.optim import Muon
 from disttrain.process.rendezvous import prepare_gloo
 from disttrain.process.start import enter_run
 from disttrain.protocol.connection import Patience
-from disttrain.strategies import AutoConfig, LocalConfig, OneByteConfig, StrategyConfig, ThinLinkConfig
+from disttrain.strategies import LocalConfig, OneByteConfig, StrategyConfig
 from disttrain.training.meeting import meet_attached
 from disttrain.worlds import ElasticWorld, StackedWorld, TorchWorld, World
 from disttrain.worlds.elastic_world import LEFT
@@ -41,9 +41,6 @@ class CutOff(RuntimeError):
 
 def between_sites(config: StrategyConfig) -> StrategyConfig:
     """Returns the strategy for a run that sites join. Raises a UserError if they could not come and go under it."""
-    if isinstance(config, AutoConfig):
-        logger.info("between sites, strategy auto is thin_link with its defaults: the link is not measured")
-        return ThinLinkConfig(buffers=config.buffers)
     with users_mistakes("join=...: strategy: "):
         config.check_elastic()
         if isinstance(config, OneByteConfig):
