@@ -9,7 +9,6 @@ lane of the exchanges. The median of the last three decides, so one slow round c
 Workers that change from rounds to gradients take the mean of their models, and worker 0's optimizer state.
 """
 
-import statistics
 from enum import IntEnum
 from typing import Annotated, ClassVar, Literal, NamedTuple
 
@@ -23,6 +22,7 @@ from disttrain.parameters import Layout
 from disttrain.quantities import PAYLOAD_SHARE, BitRate, Duration
 from disttrain.strategies.base import StrategyConfig, strategies
 from disttrain.strategies.choosing import optimizers, telling
+from disttrain.strategies.choosing.knowledge import Knowledge, Load
 from disttrain.strategies.choosing.measuring import LinkSpeed, Measures, Stopwatch, probe, summed_up
 from disttrain.strategies.choosing.pace import (
     FRAGMENTS,
@@ -33,24 +33,16 @@ from disttrain.strategies.choosing.pace import (
     adapted,
     fitting,
     suits_gradients,
-    transfer_time,
-    waiting_for_gradients,
 )
 from disttrain.strategies.choosing.worth import Worth, worth_of_gradients, worth_of_rounds
 from disttrain.strategies.local_updates.fragments import Fragment
 from disttrain.strategies.local_updates.thin_link import ThinLink, ThinLinkConfig
 from disttrain.strategies.rounds import Pending
 from disttrain.worlds.same_start import speaks
-from disttrain.worlds.traffic import all_reduce_wire_bytes
 from disttrain.worlds.world import CPU, InFlight, World
 
 FIRST_STEPS = 4
-REMEMBERED = 3
-TIMES = ("step", "fastest_step", "exchange", "latency")
-"""Measures that a report may lack, as after a resume."""
 LEAST_PROBE = 2**18
-HOPE = 4
-"""During rounds, the link is probed again if so many times its last speed would do for gradients."""
 LOCAL_NETWORK = 125_000_000
 """Bytes per second from which GPUs may have a faster way between them than the hosts' one."""
 
@@ -69,8 +61,6 @@ class Choice(NamedTuple):
     probe_at: int = FIRST_STEPS
     report_from: int = 0
     read_at: int = 0
-    bytes_per_second: int = 0
-    latency: int = 0
     workers: int = 0
     late: int = 0
 
@@ -94,7 +84,7 @@ class Auto(ThinLink):
         super().__init__(ThinLinkConfig(period=SHORTEST_ROUND, fragments=FRAGMENTS, buffers=config.buffers))
         self.settings, self.find_unused_parameters = config, config.find_unused_parameters
         self._choice = torch.tensor([Choice()], device=CPU)
-        self._history = torch.tensor([[Measures()] * REMEMBERED], device=CPU)
+        self._known = Knowledge(config.given_link, None if config.step_time is None else max(1, round(config.step_time * SECOND)))
         self._reports = Pending([len(Measures._fields)], self._choice, _summary)
         self._optimizers: list[Optimizer] = []
         self._has_told = False
@@ -104,6 +94,7 @@ class Auto(ThinLink):
         self.averages_gradients = self.may_average_gradients and not world.elastic and world.size > 1
         super().begin(x, layout, world, seed)
         self._watch = Stopwatch(world.traffic)
+        self._known.load = Load(self._round_bytes // len(self.fragments), layout.numel * x.element_size(), world.size)
         if world.size == 1 and not world.elastic:
             self._note(way=Way.GRADIENTS, probe_at=0, workers=1)
 
@@ -161,7 +152,7 @@ class Auto(ThinLink):
         self._watch.end_exchange()
         return averaged
 
-    # --- what is known -----------------------------------------------------------------------------------------------
+    # --- measurements ------------------------------------------------------------------------------------------------
 
     def _own_reports(self) -> Tensor:
         """Returns ``[L, k]``. Gradients need equal weights, and a change to gradients needs optimizers of one kind."""
@@ -172,58 +163,14 @@ class Auto(ThinLink):
             hashes = [optimizers.fingerprint(self._optimizers[0]) if self._optimizers else 0] * len(self.x)
         return torch.tensor([report._replace(fingerprint=each) for each in hashes], device=CPU)
 
-    @property
-    def measures(self) -> Measures:
-        """The medians of the last reports."""
-        return self._with_settings(Measures(*map(statistics.median_low, self._history[0].T.tolist())))
-
-    @property
-    def _worst_measures(self) -> Measures:
-        """Those of the last reports that need the longest rounds."""
-        least, most = (Measures(*each.tolist()) for each in self._history[0].aminmax(dim=0))
-        return self._with_settings(most._replace(step=least.step, latency=self.measures.latency))
-
-    def _with_settings(self, found: Measures) -> Measures:
-        """Replaces what was measured by what the user has set."""
-        if self.settings.step_time is not None:
-            step = max(1, round(self.settings.step_time * SECOND))
-            found = found._replace(step=step, fastest_step=step, speed=1000 * found.workers)
-        if self.settings.link is not None:
-            link = self._link()
-            found = found._replace(exchange=self._exchange_time(link), latency=link.latency, waiting=self._waiting(link, found))
-        return found
-
     def _timing(self, measures: Measures) -> Timing:
         times = measures.step, measures.exchange, measures.latency
         return Timing(*times, self.world.elastic, len(self.fragments), self.choice.late)
 
-    def _link(self) -> LinkSpeed:
-        """Returns the link that the user has set, or else what the last probe has found."""
-        if self.settings.link is None:
-            return LinkSpeed(self.choice.bytes_per_second, self.choice.latency)
-        return LinkSpeed(round(self.settings.link * PAYLOAD_SHARE / 8), round(self.settings.latency * SECOND))
-
-    @property
-    def _fragment_bytes(self) -> int:
-        return self._round_bytes // len(self.fragments)
-
-    @property
-    def _gradient_bytes(self) -> int:
-        return self.layout.numel * self.x.element_size()
-
-    def _exchange_time(self, link: LinkSpeed) -> int:
-        return transfer_time(self._fragment_bytes, link.bytes_per_second) + link.latency
-
-    def _waiting(self, link: LinkSpeed, measures: Measures) -> int:
-        """Returns how long workers would wait for gradients in a step."""
-        size = self.world.size
-        sending = transfer_time(all_reduce_wire_bytes(self._gradient_bytes, size), link.bytes_per_second)
-        return waiting_for_gradients(sending + 2 * (size - 1) * link.latency, measures.step, self._gradient_bytes)
-
     def _would_suit_gradients(self, link: LinkSpeed) -> bool:
-        measures = self.measures
+        measures = self._known.measures
         is_possible = self.averages_gradients and self.may_average_gradients and measures.fingerprints == 1
-        return is_possible and suits_gradients(self._waiting(link, measures), measures.step, measures.fastest_step)
+        return is_possible and suits_gradients(self._known.waiting(link, measures.step), measures.step, measures.fastest_step)
 
     # --- choosing ----------------------------------------------------------------------------------------------------
 
@@ -233,15 +180,15 @@ class Auto(ThinLink):
         self._reports.discard()
         if before == Way.UNDECIDED:
             first = _summary(self.lane.start(self._watch.meet, self.lane, self._own_reports()))
-            self._history.copy_(first)
-            if not self.measures.step:  # the run was resumed just now
+            self._known.assume(**Measures(*first[0].tolist())._asdict())
+            if not self._known.measures.step:  # the run was resumed just now
                 self._note(probe_at=self.steps + FIRST_STEPS)
                 return
         if self.settings.link is None:
-            self._note(**self._probe()._asdict())
-        self._note(since=self.steps, report_from=self.steps + 1, workers=self.measures.workers)
+            self._known.note_probe(self._probe())
+        self._note(since=self.steps, report_from=self.steps + 1, workers=self._known.measures.workers)
         self._watch.forget_exchange()
-        if before != Way.GRADIENTS and self._would_suit_gradients(self._link()):
+        if before != Way.GRADIENTS and self._would_suit_gradients(self._known.link):
             self._begin_gradients()
         elif before != Way.ROUNDS:
             self._begin_rounds()
@@ -249,31 +196,27 @@ class Auto(ThinLink):
             self._tell("has chosen" if before == Way.UNDECIDED else "changes to")
 
     def _probe(self) -> LinkSpeed:
-        enough = max(LEAST_PROBE, self._gradient_bytes if self.averages_gradients else 2 * self._fragment_bytes)
+        load = self._known.load
+        enough = max(LEAST_PROBE, load.gradient_bytes if self.averages_gradients else 2 * load.fragment_bytes)
         link: LinkSpeed = self.lane.start(probe, self.lane, enough).take()
         may_be_faster = self.x.is_cuda and link.bytes_per_second >= LOCAL_NETWORK and self.choice.way != Way.GRADIENTS
         if may_be_faster and self.averages_gradients and not self._would_suit_gradients(link):
             return probe(self.world, enough, self.x.device)  # the way that gradients would take
         return link
 
-    def _assume(self, **known: int) -> None:
-        """Overwrites some measures of the last reports."""
-        for name, value in known.items():
-            self._history[0, :, Measures._fields.index(name)] = value
-
     def _begin_gradients(self) -> None:
         self.x.copy_(self.lane.mean(self.x))  # which has the deltas that are still in flight
         self.restart(self.x[:1])
         self.retime(SHORTEST_ROUND, 1, anew=True)  # for the reports
-        self._assume(waiting=self._waiting(self._link(), self.measures))
+        self._known.assume(waiting=self._known.waiting(self._known.link, self._known.measures.step))
         self._note(way=Way.GRADIENTS, report_from=self.steps + SHORTEST_ROUND)
 
     def _begin_rounds(self) -> None:
         if self.choice.way == Way.GRADIENTS:
             self._undo_drift()
             self.restart(self.x[:1])
-        self._assume(exchange=self._exchange_time(self._link()), latency=self._link().latency)
-        self.retime(*fitting(self._timing(self.measures)), anew=True)
+        self._known.assume(exchange=self._known.exchange_time(self._known.link), latency=self._known.link.latency)
+        self.retime(*fitting(self._timing(self._known.measures)), anew=True)
         self._note(way=Way.ROUNDS)
 
     def _undo_drift(self) -> None:
@@ -281,47 +224,39 @@ class Auto(ThinLink):
         self.x.copy_(self.lane.broadcast(self.x))
 
     def _adapt(self, latest: Measures) -> None:
-        last = Measures(*self._history[0, -1].tolist())
-        unknown = {name: getattr(last, name) for name in TIMES if not getattr(latest, name)}
-        self._history.copy_(self._history.roll(-1, dims=1))
-        self._history[0, -1] = torch.tensor(latest._replace(**unknown), device=CPU)
+        self._known.hear(latest)
         if self.choice.way == Way.ROUNDS:
             self._adapt_rounds()
         elif self.averages_gradients:
             if latest.fingerprints > 1:
                 self._undo_drift()
-            now = self.measures
+            now = self._known.measures
             suits = not self.settings.adapts or suits_gradients(now.waiting, now.step, now.fastest_step, has_them=True)
             if not (suits and self.may_average_gradients):
                 self._note(probe_at=self.steps + 1)
 
     def _adapt_rounds(self) -> None:
-        choice, measures, pace = self.choice, self.measures, Pace(self.period, self.delay)
+        choice, measures, pace = self.choice, self._known.measures, Pace(self.period, self.delay)
         self._note(late=self.longest_step // 2)
         better = pace._replace(delay=max(1, min(pace.period, pace.delay + self.choice.late - choice.late)))
         if self.settings.adapts:
-            better = adapted(better, self._timing(measures), self._timing(self._worst_measures))
+            better = adapted(better, self._timing(measures), self._timing(self._known.worst))
         if better != pace:
             self.retime(*better)
             self._note(report_from=min(choice.report_from, self.steps + better.period))
             self._tell("changes to")
-        elif (self._history[0, :, Measures._fields.index("workers")] == measures.workers).all() and (
-            measures.workers != choice.workers
-        ):
+        elif self._known.has_steady_workers and measures.workers != choice.workers:
             self._note(workers=measures.workers)
             self._tell("goes on with")
-        link = self._link()
-        if self.settings.link is None:
-            seen = self._fragment_bytes * SECOND // max(1, measures.exchange - measures.latency)
-            link = LinkSpeed(HOPE * max(seen, link.bytes_per_second), min(link.latency, measures.latency))
-        if self.settings.adapts and self.steps >= 2 * choice.since + 4 * SHORTEST_ROUND and self._would_suit_gradients(link):
+        may_probe = self.settings.adapts and self.steps >= 2 * choice.since + 4 * SHORTEST_ROUND
+        if may_probe and self._would_suit_gradients(self._known.hoped_link):
             self._note(probe_at=self.steps + 1)  # ever more seldom, so that workers cannot keep changing their way
 
     # --- telling -----------------------------------------------------------------------------------------------------
 
     @property
     def worth(self) -> Worth:
-        measures = self.measures
+        measures = self._known.measures
         speed, timing = measures.speed / 1000, self._timing(measures)
         if self.choice.way == Way.GRADIENTS:
             return worth_of_gradients(speed, measures.step / (measures.step + measures.waiting))
@@ -332,15 +267,14 @@ class Auto(ThinLink):
 
     def _tell(self, verb: str) -> None:
         self._has_told = True
-        measures, link = self.measures, self._link()
+        measures, link = self._known.measures, self._known.link
         if not measures.step or not speaks(self.world):
             return
         tell, found = self.tell or logger.info, [f"a step takes {telling.rounded_time(measures.step)}"]
         if self.steps == self.choice.since:
             rate = self.settings.link or 8 * link.bytes_per_second
-            found.append(
-                f"the link {'is set to' if self.settings.link else 'carries'} {telling.link_text(rate, link.latency / SECOND)}"
-            )
+            how = "is set to" if self.settings.link else "carries"
+            found.append(f"the link {how} {telling.link_text(rate, link.latency / SECOND)}")
             found.append(telling.budget_text(rate, measures.step / SECOND, self.layout.numel))
         elif self.choice.way == Way.ROUNDS:
             found.append(f"a fragment's exchange {telling.rounded_time(measures.exchange)}")
@@ -360,9 +294,7 @@ class Auto(ThinLink):
     def description(self) -> str:
         if self.world.size == 1 and not self.world.elastic:
             return "nothing, for there is one worker"
-        return f"chosen after {FIRST_STEPS} steps" + (
-            ", and again if the link or the steps change" if self.settings.adapts else ""
-        )
+        return f"chosen after {FIRST_STEPS} steps" + ", and again if the link or the steps change" * self.settings.adapts
 
     @property
     def metrics(self) -> dict[str, float]:
@@ -394,7 +326,7 @@ class Auto(ThinLink):
     @property
     def shared(self) -> dict[str, Tensor]:
         reports = {f"report.{name}": state for name, state in self._reports.state.items()}
-        return super().shared | reports | {"choice": self._choice, "measures": self._history}
+        return super().shared | reports | self._known.state | {"choice": self._choice}
 
 
 def _summary(reports: InFlight) -> Tensor:
@@ -409,7 +341,8 @@ class AutoConfig(StrategyConfig):
     name: Literal["auto"] = "auto"
     runs: ClassVar = Auto
     link: Annotated[BitRate, Field(ge=1_000)] | None = None
-    """The bandwidth of the slowest worker's link, in its slower direction. null: it is measured."""
+    """The bandwidth of the slowest worker's link, in its slower direction. Rounds still become longer if exchanges turn out to be
+    slower. null: it is measured."""
     latency: Annotated[Duration, Field(ge=0)] = 0.0
     """The time that a message takes from one worker to another. It is measured if the link is."""
     step_time: Annotated[Duration, Field(gt=0)] | None = None
@@ -419,6 +352,10 @@ class AutoConfig(StrategyConfig):
     """Choose again if the link or the steps change for some rounds. false: keep the first choice."""
     find_unused_parameters: bool = False
     """Set this if some parameters get no gradient in some steps. It matters only while gradients are averaged."""
+
+    @property
+    def given_link(self) -> LinkSpeed | None:
+        return None if self.link is None else LinkSpeed(round(self.link * PAYLOAD_SHARE / 8), round(self.latency * SECOND))
 
     def check_settings(self) -> None:
         if self.latency and self.link is None:

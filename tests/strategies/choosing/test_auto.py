@@ -137,6 +137,12 @@ def test_a_choice_can_be_kept(pair):
     assert run.train(50).pace == first
 
 
+def test_a_link_that_is_set_may_turn_out_slower_but_not_faster(pair):
+    config = AutoConfig(link=100_000)
+    assert pair(1_000, config).train(40).pace[0] == 9
+    assert pair(0.05, config).train(40).pace[0] > 20
+
+
 def test_with_a_link_and_a_step_time_no_clock_matters(pair):
     config = AutoConfig(link=20_000, step_time=STEP_SECONDS)
     one, other = (pair(budget, config).train(50) for budget in (0.005, 1_000))

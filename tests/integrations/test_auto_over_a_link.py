@@ -1,0 +1,55 @@
+"""A TRL script with ``strategy="auto"``, as a user has it, over emulated links."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.emulation.emulated import Emulation, needs_root
+
+SCRIPT = """
+import json, os, sys, time
+sys.path.insert(0, {hosts!r})
+from hosts import TEXT, digest, llama, quiet, tokenizer
+
+quiet()
+import disttrain
+from datasets import Dataset
+from transformers import TrainerCallback
+from trl import SFTConfig, SFTTrainer
+
+class Slowly(TrainerCallback):
+    def on_step_begin(self, *_, **__):
+        time.sleep(0.2)
+
+folder, found = sys.argv[1].removeprefix("run.directory="), []
+for checkpoint in (None, f"{{folder}}/checkpoint-14"):
+    usual = dict(use_cpu=True, bf16=False, report_to=[], disable_tqdm=True, gradient_checkpointing=False, logging_steps=6)
+    arguments = SFTConfig(folder, max_steps=24, save_steps=14, per_device_train_batch_size=2, learning_rate=1e-3, **usual)
+    data = Dataset.from_dict({{"text": TEXT}})
+    trainer = SFTTrainer(llama(128), arguments, train_dataset=data, processing_class=tokenizer(), callbacks=[Slowly()])
+    disttrain.attach(trainer, strategy="auto")
+    trainer.train(resume_from_checkpoint=checkpoint)
+    found.append((digest(trainer.model), [each["loss"] for each in trainer.state.log_history if "loss" in each]))
+with open(f"{{folder}}/found-{{os.environ['RANK']}}.json", "w") as file:
+    json.dump(found, file)
+"""
+
+
+@needs_root
+@pytest.mark.slow
+def test_trl_chooses_trains_and_resumes_bitwise_over_10_mbit(tmp_path):
+    emulation = Emulation(tmp_path, bandwidth="10mbit", script=SCRIPT.format(hosts=str(Path(__file__).parent)))
+    code, output, error = emulation.end(timeout=400)
+    assert code == 0, error
+    said = output + error + "".join(path.read_text() for path in (emulation.run / "logs").iterdir())
+    rate = re.search(r"step 4: auto has chosen thin_link period=8 .* the link carries ([\d.]+)mbit", said)
+    assert rate, said
+    assert 5 < float(rate[1]) < 12
+    assert "beat one machine alone" in said
+    assert "step 15: auto goes on with thin_link period=8" in said
+    one, other = (json.loads((emulation.run / f"found-{rank}.json").read_text()) for rank in (0, 1))
+    assert len({digest for digest, _ in one + other}) == 1
+    losses = one[0][1]
+    assert losses[-1] < losses[0] - 1
