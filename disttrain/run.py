@@ -15,23 +15,24 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, IterableDataset
 
 from disttrain.config import ConfigError, RunConfig, dump, load_config
-from disttrain.data import EpochOrder
 from disttrain.driver.attachment import PassesMissing
 from disttrain.driver.streams import EveryNth
 from disttrain.errors import UserError, users_mistakes
 from disttrain.process.rank_info import SCRIPTS_FOLDER, RankInfo
 from disttrain.process.shutdown import DONE, FAILED, STOPPED, StopRequest, leave, leave_on_errors, leave_world
-from disttrain.random import Stream, generator, key
+from disttrain.random import Stream, key
 from disttrain.recording.commands import directory_override
 from disttrain.recording.output import write_atomically
 from disttrain.training.assembly import expect_samples
 from disttrain.training.loop import strategy_lines
 from disttrain.training.meeting import refuse_other_length
+from disttrain.training.script_batches import ScriptBatches
 from disttrain.training.session import Session
 
 OWN_SECTIONS = ("model", "data", "partition", "objective")
 OWN_SETTINGS = (
     "launch.emulated_step_time",
+    "launch.emulated_sample_time",
     "training.compile",
     "training.precision",
     "training.validate_every",
@@ -49,6 +50,7 @@ class Run(Session):
     _finished = False
     _caught_up = False
     _optimizer_origin: str | None = None
+    _batches: ScriptBatches | None = None
 
     def __init__(self, config: RunConfig, info: RankInfo, stop_request: StopRequest) -> None:
         super().__init__(config, info, stop_request)
@@ -178,12 +180,15 @@ class Run(Session):
 
         With ``training.gradient_accumulation: 4``, four passes make a step. In the first three, the block ends at
         ``optimizer.step()``: nothing after it is run. The step uses the mean of the gradients, so do not divide the loss.
+        If a pass runs out of memory, :meth:`shard` deals the step again in smaller batches.
         """
-        attached = self.attached
-        attached.completes = attached.passes_made == attached.passes - 1
+        attached, batches = self.attached, self._batches
+        attached.completes = attached.passes_made == (attached.passes if batches is None else batches.passes) - 1
         attached.hold_gradients(attached.passes_made > 0)
         try:
             with ExitStack() as pass_:
+                if batches is not None:
+                    pass_.enter_context(batches.one_pass())
                 if not attached.completes:
                     pass_.enter_context(suppress(PassesMissing))
                     pass_.enter_context(attached.accumulating())
@@ -192,13 +197,22 @@ class Run(Session):
             attached.hold_gradients(False)
             attached.completes = attached.passes == 1
 
+    def trains(self) -> bool:
+        """Returns whether this worker trains in the next step. A slower one passes some steps, if its script asks this.
+
+        It is for scripts with batches of their own. Put forward and backward under ``if run.trains():``, and leave
+        ``optimizer.step()`` and :meth:`record` outside.
+        """
+        return self.attached.pace.trains()
+
     def shard(self, data: Any, **loader_options: Any) -> Iterator[Any]:
         """Yields this worker's batches, up to the run's last step. A resumed run continues where it stopped.
 
-        A step has ``training.batch_size / workers`` samples, in ``training.gradient_accumulation`` batches. A dataset with a
-        length is shuffled, and the workers together see every sample once per epoch. Of an iterable one, each of n workers takes
-        every n-th sample. The batches of a ``DataLoader`` are used as they are: it must divide the data itself, as a
-        ``DistributedSampler`` does. ``loader_options`` are for torch's ``DataLoader``, such as ``num_workers``.
+        A step has ``training.batch_size`` samples of all workers, in ``training.gradient_accumulation`` batches on each. A
+        dataset with a length is shuffled, and the workers together see every sample once per epoch. A faster worker gets larger
+        batches of it (``training.shares``). Of an iterable one, each of n workers takes every n-th sample. The batches of a
+        ``DataLoader`` are used as they are: it must divide the data itself, as a ``DistributedSampler`` does.
+        ``loader_options`` are for torch's ``DataLoader``, such as ``num_workers``.
         """
         training, stream = self.config.training, isinstance(data, IterableDataset) or not hasattr(data, "__len__")
         place = self.rank % self.world_size  # a newcomer to an elastic run takes a founder's place, with another order
@@ -213,17 +227,10 @@ class Run(Session):
             own = EveryNth(data, place, self.world_size, size, seed)
             batches = self._repeated(DataLoader(own, size, drop_last=True, **loader_options))
         else:
-            # The loader needs its own generator, or it would draw from the global one, whose state a resumed run has restored.
-            loader_options.setdefault("generator", generator(training.seed, Stream.WORKER, self.step, self.rank))
-            batches = iter(DataLoader(data, batch_sampler=self._indices(len(data), place, seed), **loader_options))
+            self._batches = self._batches or ScriptBatches(self)
+            batches = self._batches.of(data, loader_options)
         while self.step < self.stopping.at and (batch := next(batches, None)) is not None:
             yield batch
-
-    def _indices(self, num_samples: int, place: int, seed: int) -> Iterator[list[int]]:
-        training, order = self.config.training, EpochOrder(num_samples, seed)
-        for step in range(self.step, self.stopping.at):
-            own = order.line(step * training.batch_size, (step + 1) * training.batch_size).chunk(self.world_size)[place]
-            yield from (part.tolist() for part in own.chunk(training.gradient_accumulation))
 
     def _repeated(self, loader: DataLoader[Any]) -> Iterator[Any]:
         """Yields a loader's batches, epoch after epoch. A resumed run reads what it has used once more, to find its place."""

@@ -22,6 +22,7 @@ from disttrain.config.errors import ConfigError, explain, respell
 from disttrain.config.schema import RunConfig
 from disttrain.config.yaml import KeyPath, Origin, Problem, Reading, difference, dotted, leaves, read_yaml, write_yaml
 from disttrain.forwarding import legacy
+from disttrain.recording.shares import read_shares
 from disttrain.versions import CONFIG
 
 Keys = tuple[str, ...]
@@ -208,10 +209,29 @@ def load_config(path: str | os.PathLike[str], overrides: Sequence[str] = ()) -> 
     settings.tree.setdefault("run", {})
     name = re.sub("[^A-Za-z0-9._-]+", "-", Path(path).stem).strip("-._")[:100]
     _name(settings, ("run",), name or "run")
+    _read_recorded_shares(settings)
     config = validate(settings, RunConfig)
     if config.training.resume == "auto" and legacy("defaults").keep_old_defaults(settings, config):
         config = validate(settings, type(config))
     return LoadedConfig(config, _origins(settings, config), tuple(settings.notices), Path(path))
+
+
+def _read_recorded_shares(settings: Settings) -> None:
+    """Replaces a run's folder in ``training.shares`` by that run's shares and pace, so that no other host needs the folder."""
+    key = ("training", "shares")
+    given = settings.get(key)
+    if not isinstance(given, str) or given in ("auto", "equal"):
+        return
+    try:
+        recorded = read_shares(Path(os.path.expanduser(given)))
+    except ValueError as error:
+        settings.complain(key, f'must be "auto", "equal", a ratio such as [3, 1], or the folder of a run; {error}')
+        return
+    training = settings.tree["training"]
+    training["shares"] = recorded["shares"]
+    if training.get("pace", "auto") == "auto" or settings.stamp:  # a stored config names every value, also unchosen ones
+        training["pace"] = recorded["pace"]
+        settings.origins["training", "pace"] = settings.origin(key)
 
 
 def show(loaded: LoadedConfig) -> str:

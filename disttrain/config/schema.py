@@ -20,6 +20,7 @@ from pydantic import Field, ValidationInfo, field_validator
 from torch import nn
 
 from disttrain.component import Config, PathText
+from disttrain.config.by_worker import LEAST_RATIO, MOST_RATIO, by_worker
 from disttrain.config.errors import ConfigError
 from disttrain.data import Corpus, DataConfig
 from disttrain.data.partitions import NoneConfig, PartitionConfig
@@ -37,6 +38,7 @@ from disttrain.strategies import DDPConfig, Strategy, StrategyConfig
 Count = Annotated[int, Field(ge=1)]
 CountOrZero = Annotated[int, Field(ge=0)]
 Text = Annotated[str, Field(min_length=1)]
+Ratio = Annotated[float, Field(ge=LEAST_RATIO, le=MOST_RATIO)]
 
 
 class TrainingConfig(Config):
@@ -46,6 +48,12 @@ class TrainingConfig(Config):
     """Samples per step, of all workers together. A sample of text is a sequence."""
     gradient_accumulation: Count = 1
     """Forward and backward passes per step. More passes need less memory."""
+    shares: Literal["auto", "equal"] | tuple[Ratio, ...] | tuple[tuple[Count, tuple[CountOrZero, ...]], ...] = "auto"
+    """Each worker's part of the batch. auto: equal, until workers prove to differ in speed; then in proportion to it. [3, 1]: in
+    this ratio. A run's folder: as in that run. [[1, [16, 16]], [9, [24, 8]]]: so many samples from these steps on."""
+    pace: Literal["auto", "equal"] | tuple[Count, ...] | tuple[tuple[Count, tuple[Count, ...]], ...] = "auto"
+    """Each worker's part of the steps, under strategies with rounds. auto: a slower worker passes steps, if a smaller share is
+    not possible. equal: all make every step. Lists are as for shares."""
     precision: Literal["fp32", "bf16"] = "fp32"
     """The format in which forward and backward compute. Parameters and optimizer state are always fp32. GPUs multiply fp32
     matrices in TF32, with a mantissa of 10 bits, unless NVIDIA_TF32_OVERRIDE=0 is set. On a CPU without AMX, bf16 is
@@ -74,6 +82,11 @@ class TrainingConfig(Config):
 
     def autocast(self, device: str) -> torch.autocast:
         return torch.autocast(device, torch.bfloat16, enabled=self.precision == "bf16")
+
+    @field_validator("shares", "pace", mode="before")
+    @classmethod
+    def _is_by_worker(cls, value: object, info: ValidationInfo) -> object:
+        return by_worker(value, are_counts=info.field_name == "pace")
 
     @field_validator("gradient_accumulation")
     @classmethod
@@ -149,6 +162,20 @@ class LaunchConfig(Config):
     emulated_step_time: Annotated[Duration, Field(gt=0)] | None = None
     """Let each step sleep this long in place of forward and backward. The exchange is real, but nothing is learned. null:
     compute."""
+    emulated_sample_time: Annotated[Duration, Field(gt=0)] | None = None
+    """Emulate a slower machine: compute, and then sleep until forward and backward have taken this long for each sample. Hosts
+    may differ in it. null: do not."""
+    emulated_speeds: tuple[Ratio, ...] = ()
+    """Each worker's speed, such as [1, 3]. Its emulated times are divided by that. []: 1 for all."""
+
+    def check_settings(self) -> None:
+        if self.emulated_speeds and self.emulated_step_time is None and self.emulated_sample_time is None:
+            raise ValueError(
+                "emulated_speeds need a time to divide: set emulated_step_time (--step-time) or emulated_sample_time"
+            )
+
+    def speed_of(self, worker: int) -> float:
+        return self.emulated_speeds[worker] if worker < len(self.emulated_speeds) else 1.0
 
     @field_validator("device")
     @classmethod

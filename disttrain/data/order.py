@@ -12,6 +12,7 @@ own samples come in its own shuffled epochs. So a small part with a large weight
 out. The sample at a place is a pure function of the place, so resuming needs only the step.
 """
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -37,6 +38,10 @@ def permutation(num_sequences: int, seed: int, epoch: int) -> Tensor:
     return torch.argsort(keys, stable=True)
 
 
+RECENT_CALLS = 8
+"""Calls for which a shuffled epoch is kept. In an elastic run, one share may have samples of epochs that are far apart."""
+
+
 class EpochOrder:
     """Visits every sequence once per epoch, shuffled by the seed and the epoch."""
 
@@ -44,16 +49,16 @@ class EpochOrder:
         if num_sequences < 1:
             raise ValueError(f"an epoch needs at least 1 sequence, got num_sequences={num_sequences}")
         self.num_sequences, self.seed = num_sequences, seed
-        self._recent: dict[int, Tensor] = {}  # cache: the epochs of the last batch
+        self._recent: deque[dict[int, Tensor]] = deque(maxlen=RECENT_CALLS)  # cache: the epochs of the last calls
 
     def line(self, start: int, end: int) -> Tensor:
         """Returns the sequences at places ``[start, end)`` of the endless sequence of epochs: int64 ``[end - start]``."""
         n = self.num_sequences
         epochs = range(start // n, (end - 1) // n + 1)
-        recent, self._recent = self._recent, {}
-        for epoch in epochs:
-            self._recent[epoch] = recent[epoch] if epoch in recent else permutation(n, self.seed, epoch)
-        return torch.cat([order[max(start - epoch * n, 0) : end - epoch * n] for epoch, order in self._recent.items()])
+        known = {epoch: order for call in self._recent for epoch, order in call.items()}
+        orders = {epoch: known[epoch] if epoch in known else permutation(n, self.seed, epoch) for epoch in epochs}
+        self._recent.append(orders)
+        return torch.cat([order[max(start - epoch * n, 0) : end - epoch * n] for epoch, order in orders.items()])
 
 
 class Order(Protocol):

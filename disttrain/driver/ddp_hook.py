@@ -105,8 +105,15 @@ class GradientHook:
         assert isinstance(lane, TorchWorld)
         return lane
 
+    def _weigh(self, gradients: list[Tensor]) -> None:
+        """Lets this worker's gradients count by its share of the batch."""
+        if (weights := self._strategy.gradient_weights) is not None:
+            for gradient in gradients:
+                gradient.mul_(float(weights))
+
     def _start(self, bucket: Any) -> torch.futures.Future[Tensor]:
         strategy = self._strategy
+        self._weigh([bucket.buffer()])
         if strategy.gradients is None:
             return self._lane.start_mean_(bucket.buffer())  # torch's own asynchrony
         if isinstance(strategy, DDPCast):  # it treats all entries alike, so the bucket need not be taken apart
@@ -141,6 +148,7 @@ class GradientHook:
         if not chosen:
             return
         gradients = [torch.zeros_like(p) if gradient is None else gradient.to_dense() for p, gradient in chosen]
+        self._weigh(gradients)
         if lane is None:
             flat = self._lane.mean(torch.cat([gradient.reshape(1, -1) for gradient in gradients], dim=1))[0]
         else:

@@ -174,10 +174,11 @@ def check_options(workers: int, bandwidth: str, events: str | None) -> tuple[tup
     return links, () if events is None else load_events(events, workers)
 
 
-def settings(step_time: str | None) -> list[str]:
+def settings(step_time: str | None, speeds: Sequence[float] = ()) -> list[str]:
     """The overrides that every emulated run needs. ``--step-time 50`` is refused, because it hardly means 50 seconds."""
     seconds = None if step_time is None else option("--step-time", step_time, parse_duration)
-    return [f"launch.interface={INTERFACE}", *([] if seconds is None else [f"launch.emulated_step_time={seconds}"])]
+    given = {"interface": INTERFACE, "emulated_step_time": seconds, "emulated_speeds": [each / max(speeds) for each in speeds]}
+    return [f"launch.{key}={value}" for key, value in given.items() if value not in (None, [])]
 
 
 def check_config(config: RunConfig) -> None:

@@ -26,8 +26,10 @@ OLD_DEFAULTS = [
     ("data", "text answers preferences python_source next_line", "tokenizer", "bytes"),
     ("data", "text", "field", ""),
     ("optimizer", "muon cosmos", "ns_dtype", "bfloat16"),
+    ("training", "", "shares", "equal"),
+    ("training", "", "pace", "equal"),
 ]
-"""The section, the names of its components, the key, and its old default; that of a component is its name."""
+"""The section, the names of its components if it has any, the key, and its old default; that of a component is its name."""
 
 
 def keep_old_defaults(settings: Settings, config: RunConfig) -> bool:
@@ -41,16 +43,18 @@ def keep_old_defaults(settings: Settings, config: RunConfig) -> bool:
     for section, names, key, old in OLD_DEFAULTS:
         value = stored[section].get(key, ...)
         had_it = (value.get("name") if isinstance(value, dict) else value) == old
+        name = getattr(getattr(config, section), "name", None)
         if (
             had_it
-            and stored[section]["name"] == getattr(config, section).name
-            and _is_unset(settings, config, section, names, key)
+            and stored[section].get("name") == name
+            and name in (names.split() or [None])
+            and _is_unset(settings, section, key)
         ):
             kept[section, key] = value
     if config.model.name == "gpt" and (heads := _false_heads(manifest, stored) - config.optimizer.roles.keys()):
         kept["optimizer", "roles"] = dict.fromkeys(heads, "head") | config.optimizer.roles
     for (section, key), value in kept.items():
-        settings.tree.setdefault(section, {"name": getattr(config, section).name})[key] = value
+        settings.tree.setdefault(section, getattr(config, section).model_dump(include={"name"}))[key] = value
         shown = value.get("name", value) if isinstance(value, dict) else value
         shown = '""' if shown == "" else shown
         settings.notices.append(f"{section}.{key} stays {shown}, as in the checkpoint; a new run has another default")
@@ -70,9 +74,9 @@ def _false_heads(manifest: Manifest, stored: dict[str, Any]) -> set[str]:
     return {name for name, role in roles.items() if role == "head" and name.endswith("feedforward.output.weight")}
 
 
-def _is_unset(settings: Settings, config: RunConfig, section: str, names: str, key: str) -> bool:
+def _is_unset(settings: Settings, section: str, key: str) -> bool:
     path = (section, key, "name") if isinstance(settings.get((section, key)), dict) else (section, key)
-    return getattr(config, section).name in names.split() and settings.origins.get(path, DEFAULT) == DEFAULT
+    return settings.origins.get(path, DEFAULT) == DEFAULT
 
 
 def _newest(run: Path) -> tuple[Manifest | None, dict[str, Any]]:

@@ -72,6 +72,14 @@ def _config_of_0_2(tree: Stored, fresh: Fresh) -> Stored:
     return tree
 
 
+def _config_of_0_3(tree: Stored, fresh: Fresh) -> Stored:
+    """Workers had equal shares and made every step, whatever their speed."""
+    training = tree.get("training")
+    if not isinstance(training, dict) or tree.get("federated") is not None:
+        return tree
+    return tree | {"training": {"shares": "equal", "pace": "equal"} | training}
+
+
 def _names_rows(data: Stored) -> bool:
     names = [name for key in ("paths", "validation_paths", "suffixes") if isinstance(data.get(key), list) for name in data[key]]
     return any(str(name).lower().endswith((".jsonl", ".ndjson", ".json", ".csv", ".tsv")) for name in names)
@@ -83,7 +91,7 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (CHECKPOINT, 6): (7, _checkpoint_of_0_3),
     (CONFIG, 1): (2, _unchanged),  # its retired settings are translated like those of any config, in settings.py
     (CONFIG, 2): (3, _config_of_0_2),
-    (CONFIG, 3): (4, _unchanged),
+    (CONFIG, 3): (4, _config_of_0_3),
     (ATTACH_STATE, 1): (2, _unchanged),
     (ATTACH_STATE, 2): (3, _senders_by_weight),
     (TOKENS, 1): (2, _unchanged),

@@ -67,6 +67,7 @@ class RunFolder:
         self.weights, self.loss_plot = path / "model.safetensors", path / "loss.png"
         self.report, self.trace = path / "report.html", path / "trace.json"
         self.best_weights = path / "best.safetensors"
+        self.shares = path / "shares.json"
 
     def claim(self, resume: bool) -> None:
         try:

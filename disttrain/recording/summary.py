@@ -1,13 +1,14 @@
 """A run's summary.json, and the closing lines that tell it."""
 
-import sys
 from collections.abc import Mapping
 from typing import Any
 
 import torch
 from torch import nn
 
+from disttrain.process.memory import peak_memory_bytes as peak_memory_bytes
 from disttrain.recording.display import _shown, counted_things, readable_bytes, readable_seconds
+from disttrain.recording.speeds import speed_lines
 
 MEASURED = ("validation_", "worker_validation_", "mean_model_")
 """Prefixes of the names of validation metrics."""
@@ -24,18 +25,6 @@ def summary_of(completed: bool, step: int, last: Mapping[str, Any], module: nn.M
         "model": type(module).__name__,
         "peak_memory_bytes": peak_memory_bytes(device),
     }
-
-
-def peak_memory_bytes(device: torch.device) -> int | None:
-    """The peak of allocated memory on a GPU, or the peak memory of this process on a CPU; None where that is unknown."""
-    if device.type == "cuda":
-        return torch.cuda.max_memory_allocated(device)
-    try:
-        import resource
-    except ImportError:  # Windows
-        return None
-    kilobytes = 1 if sys.platform == "darwin" else 1024  # ru_maxrss is in bytes there
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * kilobytes
 
 
 def summary_lines(summary: dict[str, Any], unit: str | None) -> list[str]:
@@ -68,8 +57,11 @@ def _network_lines(summary: dict[str, Any]) -> list[str]:
     saved = f", {1 - wire / ddp:.1%} less than torch DDP's {readable_bytes(ddp)}" if ddp > wire else ""
     lines = [f"sent per worker  {readable_bytes(wire)}{saved}"]
     if exposed is not None and summary["seconds"] and (wire or summary.get("workers") != 1):
-        lines.append(f"exposed          {exposed / summary['seconds']:.1%} of the time went into waiting for the network")
-    return lines
+        slower = summary.get("waiting_for_slower_seconds", 0.0)
+        network, slower = max(0.0, exposed - slower) / summary["seconds"], slower / summary["seconds"]
+        more = f", and {slower:.1%} into waiting for a slower worker" if slower >= 0.0005 else ""
+        lines.append(f"exposed          {network:.1%} of the time went into waiting for the network{more}")
+    return lines + speed_lines(summary)
 
 
 def _federated_lines(summary: dict[str, Any]) -> list[str]:

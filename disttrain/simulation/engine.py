@@ -5,7 +5,7 @@ Optimizers that treat a matrix as a whole (Muon, SOAP …) get N instances, each
 """
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 import torch
@@ -50,18 +50,20 @@ class Engine:
             strategy.follow(optimizer)
 
     @torch.no_grad()
-    def step(self, gradients: Tensor) -> None:
+    def step(self, gradients: Tensor, idle: Collection[int] = ()) -> None:
         """Makes one step of all workers with their own gradients ``[N, d]``, which may be overwritten.
 
-        A worker whose gradient is not finite skips the step. If gradients are averaged, all workers skip it together.
+        A worker whose gradient is not finite skips the step. If gradients are averaged, all workers skip it together. ``idle``
+        workers pass the step: their schedule goes on, and their optimizer does not.
         """
         self.steps += 1
+        gradients[list(idle)] = 0
         gradients = self._reduce(gradients)
         self.gradient_norms = self._clip(gradients)
         finite = (self.gradient_norms < float("inf")).expand(len(self.replicas))
         proceed = self.strategy.before_step()
         moves = finite if proceed else torch.zeros_like(finite)
-        self.optimizer.step(gradients, moves)
+        self.optimizer.step(gradients, moves, idle)
         self.consecutive_skips = torch.where(moves, 0, self.consecutive_skips + 1)
         if proceed:
             self.strategy.after_step()
@@ -71,6 +73,8 @@ class Engine:
         strategy = self.strategy
         if not strategy.gradients_due:
             return gradients
+        for row, weight in zip(gradients, [] if strategy.gradient_weights is None else strategy.gradient_weights, strict=False):
+            row.mul_(float(weight))
         if strategy.gradients is None:
             return self._average(gradients)
         return strategy.gradients.start(self._reduce_units, gradients).take()
@@ -132,9 +136,14 @@ class RowOptimizer:
     def instances(self) -> list[Optimizer]:
         return [self._stacked] if self._stacked else self._single
 
-    def step(self, gradients: Tensor, moves: Tensor) -> None:
-        """Steps the workers ``moves``, bool ``[N]``, with ``gradients``, ``[N, d]`` or ``[1, d]`` for all."""
-        start = time.perf_counter()
+    def step(self, gradients: Tensor, moves: Tensor, idle: Collection[int] = ()) -> None:
+        """Steps the workers ``moves``, bool ``[N]``, with ``gradients``, ``[N, d]`` or ``[1, d]`` for all.
+
+        For those of them that are ``idle``, only the schedule goes on.
+        """
+        start, counted = time.perf_counter(), moves
+        if idle:
+            moves = moves.index_fill(0, torch.tensor(list(idle)), False)
         if self._stacked is not None and not moves.all() and moves.any():
             self._split()  # from now on the workers' learning rates and step counts differ
         if self._stacked is None:
@@ -144,7 +153,7 @@ class RowOptimizer:
                 self._single[worker].step()
         elif moves.all():
             self._step_all(self._stacked, gradients)
-        self.updates += moves
+        self.updates += counted
         self.seconds += time.perf_counter() - start
 
     def _step_all(self, optimizer: Optimizer, gradients: Tensor) -> None:

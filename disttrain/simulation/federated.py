@@ -151,6 +151,7 @@ UNUSED = {
     "training.batch_size": "set federated.batch_size",
     "training.clip_norm": "set federated.clip_norm",
     "training.gradient_accumulation": "a client's batch is computed in one pass",
+    **dict.fromkeys(("training.shares", "training.pace"), "every client has a batch and steps of its own"),
     "training.precision": "clients compute in fp32",
     "training.compile": "clients' models are not compiled",
     "checkpoint.best": "only the last weights are kept",

@@ -7,7 +7,7 @@ A worker's result does not depend on which workers share its chunk, nor on how m
 """
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from itertools import pairwise
 from typing import Any, Literal, TypeAlias
@@ -83,6 +83,11 @@ class WorkerGradients:
                     place.copy_(gradients[name])
         return torch.cat(losses)
 
+    def of_passes(self, worker: int, passes: Iterable[tuple[Tensor, Tensor, float]]) -> Tensor:
+        """Returns one worker's loss, and writes its gradient. Each pass has inputs, targets and the divisor of its loss."""
+        self._replicas.g[worker].zero_()
+        return sum((self._backward(worker, *each) for each in passes), torch.zeros(()))
+
     def at(self, x: Tensor, inputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
         """Returns mean losses ``[L]`` and new gradients ``[L, d]`` of models ``x [L, d]``, whose rows have no padding.
 
@@ -95,7 +100,7 @@ class WorkerGradients:
         return losses, torch.cat([gradients[unit.name].flatten(1) for unit in self._replicas.layout.units], 1)
 
     @torch.no_grad()
-    def losses(self, inputs: Tensor, targets: Tensor) -> Tensor:
+    def losses(self, inputs: Iterable[Tensor], targets: Iterable[Tensor]) -> Tensor:
         """Returns every worker's mean loss ``[N]`` on its batch ``[N, b, ...]``, in evaluation mode."""
         losses = []
         for worker, batch in enumerate(zip(inputs, targets, strict=True)):
@@ -132,7 +137,7 @@ class WorkerGradients:
 
     # --- the two methods ---------------------------------------------------------------------------------------------
 
-    def _backward(self, worker: int, inputs: Tensor, targets: Tensor, passes: int) -> Tensor:
+    def _backward(self, worker: int, inputs: Tensor, targets: Tensor, passes: float) -> Tensor:
         if self._generators:
             torch.set_rng_state(self._generators[worker])
         with self._autocast():

@@ -155,4 +155,6 @@ def cpu_only(launch: LaunchConfig, who: str) -> list[str]:
         problems.append(f"launch: {who} on the CPU: remove device=cuda and backend=nccl")
     if launch.emulated_step_time is not None:
         problems.append("launch.emulated_step_time: compute is real here; it is `disttrain emulate` that can pretend to compute")
+    if launch.emulated_sample_time is not None:
+        problems.append("launch.emulated_sample_time: no worker waits for another here, so remove it")
     return problems

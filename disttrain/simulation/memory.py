@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -14,6 +13,7 @@ from disttrain.frozen import copy_sharing_base
 from disttrain.objectives import Objective
 from disttrain.optim.base import refuse_closures
 from disttrain.parameters import FlatParameters
+from disttrain.process.memory import available_bytes as available_bytes
 from disttrain.recording.display import readable_bytes
 from disttrain.strategies.base import Strategy
 from disttrain.worlds import StackedWorld
@@ -67,15 +67,6 @@ def forecast(
         "temporary": 1.0,
     }
     return MemoryForecast(num_workers * flat.x.nbytes, {k: n for k, n in copies.items() if n}, chunk, chunk * own)
-
-
-def available_bytes() -> float:
-    """Memory that this machine could give to a new process without swapping; infinite if the system does not tell."""
-    try:
-        lines = Path("/proc/meminfo").read_text().splitlines()
-    except OSError:
-        return float("inf")
-    return next((int(line.split()[1]) * 1024 for line in lines if line.startswith("MemAvailable")), float("inf"))
 
 
 def activation_bytes(

@@ -27,6 +27,7 @@ from disttrain.simulation.gradients import Method, WorkerGradients, stacked_batc
 from disttrain.simulation.in_process import Diverged, InProcessRun, cpu_only
 from disttrain.simulation.memory import MemoryForecast, activation_bytes, available_bytes, forecast
 from disttrain.simulation.replicas import Replicas, measure, validate
+from disttrain.simulation.uneven import UnevenRows
 from disttrain.training.assembly import choice_of, expect_samples, settle_buffers
 from disttrain.training.session import MOST_SKIPS
 from disttrain.worlds import StackedWorld
@@ -87,12 +88,17 @@ class Simulation(InProcessRun):
                 training.clip_norm,
                 training.seed,
             )
+        self._uneven = UnevenRows(config, module, self._strategy, self._order, self.corpus.train, self.objective)
+        self._uneven.record(folder)
+        if self._uneven.is_ever and gradients == "vmap":
+            raise UserError("--gradients vmap needs batches of one size, and these workers' differ: leave it out")
         self._gradients = WorkerGradients(self._replicas, self.objective, training.seed, self.memory.chunk, self._autocast)
-        reason = self._gradients.choose(*self.microbatches(0)[0], gradients)
+        reason = self._gradients.choose(*self.microbatches(0)[0], "loop" if self._uneven.is_ever else gradients)
+        reason = "the workers' batches differ" if self._uneven.is_ever else reason
         self.display.announce({"exchange": self._strategy.description, "gradients": f"{self._gradients.method}: {reason}"})
         if self._strategy.warning:
             self.display.say(f"warning: {self._strategy.warning}")
-        self._losses, self._unlogged = torch.zeros(workers), 0
+        self._losses, self._weights = torch.zeros(2, workers)  # sums since the last record
         self._tokens = 0
 
     # --- before training ---------------------------------------------------------------------------------------------
@@ -140,15 +146,15 @@ class Simulation(InProcessRun):
 
     def step(self) -> int:
         """Makes one step of all workers. Raises :class:`Diverged` if a worker has skipped :data:`MOST_SKIPS` steps in a row."""
-        parts = self.microbatches(self.steps_made)
-        # Worker 0's count stands for each worker's, as in a run of processes, which do not exchange theirs.
-        self._tokens = self._world.size * sum(units_in(self.corpus.task, targets[0]) for _, targets in parts)
-        if self._strategy.forward_only:
-            self._losses += self._strategy.probe(lambda: self._gradients.losses(*parts[0]))
+        deal = self._uneven.prepare(self.steps_made)
+        if deal.is_even and not deal.idle:
+            self._losses += self._even_losses()
+            self._weights += 1
         else:
-            self._losses += sum(self._gradients(*part, len(parts), accumulate=number > 0) for number, part in enumerate(parts))
-        self._unlogged += 1
-        self._engine.step(self._replicas.g)
+            losses, weights, self._tokens = self._uneven.compute(self.steps_made, deal, self._gradients, self.corpus.task)
+            self._losses += losses * weights
+            self._weights += weights
+        self._engine.step(self._replicas.g, deal.idle)
         stuck = self._engine.consecutive_skips >= MOST_SKIPS
         if stuck.any():
             worker = int(stuck.nonzero()[0])
@@ -156,6 +162,15 @@ class Simulation(InProcessRun):
                 f"diverged: worker {worker}'s gradients have not been finite for {MOST_SKIPS} steps, up to step {self.steps_made}"
             )
         return self.config.training.batch_size
+
+    def _even_losses(self) -> Tensor:
+        parts = self.microbatches(self.steps_made)
+        # Worker 0's count stands for each worker's, as in a run of processes, which do not exchange theirs.
+        self._tokens = self._world.size * sum(units_in(self.corpus.task, targets[0]) for _, targets in parts)
+        if self._strategy.forward_only:
+            return self._strategy.probe(lambda: self._gradients.losses(*parts[0]))
+        losses = (self._gradients(*part, len(parts), accumulate=number > 0) for number, part in enumerate(parts))
+        return sum(losses, torch.zeros(()))
 
     def tokens_in(self, samples: int) -> int:
         return self._tokens
@@ -174,7 +189,7 @@ class Simulation(InProcessRun):
         record, losses = validate(self._replicas, exported, evaluate)
         line = {
             "step": self.steps_made,
-            "training_losses": (self._losses / max(1, self._unlogged)).tolist(),
+            "training_losses": (self._losses / self._weights).tolist(),
             "validation_losses": losses,
         }
         with (self.folder.path / "workers.jsonl").open("a") as file:
@@ -182,10 +197,14 @@ class Simulation(InProcessRun):
         return record
 
     def numbers(self, seconds_per_step: float) -> dict[str, Any]:
-        losses, optimizer, traffic = self._losses / max(1, self._unlogged), self._engine.optimizer, self._world.traffic
-        self._losses, self._unlogged = torch.zeros_like(losses), 0
+        optimizer, traffic = self._engine.optimizer, self._world.traffic
+        trained = self._weights > 0
+        losses, weights = (self._losses / self._weights)[trained], self._weights[trained]
+        self._losses, self._weights = torch.zeros(2, self._world.size)
+        if not len(losses):
+            losses, weights = torch.tensor([[float("nan")], [1.0]])
         return {
-            "loss": float(losses.mean()),
+            "loss": float((losses * (weights / weights.mean())).mean()),
             "loss_min": float(losses.min()),
             "loss_max": float(losses.max()),
             "learning_rate": optimizer.instances[0].param_groups[0]["lr"],
@@ -224,4 +243,4 @@ class Simulation(InProcessRun):
             "wire_bytes": traffic.wire_bytes,
             "ddp_wire_bytes": self.steps_made * all_reduce_wire_bytes(4 * self._replicas.layout.numel, world.size),
             "forecast_memory_bytes": self.memory.total_bytes,
-        }
+        } | self._uneven.facts(self.steps_made)

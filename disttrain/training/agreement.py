@@ -10,6 +10,7 @@ within a step. The logged loss is then each worker's own. The last mean over wor
 """
 
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import torch
@@ -55,7 +56,11 @@ class Agreement:
         until_next: the usual number of steps between two exchanges, if facts arrive late.
     """
 
-    def __init__(self, strategy: Strategy, log_every: int, last_step: int, step: int = 0) -> None:
+    def __init__(
+        self, strategy: Strategy, log_every: int, last_step: int, step: int = 0, weight: Callable[[], float] = lambda: 1.0
+    ) -> None:
+        """``weight`` returns by how much this worker's loss of the last step counts."""
+        self._weight = weight
         self._strategy, self._log_every, self._last_step = strategy, log_every, last_step
         self._since, self._started = step, time.perf_counter()
         self.next, self.until_next = step + 1, 1
@@ -68,7 +73,8 @@ class Agreement:
         self, step: int, loss: float | Tensor | None, stop_requested: bool, exchange: bool = False, finished: bool = False
     ) -> None:
         """Adds this worker's loss of ``step``. Exchanges if it is time, or if ``exchange`` is set (the same on all workers)."""
-        counted = (0.0, 0.0) if loss is None else (loss, 1.0)
+        weight = self._weight()
+        counted = (0.0, 0.0) if loss is None else (loss * weight, weight)
         # Told only when a record is due: which step is the last must not depend on the time.
         self._finishes = finished and (exchange or self._late or step % self._log_every == 0)
         if self._strategy.agrees_late:

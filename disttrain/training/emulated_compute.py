@@ -12,27 +12,34 @@ compressible than the parameter. The loss is NaN, which records show as null.
 
 import itertools
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from disttrain.objectives.base import Model, Objective
+from disttrain.worlds.traffic import Traffic
 
 GRADIENT_RATIO = 1e-3
 FORWARD_SHARE = 1 / 3
 """The share of a step's time that forward takes."""
 
 
-def emulate_compute(module: nn.Module, seconds: float) -> None:
-    """Replaces the forward pass of ``module`` by one that takes ``seconds``, together with its backward."""
+def emulate_compute(module: nn.Module, seconds: float, samples: int | None = None) -> None:
+    """Replaces the forward pass of ``module`` by one that takes ``seconds``, together with its backward.
+
+    With ``samples``, that is the time for so many, and other batches take theirs in proportion.
+    """
     if not any(p.requires_grad for p in module.parameters()):
         raise ValueError("the module has no trainable parameter")
-    module.forward = EmulatedCompute(module, seconds)
+    module.forward = EmulatedCompute(module, seconds, samples)
 
 
 class EmulatedCompute:
-    def __init__(self, module: nn.Module, seconds: float) -> None:
+    def __init__(self, module: nn.Module, seconds: float, samples: int | None = None) -> None:
+        self._samples, self._stretch = samples, 1.0
         self._parameters = [p for p in module.parameters() if p.requires_grad]
         numels = [p.numel() for p in self._parameters]
         forward, backward = FORWARD_SHARE * seconds / sum(numels), (1 - FORWARD_SHARE) * seconds / sum(numels)
@@ -40,11 +47,12 @@ class EmulatedCompute:
         self._backward_ends = [backward * numel for numel in itertools.accumulate(reversed(numels))][::-1]
 
     def __call__(self, *args: Any, **kwargs: Any) -> Tensor:
-        """Sleeps through forward and returns a scalar NaN loss, whose backward sleeps too. Ignores the inputs."""
+        """Sleeps through forward and returns a scalar NaN loss, whose backward sleeps too. Only the inputs' number counts."""
         started = time.perf_counter()
+        self._stretch = len(args[0]) / self._samples if self._samples else 1.0
         loss = torch.full((), float("nan"), device=self._parameters[0].device)
         for index, parameter in enumerate(self._parameters):
-            _sleep_until(started + self._forward_ends[index])
+            _sleep_until(started + self._stretch * self._forward_ends[index])
             loss = _Use.apply(loss, parameter, self, index)  # type: ignore[no-untyped-call]
         return loss
 
@@ -52,7 +60,7 @@ class EmulatedCompute:
         """Sleeps until backward has the gradient of parameter ``index``. The last parameter comes first and starts the clock."""
         if index == len(self._parameters) - 1:
             self._backward_started = time.perf_counter()
-        _sleep_until(self._backward_started + self._backward_ends[index])
+        _sleep_until(self._backward_started + self._stretch * self._backward_ends[index])
 
 
 class _Use(torch.autograd.Function):
@@ -76,6 +84,14 @@ class EmulatedObjective(Objective):
 
     def __call__(self, model: Model, inputs: Tensor, targets: Tensor) -> Tensor:
         return model(inputs)
+
+
+@contextmanager
+def lasting(seconds: float, traffic: Traffic) -> Iterator[None]:
+    """Sleeps at the context's end until it has taken ``seconds``, besides its waiting for other workers."""
+    started = time.perf_counter() - traffic.exposed_seconds
+    yield
+    _sleep_until(started + traffic.exposed_seconds + seconds)
 
 
 def _sleep_until(moment: float) -> None:

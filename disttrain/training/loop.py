@@ -1,59 +1,28 @@
 """The training loop: it feeds batches to the model and drives the session's steps. Its steps have no collective of their own."""
 
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from itertools import count
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from disttrain.data import Corpus, Dataset, Order, make_order
-from disttrain.data.base import Task
 from disttrain.data.order import describe_passes
+from disttrain.data.shares import divide
 from disttrain.errors import users_mistakes
 from disttrain.frozen import leave_out_frozen
 from disttrain.models.base import num_trainable
 from disttrain.objectives.base import Objective
-from disttrain.objectives.logits import units_in
 from disttrain.optim import GroupRow, table
 from disttrain.quantities import format_duration
 from disttrain.training.assembly import choice_of, expect_samples
-from disttrain.training.emulated_compute import EmulatedObjective, emulate_compute
+from disttrain.training.emulated_compute import EmulatedObjective, emulate_compute, lasting
 from disttrain.training.meeting import refuse_other_data
+from disttrain.training.passes import Backward, Loss
+from disttrain.training.reading import Reader, slot_of, to_device
 from disttrain.training.session import Session
-
-
-class _Reader:
-    """Reads this worker's samples for each pass of a step; for a GPU one pass ahead, while it computes."""
-
-    def __init__(self, session: Session, dataset: Dataset, order: Order) -> None:
-        self._session, self._dataset, self._order = session, dataset, order
-        self._targets: list[Tensor] = []
-        self._passes = session.config.training.gradient_accumulation
-        self._ahead: dict[tuple[int, int], tuple[Tensor, Tensor]] = {}
-
-    def take(self, step: int, number: int) -> tuple[Tensor, Tensor]:
-        batch = self._ahead.pop((step, number), None) or self._read(step, number)
-        self._ahead.clear()  # the run may have skipped steps
-        self._targets.append(batch[1])
-        return _to(self._session.device, batch)
-
-    def count_tokens(self, task: Task) -> int:
-        """Returns the number of tokens that were taken since the last call, without padding."""
-        tokens = sum(units_in(task, targets) for targets in self._targets)
-        self._targets.clear()
-        return tokens
-
-    def read_ahead(self, step: int, number: int) -> None:
-        """Reads what follows this pass, into memory from which a GPU copies without anybody waiting."""
-        if self._session.device.type == "cuda":
-            following = (step, number + 1) if number + 1 < self._passes else (step + 1, 0)
-            inputs, targets = self._read(*following)
-            self._ahead[following] = inputs.pin_memory(), targets.pin_memory()
-
-    def _read(self, step: int, number: int) -> tuple[Tensor, Tensor]:
-        return self._dataset.batch(_own_indices(self._session, self._order, step).chunk(self._passes)[number])
 
 
 def fit(session: Session) -> dict[str, Any]:
@@ -69,7 +38,8 @@ def fit(session: Session) -> dict[str, Any]:
         if emulated is not None:
             if session.strategy.forward_only:
                 raise ValueError(f"launch.emulated_step_time: strategy.name={config.strategy.name} needs real losses: remove it")
-            emulate_compute(module, emulated / config.training.gradient_accumulation)
+            seconds = emulated / config.launch.speed_of(session.world.rank)
+            emulate_compute(module, seconds, config.training.batch_size // session.world.size)
             objective = EmulatedObjective()
     expect_samples(module, config.training, session.world.size)
     session.prepare(module)
@@ -81,13 +51,15 @@ def fit(session: Session) -> dict[str, Any]:
     if config.training.compile:
         session.attached.module.compile()  # in place: unlike torch.compile(module), this leaves the parameters' names alone
     _announce(session, corpus, order, objective)
+    session.dealer.take_over(fills_gaps=True)  # before a newcomer follows the decisions that the others have made
     session.begin()
     try:
         for _ in steps(session, corpus, objective, order):
             pass
     finally:
         session.display.close()
-    session.merge(_to(session.device, corpus.train.batch(_own_indices(session, order, step)))[0] for step in count())
+    slots = (slot_of(session, order, step, session.world.rank) for step in count())
+    session.merge(to_device(session.device, corpus.train.batch(slot))[0] for slot in slots)
     final = validate(session, corpus.validation, objective) if session.completed and not session.emulated else {}
     return session.close(**final)
 
@@ -95,9 +67,12 @@ def fit(session: Session) -> dict[str, Any]:
 def steps(session: Session, corpus: Corpus, objective: Objective, order: Order) -> Iterator[int]:
     training = session.config.training
     validate_every = 0 if session.emulated else training.validate_every
-    reader = _Reader(session, corpus.train, order)
+    reader, loss_of = Reader(session, corpus.train, order, objective), _loss(session, objective)
+    backward = Backward(session.attached, loss_of, objective.weight, session.dealer.pass_size)
+    session.dealer.sizes = reader.sizes
+    session.dealer.take_over(fills_gaps=True)
     while not session.should_stop:
-        loss = _step(session, objective, reader)
+        loss = _step(session, reader, backward, loss_of)
         # The last step's validation comes after the merge.
         due = validate_every and session.step % validate_every == 0 and not session.completed
         metrics = validate(session, corpus.validation, objective) if due else {}
@@ -105,12 +80,16 @@ def steps(session: Session, corpus: Corpus, objective: Objective, order: Order) 
         yield session.step
 
 
-def _step(session: Session, objective: Objective, reader: _Reader) -> Tensor:
-    """Makes a step; returns this worker's mean loss."""
+def _step(session: Session, reader: Reader, backward: Backward, loss_of: Loss) -> Tensor | None:
+    """Makes a step; returns this worker's mean loss, or None if it passes the step."""
     optimizer: Any = session.attached.optimizer  # torch declares that a closure returns a float
-    if session.strategy.forward_only:
-        return optimizer.step(_loss(session, objective, reader))
-    loss = _forward_backward(session, objective, reader)
+    if not session.attached.pace.trains():
+        session.pass_step()
+        return None
+    with _at_emulated_speed(session):
+        if session.strategy.forward_only:
+            return optimizer.step(_probe(session, reader, loss_of))
+        loss = _forward_backward(session, reader, backward)
     optimizer.step()
     optimizer.zero_grad()
     return loss
@@ -120,24 +99,28 @@ def validate(session: Session, dataset: Dataset, objective: Objective) -> dict[s
     """The means of the objective's measurements, such as ``validation_loss``, over the first validation batches.
 
     The model is the one that the strategy would export now. If all workers hold the same model, each takes its share of every
-    batch, if it can be divided evenly among them. Otherwise each evaluates its own model on all samples. A share
+    batch, as in training, if it can be divided among them. Otherwise each evaluates its own model on all samples. A share
     counts by its number of tokens, or of whatever the loss is the mean over, and is divided into passes like a step's.
     """
     training, world = session.config.training, session.world
     batch_size = min(training.batch_size, len(dataset) - len(dataset) % world.size) or len(dataset)
     batches = min(training.validation_batches, len(dataset) // batch_size)
     own = torch.arange(batches * batch_size).split(batch_size)
-    members = world.members
+    members, deal = world.members, session.dealer.shares.at(session.step)
     if batch_size % len(members) == 0 and (session.strategy.replicated or session.strategy.one_result):
-        own = [indices.chunk(len(members))[members.index(world.rank)] for indices in own]
+        shares = divide(batch_size, [1 / deal.of(member) for member in members])
+        own = [indices.split(shares)[members.index(world.rank)] for indices in own]
+    size = min(-(-len(own[0]) // training.gradient_accumulation), session.dealer.pass_size.most or batch_size)
+    if not deal.is_even:
+        size = min(size, deal.slot // training.gradient_accumulation)
     weights = []
 
     def read(indices: Tensor) -> tuple[Tensor, Tensor]:
         batch = dataset.batch(indices)
         weights.append(objective.weight(batch[1]))
-        return _to(session.device, batch)
+        return to_device(session.device, batch)
 
-    parts = (part for indices in own for part in indices.chunk(training.gradient_accumulation))
+    parts = (part for indices in own for part in indices.split(size))
     with session.evaluating() as module, training.autocast(session.device.type):
         measured = objective.evaluate_all(module, map(read, parts))
     row = sum(weights) * torch.tensor([[*measured.values(), 1.0]], dtype=torch.float64)
@@ -177,49 +160,39 @@ def _announce(session: Session, corpus: Corpus, order: Order, objective: Objecti
     display.table(GroupRow._fields, table(session.attached.optimizer))
 
 
-def _own_indices(session: Session, order: Order, step: int) -> Tensor:
-    """The samples of a step. A newcomer takes a founder's place, and samples that this one would see after the run's end.
-
-    Once a founder is lost, workers move on to the next place in every step, so that its part of the data is still trained on.
-    """
-    training, world = session.config.training, session.world
-    later, place = divmod(world.rank, world.size)
-    if world.elastic and not set(range(world.size)) <= set(world.members):
-        place = (place + step) % world.size
-    return order.batch(step + later * training.steps, training.batch_size, torch.tensor([place]))[0]
-
-
-def _forward_backward(session: Session, objective: Objective, reader: _Reader) -> Tensor:
-    """Computes this worker's part of a step in microbatches; returns the mean loss.
-
-    Only the last microbatch's backward exchanges.
-    """
-    passes, step = session.config.training.gradient_accumulation, session.step
-    total = torch.zeros((), device=session.device)
-    during = session.world.traffic.during
-    for number in range(passes):
-        with during("compute", "data"):
-            inputs, targets = reader.take(step, number)
-        with nullcontext() if number + 1 == passes else session.attached.accumulating():
-            with during("compute", "forward"), session.config.training.autocast(session.device.type):
-                loss = objective(session.attached.model, inputs, targets) / passes
-            with during("compute", "backward"):
-                loss.backward()  # type: ignore[no-untyped-call]
-        total += loss.detach()
-        reader.read_ahead(step, number)
-    return total
-
-
-def _loss(session: Session, objective: Objective, reader: _Reader) -> Callable[[], Tensor]:
-    """Returns a function that computes the loss of this worker's present batch, with the parameters of the moment."""
-    inputs, targets = reader.take(session.step, 0)
-
-    def loss() -> Tensor:
-        with session.world.traffic.during("compute", "forward"), session.config.training.autocast(session.device.type):
-            return objective(session.attached.model, inputs, targets)
+def _loss(session: Session, objective: Objective) -> Loss:
+    def loss(model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
+        with session.config.training.autocast(session.device.type):
+            return objective(model, inputs, targets)
 
     return loss
 
 
-def _to(device: torch.device, batch: tuple[Tensor, Tensor]) -> tuple[Tensor, Tensor]:
-    return batch[0].to(device, non_blocking=True), batch[1].to(device, non_blocking=True)
+def _forward_backward(session: Session, reader: Reader, backward: Backward) -> Tensor:
+    """Computes this worker's part of a step in passes; returns the mean loss."""
+    passes, traffic = reader.passes(), session.world.traffic
+    total = torch.zeros((), device=session.device)
+    for number, each in enumerate(passes):
+        with traffic.during("compute", "data"):
+            inputs, targets = reader.take(each.indices)
+        total += backward(inputs, targets, each.divisor, is_last=each is passes[-1])
+        reader.read_ahead(passes[number + 1 :])
+    return total
+
+
+def _probe(session: Session, reader: Reader, loss: Loss) -> Callable[[], Tensor]:
+    """Returns a function that computes the loss of this worker's present batch, with the parameters of the moment."""
+    inputs, targets = reader.take(reader.indices(session.step, session.dealer.deal))
+
+    def probe() -> Tensor:
+        with session.world.traffic.during("compute", "forward"):
+            return loss(session.attached.model, inputs, targets)
+
+    return probe
+
+
+def _at_emulated_speed(session: Session) -> AbstractContextManager[None]:
+    launch, world = session.config.launch, session.world
+    if launch.emulated_sample_time is None:
+        return nullcontext()
+    return lasting(launch.emulated_sample_time * session.dealer.deal.of(world.rank) / launch.speed_of(world.rank), world.traffic)

@@ -27,6 +27,8 @@ OF_THE_HOST = (
     "launch.interface",
     "launch.threads",
     "launch.timeout",
+    "launch.emulated_sample_time",
+    "launch.emulated_speeds",
     "training.compile",
     "checkpoint.keep",
     "recording.report",

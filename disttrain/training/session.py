@@ -18,8 +18,10 @@ from disttrain.checkpoint.state import Best, KeptObjects, TrainingState
 from disttrain.checkpoint.stopping import Stopping
 from disttrain.checkpoint.store import CheckpointError, CheckpointStore, Snapshot
 from disttrain.config import RunConfig, dump
+from disttrain.data.shares import Change
 from disttrain.driver.member import Member, TooLate
 from disttrain.errors import UserError
+from disttrain.log import logger
 from disttrain.models.base import num_trainable
 from disttrain.parameters import sha256_of, training_mode
 from disttrain.process.rank_info import RankInfo
@@ -34,6 +36,7 @@ from disttrain.recording.weights import export_weights
 from disttrain.training.accounts import Clock, InterfaceCounter
 from disttrain.training.agreement import Agreement
 from disttrain.training.assembly import assemble, settle_buffers
+from disttrain.training.dealer import Dealer
 from disttrain.training.elastic import RidingAgreement, RoundsFile, ending_facts, wait_for_the_summary
 from disttrain.training.meeting import Meeting, meet
 from disttrain.training.rescue import forget_rescue, rescue
@@ -103,6 +106,8 @@ class Session:
         self.config.initialise(module)
         self.attached = assemble(self.config, self.strategy, self.world, module, optimizer, scaler)
         self._state = TrainingState(self.attached, self.world.rank, self.kept)
+        self.dealer = Dealer(self.config, self.attached, self.folder, self._tell)
+        self.attached.pace.aside = lambda: sum(self._clock.aside.values())
         if isinstance(self.world, ElasticWorld):
             self._become_member(self.world)
         self._start_counting()
@@ -113,21 +118,25 @@ class Session:
 
     def _become_member(self, world: ElasticWorld) -> None:
         self._member = member = Member(self.attached, world)
-        member.capture_more = lambda: (self._earlier_tokens, self._clock.seconds, self._best.found, self.kept.capture())
+        member.capture_more = lambda: (
+            self._earlier_tokens, self._clock.seconds, self._best.found, self.kept.capture(), self.dealer.shares.changes
+        )  # fmt: skip
         member.restore_more = self._go_on_from
         member.listen(self.stopping.asked, stops_all=bool(world.log.board.charter.config) and world.log.is_neighbour(0))
         world.on_record = RoundsFile(world, self.folder).note
 
-    def _go_on_from(self, more: tuple[int, float, dict[str, Any], dict[str, Any]]) -> None:
+    def _go_on_from(self, more: tuple[int, float, dict[str, Any], dict[str, Any], list[Change]]) -> None:
         """Takes over another worker's accounts, together with its snapshot."""
-        self._earlier_tokens, seconds, self._best.found, kept = more
+        self._earlier_tokens, seconds, self._best.found, kept, changes = more
+        self.dealer.adopt(changes)
         self.kept.restore(kept, self.attached.optimizer)
         self._clock.jump_to(seconds)
 
     def _start_counting(self) -> None:
         self._agreement: Agreement | RidingAgreement
         if self._member is None:
-            self._agreement = Agreement(self.strategy, self.config.recording.log_every, self.stopping.at, self.step)
+            every = self.config.recording.log_every
+            self._agreement = Agreement(self.strategy, every, self.stopping.at, self.step, lambda: self.dealer.weight)
         else:
             self._agreement = RidingAgreement(self._member)
         self._recorded = self.step
@@ -144,6 +153,7 @@ class Session:
         if self._member is not None:
             self._join(self._member)
         self._open_records(self.step)
+        self.dealer.prepare()
         self._clock.start(self.step)
         self._tracing.begin(self.step)
         if self._member is not None:
@@ -178,6 +188,7 @@ class Session:
         self._interface.restore(own["interface"])
         self.attached.seconds = own["optimizer_seconds"]
         self._best.found = shared["best"]
+        self.dealer.restore(shared, own)
         if shared["early"]:
             self.stopping.wish = shared["early"]
             self.stopping.interrupt(self.step, finished=True)
@@ -233,6 +244,7 @@ class Session:
         step = self.step
         if step == self._recorded:
             raise UserError(f"record() ends a step: call it once after each optimizer.step() (step {step} was recorded already)")
+        self.dealer.leave_alone("the script has batches of its own: give run.shard() a data set with a length")
         self._extra |= numbers(metrics)
         if self._best.beaten_by(self._extra.get(self._best.metric), step) and self._recorder is not None:
             with self.evaluating() as module:
@@ -240,8 +252,8 @@ class Session:
         if isinstance(loss, Tensor):
             loss = loss.detach().double() if loss.is_cuda else loss.item()
         if self._member is None:
-            self._clock.tokens += tokens * len(self.world.members)
-        else:
+            self._clock.tokens += self.dealer.tokens_of_all(tokens)
+        elif self.world.rank not in self.dealer.deal.idle:
             self._member.count(loss, tokens)
         self._end_step(loss, log)
         self._keep_up()
@@ -256,6 +268,7 @@ class Session:
         self._agreement.step(self.step, loss, self.stopping.asked(), log, bool(self.stopping.wish))
         step, counts = self.step, self.attached.counts  # only now, because a snapshot may have changed them
         self._recorded = step
+        self.dealer.prepare()
         if self._member is not None:
             self._clock.tokens = self._earlier_tokens + self._member.tokens
         if counts.consecutive_skips >= MOST_SKIPS:
@@ -373,6 +386,7 @@ class Session:
             "seconds": self._clock.seconds,
             "early": self.stopping.early,
             "best": self._best.found,
+            "shares": self.dealer.shares.changes,
         }
         own = {
             "clock": self._clock.state(),
@@ -380,6 +394,7 @@ class Session:
             "optimizer_seconds": self.attached.seconds,
             "own_loss": self._agreement.own.state(),
             "unlogged_loss": self._agreement.loss.state(),
+            "pass_size": self.dealer.pass_size.most,
         }
         return self._state.capture(shared, own)
 
@@ -404,6 +419,7 @@ class Session:
 
     def _log(self) -> None:
         """Writes a record. Every worker takes the loss, so that all reset their means together."""
+        has_passed = not self._agreement.loss.count  # all steps since the last record
         loss, extra, self._extra = self._agreement.loss.take(), self._extra, {}
         self._take_over()
         if self._recorder is None:
@@ -412,7 +428,7 @@ class Session:
         counts = self.attached.counts
         record = {
             "step": self.step,
-            "loss": loss,
+            "loss": self._agreement.metrics.get("mean_loss", loss) if has_passed else loss,
             "learning_rate": self.attached.learning_rate,
             "tokens_per_second": speed,
             # On a GPU, the host's clock sees the kernels' launch and not their work.
@@ -440,6 +456,7 @@ class Session:
             "ended_early": self.stopping.early or None,
             **{f"own_{part}": name for part, name in self.own.items()},
             **self._totals(),
+            **self.dealer.facts(),
             **(ending_facts(self.world, self.completed) if isinstance(self.world, ElasticWorld) else {}),
         }
 
@@ -454,6 +471,10 @@ class Session:
             "exposed_seconds": traffic.exposed_seconds,
             **self._interface.counts(),
         }
+
+    def _tell(self, text: str) -> None:
+        """Says something on this worker's own console, also if it does not lead."""
+        (self.display.say if self.world.leads else logger.info)(text)
 
     def _warn(self, text: str) -> None:
         self.display.say(f"warning: {text}")

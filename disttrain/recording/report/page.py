@@ -11,6 +11,7 @@ from disttrain.recording.report import figures
 from disttrain.recording.report.contributors import contributor_figures
 from disttrain.recording.report.figures import COLOURS
 from disttrain.recording.report.reading import RunRecord, read_run, read_runs
+from disttrain.recording.speeds import worker_rows
 
 NAMES = ("run.name", "run.directory")
 """Settings that only name a run and do not affect its result."""
@@ -76,6 +77,7 @@ COLUMNS = (
     Column("Time", lambda run: run.number("seconds"), _time, min, "Fastest"),
     Column("Tokens/s", lambda run: _ratio(run, "tokens", "seconds"), best=max),
     Column("Waiting", lambda run: _ratio(run, "exposed_seconds", "seconds"), _percent, min),
+    Column("For slower workers", lambda run: _ratio(run, "waiting_for_slower_seconds", "seconds"), _percent, min),
     Column("Memory", lambda run: run.number("peak_memory_bytes"), readable_bytes, min),
 )  # fmt: skip
 
@@ -194,6 +196,7 @@ def _contents(runs: Sequence[RunRecord]) -> dict[str, Any]:
         "headlines": headlines,
         "rows": list(zip(chips, rows, strict=True)),
         "sections": [(title, each) for title, each in _sections(runs) if each],
+        "workers": [(run.name, rows) for run in runs if (rows := worker_rows(run.summary))],
         "left_out": _metrics(runs)[MOST_METRICS:],
         "differences": differences(runs) if len(runs) > 1 else [],
         "configs": [(run.name, run.config) for run in runs],

@@ -1,0 +1,65 @@
+"""The memory that this process has used, and how much more it could get."""
+
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import torch
+
+USED_SHARE = 0.5
+"""The share of the free memory that larger batches may take. Other workers want theirs, and samples differ in length."""
+CONTAINER = Path("/sys/fs/cgroup")
+
+
+def peak_memory_bytes(device: torch.device) -> int | None:
+    """The peak of allocated memory on a GPU, or the peak memory of this process on a CPU; None where that is unknown."""
+    if device.type == "cuda":
+        return torch.cuda.max_memory_allocated(device)
+    try:
+        import resource
+    except ImportError:  # Windows
+        return None
+    kilobytes = 1 if sys.platform == "darwin" else 1024  # ru_maxrss is in bytes there
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * kilobytes
+
+
+def available_bytes() -> float:
+    """Memory that this machine could give to a new process without swapping; infinite if the system does not tell."""
+    try:
+        lines = Path("/proc/meminfo").read_text().splitlines()
+    except OSError:
+        return float("inf")
+    return next((int(line.split()[1]) * 1024 for line in lines if line.startswith("MemAvailable")), float("inf"))
+
+
+class Headroom:
+    """Forecasts the largest batch that fits. All memory that is used after this object was made counts as the batches'."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._before = _used_bytes(device)
+
+    def most_samples(self, largest: int) -> int:
+        """Returns it from the ``largest`` batch so far; 0 if no limit is known."""
+        peak, capacity = peak_memory_bytes(self._device), _capacity_bytes(self._device)
+        if not largest or peak is None or peak <= self._before or capacity == float("inf"):
+            return 0
+        return largest + int(largest * USED_SHARE * max(0.0, capacity - peak) / (peak - self._before))
+
+
+def _used_bytes(device: torch.device) -> int:
+    if device.type == "cuda":
+        return torch.cuda.memory_allocated(device)
+    with suppress(OSError):
+        return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    return 0
+
+
+def _capacity_bytes(device: torch.device) -> float:
+    if device.type == "cuda":
+        return torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
+    capacity = available_bytes() + _used_bytes(device)
+    with suppress(OSError, ValueError):  # the file says "max" if there is no limit
+        return min(capacity, int((CONTAINER / "memory.max").read_text()))
+    return capacity

@@ -1,0 +1,137 @@
+"""The batches that ``run.shard()`` deals to a script from a data set with a length.
+
+A script makes one pass for each batch, so a larger share means larger batches. They grow only as far as the memory that earlier
+ones have used lets expect. Inside ``run.accumulate()``, a step that fails all the same is dealt again in smaller batches.
+"""
+
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from functools import cache, partial
+from typing import Any
+
+from torch import Tensor
+from torch.utils.data import DataLoader
+
+from disttrain.data import EpochOrder
+from disttrain.data.shares import Deal
+from disttrain.process.memory import Headroom
+from disttrain.random import Stream, generator
+from disttrain.training.passes import gradient_marks
+from disttrain.training.session import Session
+
+STEPS_BETWEEN_LOOKS = 8
+"""Steps between two looks at the memory."""
+
+
+class ScriptBatches:
+    """Deals the batches of a prepared session.
+
+    Attributes:
+        passes: the number of batches in the step that was dealt last.
+    """
+
+    def __init__(self, session: Session) -> None:
+        self._session, self._dealer, self._training = session, session.dealer, session.config.training
+        self.passes = self._usual_passes = self._training.gradient_accumulation
+        self._headroom = Headroom(session.device)
+        self._dealt = session.step  # the steps whose batches have begun
+        self._samples = self._share = self._largest = 0  # of the last batch, of its step, and the most that has fitted
+        self._must_repeat = False
+        self._parameters = [p for p in session.attached.module.parameters() if p.requires_grad]
+        self._dealer.dealt = lambda: self._dealt
+        self._dealer.take_over(unit=self._usual_passes)
+
+    def of(self, data: Any, loader_options: Mapping[str, Any]) -> Iterator[Any]:
+        """Yields the batches from the present step on. A loader reads ahead, so a new one takes over when shares change."""
+        session = self._session
+        order_of = cache(lambda later: EpochOrder(len(data), self._training.seed + later))
+        self._dealt = session.step
+        loader: Iterator[Any] = iter(())
+        made_for: object = None
+        while self._dealt < session.stopping.at:
+            deal = self._deal(self._dealt)
+            if self._dealt < session.step and not deal.is_even:  # an elastic run has passed steps, and shares are by step
+                self._dealt, made_for = session.step, None
+                continue
+            if made_for != (made_for := (deal, self._most)):
+                # The loader needs its own generator, or it would draw from the global one, which a resumed run has restored.
+                own = {"generator": generator(self._training.seed, Stream.WORKER, self._dealt, session.world.rank)}
+                sampler = self._indices(order_of, self._dealt, deal, self._most)
+                loader = iter(DataLoader(data, batch_sampler=sampler, **own | loader_options))
+            yield from self._step(loader, deal)
+            if self._must_repeat:
+                self._dealt, self._must_repeat, made_for = self._dealt - 1, False, None
+
+    def _deal(self, steps_made: int) -> Deal:
+        return self._dealer.shares.at(steps_made + 1)
+
+    @property
+    def _most(self) -> int:
+        """The largest batch. Only a script that uses ``run.accumulate()`` has ever lowered it."""
+        return self._dealer.pass_size.most
+
+    def _sizes(self, share: int, most: int) -> list[int]:
+        passes = max(self._usual_passes, -(-share // most) if most else 0)
+        return [(share + number) // passes for number in reversed(range(passes))]
+
+    def _indices(self, order_of: Any, first: int, deal: Deal, most: int) -> Iterator[list[int]]:
+        world, batch_size = self._session.world, self._training.batch_size
+
+        def slot_of(step: int, worker: int) -> Tensor:
+            later, place = divmod(worker, world.size)  # a newcomer to an elastic run takes a founder's place, in another order
+            start = step * batch_size + place * deal.slot
+            return order_of(later).line(start, start + deal.slot)
+
+        for step in range(first, self._session.stopping.at):
+            own = deal.indices(world.rank, partial(slot_of, step))
+            yield from (part.tolist() for part in own.split(self._sizes(len(own), most)))
+
+    def _step(self, loader: Iterator[Any], deal: Deal) -> Iterator[Any]:
+        self._dealer.prepare()  # the script may not have recorded its last step
+        self._share = deal.of(self._session.world.rank)
+        sizes = self._sizes(self._share, self._most)
+        self.passes = len(sizes)
+        self._dealt += 1
+        for self._samples in sizes:
+            if (batch := next(loader, None)) is None:
+                return
+            yield batch
+            if self._must_repeat:
+                return
+        self._largest = max(self._largest, sizes[0])
+        if self._dealt % STEPS_BETWEEN_LOOKS == 2:
+            self._look_at_memory()
+
+    def _look_at_memory(self) -> None:
+        """Tells the other workers, with the next measurement, how large this one's share may become."""
+        most = self._most or self._headroom.most_samples(self._largest)
+        self._session.attached.pace.most = most * self._usual_passes
+
+    @contextmanager
+    def one_pass(self) -> Iterator[None]:
+        """Surrounds the script's pass on the last batch. If memory fails before anything is sent or moved, the step restarts."""
+        session, attached = self._session, self._session.attached
+        step, before = session.step, gradient_marks(self._parameters)
+        try:
+            with self._weighed():
+                yield
+        except (RuntimeError, MemoryError) as error:
+            may_have_sent = attached.completes and session.strategy.gradients_due and gradient_marks(self._parameters) != before
+            is_too_late = may_have_sent or session.step != step or self._dealt != step + 1
+            is_sharded = getattr(session.strategy, "sharded", False)
+            if is_too_late or is_sharded or not self._dealer.pass_size.shrink(error, self._samples, session.world.rank):
+                raise
+            self._must_repeat = True
+            attached.passes_made = 0
+            for parameter in self._parameters:
+                parameter.grad = None
+            self._look_at_memory()
+
+    def _weighed(self) -> ExitStack:
+        """Context in which a pass counts by its samples, if the step has more passes than the driver will divide by."""
+        hooks = ExitStack()
+        if self.passes != self._usual_passes:
+            factor = self._usual_passes * self._samples / self._share
+            for parameter in self._parameters:
+                hooks.callback(parameter.register_hook(lambda gradient: gradient * factor).remove)  # type: ignore[no-untyped-call]
+        return hooks

@@ -1,0 +1,163 @@
+"""Measures what shares by speed give to workers of different speeds.
+
+    python -m simulations.benchmarks.uneven_workers speed      # real processes that sleep; 2 minutes
+    python -m simulations.benchmarks.uneven_workers loss       # simulated; 8 minutes of one core
+    python -m simulations.benchmarks.uneven_workers weights    # simulated; 1 minute
+
+speed: the samples per second in a run's last third, over the sum of the workers' own. Nothing but the speeds is set.
+loss: a tiny language model under thin_link, against equal workers with the same tokens, and against the fastest worker alone.
+That one makes the same steps with its own share, and so takes the same time.
+weights: deltas that count by samples, by their square root, or equally, on a seed that the other tables do not use.
+Settings on the command line go to all runs.
+"""
+
+import argparse
+import contextlib
+import io
+import subprocess
+import sys
+import tempfile
+from collections.abc import Sequence
+from functools import cache
+from pathlib import Path
+from statistics import mean
+from unittest.mock import patch
+
+from disttrain.config import load_config
+from disttrain.data.shares import Deal, divide
+from disttrain.process.shutdown import StopRequest
+from disttrain.recording.output import RunFolder, read_metrics, read_object
+from disttrain.simulation.run import Simulation
+from disttrain.simulation.uneven import UnevenRows
+from simulations.shared.tables import markdown
+
+SLEEPING = """
+model: {name: mlp, hidden: [16]}
+data: {name: digits}
+objective: {name: classification}
+training: {steps: 120, batch_size: 48, validate_every: 0}
+checkpoint: {every: 0}
+recording: {log_every: 8, report: false}
+launch: {threads: 1}
+"""
+IDEAL_STEP_SECONDS = 0.15
+LEARNING = """
+model: {name: plm, width: 48, layers: 2, heads: 2}
+data: {name: python_source, sequence_length: 64, max_bytes: 2MB}
+schedule: {name: wsd, warmup_ratio: 0.05, decay_ratio: 0.3}
+training: {steps: 300, validate_every: 0}
+recording: {log_every: 100, report: false}
+launch: {threads: 1}
+"""
+BATCH_SIZE, VALIDATION_SAMPLES = 12, 480
+OPTIMIZERS = {"adamw": ("optimizer.name=adamw", "optimizer.lr=5e-3"), "muon": ("optimizer.name=muon",)}
+TUNING_SEED = 100
+POWERS = {"samples": 1.0, "square root": 0.5, "equal": 0.0}
+
+Speeds = tuple[int, ...]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("table", choices=("speed", "loss", "weights"))
+    parser.add_argument("settings", nargs="*", metavar="a.b=c")
+    parser.add_argument("--seeds", type=int, default=3)
+    options = parser.parse_intermixed_args()
+    settings = tuple(options.settings)
+    if options.table == "speed":
+        print(speed_table(settings))
+    else:
+        print(loss_table(range(options.seeds), settings) if options.table == "loss" else weights_table(settings))
+
+
+def named(speeds: Sequence[object]) -> str:
+    return " : ".join(map(str, speeds))
+
+
+# --- speed -----------------------------------------------------------------------------------------------------------
+
+
+def speed_table(settings: Sequence[str]) -> str:
+    rows = [speed_row(speeds, strategy, settings) for speeds in ((1, 3), (1, 2, 4)) for strategy in ("ddp", "thin_link")]
+    return markdown(["speeds", "strategy", "shares", "from step", "of the sum of speeds", "equal shares could reach"], rows)
+
+
+def speed_row(speeds: Speeds, strategy: str, settings: Sequence[str]) -> list[str]:
+    seconds_at_speed_1 = IDEAL_STEP_SECONDS * mean(speeds)  # for an equal share
+    emulated = [f"launch.emulated_step_time={seconds_at_speed_1}", f"launch.emulated_speeds={list(speeds)}"]
+    with tempfile.TemporaryDirectory() as name:
+        config, folder = Path(name) / "config.yaml", RunFolder(Path(name) / "run")
+        config.write_text(SLEEPING)
+        command = [sys.executable, "-m", "disttrain", "train", str(config), "--workers", str(len(speeds)), *emulated]
+        own = [f"strategy.name={strategy}", f"run.directory={folder.path}", *settings]
+        subprocess.run([*command, *own], check=True, stdout=subprocess.DEVNULL)
+        records = list(read_metrics(folder.metrics))[:-1]  # the last one has the merge
+        step, shares = read_object(folder.shares).get("shares", [["never", ["equal"]]])[-1]
+    first, last = records[2 * len(records) // 3], records[-1]
+    ratio = IDEAL_STEP_SECONDS * (last["step"] - first["step"]) / (last["seconds"] - first["seconds"])
+    return [named(speeds), f"`{strategy}`", named(shares), str(step), f"{ratio:.3f}", f"{min(speeds) / mean(speeds):.2f}"]
+
+
+# --- loss ------------------------------------------------------------------------------------------------------------
+
+
+def shares_of(speeds: Speeds) -> Speeds:
+    return tuple(divide(BATCH_SIZE, [1 / speed for speed in speeds]))
+
+
+@cache
+def loss_of(shares: Speeds, optimizer: str, seed: int, settings: tuple[str, ...], power: float = 1.0) -> float:
+    """Returns the validation loss of workers with these samples in a step, whose deltas count by a ``power`` of them."""
+    batch_size, prepare = sum(shares), UnevenRows.prepare
+    own = [f"training.batch_size={batch_size}", f"training.seed={seed}", *OPTIMIZERS[optimizer]]
+    own.append(f"training.validation_batches={VALIDATION_SAMPLES // batch_size}")
+    own += ["strategy.name=thin_link", f"training.shares={list(shares)}", *settings] if len(shares) > 1 else []
+
+    def weighed(rows: UnevenRows, steps_made: int) -> Deal:
+        deal = prepare(rows, steps_made)
+        if (work := rows.strategy.work) is not None:
+            work **= power
+        return deal
+
+    with tempfile.TemporaryDirectory() as name, patch.object(UnevenRows, "prepare", weighed):
+        config, folder = Path(name) / "config.yaml", RunFolder(Path(name) / "run")
+        config.write_text(LEARNING)
+        folder.claim(resume=False)
+        with contextlib.redirect_stdout(io.StringIO()):
+            loss = Simulation(load_config(config, own), len(shares), folder, StopRequest(), "loop").run()["validation_loss"]
+    print(f"{optimizer}, seed {seed}, shares {named(shares)}, power {power:g}: {loss:.4f}", file=sys.stderr, flush=True)
+    return float(loss)
+
+
+def loss_table(seeds: Sequence[int], settings: tuple[str, ...]) -> str:
+    rows = []
+    for optimizer in OPTIMIZERS:
+        for speeds in ((1, 3), (1, 2, 4), (1, 10)):
+            shares = shares_of(speeds)
+            runs = (shares, shares_of((1,) * len(speeds)), (max(shares),))
+            ours, equal, alone = ([loss_of(each, optimizer, seed, settings) for seed in seeds] for each in runs)
+            rows.append([optimizer, named(speeds), named(shares), f"{mean(ours):.3f}", gap(ours, equal), gap(ours, alone)])
+    return markdown(["optimizer", "speeds", "shares", "loss", "minus equal workers'", "minus the fastest one's alone"], rows)
+
+
+def gap(ours: Sequence[float], theirs: Sequence[float]) -> str:
+    """The mean difference, and in brackets that of the worst seed."""
+    gaps = [one - other for one, other in zip(ours, theirs, strict=True)]
+    return f"{mean(gaps):+.3f} ({max(gaps):+.3f})"
+
+
+def weights_table(settings: tuple[str, ...]) -> str:
+    rows = [
+        [
+            optimizer,
+            named(speeds),
+            *(f"{loss_of(shares_of(speeds), optimizer, TUNING_SEED, settings, p):.3f}" for p in POWERS.values()),
+        ]
+        for optimizer in OPTIMIZERS
+        for speeds in ((1, 3), (1, 10))
+    ]
+    return markdown(["optimizer", "speeds", *POWERS], rows)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,82 @@
+"""Shares cut a step's samples anew, and never change which they are."""
+
+from itertools import product
+
+import pytest
+import torch
+from hypothesis import given, strategies as st
+
+from disttrain.data import EpochOrder, order
+from disttrain.data.shares import Deal, Shares, check_changes, divide, gradient_weights
+
+COSTS = st.lists(st.integers(1, 50), min_size=1, max_size=3)
+
+
+@given(COSTS, st.integers(1, 4), st.integers(1, 3))
+def test_no_other_division_ends_earlier(costs, slot, unit):
+    total = slot * unit * len(costs)
+    shares = divide(total, costs, unit, unit)
+    others = (each for each in product(range(unit, total + 1, unit), repeat=len(costs)) if sum(each) == total)
+    ends = {each: max(share * cost for share, cost in zip(each, costs, strict=True)) for each in others}
+    assert ends[tuple(shares)] == min(ends.values())
+
+
+def test_shares_follow_speed_within_their_limits():
+    assert divide(32, [1, 3]) == [24, 8]
+    assert divide(28, [4, 2, 1]) == [4, 8, 16]
+    assert divide(32, [1, 1000], least=2) == [30, 2]
+    assert divide(32, [1, 3], most=[20, 0]) == [20, 12]
+    assert sum(divide(32, [1, 3], most=[10, 10])) == 32
+
+
+@given(st.data(), st.integers(1, 4), st.integers(1, 5))
+def test_each_sample_comes_once_in_an_epoch_while_shares_change_and_workers_pass(data, workers, slot):
+    batch, steps, shares = workers * slot, 6, Shares(slot)
+    epochs, seen = EpochOrder(batch * steps, seed=0), []
+    for step in range(1, steps + 1):
+        costs = data.draw(st.lists(st.integers(1, 20), min_size=workers, max_size=workers))
+        shares.change(step, dict(enumerate(divide(batch, costs))))
+        dealt = shares.at(step).samples
+        idle = data.draw(st.frozensets(st.integers(1, workers - 1))) if len(dealt) > 1 else frozenset()
+        deal = Deal(slot, dealt, idle).without_gaps()
+        slots = epochs.line((step - 1) * batch, step * batch).view(workers, slot)
+        own = [deal.indices(worker, slots.__getitem__) for worker in range(workers)]
+        assert [len(each) for each in own] == [deal.of(worker) for worker in range(workers)]
+        assert torch.equal(torch.cat(own), slots.flatten())
+        seen += torch.cat(own).tolist()
+    assert sorted(seen) == list(range(batch * steps))
+
+
+def test_a_worker_outside_the_deal_keeps_its_own_slot():
+    deal, slots = Shares(2, [(1, (3, 0, 1))]).at(1), torch.arange(8).view(4, 2)
+    assert [deal.indices(worker, slots.__getitem__).tolist() for worker in range(4)] == [[0, 1, 4], [2, 3], [5], [6, 7]]
+
+
+def test_only_real_changes_are_recorded():
+    shares = Shares(4)
+    for step, samples in ((2, {0: 4, 1: 4}), (3, {0: 6, 1: 2}), (5, {0: 6, 1: 2}), (7, {}), (9, {0: 4, 1: 4})):
+        shares.change(step, samples)
+    assert shares.changes == [(3, (6, 2)), (7, ())]
+    assert [shares.at(step).of(0) for step in (2, 3, 6, 7)] == [4, 6, 6, 4]
+    shares.follow(Shares(4, [(1, (1, 7)), (8, (2, 6))]), 5)
+    assert shares.changes == [(3, (6, 2)), (5, (1, 7)), (8, (2, 6))]
+    assert Shares.from_setting((2.0, 2.0), 4).changes == []
+
+
+def test_a_record_of_another_batch_is_refused():
+    with pytest.raises(ValueError, match="must add up to 8 samples"):
+        check_changes([(3, (24, 8))], slot=4)
+
+
+def test_gradients_count_by_their_part_of_their_groups_batch():
+    assert gradient_weights([3, 1, 10, 10, 0, 0], 2) == [1.5, 0.5, 1, 1, 1, 1]
+
+
+def test_reading_two_far_epochs_in_turn_shuffles_each_once(monkeypatch):
+    shuffled = []
+    monkeypatch.setattr(order, "permutation", lambda size, seed, epoch: shuffled.append(epoch) or torch.arange(size))
+    epochs = EpochOrder(100, 0)
+    for start in range(20):
+        epochs.line(start, start + 1)
+        epochs.line(700 + start, 701 + start)
+    assert shuffled == [0, 7]

@@ -1,0 +1,227 @@
+"""From speeds to shares, on one worker that is told the speeds. `test_uneven_runs.py` has whole runs."""
+
+import json
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+
+from disttrain.config import ConfigError, dump, load_config
+from disttrain.driver.attachment import StepCounts, attach
+from disttrain.driver.pace import Pace
+from disttrain.driver.speeds import Speed
+from disttrain.errors import UserError
+from disttrain.parameters import ParameterVector
+from disttrain.process import memory
+from disttrain.recording.output import RunFolder
+from disttrain.recording.report.page import render
+from disttrain.recording.report.reading import RunRecord
+from disttrain.recording.summary import summary_lines
+from disttrain.strategies import LocalConfig
+from disttrain.training.dealer import Dealer
+from disttrain.training.passes import Backward, PassSize, passes_of
+from disttrain.worlds import StackedWorld
+
+ROUNDS = ("strategy.name=diloco", "strategy.period=8")
+
+
+@pytest.fixture
+def config_of(tmp_path):
+    (tmp_path / "config.yaml").write_text("training: {batch_size: 32}")
+    return lambda *overrides: load_config(tmp_path / "config.yaml", overrides).config
+
+
+@pytest.fixture
+def dealer_of(config_of, tmp_path):
+    """Returns worker 0's dealer, of two. ``said`` has its messages."""
+
+    def build(*overrides, module=None, unit=1):
+        config, module, said = config_of(*overrides), module or nn.Linear(2, 2), []
+        strategy, vector, counts = config.build_strategy(), ParameterVector(dict(module.named_parameters())), StepCounts()
+        strategy.begin(vector.x.repeat(2, 1), vector.layout, StackedWorld(2))
+        attached = SimpleNamespace(module=module, strategy=strategy, counts=counts, pace=Pace(strategy, lambda: counts.steps))
+        dealer = Dealer(config, attached, RunFolder(tmp_path), said.append)
+        dealer.take_over(unit, fills_gaps=True)
+        dealer.said, dealer.attached = said, attached
+        return dealer
+
+    return build
+
+
+def decide(dealer, step, *milliseconds, most=(0, 0)):
+    dealer.attached.counts.steps = step
+    speeds = {worker: Speed(round(1e6 * each), 16, most[worker]) for worker, each in enumerate(milliseconds)}
+    dealer.decide(step, speeds or None)
+    dealer.prepare()
+    return [dealer.deal.of(worker) for worker in range(2)]
+
+
+def test_shares_follow_the_speeds_and_are_told_and_recorded(dealer_of, config_of, tmp_path):
+    dealer = dealer_of()
+    assert (dealer.attached.strategy.work, dealer.attached.strategy.gradient_weights) == (None, None)
+    assert not (tmp_path / "shares.json").exists()
+    assert decide(dealer, 8, 30, 10) == [8, 24]
+    assert dealer.attached.strategy.gradient_weights.tolist() == [0.5, 1.5]
+    assert (dealer.weight, dealer.tokens_of_all(80)) == (0.5, 320)
+    assert decide(dealer, 16, 30.2, 10) == [8, 24]
+    assert decide(dealer, 24) == [16, 16]
+    assert dealer.attached.strategy.gradient_weights is None
+    assert dealer.said == [
+        "step 8: this worker (0) takes 30 ms for a sample, 3.0 times as long as the fastest, so its share goes from 16 to 8 "
+        "samples; the shares are 8 : 24 now",
+        "step 24: workers are about equally fast again, and get 16 samples each",
+    ]
+    again = config_of(f"training.shares={tmp_path}")
+    assert (again.training.shares, again.training.pace) == (((9, (8, 24)), (25, ())), "equal")
+    (tmp_path / "stored.yaml").write_text(dump(again))
+    assert load_config(tmp_path / "stored.yaml").config == again
+
+
+def test_a_share_grows_only_as_far_as_memory_allows_and_shrinks_to_it(dealer_of):
+    dealer = dealer_of()
+    assert decide(dealer, 8, 10, 30, most=(20, 0)) == [20, 12]
+    assert decide(dealer, 16, 10, 30, most=(12, 0)) == [12, 20]
+    assert "has memory for 12 samples" in dealer.said[-1]
+
+
+def test_batch_norm_keeps_two_samples_and_a_script_its_passes(dealer_of):
+    assert decide(dealer_of(module=nn.BatchNorm1d(2)), 8, 1, 100) == [30, 2]
+    assert decide(dealer_of("training.gradient_accumulation=4", unit=4), 8, 1, 100) == [28, 4]
+
+
+def test_a_worker_too_slow_for_one_sample_passes_steps_and_the_batch_stays_whole(dealer_of):
+    dealer = dealer_of(*ROUNDS)
+    decide(dealer, 0, 1, 124)
+    deals = []
+    for step in range(7):
+        dealer.attached.counts.steps = step
+        dealer.prepare()
+        deals.append((dealer.deal.of(0), dealer.deal.of(1)))
+        dealer.attached.strategy.after_step()
+    assert sorted(deals) == [(31, 1)] * 2 + [(32, 0)] * 5
+    assert decide(dealer, 7, 1, 30) == [31, 1]
+    assert not dealer.attached.pace.plan.is_uneven(8)
+
+
+def test_batches_that_a_script_has_taken_ahead_keep_their_shares(dealer_of):
+    dealer = dealer_of()
+    dealer.dealt = lambda: 10
+    assert decide(dealer, 8, 10, 30) == [16, 16]
+    assert dealer.shares.changes == [(11, (24, 8))]
+
+
+@pytest.mark.parametrize(
+    ("setting", "reason"),
+    [("training.shares=equal", "training.shares is not auto"), ("partition.name=iid", "partition.name=iid")],
+)
+def test_shares_that_cannot_change_are_explained_once(dealer_of, setting, reason):
+    dealer = dealer_of(setting)
+    assert decide(dealer, 8, 10, 30) == decide(dealer, 16, 10, 40) == [16, 16]
+    (said,) = dealer.said
+    assert "worker 1 takes 3.0 times as long" in said
+    assert reason in said
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        (["training.shares=[1, 2, 4]"], "names 3 workers, and the run has 2"),
+        (["training.shares=[1, 1, 1]"], "names 3 workers, and the run has 2"),
+        (["training.shares=[[1, [16, 0]]]"], "names 1 workers"),
+        (["training.shares=[[1, [6, 2]]]"], "must add up to 32 samples"),
+        (["training.shares=[3, 1]", "partition.name=iid"], "must be auto or equal, because partition.name=iid"),
+        (["training.pace=[3, 1]"], "needs every worker in every step"),
+    ],
+)
+def test_shares_that_do_not_fit_the_run_are_refused(dealer_of, settings, message):
+    with pytest.raises(UserError, match=message):
+        dealer_of(*settings)
+
+
+@pytest.mark.parametrize(
+    ("value", "message"),
+    [
+        ("eqal", "'eqal' does not exist"),
+        ("[]", "for each worker"),
+        ("[[5, [1]], [2, [1]]]", "rising"),
+        ("[1, 0]", "a positive number"),
+    ],
+)
+def test_a_value_that_means_no_shares_is_one_message(config_of, value, message):
+    with pytest.raises(ConfigError, match=message) as caught:
+        config_of(f"training.shares={value}")
+    assert len(caught.value.lines) == 1
+
+
+def test_a_config_that_an_earlier_release_has_stored_keeps_equal_shares(tmp_path):
+    (tmp_path / "old.yaml").write_text("# written by disttrain 0.2.0, format 3\ntraining: {steps: 5}\n")
+    training = load_config(tmp_path / "old.yaml").config.training
+    assert (training.shares, training.pace) == ("equal", "equal")
+
+
+# --- passes and memory -----------------------------------------------------------------------------------------------
+
+
+def test_no_pass_is_larger_than_with_equal_shares_and_each_counts_by_its_weight():
+    passes = passes_of(torch.arange(10), 4, lambda indices: int((indices >= 4).sum()))
+    assert [(each.indices.tolist(), each.divisor) for each in passes] == [([4, 5, 6], 2.0), ([7, 8, 9], 2.0)]
+    assert [len(each.indices) for each in passes_of(torch.arange(5), 2, least=2)] == [3, 2]
+
+
+@pytest.mark.parametrize("where", ["forward", "backward"])
+def test_a_pass_that_runs_out_of_memory_gives_the_same_gradient_in_pieces(where):
+    module, most = nn.Sequential(nn.Linear(3, 4), nn.Tanh(), nn.Linear(4, 1)), 2
+    inputs, targets = torch.randn(7, 3), torch.randn(7, 1)
+
+    def check(tensor):
+        if len(tensor) > most:
+            raise torch.OutOfMemoryError("CUDA out of memory")
+
+    def loss(model, inputs, targets):
+        hidden = model[0](inputs)
+        check(hidden) if where == "forward" else hidden.register_hook(check)
+        return (model[1:](hidden) - targets).square().mean()
+
+    whole = (module(inputs) - targets).square().mean()
+    expected, size = torch.autograd.grad(whole, list(module.parameters())), PassSize()
+    backward = Backward(attach(module, LocalConfig().build(), StackedWorld(1)), loss, len, size)
+    total = backward(inputs, targets, 2, is_last=False) + backward(inputs, targets, 2, is_last=True)
+    torch.testing.assert_close([total, *(p.grad for p in module.parameters())], [whole.detach(), *expected])
+    assert size.most == 2
+    most = 0
+    with pytest.raises(torch.OutOfMemoryError):
+        backward(inputs, targets, 1, is_last=True)
+
+
+def test_the_forecast_lets_batches_take_half_of_the_free_memory(monkeypatch):
+    monkeypatch.setattr(memory, "_used_bytes", lambda device: 1000)
+    monkeypatch.setattr(memory, "peak_memory_bytes", lambda device: 1800)  # 100 for each of 8 samples
+    monkeypatch.setattr(memory, "_capacity_bytes", lambda device: 3000)
+    assert memory.Headroom(torch.device("cpu")).most_samples(8) == 14
+
+
+# --- what is told ----------------------------------------------------------------------------------------------------
+
+SUMMARY = {
+    "status": "finished", "steps": 10, "tokens": 0, "seconds": 10.0, "validation_loss": None,
+    "wire_bytes": 5, "ddp_wire_bytes": 5,
+    "exposed_seconds": 3.1, "waiting_for_slower_seconds": 3.0, "shares": {0: 31, 1: 1}, "pace": {9: [1000, 250]},
+    "worker_speeds": {0: {"work": 600, "steps": 20, "busy_seconds": 2.0}, 1: {"work": 5, "steps": 5, "busy_seconds": 2.0}},
+}  # fmt: skip
+
+
+def test_the_summary_tells_a_slower_worker_from_the_network():
+    assert summary_lines(SUMMARY, None)[-3:] == [
+        "exposed          1.0% of the time went into waiting for the network, and 30.0% into waiting for a slower worker",
+        "worker 0         300 samples/s, 31 samples in a step",
+        "worker 1         2.5 samples/s, 1 sample in 25% of the steps",
+    ]
+
+
+def test_the_report_has_each_workers_speed_and_share_and_bears_damage():
+    records = [{"step": 10.0, "seconds": 10.0, "exposed_seconds": 3.1, "loss": 1.0}]
+    damaged = SUMMARY | {"worker_speeds": {"0": 3, "1": {"work": "x"}}, "shares": [1], "pace": {"1": None}}
+    page = render([RunRecord("good", records, json.loads(json.dumps(SUMMARY))), RunRecord("bad", records, damaged)])
+    assert "<td>1</td><td>2.5 samples/s</td><td>1 sample in 25% of the steps</td>" in page
+    assert '<td data-title="For slower workers">30.0%</td>' in page

@@ -1,0 +1,233 @@
+"""Runs of real processes with unequal shares: they equal one worker, their simulation, and themselves after a resume."""
+
+import json
+import time
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from torch import nn
+from torch.utils.data import TensorDataset
+
+import disttrain
+from disttrain.config import load_config
+from disttrain.process.shutdown import StopRequest
+from disttrain.recording.output import RunFolder, read_metrics
+from disttrain.simulation.run import Simulation
+from tests.training.small_run import interrupted, train
+
+pytestmark = pytest.mark.slow
+TIMEOUT = 240
+DIGITS = """
+model: {name: mlp, hidden: [16]}
+data: {name: digits}
+objective: {name: classification}
+optimizer: {name: sgd, lr: 0.1, momentum: 0.5}
+training: {steps: 16, batch_size: 12, validate_every: 8, validation_batches: 2}
+recording: {log_every: 4, report: false}
+launch: {threads: 1}
+"""
+CHANGING = "training.shares=[[3, [9, 3]], [7, [1, 11]], [11, [6, 6]], [13, [10, 2]]]"
+ROUNDS = ("strategy.name=diloco", "strategy.period=4")
+
+
+@pytest.fixture
+def config(tmp_path):
+    (tmp_path / "digits.yaml").write_text(DIGITS)
+    return tmp_path / "digits.yaml"
+
+
+def simulated(config, directory, workers, *overrides):
+    folder = RunFolder(directory)
+    folder.claim(resume=False)
+    return Simulation(load_config(config, overrides), workers, folder, StopRequest(), "loop").run()
+
+
+def assert_same_run(one, other):
+    torch.testing.assert_close(load_file(one / "model.safetensors"), load_file(other / "model.safetensors"), atol=2e-6, rtol=0)
+    for key in ("loss", "validation_loss"):
+        first, second = ([each[key] for each in read_metrics(run / "metrics.jsonl") if key in each] for run in (one, other))
+        assert first == pytest.approx(second, abs=1e-5)
+
+
+def test_ddp_with_changing_shares_is_the_whole_batch_on_one_worker(launched, config, tmp_path):
+    (_, summary), _ = launched(2, train, config, tmp_path / "two", CHANGING, "training.gradient_accumulation=2", timeout=TIMEOUT)
+    simulated(config, tmp_path / "one", 1)
+    assert_same_run(tmp_path / "one", tmp_path / "two")
+    assert (summary["tokens"], summary["shares"]) == (16 * 12, {0: 10, 1: 2})
+
+
+def test_answers_of_different_lengths_count_by_their_tokens(launched, config, tmp_path):
+    rows = [{"prompt": f"{number}?", "completion": "ab" * (1 + number * 7 % 9)} for number in range(120)]
+    (tmp_path / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    data = f"data={{name: answers, paths: [{tmp_path / 'rows.jsonl'}], sequence_length: 32, validation_ratio: 0.2}}"
+    text = (data, "model={name: plm, width: 16, layers: 1, heads: 2}", "objective={name: next_token}")
+    launched(2, train, config, tmp_path / "two", *text, "training.shares=[3, 1]", timeout=TIMEOUT)
+    simulated(config, tmp_path / "one", 1, *text)
+    assert_same_run(tmp_path / "one", tmp_path / "two")
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        (CHANGING,),
+        (CHANGING, "strategy.name=compressed"),
+        (CHANGING, "strategy.name=thin_link", "strategy.period=4", "optimizer.name=adamw"),
+        ("training.shares=[11, 1]", "training.pace=[[1, [2, 1]], [9, [4, 1]]]", *ROUNDS, "optimizer.name=adamw"),
+        ("training.pace=[1, 2]", *ROUNDS),
+        (CHANGING, "strategy.name=one_byte", "optimizer.momentum=0", "optimizer.lr=0.01", "training.clip_norm=null"),
+    ],
+    ids=["ddp", "compressed", "thin_link", "passing", "step counts", "one_byte"],
+)
+def test_with_recorded_shares_simulated_equals_real_equals_resumed(launched, config, tmp_path, options):
+    patient = lambda *arguments: launched(*arguments, timeout=TIMEOUT)  # noqa: E731
+    straight, resumed = interrupted(patient, 2, config, tmp_path, *options, stop=10)
+    assert [digest for digest, _ in straight] == [digest for digest, _ in resumed]
+    others = [each for each in options if not each.startswith(("training.shares", "training.pace"))]
+    summary = simulated(config, tmp_path / "simulated", 2, *others, f"training.shares={tmp_path / 'halves'}")
+    assert summary["weights_sha256"] == straight[0][1]["weights_sha256"]
+    assert summary["weights_sha256"] != simulated(config, tmp_path / "equal", 2, *others)["weights_sha256"]
+
+
+def test_inside_groups_gradients_count_by_their_share(launched, config, tmp_path):
+    """Two groups with 4 + 1 and 2 + 5 samples are two workers with 5 and 7."""
+    groups = (*ROUNDS, "strategy.group_size=2", "training.shares=[4, 1, 2, 5]")
+    launched(4, train, config, tmp_path / "real", *groups, timeout=TIMEOUT)
+    simulated(config, tmp_path / "rows", 4, *groups)
+    simulated(config, tmp_path / "two", 2, *ROUNDS, "training.shares=[5, 7]")
+    real, rows, two = (load_file(tmp_path / name / "model.safetensors") for name in ("real", "rows", "two"))
+    torch.testing.assert_close([real, rows], [two, two], atol=2e-6, rtol=0)
+
+
+def test_measured_speeds_set_the_shares_and_the_record_repeats_the_run(launched, config, tmp_path):
+    longer = ("training.steps=64", "training.validate_every=0")
+    speeds = ("launch.emulated_sample_time=60ms", "launch.emulated_speeds=[3, 1]")
+    (_, summary), _ = launched(2, train, config, tmp_path / "real", *longer, *speeds, timeout=TIMEOUT)
+    assert summary["shares"] == {0: 9, 1: 3}
+    assert summary["waiting_for_slower_seconds"] > 0.5 * summary["exposed_seconds"]
+    again = simulated(config, tmp_path / "again", 2, *longer, f"training.shares={tmp_path / 'real'}")
+    assert again["weights_sha256"] == summary["weights_sha256"]
+
+
+# --- memory ----------------------------------------------------------------------------------------------------------
+
+
+def run_out_of_memory(layer, where, most):
+    """Lets a layer's forward or backward fail on more than ``most`` samples."""
+
+    def check(tensor):
+        if len(tensor) > most:
+            raise torch.OutOfMemoryError("CUDA out of memory")
+
+    def hook(_, inputs, output):
+        if where == "forward":
+            check(output)
+        elif output.requires_grad:
+            output.register_hook(check)
+
+    layer.register_forward_hook(hook)
+
+
+def train_in_little_memory(config, directory, where):
+    def limit(session):
+        prepare = session.prepare
+
+        def limited(module):
+            if session.world.rank == 0:
+                run_out_of_memory(next(each for each in module.modules() if isinstance(each, nn.Linear)), where, 2)
+            return prepare(module)
+
+        session.prepare = limited
+
+    return train(config, directory, "training.shares=[3, 1]", before_fit=limit)
+
+
+@pytest.mark.parametrize("where", ["forward", "backward"])
+def test_a_share_that_does_not_fit_is_split_and_the_gradient_stays(launched, config, tmp_path, where):
+    launched(2, train_in_little_memory, config, tmp_path / "two", where, timeout=TIMEOUT)
+    simulated(config, tmp_path / "one", 1)
+    assert_same_run(tmp_path / "one", tmp_path / "two")
+
+
+def train_failing_in_the_exchange(config, directory):
+    def limit(session):
+        prepare = session.prepare
+
+        def limited(module):
+            if session.world.rank == 0:
+                run_out_of_memory(next(each for each in module.modules() if isinstance(each, nn.Linear)), "backward", 1)
+            return prepare(module)
+
+        session.prepare = limited
+
+    return train(config, directory, before_fit=limit)
+
+
+def test_memory_may_fail_after_ddp_has_got_some_gradients(launched, config, tmp_path):
+    launched(2, train_failing_in_the_exchange, config, tmp_path / "two", timeout=TIMEOUT)
+    simulated(config, tmp_path / "one", 1)
+    assert_same_run(tmp_path / "one", tmp_path / "two")
+
+
+# --- scripts ---------------------------------------------------------------------------------------------------------
+
+
+def script(folder, name, *overrides, seconds=lambda rank, step: 0.0, most=None, **loader_options):
+    """Trains by ``run.shard``; returns the weights and this worker's samples in each step."""
+    (config := folder / f"{name}-{time.time_ns()}.yaml").write_text(
+        "optimizer: {name: sgd, lr: 0.1}\ntraining: {steps: 16, batch_size: 12}\nrecording: {report: false}"
+    )
+    run = disttrain.Run.from_config(config, [f"run.directory={folder / name}", f"run.name={name}", *overrides])
+    inputs = torch.randn(192, 4, generator=torch.Generator().manual_seed(0))
+    module = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 1))
+    if most and run.rank == 0:
+        run_out_of_memory(module[0], "forward", most)
+    model, optimizer = run.prepare(module)
+    seen = {}
+    for numbers, batch in run.shard(TensorDataset(torch.arange(192), inputs), **loader_options):
+        with run.accumulate():
+            time.sleep(seconds(run.rank, run.step) * len(batch))
+            optimizer.zero_grad()
+            loss = (model(batch)[:, 0] - batch.sum(1)).square().mean()
+            seen.setdefault(run.step, []).extend(numbers.tolist())
+            loss.backward()
+            optimizer.step()
+            run.record(loss=loss)
+    return run.finish().state_dict(), seen
+
+
+def with_loader_processes(*arguments):
+    import multiprocessing
+
+    multiprocessing.current_process()._config["daemon"] = False
+    return script(*arguments, num_workers=1, multiprocessing_context="fork")
+
+
+def in_little_memory(*arguments):
+    return script(*arguments, most=4)
+
+
+@pytest.mark.parametrize("function", [script, with_loader_processes, in_little_memory])
+def test_a_script_with_changing_shares_trains_as_one_worker_on_every_sample_once(launched, tmp_path, function):
+    ((alone, _),) = launched(1, script, tmp_path, "one", timeout=TIMEOUT)
+    (weights, first), (_, second) = launched(2, function, tmp_path, "two", CHANGING, timeout=TIMEOUT)
+    torch.testing.assert_close(weights, alone, atol=2e-6, rtol=0)
+    assert [len(first[step]) for step in (1, 2, 6, 10, 12)] == [6, 9, 1, 6, 10]
+    assert sorted(number for seen in (first, second) for own in seen.values() for number in own) == list(range(192))
+
+
+def tenfold_from_step_24(rank, step):
+    return 0.1 if rank == 1 and step >= 24 else 0.01
+
+
+def slowing_down(*arguments):
+    return script(*arguments, seconds=tenfold_from_step_24)
+
+
+@pytest.mark.parametrize("strategy", [(), ("strategy.name=diloco", "strategy.period=8")], ids=["ddp", "diloco"])
+def test_a_worker_that_becomes_ten_times_slower_soon_gets_less_and_is_told(launched, tmp_path, capfd, strategy):
+    _, (_, slow) = launched(2, slowing_down, tmp_path, "run", "training.steps=72", *strategy, timeout=TIMEOUT)
+    sizes = [len(slow[step]) for step in range(72)]
+    assert set(sizes[:24]) == {6}
+    assert set(sizes[24 + 4 * 8 :]) == {1}
+    assert "so its share goes from 6 to 1 samples" in (tmp_path / "run/logs/console.log").read_text()
