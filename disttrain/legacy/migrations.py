@@ -59,6 +59,14 @@ def _senders_by_weight(state: Stored, fresh: Fresh) -> Stored:
     return state | {"strategy": strategy | {"senders": strategy["senders"].double()}} if "senders" in strategy else state
 
 
+def _attach_state_of_0_3(state: Stored, fresh: Fresh) -> Stored:
+    """Between sites, auto was plain thin_link. It goes on from the anchor: the parameters have what was in flight."""
+    saved = state.get("strategy", {})
+    if fresh is not None and {"anchor", "sent"} <= saved.keys() and "choice" in (todays := fresh()["strategy"]):
+        return state | {"strategy": todays | {name: saved[name] for name in ("anchor", "steps")}}
+    return _senders_by_weight(state, fresh)
+
+
 def _config_of_0_2(tree: Stored, fresh: Fresh) -> Stored:
     data, model = tree.get("data"), tree.get("model")
     if not isinstance(data, dict):
@@ -93,7 +101,7 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (CONFIG, 2): (3, _config_of_0_2),
     (CONFIG, 3): (4, _config_of_0_3),
     (ATTACH_STATE, 1): (2, _unchanged),
-    (ATTACH_STATE, 2): (3, _senders_by_weight),
+    (ATTACH_STATE, 2): (3, _attach_state_of_0_3),
     (TOKENS, 1): (2, _unchanged),
     (PREPARATION, 1): (2, _inputs_by_path),
 }

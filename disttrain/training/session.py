@@ -51,7 +51,7 @@ MOST_SKIPS = 20
 class Session:
     """Drives one worker through a run. Its constructor connects the worker to the others and opens the run folder.
 
-    ``choose`` replaces settings such as ``strategy.name=auto``, which need all workers; it returns the same on each.
+    ``choose`` replaces settings such as a model's branch on the hub, which need all workers; it returns the same on each.
 
     Attributes:
         stopping: decides which step is the last.
@@ -75,6 +75,7 @@ class Session:
         self.world = world = meeting.world
         self.strategy, self._resumes = config.build_strategy(), meeting.resumes
         self.display = Display(config.training.steps, self.world.leads, self.folder.logs / "console.log")
+        self.strategy.tell = lambda text: self.display.say(text)  # another display may take over
         self.emulated, self.should_stop = config.launch.emulated_step_time is not None, False
         planned_end = min(config.training.steps, config.training.stop_after or sys.maxsize)
         self.stopping = Stopping(stop_request, self.folder.path / f".stop-{meeting.token}", self.strategy.lockstep, planned_end)
