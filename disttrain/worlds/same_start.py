@@ -43,7 +43,11 @@ def start_alike(module: nn.Module, world: World, ignored: Collection[str] = ()) 
     """
     named = [*module.named_parameters(), *module.named_buffers()]
     tensors = {name: tensor for name, tensor in named if name not in ignored and tensor.layout == torch.strided}
-    receivers = _compare(tensors, world)
+    try:
+        receivers = _compare(tensors, world)
+    except UserError:  # buffers that are not saved may be caches, which have grown with each worker's inputs
+        saved = {*module.state_dict(keep_vars=True), *dict(module.named_parameters())}  # wrappers rename saved keys
+        receivers = _compare({name: tensor for name, tensor in tensors.items() if name in saved}, world)
     if receivers and _redraw_adapters(module, {name: tensors[name] for name in receivers}, world):
         receivers = _compare({name: tensors[name] for name in receivers}, world)
     if not receivers:
