@@ -1,7 +1,7 @@
 """Quantizers: they round every entry, to a shorter float or to a grid of integers with a scale for each block."""
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import ClassVar, Literal
 
@@ -68,12 +68,16 @@ class Blockwise(Compressor):
         d = x.shape[-1]
         payload = torch.empty(*x.shape[:-1], self.payload_bytes(d), dtype=torch.uint8, device=x.device)
         scales = torch.empty(*x.shape[:-1], self._num_blocks(d), device=x.device)
-        for piece in pieces(x, d, self.block):
+        for piece in self._begin_encoding(x, scales, payload[..., self._bytes(d, slice(0, d))]):
             some, packed = self.quantize(x[..., piece], keys, piece.start)
             scales[..., self._blocks(piece)], payload[..., self._bytes(d, piece)] = some, packed
         payload[..., :HEADER_BYTES] = header(scales.isfinite().all(-1))
         payload[..., HEADER_BYTES : self._bytes(d, slice(0, 0)).start] = to_bytes(scales)
         return payload
+
+    def _begin_encoding(self, x: Tensor, scales: Tensor, packed: Tensor) -> Iterable[slice]:
+        """May fill in some ``scales`` and ``packed`` integers by a faster way. Returns the pieces for :meth:`quantize`."""
+        return pieces(x, x.shape[-1], self.block)
 
     def decode(self, payload: Tensor, d: int) -> Tensor:
         out = torch.empty(*payload.shape[:-1], d, device=payload.device)
@@ -268,19 +272,15 @@ class ScaledSign(OddLevels):
     bits: ClassVar[int] = 1
 
     def odd(self, x: Tensor, start: int) -> tuple[Tensor, Tensor]:
-        return self._means_of_blocks(x.float().abs(), start), is_at_least(x, 0)
+        sums = self.blocks_of(x, start).abs().sum(-1)
+        return sums / self._lengths(x.shape[-1], x.device), is_at_least(x, 0)
 
-    def quantize(self, x: Tensor, keys: Tensor | None, start: int) -> tuple[Tensor, Tensor]:
+    def _begin_encoding(self, x: Tensor, scales: Tensor, packed: Tensor) -> Iterable[slice]:
         if not sign_kernels.serve(x, self.block):
-            return super().quantize(x, keys, start)
-        sizes, signs, has_zeros = sign_kernels.split(x)
-        scales = self._means_of_blocks(sizes, start)
-        if has_zeros:
-            scales, signs = self._with_zeros(x, start, scales, signs)
-        return scales, pack(signs, 1)
-
-    def _means_of_blocks(self, sizes: Tensor, start: int) -> Tensor:
-        return self.blocks_of(sizes, start).sum(-1) / self._lengths(sizes.shape[-1], sizes.device)
+            return super()._begin_encoding(x, scales, packed)
+        with_zeros = sign_kernels.sum_and_pack(x.detach(), self.block, scales, packed)
+        scales /= self._lengths(x.shape[-1], x.device)
+        return with_zeros
 
     def add_decoded_(self, out: Tensor, payload: Tensor, scale: float = 1.0) -> None:
         if abs(scale) == 1 and self._is_for_kernels(out, payload):  # with another scale, they would round twice

@@ -7,6 +7,8 @@
 
 #define OFFSET_BITS 3u /* as in zeros.py */
 #define SIGN_BIT 0x80000000u
+#define CHUNK 1024
+#define BYTES_TO_BITS 0x0102040810204080u /* moves the lowest bits of eight bytes into the highest byte */
 
 typedef float Floats __attribute__((vector_size(32), aligned(4), may_alias));
 typedef uint32_t Words __attribute__((vector_size(32)));
@@ -49,12 +51,20 @@ void add_decoded(float *out, int64_t d, int64_t block, const uint8_t *payloads, 
     }
 }
 
-int split(const float *restrict x, int64_t d, float *restrict sizes, uint8_t *restrict is_positive) {
+/* Writes the magnitudes of x, and a bit for each entry that is not negative. Returns whether any entry is zero. */
+int split(const float *restrict x, int64_t d, float *restrict sizes, uint8_t *restrict packed) {
     int has_zeros = 0;
-    for (int64_t entry = 0; entry < d; entry++) {
-        sizes[entry] = __builtin_fabsf(x[entry]);
-        is_positive[entry] = x[entry] >= 0;
-        has_zeros |= x[entry] == 0;
+    for (int64_t start = 0; start < d; start += CHUNK) {
+        const int64_t length = d - start < CHUNK ? d - start : CHUNK;
+        union { uint8_t bytes[CHUNK]; uint64_t words[CHUNK / 8]; } is_positive;
+        is_positive.words[(length - 1) / 8] = 0; /* the bits after the end */
+        for (int64_t entry = 0; entry < length; entry++) {
+            sizes[start + entry] = __builtin_fabsf(x[start + entry]);
+            is_positive.bytes[entry] = x[start + entry] >= 0;
+            has_zeros |= x[start + entry] == 0;
+        }
+        for (int64_t byte = 0; 8 * byte < length; byte++)
+            packed[start / 8 + byte] = is_positive.words[byte] * BYTES_TO_BITS >> 56;
     }
     return has_zeros;
 }

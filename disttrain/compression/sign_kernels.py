@@ -11,13 +11,14 @@ import tempfile
 from collections.abc import Sequence
 from ctypes import c_int64, c_void_p
 from functools import cache
+from itertools import compress
 from pathlib import Path
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from disttrain.compression.passes import is_on_cpu
+from disttrain.compression.passes import is_on_cpu, pieces
 from disttrain.log import logger
 
 LEAST_ENTRIES = 2**17
@@ -31,7 +32,7 @@ PATIENCE_SECONDS = 60
 @cache
 def library() -> ctypes.CDLL | None:
     """Returns the compiled loops, or None if this host cannot make them."""
-    if sys.platform != "linux":  # on macOS, cc may open a window that offers to install it
+    if sys.platform != "linux" or sys.byteorder != "little":  # on macOS, cc may open a window that offers to install it
         return None
     try:
         with tempfile.TemporaryDirectory(prefix="disttrain-", ignore_cleanup_errors=True) as folder:
@@ -49,16 +50,28 @@ def library() -> ctypes.CDLL | None:
 
 def serve(x: Tensor, block: int) -> bool:
     """Whether the loops are there for vectors ``x [..., d]`` in blocks of this size."""
-    fits = x.shape[-1] >= LEAST_ENTRIES and x.dtype == torch.float32 and x.stride(-1) == 1 and block % 8 == 0
+    fits = x.shape[-1] >= max(LEAST_ENTRIES, block) and x.dtype == torch.float32 and x.stride(-1) == 1 and block % 8 == 0
     return fits and is_on_cpu(x) and library() is not None
 
 
-def split(x: Tensor) -> tuple[Tensor, Tensor, bool]:
-    """Returns ``x.abs()``, ``x >= 0``, and whether any entry is zero."""
-    loops, x = library(), x.contiguous()
+def sum_and_pack(x: Tensor, block: int, sums: Tensor, packed: Tensor) -> list[slice]:
+    """Writes the ``sums [..., blocks]`` of the magnitudes of ``x [..., d]``, and its signs to ``packed [..., ⌈d / 8⌉]``.
+
+    Returns the pieces that have zeros, in any row.
+    """
+    loops, cuts = library(), list(pieces(x, x.shape[-1], block))
     assert loops is not None
-    sizes, is_positive = torch.empty_like(x), torch.empty_like(x, dtype=torch.bool)
-    return sizes, is_positive, bool(loops.split(x.data_ptr(), x.numel(), sizes.data_ptr(), is_positive.data_ptr()))
+    sizes, has_zeros = x.new_empty(-(-cuts[0].stop // block), block), [False] * len(cuts)
+    for index in np.ndindex(*x.shape[:-1]):
+        entries, signs, own_sums = x[index].data_ptr(), packed[index].data_ptr(), sums[index].split(len(sizes))
+        for number, piece in enumerate(cuts):
+            length, some = piece.stop - piece.start, sizes
+            if length < sizes.numel():
+                some = sizes[: -(-length // block)]
+                some[-1] = 0  # the entries after the end
+            has_zeros[number] |= bool(loops.split(entries + 4 * piece.start, length, some.data_ptr(), signs + piece.start // 8))
+            torch.sum(some, -1, out=own_sums[number])
+    return list(compress(cuts, has_zeros))
 
 
 def add_decoded_(out: Tensor, payloads: Tensor, weights: Sequence[float], block: int) -> None:
