@@ -6,7 +6,7 @@ In a step that a slower worker passes, only forward and backward are left out. T
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 
@@ -26,6 +26,8 @@ class Pacing:
 
     setting: Setting = "auto"
     batch_size: int | None = None
+    loop_weighs_gradients: bool = False
+    """Whether the loop itself scales its loss by its part of all workers' tokens."""
 
     def __post_init__(self) -> None:
         with users_mistakes("attach(): "):
@@ -33,13 +35,13 @@ class Pacing:
             if self.batch_size is not None and (type(self.batch_size) is not int or self.batch_size < 1):
                 raise ValueError(f"batch_size must be the number of this worker's samples in a step, got {self.batch_size!r}")
 
-    def or_batch_size(self, batch_size: int | None) -> "Pacing":
+    def or_batch_size(self, batch_size: int | None, loop_weighs_gradients: bool = False) -> "Pacing":
         """Returns these arguments with a trainer's own batch size, unless the user has given one."""
-        return Pacing(self.setting, self.batch_size or batch_size)
+        return replace(self, batch_size=self.batch_size or batch_size, loop_weighs_gradients=loop_weighs_gradients)
 
     def begin(self, attached: Attachment) -> None:
         """Compares the workers' settings and batch sizes, and begins to measure. All workers must call it before they train."""
-        world = attached.strategy.world
+        strategy, world = attached.strategy, attached.strategy.world
         plan = Plan(self.setting)
         setting = str(plan.record or self.setting)
         everybody = world.exchange_facts({"pace": setting, "batch": self.batch_size})
@@ -51,6 +53,10 @@ class Pacing:
         attached.pace.begin(self.setting)
         if sizes[0]:  # a site that does not know its batch counts as the first one does
             attached.pace.set_work(self.batch_size or sizes[0], differs=len(set(sizes)) > 1)
+        if len(set(sizes)) > 1 and strategy.reduces_gradients and not self.loop_weighs_gradients:
+            size = strategy.group_size if strategy.group_size > 1 else world.size
+            together = sizes[world.rank - world.rank % size :][:size]
+            strategy.gradient_weights = torch.tensor([size * sizes[world.rank] / sum(together)], dtype=torch.float64)
 
 
 AUTOMATIC = Pacing()

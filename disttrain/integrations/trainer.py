@@ -138,7 +138,8 @@ class Exchange(TrainerCallback):  # type: ignore[misc]
         seed = self._seed or args.seed
         scaler = trainer.accelerator.scaler
         processes = 1 if self._site is None else args.world_size
-        pacing = self._pacing.or_batch_size(processes * trainer._train_batch_size * args.gradient_accumulation_steps)
+        batch_size = processes * trainer._train_batch_size * args.gradient_accumulation_steps
+        pacing = self._pacing.or_batch_size(batch_size, self._config.build().replicated and _counts_all_tokens(trainer))
         model, optimizer = trainer.model_wrapped, trainer.optimizer
         attached = begin(model, optimizer, self._config, state.max_steps, seed, scaler, world, self._site, pacing)
         self._training = self.handle.training = HostedTraining(attached, self._config, lambda: state.global_step, self._site)
@@ -295,6 +296,11 @@ def _with_the_trainers_rate(optimizer: OptimizerConfig, args: Any) -> OptimizerC
     if is_unset and args.learning_rate > 0 and args.learning_rate != type(args).learning_rate:
         return optimizer.model_copy(update={"adamw_lr": args.learning_rate})
     return optimizer
+
+
+def _counts_all_tokens(trainer: Any) -> bool:
+    """Returns whether a trainer divides its loss by the tokens of all workers. Where workers train apart, it sees only its own."""
+    return bool(trainer.args.average_tokens_across_devices and (trainer.model_accepts_loss_kwargs or trainer.compute_loss_func))
 
 
 def _tell(trainer: Any, say: Callable[..., None], text: str) -> None:
