@@ -13,14 +13,16 @@ from torch.nn.parallel import DistributedDataParallel
 from disttrain.checkpoint.state import OptimizerState
 from disttrain.config import load_config
 from disttrain.config.schema import TrainingConfig
+from disttrain.data.shares import Shares
 from disttrain.driver.attachment import attach
+from disttrain.objectives.base import Classification
 from disttrain.optim import optimizers
 from disttrain.process.rank_info import RankInfo
 from disttrain.process.shutdown import StopRequest
 from disttrain.strategies import LocalConfig, strategies
 from disttrain.training import loop, meeting
 from disttrain.training.agreement import Agreement
-from disttrain.training.loop import _Reader
+from disttrain.training.reading import Reader
 from disttrain.training.session import Session
 from disttrain.worlds import StackedWorld
 from disttrain.worlds.world import LaneThread
@@ -67,15 +69,16 @@ def test_the_next_samples_are_read_while_the_gpu_computes(gpu):
         return indices, -indices
 
     order = SimpleNamespace(batch=lambda step, size, ids: torch.arange(size)[None] + 100 * step)
-    reader = _Reader(
-        SimpleNamespace(device=torch.device("cuda:0"), world=world, config=config), SimpleNamespace(batch=batch), order
-    )
-    for step, number in ((0, 0), (0, 1), (1, 0), (5, 0)):  # after step 1, some were skipped
-        inputs, targets = reader.take(step, number)
+    dealer = SimpleNamespace(shares=Shares(4), deal=Shares(4).at(1), least=1)
+    session = SimpleNamespace(device=torch.device("cuda:0"), world=world, config=config, dealer=dealer)
+    reader = Reader(session, SimpleNamespace(batch=batch), order, Classification())
+    for session.step, number in ((0, 0), (0, 1), (1, 0), (5, 0)):  # after step 1, some were skipped
+        passes = reader.passes()
+        inputs, targets = reader.take(passes[number].indices)
         assert not gpu.waits
-        assert inputs.tolist() == [100 * step + 2 * number, 100 * step + 2 * number + 1]
+        assert inputs.tolist() == [100 * session.step + 2 * number, 100 * session.step + 2 * number + 1]
         assert torch.equal(targets, -inputs)
-        reader.read_ahead(step, number)
+        reader.read_ahead(passes[number + 1 :])
         gpu.forget()
     assert read == [[0, 1], [2, 3], [100, 101], [102, 103], [500, 501], [502, 503]]
 
