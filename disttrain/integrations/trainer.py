@@ -299,7 +299,7 @@ def _with_the_trainers_rate(optimizer: OptimizerConfig, args: Any) -> OptimizerC
 
 
 def _counts_all_tokens(trainer: Any) -> bool:
-    """Returns whether a trainer divides its loss by the tokens of all workers. Where workers train apart, it sees only its own."""
+    """Returns whether a trainer divides its loss by the tokens of all workers."""
     return bool(trainer.args.average_tokens_across_devices and (trainer.model_accepts_loss_kwargs or trainer.compute_loss_func))
 
 
