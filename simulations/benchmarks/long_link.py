@@ -1,25 +1,22 @@
-"""How well one payload fills a long link that loses packets, on its way to a hub and back.
+"""How well a long link that loses packets is used: by one payload on its way to a hub and back, and by two workers that train.
 
-    sudo python -m simulations.benchmarks.long_link [--megabytes 17] [--bandwidth 20mbit] [--round-trip 200ms] [--loss 0.01]
-        [--rounds 6] [--without-bbr]
+    sudo python -m simulations.benchmarks.long_link [--only payload|training] [--megabytes 17] [--bandwidth 20mbit]
+        [--round-trip 200ms] [--loss 0.01] [--rounds 4] [--without-bbr] [strategy.delay=16 ...]
 
-A worker's own code cuts, seals and moves the payload. Between it and the hub, a process passes IP packets from one TUN device to
-another: it delays them, drops some in both directions, and queues them for at most one round trip. The first transfer in each
-direction is printed apart, since TCP does not know the link yet. The bandwidth counts IP packets: TCP and TLS leave 96 % of it.
+payload: a worker's own code cuts, seals and moves it. The first transfer in each direction is printed apart, since TCP does not
+know the link yet.
+
+training: two hosts behind NAT run ``thin_link`` in 8 fragments, with emulated steps. A round's payloads have the same megabytes,
+and rounds are so short that these would fill 90 % of the uplink. They are not compressed, so that a small model can stand for a
+large one. Downlinks are five times as fast. Prints the share of the time in which the workers compute, after the first round.
 """
 
 import argparse
-import fcntl
-import multiprocessing
+import math
 import os
-import random
-import select
-import struct
-import subprocess
 import sys
 import tempfile
 import time
-from collections import deque
 from collections.abc import Callable
 from pathlib import Path
 from statistics import median
@@ -31,38 +28,28 @@ from disttrain.process.shutdown import StopRequest
 from disttrain.protocol.connection import Connection
 from disttrain.protocol.pieces import Streams, Transfer
 from disttrain.quantities import parse_bit_rate, parse_duration
+from disttrain.recording.output import read_metrics
+from simulations.shared.wide_area import DISTTRAIN, HUB, Host, Line, WideArea, wait_for
 
-HUB, WORKER = "10.78.0.1", "10.78.0.2"
-TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x1, 0x1000
 PAUSE_SECONDS = 2.0
+STEP_SECONDS, FRAGMENTS, FILL = 0.25, 8, 0.9
+CONFIG = f"""
+model: {{name: mlp}}
+data: {{name: digits}}
+objective: {{name: classification}}
+optimizer: {{name: sgd, lr: 0.01, momentum: 0}}
+strategy: {{name: thin_link, compressor: identity, fragments: {FRAGMENTS}, outer_lr: 1}}
+training: {{batch_size: 2, validate_every: 0, clip_norm: null}}
+checkpoint: {{every: 0}}
+recording: {{log_every: 2, report: false}}
+launch: {{threads: 1, emulated_step_time: {STEP_SECONDS}s}}
+"""
 
 
-def enter_host(address: str) -> int:
-    """Moves this thread into a new network namespace; returns the file of its only interface."""
-    _call_kernel("unshare", CLONE_NEWNET)
-    device = os.open("/dev/net/tun", os.O_RDWR)
-    fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", b"wire", IFF_TUN | IFF_NO_PI))
-    for command in (f"address add {address}/24 dev wire", "link set wire up txqueuelen 10000"):
-        subprocess.run(["ip", *command.split()], check=True)
-    Path("/proc/sys/net/ipv4/tcp_congestion_control").write_text("reno")  # stands for a system's default
-    return device
-
-
-def carry(one: int, other: int, options: argparse.Namespace) -> None:
-    draw = random.Random(0)
-    under_way: dict[int, deque[tuple[float, bytes]]] = {one: deque(), other: deque()}  # by the device that they go to
-    busy_until = dict.fromkeys(under_way, 0.0)
-    while True:
-        due = min((packets[0][0] for packets in under_way.values() if packets), default=time.monotonic() + 1)
-        for source in select.select([one, other], [], [], max(0.0, due - time.monotonic()))[0]:
-            packet, target, now = os.read(source, 2**16), other if source == one else one, time.monotonic()
-            if busy_until[target] - now < options.round_trip:
-                busy_until[target] = max(now, busy_until[target]) + 8 * len(packet) / options.bandwidth
-                if draw.random() >= options.loss:
-                    under_way[target].append((busy_until[target] + options.round_trip / 2, packet))
-        for target, packets in under_way.items():
-            while packets and packets[0][0] <= time.monotonic():
-                os.write(target, packets.popleft()[1])
+def enter(host: Host) -> None:
+    """Moves this thread, and those that it starts, into a host's network."""
+    with open(f"/proc/{host.pid}/ns/net") as namespace:
+        _call_kernel("setns", namespace.fileno(), CLONE_NEWNET)
 
 
 def timed(connection: Connection, size: int, move: Callable[[int, slice], bool]) -> float:
@@ -73,7 +60,7 @@ def timed(connection: Connection, size: int, move: Callable[[int, slice], bool])
     return time.monotonic() - began
 
 
-def measure(address: str, options: argparse.Namespace) -> None:
+def move_payloads(address: str, options: argparse.Namespace) -> None:
     payload = os.urandom(int(options.megabytes * 1e6))
     least_seconds = 8 * len(payload) / options.bandwidth
     connection = Connection(open_medium(new_line(address)))
@@ -90,26 +77,53 @@ def measure(address: str, options: argparse.Namespace) -> None:
         )
 
 
+def train(address: str, sites: list[Host], folder: Path, options: argparse.Namespace) -> None:
+    width = round(math.sqrt(options.megabytes * 1e6 / 4 + 38**2)) - 38  # of two hidden layers, between 64 pixels and 10 classes
+    payload_seconds = 8e6 * options.megabytes / options.bandwidth
+    period = round(payload_seconds / FILL / STEP_SECONDS)
+    steps = period * (options.rounds + 1)
+    (folder / "run.yaml").write_text(CONFIG)
+    settings = [f"model.hidden=[{width}, {width}]", f"training.steps={steps}", f"strategy.period={period}"]
+    settings += [f"strategy.delay={period // 3}", *options.settings, f"run.directory={folder / '0'}"]
+    command = [*DISTTRAIN, "train", str(folder / "run.yaml"), "--elastic", "--min-workers=2", "--hub", address, *settings]
+    programs = [sites[0].start(command, folder / "0.txt")]
+    line = programs[0].says(r"disttrain join (\S+)\n")
+    programs.append(sites[1].start([*DISTTRAIN, "join", line, f"run.directory={folder / '1'}"], folder / "1.txt"))
+    wait_for(lambda: all(each.process.poll() == 0 for each in programs), programs)
+    for worker in range(2):
+        first, *_, last = (each for each in read_metrics(folder / f"{worker}/metrics.jsonl") if period <= each["step"] < steps)
+        seconds, exposed = (last[key] - first[key] for key in ("seconds", "exposed_seconds"))
+        fill = (last["step"] - first["step"]) / period * payload_seconds / seconds
+        print(f"worker {worker} computes {1 - exposed / seconds:.1%} of the time, and its payloads fill {fill:.0%} of the uplink")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--only", choices=["payload", "training"])
     parser.add_argument("--megabytes", type=float, default=17)
     parser.add_argument("--bandwidth", type=parse_bit_rate, default="20mbit")
     parser.add_argument("--round-trip", type=parse_duration, default="200ms")
     parser.add_argument("--loss", type=float, default=0.01)
-    parser.add_argument("--rounds", type=int, default=6)
-    parser.add_argument("--without-bbr", action="store_true", help="as on a system that does not allow it")
+    parser.add_argument("--rounds", type=int, default=4)
+    parser.add_argument("--without-bbr", action="store_true", help="for the payload: as on a system that does not allow it")
+    parser.add_argument("settings", nargs="*")
     options = parser.parse_args()
     check_machine()
     if options.without_bbr:
         metering.prefer_bbr = serving.prefer_bbr = lambda _: None
 
     def work(stop: StopRequest) -> int:
-        with tempfile.TemporaryDirectory() as folder:
-            hub_side = enter_host(HUB)
-            with OwnHub(HUB, Path(folder)) as hub:
-                worker_side = enter_host(WORKER)  # the hub's thread stays where it is
-                multiprocessing.get_context("fork").Process(target=carry, args=(hub_side, worker_side, options)).start()
-                measure(hub.address, options)
+        even = Line(options.bandwidth, options.bandwidth, options.round_trip, options.loss)
+        home = even._replace(down=5 * options.bandwidth, nat=True)
+        network = WideArea({"even": even, "home": home, "office": home})
+        with tempfile.TemporaryDirectory() as name:
+            enter(network.hub)
+            with OwnHub(HUB, Path(name, "hub")) as hub:
+                enter(network.sites[0])  # the hub's thread stays where it is
+                if options.only != "training":
+                    move_payloads(hub.address, options)
+                if options.only != "payload" and not options.without_bbr:
+                    train(hub.address, network.sites[1:], Path(name), options)
         return 0
 
     sys.exit(isolated(work))
