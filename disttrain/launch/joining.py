@@ -51,6 +51,8 @@ def join(text: str, workers: int, overrides: Sequence[str], restarts: int = 0, a
         path = Path(place) / "run.yaml"
         path.write_text(board.charter.config)
         loaded = load_config(path, overrides)
+        if (slowed := loaded.config.launch.emulated_sample_time) and not any("emulated_sample" in each for each in overrides):
+            print(f"disttrain: as on the first host, launch.emulated_sample_time is {slowed:g} s", file=sys.stderr)
         with claimed_folder(loaded) as folder, ExitStack() as stack:
             guest = Guest(path, with_directory(overrides, loaded, folder), folder, workers, restarts, stack)
             print(f"disttrain: logs are in {folder.path / 'logs'}", file=sys.stderr, flush=True)

@@ -1,6 +1,7 @@
 """The accounts of a worker in an elastic run. Losses and the wish to stop ride with the rounds, so nothing more is exchanged."""
 
 import json
+import math
 import sys
 from contextlib import suppress
 from typing import Any
@@ -19,12 +20,23 @@ ROUNDS = "rounds.jsonl"
 """A file in the run folder, with a line for each round: its step, its contributors, and the hosts of those that are new."""
 
 
+class _OwnLoss(LossMean):
+    """This worker's mean loss. If it has only followed the others since the last record, it is theirs."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.others = math.nan
+
+    def take(self) -> float:
+        return super().take() if self.count else self.others
+
+
 class RidingAgreement:
     """Takes the place of ``Agreement``, and has its attributes. The loss is this worker's own, and ``mean_loss`` the round's."""
 
     def __init__(self, member: Member) -> None:
         self._member = member
-        self.own, self.loss = LossMean(), LossMean()
+        self.own, self.loss = LossMean(), _OwnLoss()
         self.next = sys.maxsize
 
     def step(
@@ -35,6 +47,8 @@ class RidingAgreement:
         if finished:
             self._member.wish = "finish"
         self._member.end_step()
+        if (others := self._member.log.last.loss) is not None:
+            self.loss.others = others
 
     @property
     def stop(self) -> bool:

@@ -129,7 +129,9 @@ class Trial:
         ]
         print(f"\nAfter {seconds:.0f} s of training; the goal is a share of {GOAL}.\n\n{markdown(heads, lines)}\n")
         parts = [part for record in self.records for part in record.contributions]
-        tokens = sorted((sum(each.progress.tokens for each in parts if each.worker == worker) for worker in range(3)), reverse=True)
+        tokens = sorted(
+            (sum(each.progress.tokens for each in parts if each.worker == worker) for worker in range(3)), reverse=True
+        )
         print(f"the sites' tokens: {' : '.join(f'{each / sum(tokens):.0%}' for each in tokens)}")
         print(f"rounds: {len(self.records)}, of which {sum(len(each.contributors) < 3 for each in self.records)} lack a site")
         print(f"sent by the fastest site: {readable_bytes(self.summary(first)['wire_bytes'])}")

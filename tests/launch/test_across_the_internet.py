@@ -111,10 +111,10 @@ class Scene:
             for process in processes:
                 process.resume()
 
-    def resets(self, host):
+    def resets(self, host, seconds=5):
         rule = f"iifname {host.port} meta l4proto tcp reject with tcp reset;"
         self.network.router.nft(f"table inet resets {{ chain through {{ type filter hook forward priority 0; {rule} }}; }}")
-        time.sleep(5)
+        time.sleep(seconds)
         self.network.router.do("nft delete table inet resets")
 
     def new_address(self, host):
@@ -212,6 +212,23 @@ def test_long_silence_of_either_host_makes_no_second_run(internet, has_third_hos
         scene.wait_until_both_train(name)
     scene.finish()
     assert [0] in [each["contributors"] for each in scene.rounds(scene.a)]
+
+
+def test_a_firewall_that_refuses_makes_no_second_run_and_the_death_of_the_first_host_makes_an_heir(internet):
+    scene = Scene(internet, has_third_host=False)
+    scene.resets(scene.b, 50)
+    scene.wait_until_both_train("refused connections")
+    assert "nobody listens there" in scene.said(scene.b)
+    assert "taken its place" not in scene.account()
+    launcher = psutil.Process(scene.launchers[scene.a].pid)
+    for process in (launcher, *launcher.children(recursive=True)):
+        process.kill()
+    scene.wait_for_words(scene.b, "(this one has taken its place)")
+    scene.wait_for_words(scene.b, "(continuing from step)")
+    until(lambda: not (scene.a.folder / "run" / ".hub").exists(), 30, lambda: "the executor goes on")
+    (scene.folder / "enough").touch()
+    until(lambda: scene.launchers[scene.b].poll() is not None, 200, scene.account)
+    assert scene.launchers[scene.b].returncode == 0, scene.account()
 
 
 def test_two_hosts_train_through_a_real_bucket(tmp_path, monkeypatch):

@@ -18,6 +18,7 @@ ELSEWHERE = {
     ("use_your_model_in_transformers.md", "from_pretrained"): "test_exporting.py::test_the_example_of_the_page_runs",
     ("federated.md", "SignOfMean"): "simulation/test_federated.py::test_an_algorithm_of_the_users_own",
     # These do the same in their own words.
+    ("tutorial.md", "is back"): "launch/test_across_the_internet.py::test_two_hosts_behind_nat_stay_one_run_through_short_faults",
     ("README.md", "disttrain.attach("): TRAINERS,
     ("configs/plm/README.md", "run.py"): "test_plm_recipe.py::test_all_stages_run_once",
     ("launch_on_several_hosts.md", "ray_cluster"): "launch/test_ray_cluster.py::test_ray_leads_to_torchruns_weights",
@@ -28,7 +29,9 @@ ELSEWHERE = {
 }
 
 FRAMES = {
-    ("tutorial.md", "sent per worker"): frames.same_bytes_as_printed,
+    ("tutorial.md", "disttrain join"): frames.two_hosts,
+    ("tutorial.md", "pipeline("): frames.script,
+    ("run_a_script_on_two_machines.md", "sent per worker"): frames.same_bytes_as_printed,
     ("align_a_model.md", '"rejected"'): frames.rows_like_this,
     ("choose_an_optimizer.md", "COSMOS("): in_ranks(None, frames.optimizer_alone),
     ("emulate_a_slow_network.md", "at: 10s"): frames.events,

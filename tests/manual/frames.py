@@ -68,22 +68,38 @@ def line_to_join(first_host):
     raise AssertionError(said)
 
 
-def three_hosts(terminal, block):
-    """Runs the commands of hub, first host and guest side by side, on the loopback."""
-    hub, first, guest = block.commands
-    started = [terminal.start([re.sub(r"0\.0\.0\.0:\d+", "127.0.0.1:0", word) for word in hub])]
+def on_the_loopback(words):
+    return [re.sub(r"0\.0\.0\.0:\d+", "127.0.0.1:0", word) for word in words]
+
+
+def train_together(terminal, first, guest):
+    """Runs the commands of a first host and a guest side by side. Both must end with the same weights."""
+    started = [terminal.start(shrunk(first))]
     try:
-        given = {"CONFIG": "configs/digits.yaml", "ADDRESS": started[0].process.stdout.readline().strip()}
-        started.append(terminal.start([*shrunk([given.get(word, word) for word in first]), "--min-workers=2"]))
-        line = line_to_join(started[1])
+        line = line_to_join(started[0])
         started.append(terminal.start([line if word == "LINE" else word for word in guest]))
-        for host in started[1:]:
+        for host in started:
             terminal.wait_for(host)
     finally:
         for each in started:
             each.kill()
     first_result, second_result = (json.loads(path.read_text())["weights_sha256"] for path in finished_runs())
     assert first_result == second_result
+
+
+def two_hosts(terminal, block):
+    first, guest = block.commands
+    train_together(terminal, on_the_loopback(first), guest)
+
+
+def three_hosts(terminal, block):
+    hub, first, guest = block.commands
+    serving = terminal.start(on_the_loopback(hub))
+    try:
+        given = {"CONFIG": "configs/digits.yaml", "ADDRESS": serving.process.stdout.readline().strip()}
+        train_together(terminal, [*(given.get(word, word) for word in first), "--min-workers=2"], guest)
+    finally:
+        serving.kill()
 
 
 def in_ranks(ranks, function):

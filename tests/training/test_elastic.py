@@ -5,7 +5,7 @@ import signal
 import sys
 import time
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 from torch.optim.optimizer import register_optimizer_step_post_hook
@@ -15,6 +15,7 @@ from disttrain.parameters import sha256_of
 from disttrain.process.rank_info import RankInfo
 from disttrain.process.shutdown import StopRequest
 from disttrain.recording.output import RunFolder
+from disttrain.training.elastic import RidingAgreement
 from disttrain.training.loop import fit
 from disttrain.training.session import Session
 from tests.training.small_run import train
@@ -31,7 +32,7 @@ checkpoint: {every: 50}
 launch: {threads: 1}
 """
 FRAGMENTS = ["strategy.name=thin_link", "strategy.reducer=gather", "strategy.period=8", "strategy.fragments=4"]
-FRAGMENTS += ["model.hidden=[256, 256]"]
+FRAGMENTS += ["model.hidden=[64, 64]"]
 TIMES = [(8, 8), (12, 1), (5, 4), (16, 6)]
 """The periods and delays that a run with fragments and no delay of its own takes in turn."""
 STRATEGIES = {
@@ -125,6 +126,26 @@ def test_without_a_loss_the_weights_are_those_of_an_ordinary_run(elastic, launch
     assert summary["lost_workers"] == {}
     assert summary["tokens"] == ordinary["tokens"]
     assert summary["validation_loss"] == pytest.approx(ordinary["validation_loss"], rel=1e-9)
+
+
+@pytest.mark.slow
+def test_eight_workers_train_in_fragments_through_one_hub(elastic, config, tmp_path):
+    run = elastic(8, with_a_diary, config, tmp_path / "run", 0.0, *STRATEGIES["thin_link, fragments"], "training.steps=64")
+    diaries = run.results(300)
+    assert diaries.keys() == set(range(8)), run.accounts()
+    assert all(diary == diaries[0] for diary in diaries.values())
+    rounds = [json.loads(line) for line in (tmp_path / "run" / "rounds.jsonl").read_text().splitlines()]
+    assert {len(each["contributors"]) for each in rounds} == {8}
+    assert summary_of(tmp_path / "run")["validation_accuracy"] > 0.85
+
+
+def test_a_worker_that_has_only_followed_the_others_logs_their_loss():
+    member = Mock(**{"log.last.loss": 2.5})
+    agreement = RidingAgreement(member)
+    agreement.step(1, None, False)
+    assert agreement.loss.take() == 2.5
+    agreement.step(2, 1.0, False)
+    assert agreement.loss.take() == 1.0
 
 
 def test_each_payload_is_uploaded_once_whoever_listens_and_its_bytes_are_counted(elastic, config, tmp_path):
