@@ -73,7 +73,7 @@ class Dealer:
     def _follow_the_config(self) -> None:
         if self._config.training.shares != "auto":
             self.shares.follow(given_shares(self._config, self._attached.module, self._world, self._unit), self._step + 1)
-        elif self.is_dealing and self._pace.speeds is not None:
+        elif self.is_dealing:
             self.decide(self._step, self._pace.speeds)
 
     # --- a step ------------------------------------------------------------------------------------------------------
@@ -166,6 +166,8 @@ class Dealer:
         name = f"this worker ({worker})" if worker == rank else f"worker {worker}"
         is_full = 0 < speeds[worker].most < before.of(worker)
         reason = f"has memory for {speeds[worker].most} samples" if is_full else _slowness(worker, speeds)
+        if before.samples and before.samples.keys() != speeds.keys():
+            reason = f"is one of {len(speeds)} workers now, in place of {len(before.samples)}"
         shares = " : ".join(str(now.of(each)) for each in sorted(speeds))
         self._say(f"step {step}: {name} {reason}, so its share goes from {before.of(worker)} to {now.of(worker)} samples; "
                   f"the shares are {shares} now")  # fmt: skip
@@ -201,12 +203,12 @@ class Dealer:
     def facts(self) -> dict[str, Any]:
         """Returns the summary's entries on speeds and shares."""
         facts = self._pace.facts()
-        workers = sorted({*facts.get("worker_speeds", ()), *self.shares.at(self._step).samples})
-        return facts | share_facts(self.shares, self._step, workers if self.is_dealing else ())
+        is_known = self.is_dealing and ("worker_speeds" in facts or self.shares.changes)
+        return facts | share_facts(self.shares, self._step, self._world.members if is_known else ())
 
 
 def _slowness(worker: int, speeds: Mapping[int, Speed]) -> str:
     own, least = speeds[worker].cost, min(speed.cost for speed in speeds.values())
     if own == least:
-        return f"takes {own / 1e6:.3g} ms for a sample, and others have become faster"
+        return f"takes {own / 1e6:.3g} ms for a sample, and its lead has shrunk"
     return f"takes {own / 1e6:.3g} ms for a sample, {own / least:.1f} times as long as the fastest"

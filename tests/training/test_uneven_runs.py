@@ -2,6 +2,7 @@
 
 import json
 import time
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -12,8 +13,9 @@ from torch.utils.data import TensorDataset
 import disttrain
 from disttrain.config import load_config
 from disttrain.process.shutdown import StopRequest
-from disttrain.recording.output import RunFolder, read_metrics
+from disttrain.recording.output import RunFolder, read_metrics, read_object
 from disttrain.simulation.run import Simulation
+from disttrain.training.reading import Reader
 from tests.training.small_run import interrupted, train
 
 pytestmark = pytest.mark.slow
@@ -128,43 +130,27 @@ def run_out_of_memory(layer, where, most):
     layer.register_forward_hook(hook)
 
 
-def train_in_little_memory(config, directory, where):
+def train_in_little_memory(config, directory, where, most, *overrides):
     def limit(session):
         prepare = session.prepare
 
         def limited(module):
             if session.world.rank == 0:
-                run_out_of_memory(next(each for each in module.modules() if isinstance(each, nn.Linear)), where, 2)
+                run_out_of_memory(next(each for each in module.modules() if isinstance(each, nn.Linear)), where, most)
             return prepare(module)
 
         session.prepare = limited
 
-    return train(config, directory, "training.shares=[3, 1]", before_fit=limit)
+    return train(config, directory, *overrides, before_fit=limit)
 
 
-@pytest.mark.parametrize("where", ["forward", "backward"])
-def test_a_share_that_does_not_fit_is_split_and_the_gradient_stays(launched, config, tmp_path, where):
-    launched(2, train_in_little_memory, config, tmp_path / "two", where, timeout=TIMEOUT)
-    simulated(config, tmp_path / "one", 1)
-    assert_same_run(tmp_path / "one", tmp_path / "two")
-
-
-def train_failing_in_the_exchange(config, directory):
-    def limit(session):
-        prepare = session.prepare
-
-        def limited(module):
-            if session.world.rank == 0:
-                run_out_of_memory(next(each for each in module.modules() if isinstance(each, nn.Linear)), "backward", 1)
-            return prepare(module)
-
-        session.prepare = limited
-
-    return train(config, directory, before_fit=limit)
-
-
-def test_memory_may_fail_after_ddp_has_got_some_gradients(launched, config, tmp_path):
-    launched(2, train_failing_in_the_exchange, config, tmp_path / "two", timeout=TIMEOUT)
+@pytest.mark.parametrize(
+    "how",
+    [("forward", 2, "training.shares=[3, 1]"), ("backward", 2, "training.shares=[3, 1]"), ("backward", 1)],
+    ids=["forward", "backward", "after DDP has got some gradients"],
+)
+def test_a_share_that_does_not_fit_is_split_and_the_gradient_stays(launched, config, tmp_path, how):
+    launched(2, train_in_little_memory, config, tmp_path / "two", *how, timeout=TIMEOUT)
     simulated(config, tmp_path / "one", 1)
     assert_same_run(tmp_path / "one", tmp_path / "two")
 
@@ -231,3 +217,50 @@ def test_a_worker_that_becomes_ten_times_slower_soon_gets_less_and_is_told(launc
     assert set(sizes[:24]) == {6}
     assert set(sizes[24 + 4 * 8 :]) == {1}
     assert "so its share goes from 6 to 1 samples" in (tmp_path / "run/logs/console.log").read_text()
+
+
+# --- elastic runs ----------------------------------------------------------------------------------------------------
+
+
+def site(config, directory, *overrides):
+    """Trains until the test has made the file `enough`; returns the result's hash, the shares, and the samples of each step."""
+    RunFolder(directory).claim(resume=True)  # as the launcher does
+    seen, take, sessions = {}, Reader.take, []
+
+    def noting(reader, indices):
+        (session,) = sessions
+        seen.setdefault(session.step + 1, []).extend(indices.tolist())
+        if (directory / "enough").exists():
+            session.stopping.call_finished("it is enough")
+        return take(reader, indices)
+
+    with patch.object(Reader, "take", noting):
+        digest, _ = train(config, directory, *overrides, before_fit=sessions.append)
+    return digest, sessions[0].dealer.shares.changes, seen
+
+
+def test_sites_that_join_get_shares_by_their_speed_and_a_lost_ones_is_dealt_again(elastic, config, tmp_path):
+    folder = tmp_path / "run"
+    endless = ("training.steps=100000", "training.validate_every=0", "training.batch_size=7", "checkpoint.every=0")
+    speeds = ("launch.emulated_sample_time=80ms", "launch.emulated_speeds=[1, 2, 4]")
+    run = elastic(1, site, config, folder, "strategy.name=thin_link", "strategy.period=8", *endless, *speeds)
+
+    def shares_are(*expected):
+        return lambda: time.sleep(0.1) or read_object(folder / "shares.json").get("shares", [[0, 0]])[-1][1] == [*expected]
+
+    run.wait_for(0)
+    run.join()
+    run.wait_until(shares_are(5, 9), TIMEOUT)
+    run.join()
+    run.wait_until(shares_are(3, 6, 12), TIMEOUT)
+    run.wait_until(lambda since=run.board.newest.step: run.board.newest.step > since + 16)
+    run.kill(1)
+    run.wait_until(shares_are(3, 0, 11), TIMEOUT)
+    (folder / "enough").touch()
+    results = run.results()
+    assert results.keys() == {0, 2}, run.accounts()
+    (digest, changes, slow), (other_digest, other_changes, fast) = results.values()
+    assert (digest, changes) == (other_digest, other_changes)
+    step = changes[-1][0]
+    assert (len(slow[step]), len(fast[step])) == (3, 11)
+    assert len({*slow[step], *fast[step]}) == 14
