@@ -205,9 +205,9 @@ def sha256_of(tensors: dict[str, Tensor]) -> str:
     return digest.hexdigest()
 
 
-def checksum(tensor: Tensor) -> int:
-    """Returns 60 bits of a tensor's hash."""
-    return int(sha256_of({"": tensor})[:15], 16)
+def checksum(tensor: Tensor, name: str = "") -> int:
+    """Returns 60 bits of the hash of a tensor and its name."""
+    return int(sha256_of({name: tensor})[:15], 16)
 
 
 def is_sharded(tensor: Tensor) -> bool:

@@ -8,6 +8,7 @@ Equal replicas send nothing else, and are never written to.
 """
 
 import math
+from collections import Counter
 from collections.abc import Iterable
 
 import torch
@@ -15,23 +16,30 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from disttrain.log import logger
-from disttrain.parameters import sha256_of
+from disttrain.parameters import checksum
 from disttrain.worlds.rules import tensors_in
 from disttrain.worlds.same_start import make_equal, speaks
 from disttrain.worlds.world import World
 
 STEPS_BETWEEN = 100
 SAMPLE_SIZE = 1024
-TOLERANCE = 1e-5
-"""The distance, relative to the parameters' length, up to which replicas are left alone until the end: some 100 roundings of
-float32. Making them equal sends the optimizer's state too, which may cost more than 100 compressed steps."""
+TOLERANCES = {torch.float64: 2e-14, torch.float32: 1e-5, torch.float16: 5e-4, torch.bfloat16: 4e-3}
+"""The distance, relative to the parameters' length, up to which replicas are left alone until the end: some 100 roundings, or one
+in 16 bits. Making them equal sends the optimizer's state too, which may cost more than 100 compressed steps."""
 
 
 class Drift:
-    """Watches the replicas of a world, of which this process has one. All workers make the same calls."""
+    """Watches the replicas of a world, of which this process has one. All workers make the same calls.
 
-    def __init__(self, world: World) -> None:
+    The dtype of most entries of the ``parameters`` sets the tolerance, because their vector may be wider.
+    """
+
+    def __init__(self, world: World, parameters: Iterable[Tensor] = ()) -> None:
         self._world = world
+        entries = Counter[torch.dtype]()
+        for parameter in parameters:
+            entries[parameter.dtype] += parameter.numel()
+        self._dtype = max(entries, key=entries.__getitem__, default=None)
         self._has_warned = False
 
     def is_due(self, steps: int) -> bool:
@@ -39,7 +47,7 @@ class Drift:
 
     def check(self, steps: int, x: Tensor, state: Iterable[Tensor]) -> None:
         """Gives all workers the parameters ``x [1, d]`` and the ``state`` of worker 0, if the former have drifted."""
-        if (distance := self._distance(x)) <= TOLERANCE:
+        if (distance := self._distance(x)) <= TOLERANCES.get(self._dtype or x.dtype, TOLERANCES[torch.float32]):
             return
         if not self._has_warned and speaks(self._world):
             logger.warning(
@@ -60,8 +68,8 @@ class Drift:
     def _distance(self, x: Tensor) -> float:
         """Estimates the largest distance from worker 0's parameters, relative to their length; bitwise equal on all workers."""
         stride = x.shape[1] // SAMPLE_SIZE | 1  # odd, so that it does not keep to one column of a matrix
-        sample = x[:, ::stride].detach().to("cpu", torch.float32).contiguous()
-        hashes = self._world.gather(torch.tensor([[int(sha256_of({"sample": sample})[:15], 16)]]))
+        sample = x[:, ::stride].detach().to("cpu", torch.float64 if x.dtype == torch.float64 else torch.float32).contiguous()
+        hashes = self._world.gather(torch.tensor([[checksum(sample)]]))
         if (hashes == hashes[:, :1]).all():
             return 0.0
         first, *others = self._world.gather(sample)[0].tolist()

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from disttrain.errors import UserError
 from disttrain.log import logger
-from disttrain.parameters import sha256_of
+from disttrain.parameters import checksum, sha256_of
 from disttrain.worlds.world import MixingRound, World
 
 HASH_BYTES = 16
@@ -163,7 +163,7 @@ def _redraw_adapters(module: nn.Module, differing: Mapping[str, Tensor], world: 
     matrices = [each for each, is_fresh in zip(differing.values(), everywhere, strict=True) if is_fresh]
     if not matrices:
         return False
-    seed = torch.tensor([[int(sha256_of({"first": matrices[0]})[:15], 16)]])
+    seed = torch.tensor([[checksum(matrices[0], "first")]])
     generator = torch.Generator().manual_seed(int(world.broadcast(seed)))
     for matrix in matrices:
         uniform = torch.rand(matrix.shape, generator=generator, dtype=torch.float32, device="cpu")

@@ -12,7 +12,7 @@ import disttrain
 from disttrain.optim import MuonConfig
 from disttrain.parameters import sha256_of
 from disttrain.process.rank_info import RankInfo
-from disttrain.worlds import drift
+from disttrain.worlds import StackedWorld, drift
 from disttrain.worlds.store import serve_store
 from tests.launch.launchers import Launched, write_config
 
@@ -66,6 +66,31 @@ def test_replicas_are_made_equal_when_they_are_far_apart_and_at_the_end(workers)
         assert (case["midway"] == second[name]["midway"]) == (name != "last bits")
     assert first["equal"] == first["unwatched"] | {"sent": first["unwatched"]["sent"] + 8}
     assert first["far"]["sent"] - first["last bits"]["sent"] >= 2 * 4 * 144  # the parameters and a moment are counted
+
+
+class Twins(StackedWorld):
+    """The first of two workers. The other one has the parameters ``other``, and a hash that differs."""
+
+    def __init__(self, other):
+        super().__init__(2)
+        self.other = other
+
+    def _gather(self, x):
+        return torch.stack([x, self.other.to(x.dtype) if x.is_floating_point() else x + 1], dim=1)
+
+
+@pytest.mark.parametrize("is_widened", [False, True])
+@pytest.mark.parametrize("dtype", drift.TOLERANCES)
+def test_last_bits_are_tolerated_in_every_dtype_and_no_more(monkeypatch, dtype, is_widened):
+    weights, made_equal = torch.linspace(1, 2, 1000, dtype=dtype)[None], []
+    x = weights.double() if is_widened else weights
+    rounded = weights.clone()
+    rounded[:, ::10] = rounded[:, ::10].nextafter(torch.tensor(3, dtype=dtype))
+    far = weights * (1 + (4 if dtype.itemsize == 2 else 200) * torch.finfo(dtype).eps)
+    for name, other in {"rounded": rounded, "far": far}.items():
+        monkeypatch.setattr(drift, "make_equal", lambda *_, name=name, **__: made_equal.append(name))
+        drift.Drift(Twins(other), [weights, torch.ones(3)]).check(100, x, [])
+    assert made_equal == ["far"]
 
 
 def with_dealt_out_matrices(world):
