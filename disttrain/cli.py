@@ -219,6 +219,7 @@ def emulate(
     workers: Workers,
     bandwidth: str,
     step_time: str | None = None,
+    speeds: str | None = None,
     events: str | None = None,
     max_restarts: Restarts = 0,
 ) -> int:
@@ -231,6 +232,7 @@ def emulate(
     Args:
         bandwidth: Of each worker's link, such as 100mbit. 100mbit/10mbit: to and from it. With commas: one for each worker.
         step_time: Emulate compute too: a step takes so long, such as 50ms. Only for configs.
+        speeds: Each worker's speed, such as 3,1. --step-time is the fastest one's, with an equal share of the batch.
         events: A YAML file of what happens during the run.
     """
     preload("disttrain.emulation.command")
@@ -240,12 +242,13 @@ def emulate(
 
     links, timeline = check_options(workers, bandwidth, events)
     if path.endswith(".py"):
-        if step_time is not None:
-            raise UserError("--step-time takes a config: what a script computes in its own loop is not emulated")
+        if step_time is not None or speeds is not None:
+            option = "--speeds" if step_time is None else "--step-time"
+            raise UserError(f"{option} takes a config: what a script computes in its own loop is not emulated")
         check_machine()
         folder = RunFolder(_scripts_folder(path, overrides))
         return isolated(Emulation([path, *overrides], folder, links, timeline, max_restarts).run)
-    overrides = (*overrides, *settings(step_time))
+    overrides = (*overrides, *settings(step_time, _speeds(speeds, workers)))
     loaded = _checked(path, overrides, workers)
     check_config(loaded.config)
     check_machine()
@@ -253,6 +256,13 @@ def emulate(
         command = command_of(loaded, with_directory(overrides, loaded, folder))
         compute = "real" if loaded.config.launch.emulated_step_time is None else "emulated"
         return _reported(isolated(Emulation(command, folder, links, timeline, max_restarts, compute).run))
+
+
+def _speeds(text: str | None, workers: int) -> list[float]:
+    from disttrain.quantities import parse_speeds
+
+    with users_mistakes("--speeds: "):
+        return [] if text is None else parse_speeds(text, workers)
 
 
 def _checked(path: str, overrides: Sequence[str], workers: int) -> LoadedConfig:
@@ -303,17 +313,21 @@ def plan(
 
 
 @app.command
-def simulate(path: Config, /, *overrides: Overrides, workers: Workers, gradients: Gradients | None = None) -> int:
+def simulate(
+    path: Config, /, *overrides: Overrides, workers: Workers, gradients: Gradients | None = None, speeds: str | None = None
+) -> int:
     """Train many workers in this process, as rows of tensors: the same config, data, strategy and result as so many processes.
 
     Args:
         gradients: How gradients are computed. Default: chosen by the model's size.
+        speeds: Each worker's speed, such as 3,1. They get the shares of the batch that fit these.
     """
     preload("disttrain.config")
     from disttrain.config import load_config
     from disttrain.simulation.run import Simulation, check
 
-    loaded = load_config(path, overrides)
+    shares = [] if speeds is None else [f"training.shares={_speeds(speeds, workers)}"]
+    loaded = load_config(path, [*overrides, *shares])
     check(loaded, workers)
     return _run_here(loaded, lambda folder, stop_request: Simulation(loaded, workers, folder, stop_request, gradients))
 

@@ -84,6 +84,14 @@ def parse_bit_rate(text: str) -> int:
     return int(rate)
 
 
+def parse_speeds(text: str, num_workers: int) -> list[float]:
+    """Parses the workers' relative speeds, such as ``3,1``."""
+    speeds = [float(each) if re.fullmatch(r"\s*[0-9]{0,6}\.?[0-9]{1,6}\s*", each) else 0.0 for each in text.split(",")]
+    if len(speeds) != num_workers or not all(speeds):
+        raise ValueError(f"must be a positive number for each of the {num_workers} workers (--workers), with commas between")
+    return speeds
+
+
 def _bits_in(prefix: str, what: str, per_second: str) -> int | None:
     """Returns 1 if a rate's unit counts bits, 8 if it counts bytes, and None if people mean either by it."""
     if what.lower().startswith("bit"):

@@ -97,6 +97,7 @@ NAMES = [
     ("strategies.auto planning.choice", "strategies.choosing.pace", "LEEWAY"),
     ("strategies.auto planning.choice", "strategies.choosing.worth", "MORE_WORKERS NEARLY"),
     ("planning.at_start", "planning.trial", "Trial WARM_UP_STEPS SECONDS MOST_WITHOUT_A_CORE agree seconds_without_a_core"),
+    ("strategies.local_updates.thin_link", "strategies.local_updates.defaults", "PULL GROWTH MOST_OUTER_LR"),
     ("strategies.base", "strategies.every_step", "DDP WIDENED_ENTRIES DDPCast Compressed"),
     ("strategies.base", "strategies.every_step", "GradientConfig DDPConfig DDPCastConfig CompressedConfig"),
     ("strategies.rounds", "strategies.groups", "Average Groups check_division"),

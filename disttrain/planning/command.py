@@ -1,7 +1,6 @@
 """``disttrain plan``: predicts what strategies cost over a link. At most the time of a step is measured."""
 
 import json
-import math
 import re
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -20,7 +19,7 @@ from disttrain.planning.prediction import Link
 from disttrain.planning.trial import Trial
 from disttrain.process.rank_info import RankInfo
 from disttrain.process.start import own_gpu, start_cpu
-from disttrain.quantities import parse_bit_rate, parse_duration
+from disttrain.quantities import parse_bit_rate, parse_duration, parse_speeds
 from disttrain.random import seed_model
 from disttrain.recording.display import Display, readable_bytes
 from disttrain.simulation.memory import activation_bytes, state_bytes
@@ -70,7 +69,9 @@ def plan(
     display, strategy = Display(0, speaks=True), loaded.config.strategy
     loaded.print_notices()
     links, origin = link_of(strategy, bandwidth, latency, num_workers)
-    relative = [1.0] * num_workers if speeds is None else option("--speeds", speeds, partial(_speeds, num_workers))
+    relative = (
+        [1.0] * num_workers if speeds is None else option("--speeds", speeds, partial(parse_speeds, num_workers=num_workers))
+    )
     seconds = getattr(strategy, "step_time", None) if step_time is None else option("--step-time", step_time, _step_seconds)
     config = loaded.config.pinned()
     subject = measured(config, num_workers) if seconds is None else outlined(config, num_workers, seconds)
@@ -132,13 +133,6 @@ def _rates(num_workers: int, text: str) -> list[list[int]]:
         raise ValueError(f"must be one bandwidth for all, or one for each of the {num_workers} workers, not {len(links)}")
     directions = (re.split("/(?![sS])", each, maxsplit=1) for each in links)  # not the slash of Mbit/s
     return [list(map(parse_bit_rate, each)) for each in directions] * (num_workers // len(links))
-
-
-def _speeds(num_workers: int, text: str) -> list[float]:
-    speeds = [float(each) if re.fullmatch(r"\s*\d*\.?\d+\s*", each) else 0.0 for each in text.split(",")]
-    if len(speeds) != num_workers or not all(0 < each < math.inf for each in speeds):
-        raise ValueError(f"must be a positive number for each of the {num_workers} workers (--workers), with commas between")
-    return speeds
 
 
 def _step_seconds(text: str) -> float:

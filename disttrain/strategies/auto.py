@@ -134,7 +134,8 @@ class Auto(ThinLink):
         choice, step = self.choice, self.steps + 1
         if choice.reports_in(step) and self.exchange_due:
             self._reports.post(0, self.lane.start(self._watch.meet, self.lane, self._own_reports()))
-            self._note(report_from=step + self.period, read_at=step + self.delay)
+            pause = min(self.period, max(SHORTEST_ROUND, step - choice.since))  # early reports soon correct a probe's error
+            self._note(report_from=step + pause, read_at=step + self.delay)
         if choice.way == Way.ROUNDS:
             super().after_step()
         else:

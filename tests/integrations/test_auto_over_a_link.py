@@ -1,11 +1,14 @@
-"""A TRL script with ``strategy="auto"``, as a user has it, over emulated links."""
+"""A TRL script with ``strategy="auto"``, as a user has it, over emulated links; and a Trainer over a fast one."""
 
 import json
 import re
 from pathlib import Path
 
 import pytest
+from hosts import digest, quiet
+from test_trainer import trainer
 
+import disttrain
 from tests.emulation.emulated import Emulation, needs_root
 
 SCRIPT = """
@@ -53,3 +56,21 @@ def test_trl_chooses_trains_and_resumes_bitwise_over_10_mbit(tmp_path):
     assert len({digest for digest, _ in one + other}) == 1
     losses = one[0][1]
     assert losses[-1] < losses[0] - 1
+
+
+def over_a_fast_link(folder):
+    quiet()
+    found = []
+    for checkpoint in (None, f"{folder}/checkpoint-7"):
+        each = trainer(folder, steps=14, save_steps=7, gradient_accumulation_steps=2)
+        exchange = disttrain.attach(each, strategy="auto", link="100gbit", step_time="1s")
+        each.train(resume_from_checkpoint=checkpoint)
+        found.append((digest(each.model), exchange.attached.strategy.metrics["period"], exchange.summary()["wire_bytes"]))
+    return found, 4 * each.model.num_parameters()
+
+
+@pytest.mark.slow
+def test_a_trainer_averages_gradients_once_in_a_step_over_a_fast_link(launched, tmp_path):
+    (one, model_bytes), (other, _) = launched(2, over_a_fast_link, tmp_path)
+    assert {each[:2] for each in one + other} == {(one[0][0], 1)}
+    assert 10 <= one[0][2] / model_bytes < 16, "ten steps, the mean of the models, two moments, and the end"

@@ -102,6 +102,13 @@ def test_a_large_model_is_not_made(capsys, tmp_path):
     assert re.search(r"^model +plm, 1,82\d,\d+,\d+ parameters", output, re.MULTILINE)
 
 
+@pytest.mark.parametrize("command", [["simulate"], ["emulate", "--bandwidth", "1mbit", "--step-time", "1s"]])
+def test_other_commands_read_speeds_alike(capsys, tmp_path, command):
+    with pytest.raises(SystemExit, match="2"):
+        main([*command, str(write_config(tmp_path)), "--workers", "2", "--speeds", "3"])
+    assert "--speeds: must be a positive number for each of the 2 workers" in capsys.readouterr().err
+
+
 def test_a_name_needs_a_step_time(capsys):
     code, _, error = planned(capsys, "owner/model")
     assert code == 2

@@ -13,10 +13,10 @@ from disttrain.strategies.choosing.pace import SECOND
 from disttrain.worlds.traffic import Traffic
 from disttrain.worlds.world import CPU, World
 
-FIRST_PROBE, LARGEST_PROBE = 2**13, 2**24
+FIRST_PROBE, LARGEST_PROBE = 2**12, 2**24
 LONG_ENOUGH = SECOND // 5
 """Probes grow until one takes this long, besides its latency. So the thinnest link is measured in about a second, too."""
-MOST_GROWTH = 8
+MOST_GROWTH = 4
 
 
 def now() -> int:
@@ -137,11 +137,13 @@ def probe(world: World, enough_bytes: int, device: torch.device = CPU) -> LinkSp
     latency = min(_timed(world, byte) for _ in range(2))
     copies = 1 if world.elastic else max(1, world.size - 1)  # through a hub, a payload is sent once
     most = max(1, min(enough_bytes, LARGEST_PROBE) // copies)
-    size, noise = min(most, max(1, FIRST_PROBE // copies)), torch.Generator().manual_seed(0)
+    size = first = min(most, max(1, FIRST_PROBE // copies))
+    noise = torch.Generator().manual_seed(0)
     while True:
         message = torch.randint(256, (rows, size), dtype=torch.uint8, generator=noise, device=CPU)  # a tunnel may compress zeros
         taken = max(1, _timed(world, message.to(device)) - latency)
-        if size == most or taken >= max(LONG_ENOUGH, 2 * latency):
+        is_telling = size > first and taken >= max(LONG_ENOUGH, 2 * latency)  # an idle link lets the first bytes pass at once
+        if is_telling or size == most:
             return LinkSpeed(size * copies * SECOND // max(taken, latency // 4), latency)  # less is lost in the latency's noise
         size = min(most, size * max(2, min(MOST_GROWTH, 3 * LONG_ENOUGH // (2 * taken))))
 

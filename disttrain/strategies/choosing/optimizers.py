@@ -24,7 +24,7 @@ def copy_first_state(optimizers: Sequence[Optimizer], world: World) -> None:
     if len(optimizers) == len(world.ids):
         by_state = list(zip(*map(_states, optimizers), strict=True))
     else:
-        by_state = [each.unbind() for each in _states(optimizers[0]) if each.ndim]
+        by_state = [each.unbind() for optimizer in optimizers for each in _states(optimizer) if each.ndim]
     for rows in by_state:
         first = world.broadcast(torch.stack(rows).reshape(len(rows), -1))
         for row in rows:

@@ -42,6 +42,11 @@ class Timing(NamedTuple):
     """The steps by which a worker may lag, because one step of its own takes several of the others'."""
 
     @property
+    def report(self) -> int:
+        """The time for which a round's report holds up the link. It first waits for the answers that are still open."""
+        return self.latency * (2 if self.overlaps else 1)
+
+    @property
     def round(self) -> int:
         """The time for which all fragments occupy the link."""
         each = max(self.exchange - self.latency, 3 * self.latency // 4) if self.overlaps else self.exchange
@@ -50,8 +55,7 @@ class Timing(NamedTuple):
 
 def fitting(timing: Timing, leeway: int = LEEWAY) -> Pace:
     """Returns the shortest rounds, and the shortest delay, with which no worker waits for the link."""
-    reports = timing.latency * (3 if timing.overlaps else 1)  # one in each round, which no other exchange overlaps
-    period = max(SHORTEST_ROUND, _steps(timing.round * leeway // 100 + reports, timing))
+    period = max(SHORTEST_ROUND, _steps(timing.round * leeway // 100 + timing.report, timing))
     return Pace(period, _delay(timing, period, leeway))
 
 
@@ -67,7 +71,7 @@ def adapted(pace: Pace, timing: Timing, worst: Timing) -> Pace:
 def _delay(timing: Timing, period: int, leeway: int) -> int:
     """Unless the fragments divide the period, some follow each other sooner than others, and have to queue."""
     queueing = timing.step * (timing.fragments - math.gcd(period, timing.fragments)) // timing.fragments
-    return min(period, max(1, _steps(timing.exchange * leeway // 100 + timing.latency + queueing, timing)) + timing.late)
+    return min(period, max(1, _steps(timing.exchange * leeway // 100 + timing.report + queueing, timing)) + timing.late)
 
 
 def _steps(time: int, timing: Timing) -> int:

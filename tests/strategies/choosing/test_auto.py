@@ -7,14 +7,18 @@ import pytest
 import torch
 from torch import nn
 
+from disttrain.driver.attachment import attach
 from disttrain.optim import MuonConfig
 from disttrain.simulation.engine import Engine
 from disttrain.simulation.replicas import Replicas
-from disttrain.strategies import AutoConfig, DDPConfig
+from disttrain.strategies import AutoConfig, DDPConfig, ThinLinkConfig
 from disttrain.strategies.auto import FIRST_STEPS, Way
 from disttrain.strategies.choosing import measuring
+from disttrain.versions import ATTACH_STATE
 from disttrain.worlds import StackedWorld
 from disttrain.worlds.traffic import Traffic
+from tests.fake_cuda import FakeCuda
+from tests.strategies.test_on_a_gpu import drive
 
 STEP_SECONDS = 0.1
 WIDTH = 128
@@ -107,7 +111,7 @@ def test_replicas_that_have_drifted_apart_are_made_equal(pair):
 
 
 def test_a_lasting_change_is_followed_and_a_short_one_is_not(pair):
-    run = pair(0.1).train(40)
+    run = pair(0.1).train(30)
     first = run.pace
     run.budget = 0.02
     run.train(first[0])
@@ -186,6 +190,32 @@ def test_a_run_may_end_before_any_round(pair, steps):
     run = pair(0.13).train(steps)
     mean = run.replicas.x.mean(0)
     assert (run.strategy.finish()[0] - mean).abs().mean() <= 0.002 * steps
+
+
+@pytest.mark.parametrize("link", [None, 10_000, 10**12])
+def test_on_a_gpu_it_mixes_no_devices(link):
+    with FakeCuda() as gpu:
+        result, _ = drive(gpu, AutoConfig(link=link, step_time=0.1).build(), steps=14, workers=2)
+        assert result.is_cuda
+        assert result.isfinite().all()
+
+
+def test_a_state_of_the_time_when_auto_between_sites_was_plain_thin_link_goes_on():
+    def attached(config):
+        torch.manual_seed(0)
+        module = nn.Linear(64, 64)
+        attachment = attach(module, config.build(), StackedWorld(1))
+        attachment.follow(adamw(module))
+        return attachment
+
+    old, new = attached(ThinLinkConfig()), attached(AutoConfig())
+    for _ in range(9):
+        old.module(torch.ones(64)).sum().backward()
+        old.optimizer.step()
+    new.load_state_dict(old.state_dict() | dict.fromkeys(ATTACH_STATE.stamp, 2))
+    assert new.strategy.steps == 9
+    assert torch.equal(new.strategy.x, old.strategy.x)
+    assert torch.equal(new.strategy.anchor, old.strategy.anchor)
 
 
 def test_the_speeds_of_uneven_workers_are_summed():

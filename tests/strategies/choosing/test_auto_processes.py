@@ -12,6 +12,7 @@ from disttrain.config import load_config
 from disttrain.parameters import sha256_of
 from disttrain.strategies import AutoConfig
 from disttrain.strategies.auto import FIRST_STEPS
+from tests.test_run import run_script
 from tests.training.small_run import interrupted, train, write_config
 
 pytestmark = pytest.mark.slow
@@ -61,6 +62,18 @@ def test_a_folder_in_which_an_earlier_release_has_written_its_choice_resumes_wit
     resumed = launched(2, train, config, tmp_path / "run", *AUTO, "training.resume=auto")
     assert resumed[0][0] == straight[0][0]
     assert strategy_of(tmp_path / "run") == strategy_of(tmp_path / "straight")
+
+
+def test_a_script_with_run_resumes_bitwise(launched, tmp_path):
+    def overrides(name, *more):
+        return (f"run.directory={tmp_path / name}", "strategy.name=auto", *THIN, "recording.report=false", *more)
+
+    launched(2, run_script, *overrides("straight"))
+    launched(2, run_script, *overrides("halves", "training.stop_after=130"))
+    launched(2, run_script, *overrides("halves", "training.resume=auto"))
+    straight, halves = (json.loads((tmp_path / name / "summary.json").read_text()) for name in ("straight", "halves"))
+    assert straight["weights_sha256"] == halves["weights_sha256"]
+    assert min(periods(tmp_path / "halves")) >= 8
 
 
 def own_loop(world, wrapped, steps):
