@@ -21,6 +21,7 @@ from disttrain.driver.step_counts import (
     delay_of,
     gap_of,
     reach_of,
+    steps_to_landing,
     why_no_passing,
 )
 from disttrain.errors import UserError, users_mistakes
@@ -66,6 +67,7 @@ class Pace:
         self._unable: list[int] = []  # the workers whose loops cannot pass steps
         self._waited_for_slower = 0
         self._unheard: InFlight | Tensor | None = None
+        self._due = 0  # the step after which it is heard
         self._last_window = 0
 
     def begin(self, setting: Setting = "auto") -> None:
@@ -136,8 +138,13 @@ class Pace:
 
     def end_step(self, may_exchange: bool = True) -> None:
         """Runs after every step, passed ones too."""
-        if may_exchange and self.exchanges_after(self._steps()):
-            self._exchange()
+        exchanges = may_exchange and self.exchanges_after(self._steps())
+        if self._unheard is not None and (exchanges or self.step >= self._due):
+            self.settle()
+            means, self._unheard = self._unheard, None
+            self._hear_means(means)
+        if exchanges:
+            self._send()
         self._prepare()
 
     def exchanges_after(self, steps: int) -> bool:
@@ -194,20 +201,21 @@ class Pace:
         effort = self._stopwatch.lap()
         return effort._replace(queued=0 if self.trusts_clock else effort.queued, may_pass=int(self._may_pass), most=self.most)
 
-    def _exchange(self) -> None:
-        """Hears the last window's measurements, and sends this one's. Each worker fills its own row of a mean."""
+    def _send(self) -> None:
+        """Sends this window's measurement as one row of a mean. It is heard when workers wait for each other anyway."""
         strategy, world = self._strategy, self._strategy.world
         table = torch.zeros(world.size, len(Effort._fields), dtype=torch.float64, device="cpu")
         table[world.rank] = table.new_tensor(self._lap())
-        self.settle()
-        means, self._unheard = self._unheard, None
+        self._due = self.step + (steps_to_landing(strategy) or self._window)
         if not strategy.agrees_late:
-            means = strategy.agree(table.view(1, -1))
-        elif strategy.total_steps is None or self.step + self._window <= strategy.total_steps:
+            self._hear_means(strategy.agree(table.view(1, -1)))
+        elif strategy.total_steps is None or self._due <= strategy.total_steps:
             self._unheard = strategy.agree_later(table.view(1, -1))
-        if isinstance(means, Tensor):
-            heard = (means.view(world.size, -1) * world.size).round().long().tolist()
-            self.hear({worker: Effort(*row) for worker, row in enumerate(heard)})
+
+    def _hear_means(self, means: Any) -> None:
+        size = self._strategy.world.size
+        heard = (means.view(size, -1) * size).round().long().tolist()
+        self.hear({worker: Effort(*row) for worker, row in enumerate(heard)})
 
     def hear(self, efforts: Mapping[int, Effort]) -> None:
         """Takes one window's measurements of the workers that are there. All workers must, after the same step."""

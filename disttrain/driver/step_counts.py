@@ -48,6 +48,13 @@ class Plan:
         counts = self.counts(step)
         return counts[worker] / max(counts) if worker < len(counts) else 1.0
 
+    def trained_share(self, last_step: int) -> float:
+        """Returns the share of all workers' steps up to ``last_step`` that were not passed."""
+        firsts = [min(max(first, 1), last_step + 1) for first in self.record]
+        spans = zip(firsts, [*firsts[1:], last_step + 1], self.record.values(), strict=False)
+        passed = sum((end - first) * (1 - sum(counts) / len(counts) / max(counts)) for first, end, counts in spans)
+        return 1 - passed / max(1, last_step)
+
     def add(self, first_step: int, counts: list[int]) -> None:
         self.record[first_step] = counts
 
@@ -108,6 +115,12 @@ def gap_of(strategy: Strategy) -> int:
 
 def delay_of(strategy: Strategy) -> int:
     return strategy.delay if isinstance(strategy, LocalUpdates) else 0
+
+
+def steps_to_landing(strategy: Strategy) -> int:
+    """Returns the delay of an exchange that has started in the last step; 0 if none has."""
+    has_started = isinstance(strategy, LocalUpdates) and strategy.steps > 0 and 0 in strategy.timetable.ages(strategy.steps)
+    return delay_of(strategy) if has_started else 0
 
 
 def reach_of(strategy: Strategy) -> int:

@@ -72,6 +72,14 @@ class Training:
         if self.has_others and speaks(self.world):
             for line in summary_lines(self._summary, None):
                 logger.info("%s", line)
+            self._tell_of_passed_batches()
+
+    def _tell_of_passed_batches(self) -> None:
+        """Says by how much a run has fallen short of the samples that its steps or epochs have asked for."""
+        pace = self.attached.pace
+        if self.site is None and (share := pace.plan.trained_share(pace.step)) < 1:
+            logger.info("passed steps     the workers have trained on %.0f %% of their batches: for as many samples as with "
+                        'pace="equal", take %.2f times the steps or epochs', 100 * share, 1 / share)  # fmt: skip
 
     def totals(self) -> dict[str, Any]:
         traffic = self.world.traffic

@@ -47,6 +47,7 @@ def test_a_record_is_read_from_json():
     plan = Plan({"40": [1, 1], "9": [3, 1]})
     assert [plan.is_uneven(step) for step in (8, 9, 39, 40)] == [False, True, True, False]
     assert (plan.rate(1, 9), plan.rate(2, 9)) == (1 / 3, 1)
+    assert [plan.trained_share(step) for step in (8, 11, 62)] == pytest.approx([1, 10 / 11, 5 / 6])
 
 
 @pytest.mark.parametrize("setting", ["fast", False, None, 3, [], [3, 0], [1.5, 1], {"first": [1, 1]}, {1: 2}])

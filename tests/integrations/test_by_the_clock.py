@@ -15,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 import disttrain
 from disttrain.errors import UserError
 from disttrain.mailbox.joining import new_line
-from tests.driver.loops import adamw, batch, flat, loss, small_model
+from tests.driver.loops import adamw, batch, flat, loss, small_model, started
 from tests.kit import _call, run_workers
 
 pytestmark = pytest.mark.slow
@@ -70,6 +70,7 @@ def by_hand(folder):
 def test_counts_by_hand_give_the_mean_by_samples_and_resume_bitwise(pair):
     (fast, fast_resumed), (slow, slow_resumed) = outcome(pair, by_hand)
     assert (fast["trained"], slow["trained"]) == (list(range(24)), list(range(0, 24, 3)))
+    assert "trained on 67 % of their batches" in fast["said"]
     modules = small_model(), small_model()
     optimizers = [adamw(each.parameters()) for each in modules]
     for step in range(24):
@@ -96,7 +97,7 @@ def test_counts_follow_a_change_of_speed_and_their_record_repeats_the_run(pair):
     record = slow["summary"]["pace"]
     assert record == fast["summary"]["pace"]
     first, *_, last = record
-    assert 16 < first <= 16 + 4 * 8 + 1
+    assert 16 < first <= 16 + 3 * 8 + 2 + 1
     assert 100 < record[first][1] < 300
     assert record[last][1] > 800
     assert "this worker (1) takes" in slow["said"]
@@ -117,6 +118,23 @@ def test_equal_workers_make_every_step_and_count_equally(pair):
         assert torch.equal(measured["weights"], switched_off["weights"])
         assert set(measured["work"].values()) == {None}
         assert "pace" not in measured["summary"]
+
+
+@situation
+def gradients_of_other_batch_sizes(folder):
+    inputs, targets = (each[:12] if rank() else each[12:] for each in batch(0, 0))
+    model = DistributedDataParallel(small_model())
+    exchange = disttrain.attach(model, adamw(model.parameters()), "ddp", batch_size=len(inputs))
+    nn.functional.mse_loss(model(inputs), targets).backward()
+    exchange.finish()
+    return [parameter.grad for parameter in model.parameters()]
+
+
+def test_under_ddp_the_gradient_is_that_of_the_whole_batch(pair):
+    module, (inputs, targets) = small_model(), batch(0, 0)
+    nn.functional.mse_loss(module(inputs), targets).backward()
+    for gradients in outcome(pair, gradients_of_other_batch_sizes):
+        torch.testing.assert_close(gradients, [parameter.grad for parameter in module.parameters()])
 
 
 @situation
@@ -153,6 +171,52 @@ def test_counts_that_cannot_be_kept_are_refused_on_all_workers(pair):
     expected = ["does not ask", "take thin_link", "there are 2 workers", "give every worker the same", "worker 1 has no batch"]
     for messages in outcome(pair, mistakes):
         assert all(part in message for part, message in zip(expected, messages, strict=True)), messages
+
+
+@situation
+def with_accelerate(folder):
+    from accelerate import Accelerator
+
+    accelerator, module, passes = Accelerator(cpu=True, gradient_accumulation_steps=2), small_model(), 0
+    model, optimizer = accelerator.prepare(module, adamw(module.parameters()))
+    exchange = disttrain.attach(model, optimizer, "thin_link", pace=[1, 2])
+    for number in range(32):
+        with accelerator.accumulate(model):
+            if exchange.trains():
+                accelerator.backward(loss(model, number))
+                passes += 1
+            optimizer.step()
+            optimizer.zero_grad()
+    return digest(exchange.finish()), passes
+
+
+def test_a_loop_of_accelerate_passes_whole_steps(pair):
+    slow, fast = outcome(pair, with_accelerate)
+    assert (slow, fast) == ((fast[0], 16), (fast[0], 32))
+
+
+def script(folder, *overrides):
+    run = started(folder, "strategy.name=thin_link", "training.pace=[3, 1]", f"run.directory={folder / 'run'}", *overrides)
+    model, optimizer = run.prepare(small_model())
+    means = []
+    while not run.should_stop:
+        own_loss = loss(model, run.step) if run.trains() else None
+        if own_loss is not None:
+            own_loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        run.record(own_loss)
+        means.append(run.mean(own_loss is not None))
+    return digest(run.finish()), sum(means)
+
+
+def test_a_script_with_batches_of_its_own_passes_steps_and_resumes_bitwise(launched, tmp_path):
+    for name in ("whole", "stopped"):
+        (tmp_path / name).mkdir()
+    first, second = launched(2, script, tmp_path / "whole")
+    assert first == second == (first[0], (24 + 8) / 2)
+    launched(2, script, tmp_path / "stopped", "training.stop_after=13")
+    assert launched(2, script, tmp_path / "stopped", "training.resume=auto")[0][0] == first[0]
 
 
 # --- Trainers ----------------------------------------------------------------------------------------------------------------
@@ -317,6 +381,38 @@ def site(folder, line, kind):
         if exchange.pace.plan.record:
             (folder / "uneven").touch()
     return digest(exchange.finish()), exchange.summary(), own_steps, words()
+
+
+def site_that_asks(folder, line):
+    """The first site has two processes, and makes half of the steps."""
+    from test_joining import as_a_site
+
+    number, module, own_steps = as_a_site(), small_model(), []
+    model, optimizer = module, adamw(module.parameters())
+    if number < 2:
+        dist.init_process_group("gloo", init_method=f"file://{folder}/site", rank=number, world_size=2)
+        model = DistributedDataParallel(module)
+    while number == 2 and not (folder / "started").exists():
+        time.sleep(0.02)
+    exchange = disttrain.attach(model, optimizer, "auto", steps=64, join=line, pace=[1, 2])
+    (folder / "started").touch()
+    while not exchange.should_stop:
+        if exchange.trains():
+            inputs, targets = batch(exchange.step, number)
+            nn.functional.mse_loss(model(inputs), targets).backward()
+            own_steps.append((exchange.step, digest(module)))
+        optimizer.step()
+        optimizer.zero_grad(set_to_none=False)
+        time.sleep(0.5 * (number == 0 and exchange.step < 48 and len(exchange.strategy.world.members) < 2))
+    return digest(exchange.finish()), own_steps
+
+
+def test_the_processes_of_a_site_pass_steps_together(launched, tmp_path):
+    (tmp_path / "store").mkdir()
+    first, beside, other = launched(3, site_that_asks, tmp_path, new_line(str(tmp_path / "store")).text(), timeout=400)
+    assert first == beside
+    assert first[0] == other[0]
+    assert 24 <= len(first[1]) <= 36
 
 
 @pytest.mark.parametrize(("kind", "sites"), [("plain", 3), ("trainer", 2)])

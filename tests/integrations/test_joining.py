@@ -70,7 +70,7 @@ def plain_loop(folder, line, first_site_has):
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / STEPS)
     if number >= first_site_has:
         wait_for_the_first(folder)
-    exchange = disttrain.attach(model, optimizer, "thin_link", steps=STEPS, join=line, scheduler=scheduler)
+    exchange = disttrain.attach(model, optimizer, "thin_link", steps=STEPS, join=line, scheduler=scheduler, pace="equal")
     own_steps, at_the_end, on_the_way = 0, [], {}
     while len(at_the_end) < 2:  # one step too many
         assert exchange.should_stop or scheduler.last_epoch == exchange.step
