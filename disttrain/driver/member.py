@@ -19,6 +19,7 @@ from torch import Tensor
 from disttrain.driver.attachment import Attachment, StepCounts
 from disttrain.driver.packing import pack, unpack
 from disttrain.driver.speeds import Effort
+from disttrain.driver.step_counts import gap_of
 from disttrain.errors import UserError
 from disttrain.log import logger
 from disttrain.parameters import first_difference, sha256_of
@@ -200,7 +201,8 @@ class Member:
     def _write_snapshot(self) -> None:
         """Prefers a step without an exchange in flight, for whose result it would have to wait and send one more copy."""
         self._steps_with_order += 1
-        if self.world.rounds is not None and not self.world.rounds.is_idle and self._steps_with_order < self._strategy.period:
+        patience = gap_of(self._strategy)  # fragments may always be in flight
+        if self.world.rounds is not None and not self.world.rounds.is_idle and self._steps_with_order < patience:
             return
         self._steps_with_order = 0
         with self.attached.live():

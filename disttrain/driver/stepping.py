@@ -83,7 +83,8 @@ class Stepping:
             assert isinstance(strategy.world, TorchWorld)
             self._hook = GradientHook(strategy, vector.parameters, strategy.world)
             ddp.register_comm_hook(None, self._hook.reduce)
-            self._drift = Drift(strategy.world) if strategy.replicated and strategy.world.size > 1 else None
+            if strategy.replicated and strategy.world.size > 1:
+                self._drift = Drift(strategy.world, vector.parameters.values())
         self.listen()
 
     @property
