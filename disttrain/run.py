@@ -220,6 +220,8 @@ class Run(Session):
         if "data" not in self.own and not self.world.elastic:
             refuse_other_length(self.world, None if stream or isinstance(data, DataLoader) else len(data))
         self._name_own(data=type(getattr(data, "dataset", data)).__name__)
+        if stream or isinstance(data, DataLoader):
+            self.dealer.leave_alone("run.shard() cannot deal a stream or a DataLoader: give it a data set with a length")
         if isinstance(data, DataLoader):
             batches = self._repeated(data)
         elif stream:
@@ -227,7 +229,7 @@ class Run(Session):
             own = EveryNth(data, place, self.world_size, size, seed)
             batches = self._repeated(DataLoader(own, size, drop_last=True, **loader_options))
         else:
-            self._batches = self._batches or ScriptBatches(self)
+            self._batches = ScriptBatches(self)
             batches = self._batches.of(data, loader_options)
         while self.step < self.stopping.at and (batch := next(batches, None)) is not None:
             yield batch

@@ -1,4 +1,4 @@
-"""Runs a strategy and an optimizer over stacked workers, as `driver/attachment.py` does for one process.
+"""Runs a strategy and an optimizer over stacked workers, as `driver/stepping.py` does for one process.
 
 For SGD, AdamW and similar optimizers, stepping parameters ``[N, ...]`` in one call is bitwise identical to stepping N parameters.
 Optimizers that treat a matrix as a whole (Muon, SOAP …) get N instances, each for its worker's rows.

@@ -107,7 +107,8 @@ def validate(session: Session, dataset: Dataset, objective: Objective) -> dict[s
     batches = min(training.validation_batches, len(dataset) // batch_size)
     own = torch.arange(batches * batch_size).split(batch_size)
     members, deal = world.members, session.dealer.shares.at(session.step)
-    if batch_size % len(members) == 0 and (session.strategy.replicated or session.strategy.one_result):
+    divides = batch_size % len(members) == 0 if deal.is_even else batch_size >= len(members)
+    if divides and (session.strategy.replicated or session.strategy.one_result):
         shares = divide(batch_size, [1 / deal.of(member) for member in members])
         own = [indices.split(shares)[members.index(world.rank)] for indices in own]
     size = min(-(-len(own[0]) // training.gradient_accumulation), session.dealer.pass_size.most or batch_size)

@@ -4,7 +4,7 @@ A script makes one pass for each batch, so a larger share means larger batches. 
 ones have used lets expect. Inside ``run.accumulate()``, a step that fails all the same is dealt again in smaller batches.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import cache, partial
 from typing import Any
@@ -24,7 +24,7 @@ STEPS_BETWEEN_LOOKS = 8
 
 
 class ScriptBatches:
-    """Deals the batches of a prepared session.
+    """Deals the batches of one call of ``run.shard()``. A script may go through several of these at once.
 
     Attributes:
         passes: the number of batches in the step that was dealt last.
@@ -36,7 +36,6 @@ class ScriptBatches:
         self._headroom = Headroom(session.device)
         self._dealt = session.step  # the steps whose batches have begun
         self._samples = self._share = self._largest = 0  # of the last batch, of its step, and the most that has fitted
-        self._must_repeat = False
         self._parameters = [p for p in session.attached.module.parameters() if p.requires_grad]
         self._dealer.dealt = lambda: self._dealt
         self._dealer.take_over(unit=self._usual_passes)
@@ -45,7 +44,6 @@ class ScriptBatches:
         """Yields the batches from the present step on. A loader reads ahead, so a new one takes over when shares change."""
         session = self._session
         order_of = cache(lambda later: EpochOrder(len(data), self._training.seed + later))
-        self._dealt = session.step
         loader: Iterator[Any] = iter(())
         made_for: object = None
         while self._dealt < session.stopping.at:
@@ -53,14 +51,16 @@ class ScriptBatches:
             if self._dealt < session.step and not deal.is_even:  # an elastic run has passed steps, and shares are by step
                 self._dealt, made_for = session.step, None
                 continue
-            if made_for != (made_for := (deal, self._most)):
+            most = self._most
+            if made_for != (deal, most):
+                made_for = (deal, most)
                 # The loader needs its own generator, or it would draw from the global one, which a resumed run has restored.
                 own = {"generator": generator(self._training.seed, Stream.WORKER, self._dealt, session.world.rank)}
-                sampler = self._indices(order_of, self._dealt, deal, self._most)
+                sampler = self._indices(order_of, self._dealt, deal, most)
                 loader = iter(DataLoader(data, batch_sampler=sampler, **own | loader_options))
-            yield from self._step(loader, deal)
-            if self._must_repeat:
-                self._dealt, self._must_repeat, made_for = self._dealt - 1, False, None
+            yield from self._step(loader, deal, most)
+            if self._most != most:  # the step has run out of memory
+                self._dealt = session.step
 
     def _deal(self, steps_made: int) -> Deal:
         return self._dealer.shares.at(steps_made + 1)
@@ -74,7 +74,7 @@ class ScriptBatches:
         passes = max(self._usual_passes, -(-share // most) if most else 0)
         return [(share + number) // passes for number in reversed(range(passes))]
 
-    def _indices(self, order_of: Any, first: int, deal: Deal, most: int) -> Iterator[list[int]]:
+    def _indices(self, order_of: Callable[[int], EpochOrder], first: int, deal: Deal, most: int) -> Iterator[list[int]]:
         world, batch_size = self._session.world, self._training.batch_size
 
         def slot_of(step: int, worker: int) -> Tensor:
@@ -86,17 +86,17 @@ class ScriptBatches:
             own = deal.indices(world.rank, partial(slot_of, step))
             yield from (part.tolist() for part in own.split(self._sizes(len(own), most)))
 
-    def _step(self, loader: Iterator[Any], deal: Deal) -> Iterator[Any]:
+    def _step(self, loader: Iterator[Any], deal: Deal, most: int) -> Iterator[Any]:
         self._dealer.prepare()  # the script may not have recorded its last step
         self._share = deal.of(self._session.world.rank)
-        sizes = self._sizes(self._share, self._most)
+        sizes = self._sizes(self._share, most)
         self.passes = len(sizes)
         self._dealt += 1
         for self._samples in sizes:
             if (batch := next(loader, None)) is None:
                 return
             yield batch
-            if self._must_repeat:
+            if self._most != most:
                 return
         self._largest = max(self._largest, sizes[0])
         if self._dealt % STEPS_BETWEEN_LOOKS == 2:
@@ -111,6 +111,9 @@ class ScriptBatches:
     def one_pass(self) -> Iterator[None]:
         """Surrounds the script's pass on the last batch. If memory fails before anything is sent or moved, the step restarts."""
         session, attached = self._session, self._session.attached
+        if getattr(session.strategy, "sharded", False):  # shards are gathered in every pass, so no worker can repeat one
+            yield
+            return
         step, before = session.step, gradient_marks(self._parameters)
         try:
             with self._weighed():
@@ -118,10 +121,8 @@ class ScriptBatches:
         except (RuntimeError, MemoryError) as error:
             may_have_sent = attached.completes and session.strategy.gradients_due and gradient_marks(self._parameters) != before
             is_too_late = may_have_sent or session.step != step or self._dealt != step + 1
-            is_sharded = getattr(session.strategy, "sharded", False)
-            if is_too_late or is_sharded or not self._dealer.pass_size.shrink(error, self._samples, session.world.rank):
+            if is_too_late or not self._dealer.pass_size.shrink(error, self._samples, session.world.rank):
                 raise
-            self._must_repeat = True
             attached.passes_made = 0
             for parameter in self._parameters:
                 parameter.grad = None

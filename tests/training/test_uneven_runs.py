@@ -1,6 +1,7 @@
 """Runs of real processes with unequal shares: they equal one worker, their simulation, and themselves after a resume."""
 
 import json
+import multiprocessing
 import time
 from unittest.mock import patch
 
@@ -8,10 +9,11 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from torch import nn
-from torch.utils.data import TensorDataset
+from torch.utils.data import DataLoader, TensorDataset
 
 import disttrain
 from disttrain.config import load_config
+from disttrain.errors import UserError
 from disttrain.process.shutdown import StopRequest
 from disttrain.recording.output import RunFolder, read_metrics, read_object
 from disttrain.simulation.run import Simulation
@@ -170,7 +172,7 @@ def script(folder, name, *overrides, seconds=lambda rank, step: 0.0, most=None, 
         run_out_of_memory(module[0], "forward", most)
     model, optimizer = run.prepare(module)
     seen = {}
-    for numbers, batch in run.shard(TensorDataset(torch.arange(192), inputs), **loader_options):
+    for numbers, (batch,) in zip(run.shard(range(192)), run.shard(TensorDataset(inputs), **loader_options), strict=True):
         with run.accumulate():
             time.sleep(seconds(run.rank, run.step) * len(batch))
             optimizer.zero_grad()
@@ -183,8 +185,6 @@ def script(folder, name, *overrides, seconds=lambda rank, step: 0.0, most=None, 
 
 
 def with_loader_processes(*arguments):
-    import multiprocessing
-
     multiprocessing.current_process()._config["daemon"] = False
     return script(*arguments, num_workers=1, multiprocessing_context="fork")
 
@@ -202,6 +202,20 @@ def test_a_script_with_changing_shares_trains_as_one_worker_on_every_sample_once
     assert sorted(number for seen in (first, second) for own in seen.values() for number in own) == list(range(192))
 
 
+def with_a_loader(folder):
+    run = disttrain.Run.from_config(folder / "own.yaml", [f"run.directory={folder / 'run'}"])
+    run.prepare(nn.Linear(1, 1))
+    with pytest.raises(UserError) as caught:
+        next(run.shard(DataLoader(range(8))))
+    return str(caught.value)
+
+
+def test_shares_by_hand_are_refused_for_batches_that_cannot_be_dealt(launched, tmp_path):
+    (tmp_path / "own.yaml").write_text("training: {steps: 2, batch_size: 12, shares: [3, 1]}")
+    for message in launched(2, with_a_loader, tmp_path, timeout=TIMEOUT):
+        assert message.startswith("training.shares: must be auto or equal, because run.shard() cannot deal")
+
+
 def tenfold_from_step_24(rank, step):
     return 0.1 if rank == 1 and step >= 24 else 0.01
 
@@ -211,7 +225,7 @@ def slowing_down(*arguments):
 
 
 @pytest.mark.parametrize("strategy", [(), ("strategy.name=diloco", "strategy.period=8")], ids=["ddp", "diloco"])
-def test_a_worker_that_becomes_ten_times_slower_soon_gets_less_and_is_told(launched, tmp_path, capfd, strategy):
+def test_a_worker_that_becomes_ten_times_slower_soon_gets_less_and_is_told(launched, tmp_path, strategy):
     _, (_, slow) = launched(2, slowing_down, tmp_path, "run", "training.steps=72", *strategy, timeout=TIMEOUT)
     sizes = [len(slow[step]) for step in range(72)]
     assert set(sizes[:24]) == {6}
