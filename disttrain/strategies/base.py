@@ -46,8 +46,8 @@ class Strategy:
     weights_have_16_bits: bool = False
     """Whether most weights have 16 bits, even if the vector is wider; the driver sets it before :meth:`begin`."""
     work: Tensor | None = None
-    """float64 ``[L]``: the samples or tokens behind each worker's present step, by which it counts in a mean; 0 for a step that
-    it passes. None: workers count equally. The driver sets it before a step, and turns it on or off alike on all workers."""
+    """float64 ``[L]``: the samples or tokens that each worker trains on in a common step, on average. Its deltas count by
+    that. None: workers count equally. The driver sets it before a step, and turns it on or off alike on all workers."""
     gradient_weights: Tensor | None = None
     """float64 ``[L]``: the factor of each worker's gradient before gradients are averaged. Those that are averaged together have
     a mean of 1. None: all count equally. Whoever deals the data sets it before backward."""
