@@ -12,7 +12,7 @@ loss then, they train again for about as many steps as they need, and the exact 
 
 Speed: that of 500 steps and of their end, where workers wait, as a share of the speed without a network. `utilisation.py`
 measures it with real compute, on two emulated hosts: auto in a whole run, the others in short ones. These runs come first, and
-nothing else should run meanwhile. The workers are made equally fast, and the second in which auto chooses is not counted.
+nothing else should run meanwhile. The workers are made equally fast.
 
 Prints tables, writes results/thin_links.json, and draws results/thin_links.png. Runs that runs/ has already are not repeated. For
 the methods after --trained, steps and losses are taken from that JSON file, and only speeds are measured. Latency is not
@@ -34,10 +34,9 @@ from typing import Any
 
 from matplotlib.figure import Figure
 
-from disttrain.config import load_config
-from disttrain.planning.choice import NATS_PER_DOUBLING
 from disttrain.quantities import parse_bit_rate
 from disttrain.recording.display import readable_bytes
+from disttrain.recording.output import read_metrics
 from disttrain.recording.report.figures import COLOURS
 from simulations.benchmarks.thin_link_loss import train
 from simulations.benchmarks.utilisation import WARM_UP_STEPS, Times
@@ -59,6 +58,8 @@ GOALS = {"100mbit": 0.97, "10mbit": 0.97, "1mbit": 0.95}
 """The speed that auto should have, as a share of that without a network."""
 MEASURED_STEPS = {"local": 200, "auto": STEPS - WARM_UP_STEPS, "diloco": 60, "power_sgd": 20}
 MEASURED_STEPS_OF_OTHERS = {"100mbit": 30, "10mbit": 8, "1mbit": 2}
+NATS_PER_DOUBLING = 0.26
+"""What the quickstart gains with ddp if it is twice as long: 250 steps end at 1.597, and 500 at 1.337."""
 SAME_LOSS = 0.01
 """Nats that do not count as a difference: as much as another seed makes."""
 
@@ -129,8 +130,13 @@ def probe(method: str, bandwidth: str) -> Probe:
         own = [*settings, *link, f"training.stop_after={steps}", f"run.directory={folder}"]
         subprocess.run([*command, *own], cwd=ROOT, check=True, stdout=subprocess.DEVNULL)
     if method == "auto":
-        chosen = load_config(folder / "config.yaml").config.strategy
-        settings = [f"strategy.{key}={value}" for key, value in chosen if key in ("name", "period", "delay")]
+        *_, last = read_metrics(folder / "metrics.jsonl")
+        rounds = [
+            "strategy.name=thin_link",
+            "strategy.fragments=8",
+            *(f"strategy.{key}={last[key]}" for key in ("period", "delay")),
+        ]
+        settings = rounds if last["delay"] else METHODS["ddp"]
     times = Times(**json.loads(result.read_text()))
     print(f"{bandwidth:>8} {method:<10} {times.compute * 1e3:>6.1f} ms {times.step * 1e3:>8,.1f} ms {times.ending:>8.2f} s "
           f"{times.utilisation(STEPS):>11.3f}", flush=True)  # fmt: skip
