@@ -35,13 +35,14 @@ from disttrain.optim import Muon
 from disttrain.parameters import Layout, Unit
 from disttrain.strategies.base import strategies
 from disttrain.strategies.local_updates import defaults
+from disttrain.strategies.local_updates.defaults import DECAYING as DECAYING
 from disttrain.strategies.local_updates.engine import Landing, LocalUpdates, LocalUpdatesConfig
 from disttrain.strategies.local_updates.fragments import Fragment, equal_fragments
 from disttrain.strategies.local_updates.offload import is_short_of_memory
 from disttrain.strategies.local_updates.outer import OuterStep, isotropic
+from disttrain.strategies.local_updates.overshoot import Overshoot
 from disttrain.worlds.world import CPU, World
 
-DECAYING = EF14(decay=0.95)
 LAST_EXCHANGES, LAST_EXCHANGES_IN_16_BITS = 3, 8
 """The most exchanges at the end of a run with a compressor. Each sends what the one before has left out."""
 NEGLIGIBLE = 0.05
@@ -57,19 +58,20 @@ class ThinLink(LocalUpdates):
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         self._in_16_bits = self.weights_have_16_bits or x.element_size() == 2
-        if self._in_16_bits and self.config.feedback == DECAYING:
+        if self._in_16_bits and self.config.has_usual_feedback:
             self.config = self.config.model_copy(update={"feedback": EF14()})
         offload = is_short_of_memory(x) if self.config.offload is None else self.config.offload
         self.home = CPU if offload and x.device != CPU else None
         self._senders = torch.full((1, self.num_fragments), world.size // self.group_size, dtype=torch.float64)
         self._muons: list[tuple[Muon, dict[Tensor, tuple[int, Unit]]]] = []  # with each parameter's row and place in x
-        self._pull = 0.0
+        self._pull, self._normalises = 0.0, False
         self._ends = False  # whether exchanges are no rounds any more, and get a plain mean
         self._fit_outer(0)
         super().begin(x, layout, world, seed)
         # D, while it is on its way. Few bits need no more than bfloat16: what it rounds off stays in x, for the next delta.
         coarse = x.dtype == torch.float32 and isinstance(self.config.compressor, ScaledSign | LowBit)
         self.sent = self.anchor.new_zeros(x.shape, dtype=torch.bfloat16 if coarse and self.delay else self.dtype)
+        self._overshoot = Overshoot(len(self.fragments))
         self._misses = [0] * len(self.fragments)
         self._latest = torch.zeros(1, 1, device=self.anchor.device)  # the largest entry of the last mean
         self._largest = self._latest.new_zeros(1, len(self.fragments))  # and that of each fragment's means
@@ -78,6 +80,7 @@ class ThinLink(LocalUpdates):
         return equal_fragments(layout, self.num_fragments, self.period)
 
     def follow(self, optimizer: Optimizer) -> None:
+        self._normalises = defaults.normalises(optimizer)
         if not isinstance(optimizer, Muon):
             if self.config.momentum_pull:
                 kind = f"{type(optimizer).__module__}.{type(optimizer).__name__}"
@@ -86,19 +89,21 @@ class ThinLink(LocalUpdates):
             parameters = (each for group in optimizer.param_groups for each in group["params"])
             self._muons.append((optimizer, self.layout.places(parameters, self.x)))
             self._pull = self.config.momentum_pull or defaults.PULL
-            self._fit_outer(0)
+        self._fit_outer(0)
 
     def _fit_outer(self, number: int) -> None:
         """Fits the outer step to the senders of a fragment's exchange, unless the user has set a part of it."""
         config, senders = self.config, float(self._senders[0, number])
         if self._ends:
             self.outer = OuterStep()
-        elif config.outer_lr or config.outer_momentum or config.isotropic:
-            self.outer = config.outer
-        elif self.num_fragments == 1:
-            self.outer = defaults.for_whole_models(senders, bool(self._pull))
-        else:
+        elif self._chooses_long_steps:
             self.outer = defaults.for_fragments(senders, bool(self._pull), self.period, self.total_steps)
+        else:
+            self.outer = config.outer if config.sets_outer_step else defaults.for_whole_models(senders, bool(self._pull))
+
+    @property
+    def _chooses_long_steps(self) -> bool:
+        return self.num_fragments > 1 and self._normalises and not self.config.sets_outer_step
 
     def retime(self, period: int, delay: int, anew: bool = False) -> None:
         """Changes the length of rounds and their delay. All workers must call it between the same two steps.
@@ -143,6 +148,8 @@ class ThinLink(LocalUpdates):
         self._latest.copy_(torch.maximum(-low, high))
         self._largest[:, fragment.number].clamp_(min=self._latest[0])
         self._fit_outer(fragment.number)
+        if self._chooses_long_steps and self._overshoot.is_shown_by(fragment.number, mean):
+            self.outer = OuterStep()
         if not self._ends:
             self._pull_momenta(fragment, mean)
         for unit in fragment.layout.units:
@@ -220,7 +227,8 @@ class ThinLink(LocalUpdates):
         largest = {"largest": self._largest} if self._means else {}
         senders = {"senders": self._senders} if self._muons or self.num_fragments > 1 else {}
         timetable = {"timetable": self.timetable.state} if self.may_retime else {}
-        return super().shared | largest | senders | timetable
+        overshoot = {"last_means": self._overshoot.state} if self.num_fragments > 1 else {}
+        return super().shared | largest | senders | timetable | overshoot
 
     @property
     def local(self) -> dict[str, Tensor]:
@@ -241,7 +249,8 @@ class ThinLinkConfig(LocalUpdatesConfig):
     if an exchange needs more than a few steps."""
     compressor: Compressor = ScaledSign()
     feedback: Feedback = DECAYING
-    """What happens to the part of a delta that compression leaves out. With weights in 16 bits, the default's decay is 1."""
+    """What happens to the part of a delta that compression leaves out. The default's decay is 0.5 for signs in fragments, and 1
+    with weights in 16 bits."""
     delay: int = Field(2, ge=0)
     """Local steps that an exchange may take, up to a whole round. Workers wait if it takes longer. Fewer are a little better for
     the loss. With a whole round, the momentum pull gains nothing. With fragments, the default is period ÷ fragments."""
@@ -250,8 +259,9 @@ class ThinLinkConfig(LocalUpdatesConfig):
     sends nothing more. null: 0.8 with disttrain's Muon, and none with other optimizers. 0 also changes the default of
     outer_lr to 1."""
     outer_lr: Annotated[float, Field(gt=0)] | None = None
-    """The outer learning rate, a factor for the mean delta. null: with a momentum pull, from 1.27 for two workers to 2 for eight.
-    Without a pull, or with outer_momentum or isotropic, it is 1."""
+    """The outer learning rate, a factor for the mean delta. null: with a momentum pull, from 1.27 for two workers to 2 for eight,
+    and otherwise 1. With fragments, the run chooses it and isotropic for the optimizer and the number of rounds. With
+    outer_momentum or isotropic, it is 1."""
     outer_momentum: float = Field(0.0, ge=0, lt=1)
     """Nesterov momentum for the mean deltas. It needs 4 bytes per parameter."""
     isotropic: bool = False
@@ -262,12 +272,22 @@ class ThinLinkConfig(LocalUpdatesConfig):
 
     @model_validator(mode="before")
     @classmethod
-    def _delay_of_fragments(cls, given: Any) -> Any:
-        if not isinstance(given, dict) or "delay" in given:
+    def _defaults_of_fragments(cls, given: Any) -> Any:
+        if not isinstance(given, dict):
             return given
         period, fragments = given.get("period", cls.model_fields["period"].default), given.get("fragments")
-        are_valid = type(period) is int and type(fragments) is int and period > 0
-        return given | {"delay": -(-period // fragments)} if are_valid and fragments > 1 else given  # type: ignore[operator]
+        if not isinstance(period, int) or not isinstance(fragments, int) or period < 1 or fragments < 2:
+            return given
+        feedback = {} if "compressor" in given else {"feedback": defaults.DECAYING_IN_FRAGMENTS}
+        return {"delay": -(-period // fragments)} | feedback | given
+
+    @property
+    def sets_outer_step(self) -> bool:
+        return bool(self.outer_lr or self.outer_momentum or self.isotropic)
+
+    @property
+    def has_usual_feedback(self) -> bool:
+        return self.feedback == DECAYING or (self.fragments > 1 and self.feedback == defaults.DECAYING_IN_FRAGMENTS)
 
     @property
     def outer(self) -> OuterStep:

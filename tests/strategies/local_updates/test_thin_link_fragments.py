@@ -11,12 +11,15 @@ from torch import nn
 
 from disttrain.compression import Identity, ScaledSign
 from disttrain.driver.attachment import attach
-from disttrain.optim import Muon, MuonConfig
+from disttrain.optim import AdamWConfig, Muon, MuonConfig, SGDConfig
 from disttrain.optim.muon import pull_
 from disttrain.parameters import Layout, Unit, lay_out
+from disttrain.simulation.engine import Engine
+from disttrain.simulation.replicas import Replicas
 from disttrain.strategies import ThinLinkConfig
 from disttrain.strategies.local_updates.fragments import equal_fragments
 from disttrain.strategies.local_updates.timetable import Timetable
+from disttrain.worlds import StackedWorld
 from tests import parity
 from tests.sockets import bytes_sent
 from tests.strategies.local_updates.drive import GAMMA, begun, close, layout_of, local_step, quadratic, recorded, run, start
@@ -57,7 +60,41 @@ def test_an_exchange_gets_the_time_until_the_next_one(given, delay):
     assert ThinLinkConfig(**given).delay == delay
 
 
-def reference(gradient, x0, n, steps, period, delay, parts, lr, momentum):
+@pytest.mark.parametrize(
+    ("optimizer", "workers", "steps", "said"),
+    [
+        (MuonConfig(), 2, 2000, "momentum_pull 0.8, outer_lr 1.52"),
+        (MuonConfig(), 8, None, "momentum_pull 0.8, outer_lr 1.9"),
+        (AdamWConfig(), 2, 2000, "outer_lr 1.8, isotropic"),
+        (AdamWConfig(), 2, 128, "outer_lr 1.23"),
+        (SGDConfig(), 2, 2000, "outer_lr 1"),
+        (AdamWConfig(), 1, 2000, "outer_lr 1"),
+    ],
+)
+def test_the_outer_step_fits_the_optimizer_and_the_number_of_rounds(optimizer, workers, steps, said):
+    strategy = ThinLinkConfig(period=32, fragments=8).build()
+    strategy.total_steps = steps
+    Engine(Replicas(parity.build_model(), workers), strategy, StackedWorld(workers), optimizer.build)
+    assert strategy.description.endswith(f"; {said}")
+    assert not strategy.warning
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "error"),
+    [(SGDConfig(lr=0.9, momentum=0.0), 0.03), (AdamWConfig(lr=0.3, weight_decay=0.0), 0.1)],
+    ids=["sgd", "adamw"],
+)
+def test_the_defaults_converge_where_workers_reach_the_minimum_within_a_round(optimizer, error):
+    torch.manual_seed(0)
+    replicas, strategy = Replicas(nn.Linear(16, 16), 4), ThinLinkConfig(period=16, fragments=4).build()
+    engine = Engine(replicas, strategy, StackedWorld(4), optimizer.build, lambda step: min(1, (200 - step) / 80))
+    minimum = torch.randn(1, replicas.layout.d)
+    for _ in range(200):
+        engine.step(replicas.x - minimum)
+    assert (strategy.finish() - minimum).square().mean().sqrt() < error
+
+
+def reference(gradient, x0, n, steps, period, delay, parts, lr, momentum, decay):
     """The formulas of the module's docstring, with signs of one block for each fragment. Returns x after every step."""
     anchor, x, error, velocity = x0.copy(), np.tile(x0, (n, 1)), np.zeros((n, len(x0))), np.zeros(len(x0))
     due, trace = {}, []
@@ -72,7 +109,7 @@ def reference(gradient, x0, n, steps, period, delay, parts, lr, momentum):
                 x[:, part] += delta - move
             if (step + number * period // len(parts)) % period == 0:
                 delta = anchor[part] - x[:, part]
-                owed = 0.95 * error[:, part] + delta
+                owed = decay * error[:, part] + delta
                 signs = np.sign(owed) * np.abs(owed).mean(1, keepdims=True)
                 error[:, part] = owed - signs
                 due[step + delay, number] = delta, signs.mean(0)
@@ -85,7 +122,7 @@ def reference(gradient, x0, n, steps, period, delay, parts, lr, momentum):
 def test_fragments_follow_the_formulas(number, period, delay, momentum):
     config = ThinLinkConfig(period=period, fragments=number, delay=delay, outer_lr=1.2, outer_momentum=momentum, reducer="gather")
     parts = [slice(i * 24 // number, (i + 1) * 24 // number) for i in range(number)]
-    expected = reference(quadratic(0, 3, 24), start(0, 24), 3, 20, period, delay, parts, 1.2, momentum)
+    expected = reference(quadratic(0, 3, 24), start(0, 24), 3, 20, period, delay, parts, 1.2, momentum, config.feedback.decay)
     assert close(run(config, quadratic(0, 3, 24), start(0, 24), 3, 20)[0], expected, 1e-6)
 
 
