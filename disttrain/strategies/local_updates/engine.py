@@ -21,6 +21,7 @@ from torch import Tensor
 from disttrain import random
 from disttrain.compression import EF14, Compressor, Identity
 from disttrain.compression.mean import CompressedMean, CompressedMeanConfig
+from disttrain.compression.passes import fresh_zeros, in_pieces
 from disttrain.compression.reducers import AllReduce, Gather
 from disttrain.parameters import Layout
 from disttrain.strategies.base import StrategyConfig
@@ -179,12 +180,19 @@ class LocalUpdates(InRounds):
 
     # --- the exchange ------------------------------------------------------------------------------------------------
 
-    def delta(self, fragment: Fragment) -> Tensor:
+    def delta(self, fragment: Fragment, out: Tensor | None = None) -> Tensor:
         """Returns the change since the anchor, which is first rounded to the precision of the live parameters.
 
         Otherwise the anchor's rounding error would count as progress.
         """
-        return fragment.of(self.anchor).to(self.x.dtype).to(self.dtype) - fragment.of(self.x).to(self.anchor.device)
+
+        def subtract(out: Tensor, anchor: Tensor, x: Tensor) -> None:
+            torch.sub(anchor.to(x.dtype).to(self.dtype), x.to(anchor.device), out=out)
+
+        anchor, x = fragment.of(self.anchor), fragment.of(self.x)
+        out = fresh_zeros(anchor.expand(x.shape)) if out is None else out
+        in_pieces(subtract, out, anchor, x)
+        return out
 
     def post(self, fragment: Fragment, delta: Tensor) -> None:
         """Starts to average a fragment's deltas ``[L, d_f]``, which are lent until :meth:`take`."""
@@ -207,7 +215,7 @@ class LocalUpdates(InRounds):
             finite = torch.linalg.vector_norm(mean, float("inf")).isfinite()  # isfinite() alone would copy all entries
             return mean, finite, fragment.number
         compressed = self._means[fragment.number]
-        units, whole = compressed.layout.units, torch.zeros_like(delta[:1], dtype=self.dtype)
+        units, whole = compressed.layout.units, fresh_zeros(delta[:1], self.dtype)
         vectors = [unit.flat(delta) for unit in units]
         _, finite = compressed.compress(self._between or lane, units, vectors, into=whole, weighing=weighing)
         return whole, finite, fragment.number

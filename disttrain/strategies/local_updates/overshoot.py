@@ -9,24 +9,29 @@ import torch
 from torch import Tensor
 
 SAMPLED = 512
-LEAST_COSINE = -0.4
+LEAST_COSINE = -0.05
+"""The limit for the running mean of the cosines. In the training of small language models, that is 0.1 to 0.3."""
+SMOOTHING = 0.6
 
 
 class Overshoot:
     """Compares each fragment's successive means on a sample of entries.
 
     Attributes:
-        state: float64 ``[1, F, SAMPLED]``, the samples of the last means.
+        state: float64 ``[1, F, 1 + SAMPLED]``: the running mean of the cosines, and the sample of the last mean.
     """
 
     def __init__(self, num_fragments: int) -> None:
-        self.state = torch.zeros(1, num_fragments, SAMPLED, dtype=torch.float64, device="cpu")
+        self.state = torch.zeros(1, num_fragments, 1 + SAMPLED, dtype=torch.float64, device="cpu")
 
     def is_shown_by(self, number: int, mean: Tensor) -> bool:
         """Takes a fragment's new mean ``[1, d_f]``. The sums are exactly rounded, so all hosts answer alike."""
         stride = mean.shape[1] // SAMPLED | 1  # odd, or it might meet a single column of a matrix
         now = mean[0, ::stride][:SAMPLED].to("cpu", torch.float64)
-        before = self.state[0, number, : len(now)]
+        before = self.state[0, number, 1 : 1 + len(now)]
         product, first, second = (math.fsum((a * b).tolist()) for a, b in ((now, before), (now, now), (before, before)))
         before.copy_(now)
-        return product < LEAST_COSINE * math.sqrt(first * second)
+        cosine = product / math.sqrt(first * second) if first * second > 0 else 0.0
+        running = SMOOTHING * float(self.state[0, number, 0]) + (1 - SMOOTHING) * cosine
+        self.state[0, number, 0] = running
+        return running < LEAST_COSINE

@@ -21,6 +21,8 @@ and takes noise of its own small batches out of its steps. The mean of Muon's st
 the number of workers. Neither rule is from a paper: `docs/explanations/local_updates.md` has the measurements.
 """
 
+from collections.abc import Iterator
+from itertools import zip_longest
 from math import prod
 from typing import Annotated, Any, ClassVar, Literal
 
@@ -65,7 +67,7 @@ class ThinLink(LocalUpdates):
         self._senders = torch.full((1, self.num_fragments), world.size // self.group_size, dtype=torch.float64)
         self._muons: list[tuple[Muon, dict[Tensor, tuple[int, Unit]]]] = []  # with each parameter's row and place in x
         self._pull, self._normalises = 0.0, False
-        self._ends = False  # whether exchanges are no rounds any more, and get a plain mean
+        self._ending: set[int] = set()  # the fragments whose exchanges are no rounds any more, and get a plain mean
         self._fit_outer(0)
         super().begin(x, layout, world, seed)
         # D, while it is on its way. Few bits need no more than bfloat16: what it rounds off stays in x, for the next delta.
@@ -73,8 +75,8 @@ class ThinLink(LocalUpdates):
         self.sent = self.anchor.new_zeros(x.shape, dtype=torch.bfloat16 if coarse and self.delay else self.dtype)
         self._overshoot = Overshoot(len(self.fragments))
         self._misses = [0] * len(self.fragments)
-        self._latest = torch.zeros(1, 1, device=self.anchor.device)  # the largest entry of the last mean
-        self._largest = self._latest.new_zeros(1, len(self.fragments))  # and that of each fragment's means
+        self._latest = torch.zeros(1, len(self.fragments), device=self.anchor.device)  # the largest entry of each last mean
+        self._largest = torch.zeros_like(self._latest)  # and that of all means of a fragment
 
     def divide(self, layout: Layout) -> list[Fragment]:
         return equal_fragments(layout, self.num_fragments, self.period)
@@ -94,7 +96,7 @@ class ThinLink(LocalUpdates):
     def _fit_outer(self, number: int) -> None:
         """Fits the outer step to the senders of a fragment's exchange, unless the user has set a part of it."""
         config, senders = self.config, float(self._senders[0, number])
-        if self._ends:
+        if number in self._ending:
             self.outer = OuterStep()
         elif self._chooses_long_steps:
             self.outer = defaults.for_fragments(senders, bool(self._pull), self.period, self.total_steps)
@@ -121,9 +123,7 @@ class ThinLink(LocalUpdates):
     def close(self, fragment: Fragment) -> None:
         self.land(fragment)  # if its delay is a whole round
         anchor, x, sent = map(fragment.of, (self.anchor, self.x, self.sent))  # views, for our fragments are contiguous
-        for piece in pieces(sent, fragment.layout.d):  # as delta(), in the memory that is there
-            torch.sub(anchor[:, piece].to(x.dtype).to(self.dtype), x[:, piece].to(sent.device), out=sent[:, piece])
-        self.post(fragment, sent)
+        self.post(fragment, self.delta(fragment, out=sent))
         if self.delay == 0:
             self.land(fragment)
             if not self._misses[fragment.number]:
@@ -145,12 +145,12 @@ class ThinLink(LocalUpdates):
 
     def apply(self, fragment: Fragment, mean: Tensor) -> Tensor:
         low, high = mean.aminmax()  # a norm might round differently on another host, and drain() would hang
-        self._latest.copy_(torch.maximum(-low, high))
-        self._largest[:, fragment.number].clamp_(min=self._latest[0])
+        self._latest[:, fragment.number] = torch.maximum(-low, high)
+        self._largest[:, fragment.number].clamp_(min=self._latest[:, fragment.number])
         self._fit_outer(fragment.number)
         if self._chooses_long_steps and self._overshoot.is_shown_by(fragment.number, mean):
             self.outer = OuterStep()
-        if not self._ends:
+        if fragment.number not in self._ending:
             self._pull_momenta(fragment, mean)
         for unit in fragment.layout.units:
             if self.outer.isotropic and len(unit.shape) == 2:
@@ -175,15 +175,29 @@ class ThinLink(LocalUpdates):
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
+    def finish(self) -> Tensor:
+        """Drains all fragments side by side, so that their last exchanges do not wait for each other's latency."""
+        ages = self.timetable.ages(self.steps) if self.steps > 0 else []
+        for _ in zip_longest(*map(self._draining, self.fragments, ages)):
+            pass
+        return self.evaluation()
+
     def drain(self, fragment: Fragment, steps: int) -> None:
+        for _ in self._draining(fragment, steps):
+            pass
+
+    def _draining(self, fragment: Fragment, steps: int) -> Iterator[None]:
         """Lands what is pending and closes the open round. Further exchanges send what its compression has left out.
+
+        It yields whenever an exchange has started.
 
         If errors fade, the anchor moves to about the mean of the workers' models, without an outer step. Old errors are dropped,
         because workers have made up for them. A pending exchange moves only the anchor: no step is left to make up for its error.
         """
         compressed = self._means[fragment.number] if self._means else None
-        fades = self._ends = compressed is not None and getattr(self.config.feedback, "decay", 1) < 1
+        fades = compressed is not None and getattr(self.config.feedback, "decay", 1) < 1
         if compressed is not None and fades:
+            self._ending.add(fragment.number)
             if (mean := self.take(fragment)) is not None:
                 fragment.of(self.anchor).sub_(mean)
             compressed.forget_errors()
@@ -191,18 +205,25 @@ class ThinLink(LocalUpdates):
         most = LAST_EXCHANGES_IN_16_BITS if self._in_16_bits else LAST_EXCHANGES
         for _ in range(min(steps, 1) if compressed is None else most):
             self.close(fragment)
+            yield
             self.land(fragment)
-            self._ends = True
+            self._ending.add(fragment.number)
             if compressed is not None and compressed.holds_errors:
                 compressed.holds_errors = False
                 if not fades and steps == 0:
                     continue  # nothing has changed since the last round, so all errors were held back
-            if not self.sharded and self._latest <= NEGLIGIBLE * self._largest[:, fragment.number]:  # shards would disagree
+            if not self.sharded and (self._latest <= NEGLIGIBLE * self._largest)[0, fragment.number]:  # shards would disagree
                 break
 
     def restart(self, origin: Tensor) -> None:
         super().restart(origin)
+        self._ending.clear()
         self._largest.zero_()
+
+    def settle(self) -> None:
+        super().settle()
+        if self.may_retime:  # exchanges of an earlier delay may be in flight
+            self._pending.settle()
 
     @property
     def description(self) -> str:

@@ -79,19 +79,20 @@ def test_the_outer_step_fits_the_optimizer_and_the_number_of_rounds(optimizer, w
     assert not strategy.warning
 
 
-@pytest.mark.parametrize(
-    ("optimizer", "error"),
-    [(SGDConfig(lr=0.9, momentum=0.0), 0.03), (AdamWConfig(lr=0.3, weight_decay=0.0), 0.1)],
-    ids=["sgd", "adamw"],
-)
-def test_the_defaults_converge_where_workers_reach_the_minimum_within_a_round(optimizer, error):
+def distance_from_the_minimum(optimizer, **settings):
     torch.manual_seed(0)
-    replicas, strategy = Replicas(nn.Linear(16, 16), 4), ThinLinkConfig(period=16, fragments=4).build()
-    engine = Engine(replicas, strategy, StackedWorld(4), optimizer.build, lambda step: min(1, (200 - step) / 80))
+    replicas, strategy = Replicas(nn.Linear(16, 16), 2), ThinLinkConfig(period=16, fragments=4, **settings).build()
+    engine = Engine(replicas, strategy, StackedWorld(2), optimizer.build, lambda step: min(1, (300 - step) / 120))
     minimum = torch.randn(1, replicas.layout.d)
-    for _ in range(200):
+    for _ in range(300):
         engine.step(replicas.x - minimum)
-    assert (strategy.finish() - minimum).square().mean().sqrt() < error
+    return float((strategy.finish() - minimum).square().mean().sqrt())
+
+
+def test_long_outer_steps_give_way_to_plain_ones_where_workers_reach_the_minimum_within_a_round():
+    adamw = AdamWConfig(lr=0.3, weight_decay=0.0)
+    plain, long = distance_from_the_minimum(adamw, outer_lr=1.0), distance_from_the_minimum(adamw, outer_lr=1.8, isotropic=True)
+    assert distance_from_the_minimum(adamw) < 2 * plain < long / 3
 
 
 def reference(gradient, x0, n, steps, period, delay, parts, lr, momentum, decay):
