@@ -34,7 +34,7 @@ count, after_step = Member.count, LocalUpdates.after_step
 
 
 def read_diaries(folder: Path) -> dict[int, list[dict[str, Any]]]:
-    """Returns each worker's entries. One with ``trained`` has that step's time, and one with ``anchor`` its hash at ``step``."""
+    """Returns each worker's entries. Each has a ``step``, and the time when it was ``trained`` or the ``anchor``'s hash."""
     texts = {int(path.stem): path.read_text() for path in folder.glob("*.diary")}
     return {worker: [json.loads(line) for line in text.split("\n")[:-1]] for worker, text in texts.items()}
 
@@ -56,7 +56,7 @@ def _note(worker: int, **entry: Any) -> None:
 def _count_slowly(member: Member, *arguments: Any, **named: Any) -> None:
     time.sleep(STEP_SECONDS)
     count(member, *arguments, **named)
-    _note(member.log.worker, trained=time.time())
+    _note(member.log.worker, trained=time.time(), step=member.step)
     if Path(os.environ[VARIABLE], "enough").exists():
         member.wish = "finish"
 

@@ -68,7 +68,8 @@ class Trial:
             f"run.directory={self.folder / name}",
             *(each for each in options.settings if not each.startswith("strategy")),
         ]
-        return [*DISTTRAIN, "train", str(self.folder / "config.yaml"), "--workers=1", *settings, *more]
+        last = {each.partition("=")[0]: each for each in settings}
+        return [*DISTTRAIN, "train", str(self.folder / "config.yaml"), "--workers=1", *last.values(), *more]
 
     def summary(self, name: str) -> dict[str, Any]:
         return json.loads((self.folder / name / "summary.json").read_text())
