@@ -16,7 +16,7 @@ from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from disttrain.errors import UserError
+from disttrain.errors import AlreadyReported, UserError
 from disttrain.mailbox.joining import JoinLine, OwnHub, new_line, open_medium
 from disttrain.mailbox.places import join_host, split_host
 from disttrain.protocol import rules
@@ -48,46 +48,65 @@ def own_hub(listen: str, folder: Path) -> Iterator[JoinLine]:
         )
         shell.wait()
         assert shell.stdin is not None
+        has_crashed = False
         try:
             yield line
+        except Exception as error:
+            has_crashed = not isinstance(error, UserError | AlreadyReported)
+            raise
         finally:
-            with suppress(OSError), shell.stdin:
-                shell.stdin.write(b"the launcher has ended in order\n")
             hub.close()
-            shutil.rmtree(objects, ignore_errors=True)
+            with suppress(OSError), shell.stdin:
+                if not has_crashed:
+                    shutil.rmtree(objects, ignore_errors=True)
+                    shell.stdin.write(b"the launcher has ended in order\n")
 
 
 def _clear(objects: Path) -> None:
     """Deletes what an earlier start has left. An executor that still serves it ends then, and frees its port."""
-    with suppress(OSError), (objects / "hub.lock").open() as lock:
-        shutil.rmtree(objects, ignore_errors=True)
-        for _ in range(100):
-            with suppress(BlockingIOError):
-                return fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            time.sleep(0.1)
+    shutil.rmtree(objects / "runs", ignore_errors=True)
+    _is_free(objects / "hub.lock", 10.0)
     shutil.rmtree(objects, ignore_errors=True)
+
+
+def _is_free(lock: Path, seconds: float = 1.0) -> bool:
+    """Waits until no hub uses a folder. The kernel may close a dying process's pipe before its lock."""
+    deadline = time.monotonic() + seconds
+    with suppress(OSError), lock.open() as file:
+        while time.monotonic() < deadline:
+            with suppress(BlockingIOError):
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                return True
+            time.sleep(0.05)
+    return False
 
 
 def execute(listen: str, objects: Path, line: JoinLine) -> None:
     """Writes the notice where no worker can reach the hub, so that nothing comes between the death and it. Then serves it."""
+    is_ours = (objects / "runs" / line.secret.run).is_dir  # until a new start takes the folder
+    if not (is_ours() and _is_free(objects / "hub.lock")):
+        return
+    with suppress(UserError, Cancelled):  # no run had begun, or the port has a new owner
+        if _post_the_death(objects, line) and is_ours():
+            deadline = time.monotonic() + LONGEST_SECONDS
+            with _hub_with_board(listen, objects, line) as board:
+                while is_ours() and _others_are_there(board) and time.monotonic() < deadline:
+                    time.sleep(0.2)
+    if is_ours():
+        shutil.rmtree(objects, ignore_errors=True)
+
+
+def _post_the_death(objects: Path, line: JoinLine) -> bool:
+    """Returns whether that is news to anybody."""
     with _hub_with_board("127.0.0.1:0", objects, line) as board:
-        has_news = not board.is_over and _others_are_there(board)
-        if has_news:
-            board.post("abandoned")
-    if has_news:
-        deadline = time.monotonic() + LONGEST_SECONDS
-        with _hub_with_board(listen, objects, line) as board:
-            while _others_are_there(board) and time.monotonic() < deadline:
-                if not (objects / "runs" / line.secret.run).is_dir():
-                    return  # a new start has taken the folder
-                time.sleep(0.2)
-    shutil.rmtree(objects, ignore_errors=True)
+        if board.is_over or not _others_are_there(board):
+            return False
+        board.post("abandoned")
+    return True
 
 
 @contextmanager
 def _hub_with_board(listen: str, objects: Path, line: JoinLine) -> Iterator[Board]:
-    if not (objects / "runs" / line.secret.run).is_dir():
-        raise UserError("the run's objects are gone")
     with OwnHub(listen, objects) as hub, closing(Board.open(open_medium(replace(line, place=hub.place)))) as board:
         yield board
 
@@ -98,5 +117,4 @@ def _others_are_there(board: Board) -> bool:
 
 
 if __name__ == "__main__":
-    with suppress(UserError, Cancelled):  # no run had begun, or the folder or the port has a new owner
-        execute(sys.argv[1], Path(sys.argv[2]), JoinLine.parse(os.environ[LINE]))
+    execute(sys.argv[1], Path(sys.argv[2]), JoinLine.parse(os.environ[LINE]))
