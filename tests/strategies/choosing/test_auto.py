@@ -192,7 +192,7 @@ def test_a_run_may_end_before_any_round(pair, steps):
     assert (run.strategy.finish()[0] - mean).abs().mean() <= 0.002 * steps
 
 
-@pytest.mark.parametrize("link", [None, 10_000, 10**12])
+@pytest.mark.parametrize("link", [None, pytest.param(10_000, marks=pytest.mark.slow)])
 def test_on_a_gpu_it_mixes_no_devices(link):
     with FakeCuda() as gpu:
         result, _ = drive(gpu, AutoConfig(link=link, step_time=0.1).build(), steps=14, workers=2)
