@@ -30,7 +30,7 @@ NOTES = """
 - **Other workers:** resuming with more or fewer workers, without a partition. Elastic runs may always do so, and a Trainer then
   begins the strategy anew.
 - **Optimizers:** [any of them](how-to/choose_an_optimizer.md), except that `inner: fsdp` refuses `muon`, `soap` and `cosmos`.
-- **`auto`** becomes `ddp`, `ddp_cast` or `thin_link`, and then follows that row.
+- **`auto`** is `thin_link` with rounds that fit the link. On a fast link it averages gradients instead, but not in elastic runs.
 """
 
 
