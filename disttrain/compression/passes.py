@@ -83,7 +83,7 @@ def count(mask: Tensor) -> Tensor:
     if not is_on_cpu(mask):
         return mask.sum(-1)
     if prod(mask.shape[:-1]) == 1:
-        return torch.full(mask.shape[:-1], np.count_nonzero(mask.numpy()))
+        return torch.full(mask.shape[:-1], int(np.count_nonzero(mask.numpy())), device=mask.device)
     return torch.from_numpy(ONES_IN_BYTE.take(np.packbits(mask.numpy(), axis=-1)).sum(-1))
 
 

@@ -229,7 +229,8 @@ class OddLevels(Blockwise):
             return values
         values, integers = _in_blocks(values, width), _in_blocks(unpack(packed, m, self.entry_bits), width)
         lengths = self._lengths(m, packed.device).expand_as(mixed)
-        _replace_(mixed, (values,), lambda *some: (zeros.decoded(*some, bits=self.entry_bits),), steps, integers, lengths)
+        decoded = partial(zeros.decoded, bits=self.entry_bits)
+        _replace_(mixed, (values,), lambda *some: (decoded(*some),), steps, integers, lengths)
         return values.flatten(-2)[..., :m]
 
     def _lengths(self, m: int, device: torch.device) -> Tensor:

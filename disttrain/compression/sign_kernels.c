@@ -27,8 +27,16 @@ static void add_signs(float *out, const uint8_t *packed, int64_t length, float s
 
 /* A block with zeros has two bits for every second entry: whether it moves, and whether upwards. */
 static void add_half(float *out, const uint8_t *packed, int64_t length, float size, int64_t offset) {
+    const Words places = {1, 0, 4, 0, 16, 0, 64, 0};
+    const Scale scale = {.value = size};
+    const int64_t num_bytes = length < offset ? 0 : (length - offset) / 8;
+    for (int64_t byte = 0; byte < num_bytes; byte++) {
+        const Words moves = (Words)((places & packed[byte]) != 0);
+        const Words negative = (Words)((places << 1 & packed[byte]) == 0) & SIGN_BIT;
+        ((Floats *)(out + offset))[byte] += (Floats)((negative ^ scale.bits) & moves);
+    }
     const float levels[4] = {0, -size, 0, size};
-    for (uint64_t pair = 0; pair < length / 2 && offset + 2 * pair < length; pair++)
+    for (int64_t pair = 4 * num_bytes; pair < length / 2 && offset + 2 * pair < length; pair++)
         out[offset + 2 * pair] += levels[packed[pair / 4] >> pair % 4 * 2 & 3];
 }
 
