@@ -1,7 +1,7 @@
 """Measures what shares by speed give to workers of different speeds.
 
     python -m simulations.benchmarks.uneven_workers speed      # real processes that sleep; 2 minutes
-    python -m simulations.benchmarks.uneven_workers loss       # simulated; 8 minutes of one core
+    python -m simulations.benchmarks.uneven_workers loss       # simulated; 6 minutes of one core
     python -m simulations.benchmarks.uneven_workers weights    # simulated; 1 minute
 
 speed: the samples per second in a run's last third, over the sum of the workers' own. Nothing but the speeds is set.
@@ -51,6 +51,7 @@ launch: {threads: 1}
 """
 BATCH_SIZE, VALIDATION_SAMPLES = 12, 480
 OPTIMIZERS = {"adamw": ("optimizer.name=adamw", "optimizer.lr=5e-3"), "muon": ("optimizer.name=muon",)}
+CASES = {"speed": ("1,3", "1,2,4"), "loss": ("1,3", "1,10"), "weights": ("1,3",)}
 TUNING_SEED = 100
 POWERS = {"samples": 1.0, "square root": 0.5, "equal": 0.0}
 
@@ -62,12 +63,14 @@ def main() -> None:
     parser.add_argument("table", choices=("speed", "loss", "weights"))
     parser.add_argument("settings", nargs="*", metavar="a.b=c")
     parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--speeds", action="append", help="such as 1,2,4, in place of the table's own; may be repeated")
     options = parser.parse_intermixed_args()
     settings = tuple(options.settings)
-    if options.table == "speed":
-        print(speed_table(settings))
+    cases = [tuple(map(int, each.split(","))) for each in options.speeds or CASES[options.table]]
+    if options.table == "loss":
+        print(loss_table(cases, range(options.seeds), settings))
     else:
-        print(loss_table(range(options.seeds), settings) if options.table == "loss" else weights_table(settings))
+        print(speed_table(cases, settings) if options.table == "speed" else weights_table(cases, settings))
 
 
 def named(speeds: Sequence[object]) -> str:
@@ -77,8 +80,8 @@ def named(speeds: Sequence[object]) -> str:
 # --- speed -----------------------------------------------------------------------------------------------------------
 
 
-def speed_table(settings: Sequence[str]) -> str:
-    rows = [speed_row(speeds, strategy, settings) for speeds in ((1, 3), (1, 2, 4)) for strategy in ("ddp", "thin_link")]
+def speed_table(cases: Sequence[Speeds], settings: Sequence[str]) -> str:
+    rows = [speed_row(speeds, strategy, settings) for speeds in cases for strategy in ("ddp", "thin_link")]
     return markdown(["speeds", "strategy", "shares", "from step", "of the sum of speeds", "equal shares could reach"], rows)
 
 
@@ -129,15 +132,15 @@ def loss_of(shares: Speeds, optimizer: str, seed: int, settings: tuple[str, ...]
     return float(loss)
 
 
-def loss_table(seeds: Sequence[int], settings: tuple[str, ...]) -> str:
+def loss_table(cases: Sequence[Speeds], seeds: Sequence[int], settings: tuple[str, ...]) -> str:
     rows = []
-    for optimizer in OPTIMIZERS:
-        for speeds in ((1, 3), (1, 2, 4), (1, 10)):
+    for speeds in cases:
+        for optimizer in OPTIMIZERS:
             shares = shares_of(speeds)
             runs = (shares, shares_of((1,) * len(speeds)), (max(shares),))
             ours, equal, alone = ([loss_of(each, optimizer, seed, settings) for seed in seeds] for each in runs)
-            rows.append([optimizer, named(speeds), named(shares), f"{mean(ours):.3f}", gap(ours, equal), gap(ours, alone)])
-    return markdown(["optimizer", "speeds", "shares", "loss", "minus equal workers'", "minus the fastest one's alone"], rows)
+            rows.append([named(speeds), named(shares), optimizer, f"{mean(ours):.3f}", gap(ours, equal), gap(ours, alone)])
+    return markdown(["speeds", "shares", "optimizer", "loss", "minus equal workers'", "minus the fastest one's alone"], rows)
 
 
 def gap(ours: Sequence[float], theirs: Sequence[float]) -> str:
@@ -146,7 +149,7 @@ def gap(ours: Sequence[float], theirs: Sequence[float]) -> str:
     return f"{mean(gaps):+.3f} ({max(gaps):+.3f})"
 
 
-def weights_table(settings: tuple[str, ...]) -> str:
+def weights_table(cases: Sequence[Speeds], settings: tuple[str, ...]) -> str:
     rows = [
         [
             optimizer,
@@ -154,7 +157,7 @@ def weights_table(settings: tuple[str, ...]) -> str:
             *(f"{loss_of(shares_of(speeds), optimizer, TUNING_SEED, settings, p):.3f}" for p in POWERS.values()),
         ]
         for optimizer in OPTIMIZERS
-        for speeds in ((1, 3), (1, 10))
+        for speeds in cases
     ]
     return markdown(["optimizer", "speeds", *POWERS], rows)
 
