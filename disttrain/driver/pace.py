@@ -30,6 +30,8 @@ from disttrain.strategies.base import Strategy
 from disttrain.worlds.world import InFlight
 
 SHORTEST_WINDOW = 8
+EARLY_WINDOWS = (4, 12)
+"""Further steps after which a window ends, so that a large difference is known soon after the start."""
 ASK = "put forward and backward under `if exchange.trains():`, or `if run.trains():`, and leave optimizer.step() outside"
 
 
@@ -149,7 +151,8 @@ class Pace:
 
     def exchanges_after(self, steps: int) -> bool:
         """Returns whether workers exchange their measurements when they have made so many steps."""
-        return self._measures and not self._strategy.world.elastic and (self._earlier_steps + steps) % self._window == 0
+        step = self._earlier_steps + steps
+        return self._measures and not self._strategy.world.elastic and self._windows_in(step) != self._windows_in(step - 1)
 
     def settle(self) -> None:
         """Waits for measurements in flight, so that none is when the process ends."""
@@ -180,6 +183,9 @@ class Pace:
         gap = gap_of(self._strategy)
         return -(-max(SHORTEST_WINDOW, delay_of(self._strategy)) // gap) * gap
 
+    def _windows_in(self, steps: int) -> int:
+        return steps // self._window + sum(steps >= end for end in EARLY_WINDOWS)
+
     def _idle_seconds(self) -> float:
         traffic = self._strategy.world.traffic
         traffic.count_stalls()
@@ -191,7 +197,7 @@ class Pace:
 
     def take_effort(self) -> Effort | None:
         """Returns this worker's measurement, once in every window."""
-        window = self.step // self._window
+        window = self._windows_in(self.step)
         if not self._measures or window == self._last_window:
             return None
         self._last_window = window
@@ -231,7 +237,7 @@ class Pace:
     # --- rounds by the clock -----------------------------------------------------------------------------------------
 
     def _by_the_clock(self, step: int, speeds: dict[int, Speed] | None) -> None:
-        self.count_by(step, speeds and {worker: speed.cost * speed.work for worker, speed in speeds.items()})
+        self.count_by(step, {worker: speed.cost * speed.work for worker, speed in (speeds or {}).items()})
 
     def count_by(self, step: int, step_times: Mapping[int, int] | None, keeps_total: bool = False) -> None:
         """Lets slower workers pass steps after ``step``, by the nanoseconds of each one's step. None: all make every step.
@@ -347,5 +353,5 @@ class Pace:
                 self._evidence.restore(saved["evidence"])
             if self.plan.is_automatic:
                 self.plan.record = dict(saved["record"] or ())
-        self._last_window = self.step // self._window
+        self._last_window = self._windows_in(self.step)
         self._prepare()

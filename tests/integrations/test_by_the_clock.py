@@ -300,6 +300,7 @@ def test_trainers_find_their_counts_unless_their_step_has_a_collective(pair):
     (fast, _), (slow, gathering) = outcome(pair, trainers_measure)
     assert fast["digest"] == slow["digest"]
     assert len(fast["seen"]) == 2 * 56 > 1.3 * len(slow["seen"])
+    assert min(fast["summary"]["pace"]) <= 2 * 8 + 2 + 1
     assert len(gathering["seen"]) == 2 * 56
     assert "the training step itself exchanges" in gathering["said"]
 
