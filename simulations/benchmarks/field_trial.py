@@ -33,7 +33,7 @@ from disttrain.process.shutdown import StopRequest
 from disttrain.protocol.board import Board
 from disttrain.quantities import parse_duration
 from disttrain.recording.display import readable_bytes
-from simulations.benchmarks.finetune import CONFIG, WEIGHTS, write_rows
+from simulations.benchmarks.finetune import CONFIG, write_rows
 from simulations.shared.tables import markdown
 from simulations.shared.wide_area import DISTTRAIN, Line, Program, WideArea, wait_for
 
@@ -44,6 +44,7 @@ ALL_ROWS = ROWS_PER_SITE * len(SPEEDS)
 FASTEST_ROWS = ALL_ROWS * max(SPEEDS.values()) // sum(SPEEDS.values())
 VALIDATION_ROWS = 168
 """All three batch sizes divide it, so that all runs are validated on the same rows."""
+WEIGHTS = {"all": ["optimizer.lr=1e-4"], "lora": ["model.lora.rank=16", "optimizer.lr=1e-3"]}
 CUT_SITE, CUT_AFTER = 1, 0.4
 GOAL = 0.8
 
