@@ -162,7 +162,12 @@ def main() -> None:
 
     def work(stop: StopRequest) -> int:
         seconds = trial.train_together()
-        print(f"the sites have trained for {seconds:.0f} s", flush=True)
+        least = options.steps * trial.step_seconds
+        print(
+            f"the sites have trained for {seconds:.0f} s; perfect shares without any waiting would take {least:.0f} s", flush=True
+        )
+        if seconds > 1.5 * least + options.outage:
+            print("this machine has probably not kept up: run nothing beside the trial, or raise --row-time", flush=True)
         trial.train_without_a_network(round(seconds / trial.step_seconds))
         return 0 if trial.report(seconds) else 1
 
