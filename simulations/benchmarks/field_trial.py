@@ -1,6 +1,6 @@
 """The field trial: three uneven sites fine-tune a pretrained model through a hub, beside the fastest site alone and DDP.
 
-    sudo python -m simulations.benchmarks.field_trial [--model NAME] [--weights all|lora] [--steps 200] [--row-time 100ms]
+    sudo python -m simulations.benchmarks.field_trial [--model NAME] [--weights all|lora] [--steps 150] [--row-time 140ms]
         [--outage 20s] [--seed 0] [optimizer.lr=1e-4 strategy.name=thin_link ...]
 
 The sites have speeds 4 : 2 : 1, and the slower two are behind NAT. Each has 20 Mbit/s upwards, 100 downwards, and round trips of
@@ -65,6 +65,7 @@ class Trial:
             f"training.seed={options.seed}",
             f"training.batch_size={rows}",
             f"training.validation_batches={VALIDATION_ROWS // rows}",
+            "data.sequence_length=48",  # so that two cores can play three sites
             "launch.threads=1",
             f"run.directory={self.folder / name}",
             *(each for each in options.settings if not each.startswith("strategy")),
@@ -146,8 +147,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--model", default="EleutherAI/pythia-14m")
     parser.add_argument("--weights", choices=WEIGHTS, default="all")
-    parser.add_argument("--steps", type=int, default=200)
-    parser.add_argument("--row-time", type=parse_duration, default="100ms", help="must be longer than a row really takes")
+    parser.add_argument("--steps", type=int, default=150)
+    parser.add_argument("--row-time", type=parse_duration, default="140ms", help="must be longer than a row really takes")
     parser.add_argument("--outage", type=parse_duration, default="20s")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("settings", nargs="*", metavar="a.b=c")
