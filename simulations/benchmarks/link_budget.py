@@ -47,7 +47,7 @@ OPTIMIZERS = {
 }
 SIGN_BITS = 1 + 32 / 1024
 """A sign, and its share of a block's scale."""
-PERIODS = (8, 32, 64)
+PERIODS = {32: ("muon", "adamw", "cosmos"), 8: ("muon", "adamw"), 64: ("muon", "adamw")}
 BUDGET = SIGN_BITS / 32
 POWER_SGD_BITS = 0.093
 """Bits for each parameter of SmolLM2-135M that factors of rank 1 have, with its vectors uncompressed."""
@@ -146,7 +146,8 @@ def share_of_gain(alone: float, ddp: float, ours: float) -> float:
 
 
 def shares(study: Study) -> list[dict[str, Any]]:
-    return print_shares([study.share(*study.baselines(optimizer), period) for period in PERIODS for optimizer in OPTIMIZERS])
+    cases = [(optimizer, period) for period, optimizers in PERIODS.items() for optimizer in optimizers]
+    return print_shares([study.share(*study.baselines(optimizer), period) for optimizer, period in cases])
 
 
 def workers(study: Study) -> list[dict[str, Any]]:

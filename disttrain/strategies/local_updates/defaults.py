@@ -1,8 +1,10 @@
 """The settings of ``thin_link`` for users who give none. `docs/explanations/local_updates.md` has the measurements.
 
 AdamW and Muon make steps of a fixed length, most of which is noise. The mean of n workers' steps is shorter than each of them,
-so the outer learning rate is a power of n. There is no outer momentum: it gained nothing, and would cost memory.
+so the outer learning rate is a power of n.
 """
+
+from enum import Enum, auto
 
 from torch.optim import Optimizer
 
@@ -18,23 +20,35 @@ GROWTH, MOST_OUTER_LR = 0.35, 2.0
 """With a pull, n workers have the outer learning rate n^0.35, up to the limit beyond which it can diverge."""
 FEW_ROUNDS = 24
 """A run with fewer rounds has no time to correct long outer steps."""
-GROWTH_IN_FEW_ROUNDS, GROWTH_WITH_PULL, GROWTH_IF_ISOTROPIC = 0.3, 0.6, 0.85
-MOST_OUTER_LR_IN_FRAGMENTS = 1.9
+GROWTH_IN_FRAGMENTS, GROWTH_IF_ISOTROPIC, MOST_OUTER_LR_IN_FRAGMENTS = 0.27, 0.6, 1.8
 
 
-def normalises(optimizer: Optimizer) -> bool:
-    """Whether steps have a bounded length, as Adam's do. Those of SGD average to DDP's, and longer outer steps could diverge."""
-    return isinstance(optimizer, MatrixOptimizer) or any("betas" in group or "eps" in group for group in optimizer.param_groups)
+class Steps(Enum):
+    """The kinds of an optimizer's steps."""
+
+    PROPORTIONAL = auto()
+    """To the gradient, as SGD's. Their mean is DDP's step already, and a longer one could diverge."""
+    NORMALISED = auto()
+    """Entry by entry, as Adam's."""
+    ISOTROPIC = auto()
+    """Matrix by matrix, as those of Muon, SOAP and COSMOS."""
+
+    @classmethod
+    def of(cls, optimizer: Optimizer) -> "Steps":
+        if isinstance(optimizer, MatrixOptimizer):
+            return cls.ISOTROPIC
+        is_adaptive = any("betas" in group or "eps" in group for group in optimizer.param_groups)
+        return cls.NORMALISED if is_adaptive else cls.PROPORTIONAL
 
 
 def for_whole_models(senders: float, pulls: bool) -> OuterStep:
     return OuterStep(lr=min(senders**GROWTH, MOST_OUTER_LR)) if pulls else OuterStep(nesterov=True)
 
 
-def for_fragments(senders: float, pulls: bool, period: int, total_steps: int | None) -> OuterStep:
-    """Without Muon's pull, the step is isotropic. That shortens it, so its rate is higher."""
-    if total_steps is not None and total_steps < FEW_ROUNDS * period:
-        growth, isotropic = GROWTH_IN_FEW_ROUNDS, False
-    else:
-        growth, isotropic = (GROWTH_WITH_PULL, False) if pulls else (GROWTH_IF_ISOTROPIC, senders > 1)
-    return OuterStep(lr=min(senders**growth, MOST_OUTER_LR_IN_FRAGMENTS), isotropic=isotropic)
+def for_fragments(senders: float, steps: Steps, period: int, total_steps: int | None) -> OuterStep:
+    """Adam's deltas are made isotropic. That shortens them, so their rate is higher. A single sender gets a plain step."""
+    is_long = senders > 1 and (total_steps is None or total_steps >= FEW_ROUNDS * period)
+    isotropic = is_long and steps is Steps.NORMALISED
+    lr = min(senders ** (GROWTH_IF_ISOTROPIC if isotropic else GROWTH_IN_FRAGMENTS), MOST_OUTER_LR_IN_FRAGMENTS)
+    momentum = 1 - 1 / min(senders, 2) if is_long else 0.0
+    return OuterStep(lr, momentum, nesterov=True, isotropic=isotropic)

@@ -66,10 +66,13 @@ class ThinLink(LocalUpdates):
         self.home = CPU if offload and x.device != CPU else None
         self._senders = torch.full((1, self.num_fragments), world.size // self.group_size, dtype=torch.float64)
         self._muons: list[tuple[Muon, dict[Tensor, tuple[int, Unit]]]] = []  # with each parameter's row and place in x
-        self._pull, self._normalises = 0.0, False
+        self._pull = 0.0
+        self._steps_are = defaults.Steps.PROPORTIONAL
         self._ending: set[int] = set()  # the fragments whose exchanges are no rounds any more, and get a plain mean
         self._fit_outer(0)
         super().begin(x, layout, world, seed)
+        if self.config.leaves_outer_step_open:  # the optimizer, and later rounds, may need it
+            self.momentum = torch.zeros_like(self.anchor)
         # D, while it is on its way. Few bits need no more than bfloat16: what it rounds off stays in x, for the next delta.
         coarse = x.dtype == torch.float32 and isinstance(self.config.compressor, ScaledSign | LowBit)
         self.sent = self.anchor.new_zeros(x.shape, dtype=torch.bfloat16 if coarse and self.delay else self.dtype)
@@ -82,7 +85,7 @@ class ThinLink(LocalUpdates):
         return equal_fragments(layout, self.num_fragments, self.period)
 
     def follow(self, optimizer: Optimizer) -> None:
-        self._normalises = defaults.normalises(optimizer)
+        self._steps_are = defaults.Steps.of(optimizer)
         if not isinstance(optimizer, Muon):
             if self.config.momentum_pull:
                 kind = f"{type(optimizer).__module__}.{type(optimizer).__name__}"
@@ -99,13 +102,13 @@ class ThinLink(LocalUpdates):
         if number in self._ending:
             self.outer = OuterStep()
         elif self._chooses_long_steps:
-            self.outer = defaults.for_fragments(senders, bool(self._pull), self.period, self.total_steps)
+            self.outer = defaults.for_fragments(senders, self._steps_are, self.period, self.total_steps)
         else:
             self.outer = config.outer if config.sets_outer_step else defaults.for_whole_models(senders, bool(self._pull))
 
     @property
     def _chooses_long_steps(self) -> bool:
-        return self.num_fragments > 1 and self._normalises and not self.config.sets_outer_step
+        return self.config.leaves_outer_step_open and self._steps_are is not defaults.Steps.PROPORTIONAL
 
     def retime(self, period: int, delay: int, anew: bool = False) -> None:
         """Changes the length of rounds and their delay. All workers must call it between the same two steps.
@@ -150,6 +153,7 @@ class ThinLink(LocalUpdates):
         self._fit_outer(fragment.number)
         if self._chooses_long_steps and self._overshoot.is_shown_by(fragment.number, mean):
             self.outer = OuterStep()
+            fragment.of(self.momentum).zero_()
         if fragment.number not in self._ending:
             self._pull_momenta(fragment, mean)
         for unit in fragment.layout.units:
@@ -240,6 +244,8 @@ class ThinLink(LocalUpdates):
 
     @property
     def warning(self) -> str:
+        if self._chooses_long_steps:  # which give way to plain ones if they overshoot
+            return ""
         most = 2 * (1 + self.outer.momentum) / (1 + 2 * self.outer.momentum)  # Nesterov's limit, if workers reach their minimum
         return f"outer_lr above {most:.2f} oscillates if the model converges within a round" if self.outer.lr > most else ""
 
@@ -281,8 +287,8 @@ class ThinLinkConfig(LocalUpdatesConfig):
     outer_lr to 1."""
     outer_lr: Annotated[float, Field(gt=0)] | None = None
     """The outer learning rate, a factor for the mean delta. null: with a momentum pull, from 1.27 for two workers to 2 for eight,
-    and otherwise 1. With fragments, the run chooses it and isotropic for the optimizer and the number of rounds. With
-    outer_momentum or isotropic, it is 1."""
+    and otherwise 1. With fragments, the run chooses it, outer_momentum and isotropic for the optimizer and the number of
+    rounds. If you set one of these two, it is 1."""
     outer_momentum: float = Field(0.0, ge=0, lt=1)
     """Nesterov momentum for the mean deltas. It needs 4 bytes per parameter."""
     isotropic: bool = False
@@ -305,6 +311,11 @@ class ThinLinkConfig(LocalUpdatesConfig):
     @property
     def sets_outer_step(self) -> bool:
         return bool(self.outer_lr or self.outer_momentum or self.isotropic)
+
+    @property
+    def leaves_outer_step_open(self) -> bool:
+        """Whether the run chooses all of the outer step, as it does for fragments."""
+        return self.fragments > 1 and not self.sets_outer_step
 
     @property
     def has_usual_feedback(self) -> bool:

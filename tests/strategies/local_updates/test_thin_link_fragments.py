@@ -63,10 +63,10 @@ def test_an_exchange_gets_the_time_until_the_next_one(given, delay):
 @pytest.mark.parametrize(
     ("optimizer", "workers", "steps", "said"),
     [
-        (MuonConfig(), 2, 2000, "momentum_pull 0.8, outer_lr 1.52"),
-        (MuonConfig(), 8, None, "momentum_pull 0.8, outer_lr 1.9"),
-        (AdamWConfig(), 2, 2000, "outer_lr 1.8, isotropic"),
-        (AdamWConfig(), 2, 128, "outer_lr 1.23"),
+        (MuonConfig(), 2, 2000, "momentum_pull 0.8, outer_lr 1.21, outer_momentum 0.5"),
+        (MuonConfig(), 8, None, "momentum_pull 0.8, outer_lr 1.75, outer_momentum 0.5"),
+        (AdamWConfig(), 2, 2000, "outer_lr 1.52, outer_momentum 0.5, isotropic"),
+        (AdamWConfig(), 2, 128, "outer_lr 1.21"),
         (SGDConfig(), 2, 2000, "outer_lr 1"),
         (AdamWConfig(), 1, 2000, "outer_lr 1"),
     ],
