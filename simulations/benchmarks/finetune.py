@@ -24,6 +24,7 @@ from typing import Any
 
 from disttrain.data.text import PythonSourceConfig
 from disttrain.recording.display import readable_bytes
+from simulations.shared.learning_rates import best_rate
 from simulations.shared.tables import markdown
 
 ROWS_PER_WORKER = 2
@@ -73,7 +74,7 @@ def compare(options: argparse.Namespace, weights: str) -> Iterator[list[str]]:
     rate, results = float(WEIGHTS[weights][-1].partition("=")[2]), {}
     for method in METHODS:
         run = partial(train, options, weights, method)
-        rate = best_rate(partial(run, TUNING_SEED), rate)
+        rate = best_rate(partial(tuning_loss, run), rate)
         summaries = [run(seed, rate) for seed in range(options.seed, options.seed + options.seeds)]
         results[method] = rate, statistics.mean(each["validation_loss"] for each in summaries), summaries[0]["wire_bytes"]
     alone, ddp, _ = (loss for _, loss, _ in results.values())
@@ -82,11 +83,8 @@ def compare(options: argparse.Namespace, weights: str) -> Iterator[list[str]]:
         yield [weights, method, f"{rate:g}", f"{loss:.3f}", readable_bytes(sent) if sent else "", f"{share:.2f}"]
 
 
-def best_rate(run: Callable[[float], dict[str, Any]], rate: float) -> float:
-    """Doubles or halves the rate until neither lowers the loss."""
-    while (best := min((rate, rate / 2, 2 * rate), key=lambda each: run(each)["validation_loss"])) != rate:
-        rate = best
-    return rate
+def tuning_loss(run: Callable[[int, float], dict[str, Any]], rate: float) -> float:
+    return float(run(TUNING_SEED, rate)["validation_loss"])
 
 
 def write_rows(path: Path) -> None:

@@ -30,6 +30,7 @@ from multiprocessing import get_context
 from typing import Any
 
 from disttrain.process.shutdown import stop_with_parent
+from simulations.shared.learning_rates import best_rate
 from simulations.shared.places import CONFIGS, RESULTS, ROOT
 from simulations.shared.tables import markdown
 from simulations.shared.trainings import Task, simulate
@@ -39,7 +40,7 @@ MODEL = ("model.width=48", "model.layers=2", "model.heads=2", "data.sequence_len
 PARAMETERS = 65_544
 STEPS, SAMPLES, VALIDATION_SAMPLES = 2_000, 8, 2_048
 TUNING_SEED = 10
-RATES = (4e-3, 8e-3, 16e-3)
+FIRST_RATE = 4e-3
 OPTIMIZERS = {
     "adamw": (),
     "muon": ("optimizer.adamw_lr=4e-3",),
@@ -110,10 +111,10 @@ class Study:
 
     def baselines(self, optimizer: str) -> tuple[Training, Training]:
         """One worker alone and DDP, each at its best rate. DDP computes what one worker would with the samples of both."""
-        alone, ddp = (
-            self.best([Training(optimizer, samples=samples, lr=lr) for lr in RATES]) for samples in (SAMPLES, 2 * SAMPLES)
-        )
-        return alone, ddp
+        return self.tuned(Training(optimizer)), self.tuned(Training(optimizer, samples=2 * SAMPLES))
+
+    def tuned(self, training: Training) -> Training:
+        return replace(training, lr=best_rate(lambda lr: train(replace(training, lr=lr))["loss"], FIRST_RATE))
 
     def results(self, training: Training) -> list[dict[str, float]]:
         return list(self._pool.map(train, [replace(training, seed=seed) for seed in self._seeds]))

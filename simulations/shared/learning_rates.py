@@ -19,3 +19,10 @@ def beyond_edge(losses: dict[float, float], upwards: bool = True) -> float | Non
     if best == min(losses):
         return best / 2
     return 2 * best if upwards and best == max(losses) else None
+
+
+def best_rate(loss_at: Callable[[float], float], rate: float) -> float:
+    """Doubles or halves the rate until neither lowers the loss. ``loss_at`` is asked for some rates twice."""
+    while (best := min((rate, rate / 2, 2 * rate), key=loss_at)) != rate:
+        rate = best
+    return rate
