@@ -9,6 +9,8 @@ median of the rounds' own ratios. The first round is told apart, because it also
 
 Steps change the weights by noise, so a few changes cancel by chance, as in training. In the second case, half of the embedding's
 rows never change, as those of unseen tokens. The checksum of the anchor shows whether a change of the code has kept the bits.
+
+There is no optimizer, and so neither the momentum pull nor the isotropic step, which cost matrix products.
 """
 
 import argparse
