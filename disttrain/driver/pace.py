@@ -67,7 +67,7 @@ class Pace:
         self._stopwatch = Stopwatch(self._idle_seconds)
         self._evidence = Evidence()
         self._unable: list[int] = []  # the workers whose loops cannot pass steps
-        self._waited_for_slower = 0
+        self._waited_for_slower = self._ahead = 0  # microseconds
         self._unheard: InFlight | Tensor | None = None
         self._due = 0  # the step after which it is heard
         self._last_window = 0
@@ -227,12 +227,22 @@ class Pace:
         """Takes one window's measurements of the workers that are there. All workers must, after the same step."""
         for worker, effort in efforts.items():
             self.totals[worker] = effort.plus(self.totals.get(worker, Effort()))
-        if (own := efforts.get(self._strategy.world.rank)) and own.busy:
-            self._waited_for_slower += max(each.busy for each in efforts.values()) - own.busy
+        self._count_waiting(efforts)
         self._unable = [worker for worker, effort in efforts.items() if effort.steps and not effort.may_pass]
         if self._evidence.hear(efforts):
             self.decide(self.step, self._evidence.speeds)
             self._prepare()
+
+    def _count_waiting(self, efforts: Mapping[int, Effort]) -> None:
+        """Estimates how long this worker has waited for slower ones. It may get ahead by the delay before it has to."""
+        rank = self._strategy.world.rank
+        own = efforts.get(rank, Effort()).busy
+        slowest = max((each.busy for worker, each in efforts.items() if worker != rank), default=0)
+        if own and slowest:
+            slack = own * delay_of(self._strategy) // self._window
+            ahead = self._ahead + slowest - own
+            self._waited_for_slower += max(0, ahead - slack)
+            self._ahead = max(-slack, min(ahead, slack))
 
     # --- rounds by the clock -----------------------------------------------------------------------------------------
 

@@ -17,6 +17,8 @@ Setting = Literal["auto", "equal"] | Sequence[int] | Mapping[int, Sequence[int]]
 FULL = 1000
 """The count of the fastest worker, where counts come from measured speeds."""
 NEARLY_FULL = 950
+MARGIN_PERCENT = 96
+"""A slower worker gets this share of what it could do. One step too many holds everybody up, and one too few only loses it."""
 SHORTEST_REACH = 3
 """Workers that meet sooner than after so many steps gain nothing by passing some."""
 PROBING_LOSS = 20
@@ -105,6 +107,8 @@ def counts_for(step_times: Mapping[int, int], reach: int, barrier: int = 0) -> d
             others = (total - counts[worker]) * barrier
             more_pays = (others + FULL * (fewer + 1)) * barrier * least > (others + FULL * fewer) * (fewer + 1) * own
             counts[worker] = FULL * max(1, fewer + more_pays) // barrier or 1
+        elif counts[worker] < NEARLY_FULL:
+            counts[worker] = counts[worker] * MARGIN_PERCENT // 100 or 1
     return {worker: FULL if count >= NEARLY_FULL else count for worker, count in counts.items()}
 
 

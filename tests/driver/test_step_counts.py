@@ -1,9 +1,15 @@
 """Which steps a slower worker makes, and what that does to the time of a run."""
 
 import pytest
+import torch
 from hypothesis import given, settings, strategies as st
 
+from disttrain.driver.pace import Pace
+from disttrain.driver.speeds import Effort
 from disttrain.driver.step_counts import FULL, Plan, counts_for, trains_at
+from disttrain.parameters import lay_out
+from disttrain.strategies import strategies
+from disttrain.worlds import StackedWorld
 
 
 @settings(max_examples=50, deadline=None)
@@ -54,3 +60,51 @@ def test_a_record_is_read_from_json():
 def test_other_settings_are_refused(setting):
     with pytest.raises(ValueError, match='pace must be "auto", "equal"'):
         Plan(setting)
+
+
+def paced(**settings):
+    """The first of two workers, which is told what both have measured."""
+    strategy = strategies["thin_link"](**settings).build()
+    layout = lay_out([("weight", torch.zeros(64))])
+    strategy.begin(torch.zeros(2, layout.d), layout, StackedWorld(2))
+    pace, words = Pace(strategy, lambda: 0), []
+    pace.begin()
+    pace.say = words.append
+    return pace, strategy, words
+
+
+def hear(pace, *step_seconds, steps=(8, 8), may_pass=1):
+    pace.hear({worker: Effort(round(1e6 * steps[worker] * each), 0, steps[worker], steps[worker], may_pass)
+               for worker, each in enumerate(step_seconds)})  # fmt: skip
+
+
+def test_a_slower_worker_counts_by_its_steps_and_is_told_why():
+    pace, strategy, words = paced()
+    hear(pace, 0.4, 0.1)
+    assert (strategy.work, words) == (None, [])
+    hear(pace, 0.4, 0.1)
+    assert pace.plan.record == {1: [240, FULL]}
+    assert strategy.work.tolist() == [0.24]
+    assert "this worker (0) takes 0.4 s for a step, 4.0 times as long" in words[0]
+    for _ in range(2):
+        hear(pace, 0.4, 0.4, steps=(2, 8))
+    assert (strategy.work, pace.plan.is_uneven(1)) == (None, False)
+    assert "keeps up again" in words[-1]
+
+
+def test_nobody_passes_steps_if_one_loop_cannot():
+    pace, strategy, words = paced()
+    for _ in range(4):
+        hear(pace, 0.4, 0.1, may_pass=0)
+    assert (pace.plan.record, strategy.work, len(words)) == ({}, None, 1)
+    assert "the loop does not ask" in words[0]
+
+
+def test_a_lead_within_the_delay_is_no_waiting_for_a_slower_worker():
+    pace, strategy, _ = paced(period=8, delay=2)
+    strategy.world.traffic.exposed_seconds = 100.0
+    for own_steps in (3, 2) * 5:
+        hear(pace, 0.1, 0.32, steps=(8, own_steps))
+    assert pace.facts()["waiting_for_slower_seconds"] == 0
+    hear(pace, 0.1, 0.2)
+    assert pace.facts()["waiting_for_slower_seconds"] == pytest.approx(0.8 - 0.2)
