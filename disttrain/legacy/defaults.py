@@ -43,13 +43,8 @@ def keep_old_defaults(settings: Settings, config: RunConfig) -> bool:
     for section, names, key, old in OLD_DEFAULTS:
         value = stored[section].get(key, ...)
         had_it = (value.get("name") if isinstance(value, dict) else value) == old
-        name = getattr(getattr(config, section), "name", None)
-        if (
-            had_it
-            and stored[section].get("name") == name
-            and name in (names.split() or [None])
-            and _is_unset(settings, section, key)
-        ):
+        name = getattr(getattr(config, section), "name", "")
+        if had_it and stored[section].get("name", "") == name and name in names.split(" ") and _is_unset(settings, section, key):
             kept[section, key] = value
     if config.model.name == "gpt" and (heads := _false_heads(manifest, stored) - config.optimizer.roles.keys()):
         kept["optimizer", "roles"] = dict.fromkeys(heads, "head") | config.optimizer.roles

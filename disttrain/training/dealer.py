@@ -123,7 +123,7 @@ class Dealer:
         self.shares.change(first, {} if speeds is None else self._best(before, speeds))
         now = self.shares.at(first)
         self._tell(step, before, now, speeds)
-        self._pace.count_by(step, speeds and self._times_to_pass_by(now, speeds), keeps_total=self._fills_gaps)
+        self._pace.count_by(step, self._times_to_pass_by(now, speeds) if speeds else None, keeps_total=self._fills_gaps)
 
     def _obstacle(self, steps_ahead: int) -> str:
         if self._config.training.shares != "auto":

@@ -38,7 +38,8 @@ def given_shares(config: RunConfig, module: nn.Module, world: World, unit: int =
     shares = Shares.from_setting(setting, slot, unit, unit * least_in_a_pass(config, module, world.size))
     with users_mistakes("training.shares: "):
         if not isinstance(setting, str) and not world.elastic:
-            for row in [samples for _, samples in shares.changes if samples] or [setting] * (not shares.changes):
+            rows: list[Sequence[object]] = [samples for _, samples in shares.changes if samples] if shares.changes else [setting]
+            for row in rows:
                 if (named := sum(map(bool, row))) != world.size or len(row) != world.size:
                     raise ValueError(f"names {named} workers, and the run has {world.size}: give one number for each")
         if shares.changes and (reason := obstacle or why_equal(config, module)):

@@ -55,9 +55,10 @@ class ScriptBatches:
             if made_for != (deal, most):
                 made_for = (deal, most)
                 # The loader needs its own generator, or it would draw from the global one, which a resumed run has restored.
-                own = {"generator": generator(self._training.seed, Stream.WORKER, self._dealt, session.world.rank)}
+                own = generator(self._training.seed, Stream.WORKER, self._dealt, session.world.rank)
+                options: dict[str, Any] = {"generator": own, **loader_options}
                 sampler = self._indices(order_of, self._dealt, deal, most)
-                loader = iter(DataLoader(data, batch_sampler=sampler, **own | loader_options))
+                loader = iter(DataLoader(data, batch_sampler=sampler, **options))
             yield from self._step(loader, deal, most)
             if self._most != most:  # the step has run out of memory
                 self._dealt = session.step

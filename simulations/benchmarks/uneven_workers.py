@@ -6,7 +6,7 @@
 
 speed: the samples per second in a run's last third, over the sum of the workers' own. Nothing but the speeds is set.
 loss: a tiny language model under thin_link, against equal workers with the same tokens, and against the fastest worker alone.
-That one makes the same steps with its own share, and so takes the same time.
+That one makes the same steps with its own share, and so takes the same time. ddp is one worker with the whole batch.
 weights: deltas that count by samples, by their square root, or equally, on a seed that the other tables do not use.
 Settings on the command line go to all runs.
 """
@@ -137,10 +137,12 @@ def loss_table(cases: Sequence[Speeds], seeds: Sequence[int], settings: tuple[st
     for speeds in cases:
         for optimizer in OPTIMIZERS:
             shares = shares_of(speeds)
-            runs = (shares, shares_of((1,) * len(speeds)), (max(shares),))
-            ours, equal, alone = ([loss_of(each, optimizer, seed, settings) for seed in seeds] for each in runs)
-            rows.append([named(speeds), named(shares), optimizer, f"{mean(ours):.3f}", gap(ours, equal), gap(ours, alone)])
-    return markdown(["speeds", "shares", "optimizer", "loss", "minus equal workers'", "minus the fastest one's alone"], rows)
+            runs = (shares, shares_of((1,) * len(speeds)), (max(shares),), (BATCH_SIZE,))
+            ours, equal, alone, ddp = ([loss_of(each, optimizer, seed, settings) for seed in seeds] for each in runs)
+            rows.append([named(speeds), named(shares), optimizer, gap(ours, equal), gap(ours, alone), gap(ddp, alone)])
+    return markdown(
+        ["speeds", "shares", "optimizer", "`thin_link` − equal workers", "`thin_link` − alone", "`ddp` − alone"], rows
+    )
 
 
 def gap(ours: Sequence[float], theirs: Sequence[float]) -> str:

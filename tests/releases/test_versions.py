@@ -117,6 +117,13 @@ def test_a_run_on_a_table_as_plain_text_goes_on_so(monkeypatch, tmp_path):
     assert 'data.field stays "", as in the checkpoint; a new run has another default' in loaded.notices
 
 
+def test_a_run_of_an_earlier_release_goes_on_with_equal_shares(monkeypatch, tmp_path):
+    data = {"name": "python_source"}
+    loaded, stored = resumed_with(monkeypatch, tmp_path, data, data)
+    assert loaded.config.training.shares == stored["training"]["shares"] == "equal"
+    assert "training.shares stays equal, as in the checkpoint; a new run has another default" in loaded.notices
+
+
 def test_a_run_on_answers_is_told_that_its_tokens_are_corrected(monkeypatch, tmp_path):
     data = {"name": "answers", "paths": ["a.jsonl"], "tokenizer": "folder", "answer": "completion"}
     loaded, stored = resumed_with(monkeypatch, tmp_path, data, data)

@@ -7,6 +7,7 @@ import pytest
 import torch
 from torch import nn
 
+from disttrain.cli import main
 from disttrain.config import ConfigError, dump, load_config
 from disttrain.driver.attachment import StepCounts, attach
 from disttrain.driver.pace import Pace
@@ -22,6 +23,7 @@ from disttrain.strategies import LocalConfig
 from disttrain.training.dealer import Dealer
 from disttrain.training.passes import Backward, PassSize, passes_of
 from disttrain.worlds import StackedWorld
+from tests.training.test_uneven_runs import DIGITS, assert_same_run
 
 ROUNDS = ("strategy.name=diloco", "strategy.period=8")
 
@@ -158,6 +160,15 @@ def test_a_config_that_an_earlier_release_has_stored_keeps_equal_shares(tmp_path
     (tmp_path / "old.yaml").write_text("# written by disttrain 0.2.0, format 3\ntraining: {steps: 5}\n")
     training = load_config(tmp_path / "old.yaml").config.training
     assert (training.shares, training.pace) == ("equal", "equal")
+
+
+def test_simulate_takes_speeds_and_its_ddp_is_the_whole_batch_on_one_worker(tmp_path):
+    (config := tmp_path / "digits.yaml").write_text(DIGITS)
+    for name, options in {"one": ["--workers", "1"], "three": ["--workers", "3", "--speeds", "1,2,3"]}.items():
+        with pytest.raises(SystemExit, match="0"):
+            main(["simulate", str(config), *options, f"run.directory={tmp_path / name}"])
+    assert_same_run(tmp_path / "one", tmp_path / "three")
+    assert json.loads((tmp_path / "three/summary.json").read_text())["shares"] == {"0": 2, "1": 4, "2": 6}
 
 
 # --- passes and memory -----------------------------------------------------------------------------------------------

@@ -196,7 +196,7 @@ def _contents(runs: Sequence[RunRecord]) -> dict[str, Any]:
         "headlines": headlines,
         "rows": list(zip(chips, rows, strict=True)),
         "sections": [(title, each) for title, each in _sections(runs) if each],
-        "workers": [(run.name, rows) for run in runs if (rows := worker_rows(run.summary))],
+        "workers": [(run.name, own) for run in runs if (own := worker_rows(run.summary))],
         "left_out": _metrics(runs)[MOST_METRICS:],
         "differences": differences(runs) if len(runs) > 1 else [],
         "configs": [(run.name, run.config) for run in runs],
