@@ -38,7 +38,7 @@ model: {{name: mlp}}
 data: {{name: digits}}
 objective: {{name: classification}}
 optimizer: {{name: sgd, lr: 0.01, momentum: 0}}
-strategy: {{name: thin_link, compressor: identity, fragments: {FRAGMENTS}, outer_lr: 1}}
+strategy: {{name: thin_link, compressor: {{name: identity}}, fragments: {FRAGMENTS}, outer_lr: 1}}
 training: {{batch_size: 2, validate_every: 0, clip_norm: null}}
 checkpoint: {{every: 0}}
 recording: {{log_every: 2, report: false}}
