@@ -101,6 +101,7 @@ NAMES = [
     ("strategies.base", "strategies.every_step", "DDP WIDENED_ENTRIES DDPCast Compressed"),
     ("strategies.base", "strategies.every_step", "GradientConfig DDPConfig DDPCastConfig CompressedConfig"),
     ("strategies.rounds", "strategies.groups", "Average Groups check_division"),
+    ("compression.base", "compression.passes", "PIECES OTHER_PIECES"),
     ("compression.feedback", "compression.reducers", "SERVER_ERROR Proposal Exchange Gather TwoPhase AllReduce all_reduced"),
     ("compression.feedback", "compression.reducers", "as_sent as_message taken_apart part_of cut"),
     ("optim.base", "optim.schedules", "Ratio Shape FALL ScheduleConfig schedules ConstantConfig CosineConfig WSDConfig"),
