@@ -250,7 +250,8 @@ class Auto(ThinLink):
             self._note(workers=measures.workers)
             self._tell("goes on with")
         may_probe = self.settings.adapts and self.steps >= 2 * choice.since + 4 * SHORTEST_ROUND
-        if may_probe and self._would_suit_gradients(self._known.hoped_link):
+        may_shorten = self.period > SHORTEST_ROUND and self._known.seems_faster
+        if may_probe and (may_shorten or self._would_suit_gradients(self._known.hoped_link)):
             self._note(probe_at=self.steps + 1)  # ever more seldom, so that workers cannot keep changing their way
 
     # --- telling -----------------------------------------------------------------------------------------------------

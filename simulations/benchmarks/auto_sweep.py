@@ -78,7 +78,7 @@ def compare(width: int, steps: int, seeds: int) -> list[float]:
 
 def steps_needed(width: int, steps: int, seeds: int, strategies: dict[str, StrategyConfig]) -> dict[str, float]:
     """Returns how many times as many steps as ddp each strategy needs for the same loss."""
-    ddp = {"ddp": DDPConfig()}
+    ddp: dict[str, StrategyConfig] = {"ddp": DDPConfig()}
     losses = mean_losses(width, steps, seeds, strategies | ddp)
     gained = (losses["ddp"] - mean_losses(width, round(LONGER * steps), seeds, ddp)["ddp"]) / math.log2(LONGER)
     print(f"{'':>19}  nats behind ddp, which gains {gained:.3f} by twice as many steps: ", end="")

@@ -8,6 +8,7 @@ rounds count. All budgets together take about two minutes, and nothing else shou
 """
 
 import argparse
+import itertools
 import math
 import os
 import subprocess
@@ -15,12 +16,16 @@ import sys
 import tempfile
 from pathlib import Path
 
+from disttrain.data.base import TokenTask
+from disttrain.emulation.network import LEAST
+from disttrain.models.base import num_trainable
+from disttrain.models.plm import PlmConfig
 from disttrain.quantities import format_bit_rate
 from disttrain.recording.output import read_metrics
 from simulations.shared.emulated_runs import EMULATE, verdict
 
 CONFIG = """
-model: {name: plm, width: 192, layers: 4, heads: 4}
+model: {name: plm, layers: 4, heads: 4}
 data: {name: python_source, sequence_length: 32, max_bytes: 400kB, validation_ratio: 0.2}
 optimizer: {name: sgd, lr: 0.1}
 strategy: {name: auto}
@@ -28,8 +33,7 @@ training: {batch_size: 8, validate_every: 0, validation_batches: 1}
 checkpoint: {every: 0}
 recording: {report: false, log_every: 4}
 """
-PARAMETERS = 1_700_000
-STEP_SECONDS = 0.08
+STEP_SECONDS = 0.1
 LEAST_STEPS = 100
 LEAST_COMPUTING = 0.95
 
@@ -50,15 +54,17 @@ def main() -> None:
 
 def computing(folder: Path, budget: float, change: float | None) -> float:
     """Makes a run, prints it, and returns the share of the time without waiting."""
-    bandwidth, period = rate_of(budget), max(8, math.ceil(1.3 / budget))
+    width = next(each for each in itertools.count(64, 16) if bits_of(budget * min(1, change or 1), each) >= LEAST)
+    bandwidth, period = format_bit_rate(bits_of(budget, width)), max(8, math.ceil(1.3 / budget))
     steps, first, events = max(LEAST_STEPS, 3 * period // 2), 8, []
     if change is not None:
-        (folder / "events.yaml").write_text(f"- {{at: {2 * period * STEP_SECONDS:.1f}s, bandwidth: {rate_of(budget * change)}}}")
+        later = format_bit_rate(bits_of(budget * change, width))
+        (folder / "events.yaml").write_text(f"- {{at: {2 * period * STEP_SECONDS:.1f}s, bandwidth: {later}}}")
         longer = math.ceil(period / min(1, change))
         first, events = 6 * period, ["--events", str(folder / "events.yaml")]
         steps = first + max(LEAST_STEPS, 2 * longer)
     (folder / "config.yaml").write_text(CONFIG)
-    options = ["--workers", "2", "--bandwidth", bandwidth, "--step-time", f"{STEP_SECONDS}s", *events]
+    options = ["--workers", "2", "--bandwidth", bandwidth, "--step-time", f"{STEP_SECONDS}s", f"model.width={width}", *events]
     command = [*EMULATE, str(folder / "config.yaml"), *options, f"training.steps={steps}", f"run.directory={folder / 'run'}"]
     done = subprocess.run(command, capture_output=True, text=True)
     if done.returncode:
@@ -70,8 +76,10 @@ def computing(folder: Path, budget: float, change: float | None) -> float:
     return share
 
 
-def rate_of(budget: float) -> str:
-    return format_bit_rate(round(budget * PARAMETERS / STEP_SECONDS / 1000) * 1000)
+def bits_of(budget: float, width: int) -> int:
+    """Returns the bits per second that give a model this budget. It is as small as can be, to need little of the processor."""
+    parameters = num_trainable(PlmConfig(width=width, layers=4, heads=4).outline(lambda: TokenTask(256, 32)))
+    return round(budget * parameters / STEP_SECONDS / 1000) * 1000
 
 
 if __name__ == "__main__":

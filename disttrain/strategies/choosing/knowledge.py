@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from disttrain.strategies.choosing.measuring import LinkSpeed, Measures
-from disttrain.strategies.choosing.pace import SECOND, transfer_time, waiting_for_gradients
+from disttrain.strategies.choosing.pace import AMPLE, SECOND, transfer_time, waiting_for_gradients
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 from disttrain.worlds.world import CPU
 
@@ -86,8 +86,17 @@ class Knowledge:
         if self._given_link is not None:
             return self._given_link
         measures, probed = self.measures, self.link
-        seen = self.load.fragment_bytes * SECOND // max(1, measures.exchange - measures.latency)
+        seen = self.load.fragment_bytes * SECOND // max(1, self._longest_exchange - measures.latency)
         return LinkSpeed(HOPE * max(seen, probed.bytes_per_second), min(probed.latency, measures.latency))
+
+    @property
+    def seems_faster(self) -> bool:
+        """Whether all of the last exchanges were much quicker than the probe explains. Only another probe can confirm that."""
+        return self._given_link is None and 100 * self.exchange_time(self.link) > AMPLE * self._longest_exchange
+
+    @property
+    def _longest_exchange(self) -> int:
+        return int(self._reports[0, :, Measures._fields.index("exchange")].max())
 
     def exchange_time(self, link: LinkSpeed) -> int:
         return transfer_time(self.load.fragment_bytes, link.bytes_per_second) + link.latency
@@ -101,7 +110,8 @@ class Knowledge:
     def _with_given(self, found: Measures) -> Measures:
         if (step := self._given_step) is not None:
             found = found._replace(step=step, fastest_step=step, speed=1000 * found.workers)
-        if (link := self._given_link) is None:
-            return found
+        if (link := self._given_link) is None:  # a link with pauses passes short messages faster than it could go on
+            probed = self.exchange_time(self.link) if self.link.bytes_per_second else 0
+            return found._replace(exchange=max(found.exchange, probed))
         least = {"exchange": self.exchange_time(link), "latency": link.latency, "waiting": self.waiting(link, found.step)}
         return found._replace(**{name: time if step else max(time, getattr(found, name)) for name, time in least.items()})

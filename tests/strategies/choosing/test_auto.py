@@ -32,6 +32,9 @@ def adamw(module):
 class Pair:
     """Two workers whose link has a ``budget`` in bits for each parameter and step of the usual length."""
 
+    burst_bytes = 0
+    """So much of each message passes at once, as through a shaper that has been idle."""
+
     def __init__(self, monkeypatch, budget, config=None, optimizer=adamw, steps=2_000):
         self.budget, self.step_seconds, self.seconds, self.told = budget, STEP_SECONDS, 0.0, []
         self.world = StackedWorld(2)
@@ -45,7 +48,7 @@ class Pair:
 
     def _send(self, payload_bytes, wire_bytes):
         Traffic.add(self.world.traffic, payload_bytes, wire_bytes)
-        seconds = 8 * wire_bytes / (self.budget * PARAMETERS / STEP_SECONDS)
+        seconds = 8 * max(wire_bytes - self.burst_bytes, wire_bytes / 10) / (self.budget * PARAMETERS / STEP_SECONDS)
         self.seconds += seconds
         self.world.traffic.expose(seconds)
 
@@ -122,6 +125,14 @@ def test_a_lasting_change_is_followed_and_a_short_one_is_not(pair):
     run.step_seconds *= 2
     assert run.train(10 * first[0]).pace[0] == first[0]
     assert sum("auto changes to thin_link" in line for line in run.told) == 2
+
+
+def test_rounds_follow_a_faster_link_but_not_one_that_only_passes_short_messages_sooner(pair):
+    run = pair(0.08).train(FIRST_STEPS)
+    first, run.burst_bytes = run.pace, 700
+    assert run.train(5 * first[0]).pace == first
+    run.budget = 0.3
+    assert run.train(5 * first[0]).pace[0] == 8
 
 
 def test_it_gives_up_gradients_when_the_link_becomes_slow_and_takes_them_again(pair):
