@@ -1,6 +1,7 @@
 """The search for a learning rate on a grid of factors of 2."""
 
 import math
+from collections.abc import Callable
 
 
 def beyond_edge(losses: dict[float, float], upwards: bool = True) -> float | None:
