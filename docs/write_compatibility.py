@@ -25,8 +25,7 @@ the checks that a run makes.
 NOTES = """
 - **Own loop:** [`Run`](how-to/use_your_own_script.md) and [`attach`](how-to/use_another_trainer.md). `one_byte` needs a loop that
   gives the optimizer a closure, so no Trainer runs it.
-- **Groups:** `group_size`, for sites with several GPUs. Groups cannot compress, so `thin_link` needs `compressor.name=identity`
-  with them. Nor can they be elastic.
+- **Groups:** `group_size`, for sites with several GPUs. Groups cannot be elastic.
 - **Other workers:** resuming with more or fewer workers, without a partition. Elastic runs may always do so, and a Trainer then
   begins the strategy anew.
 - **Optimizers:** [any of them](how-to/choose_an_optimizer.md), except that `inner: fsdp` refuses `muon`, `soap` and `cosmos`.
@@ -38,16 +37,11 @@ def _with(config: StrategyConfig, **settings: Any) -> StrategyConfig:
     return type(config).model_validate(dict(config) | settings)
 
 
-def _in_groups(config: StrategyConfig) -> None:
-    uncompressed = {"compressor": {"name": "identity"}} if "compressor" in type(config).model_fields else {}
-    _with(config, group_size=2, **uncompressed)
-
-
 COLUMNS: dict[str, Callable[[StrategyConfig], object]] = {
     "own loop": lambda config: config.build(),
     "`--elastic`": lambda config: config.check_elastic(),
     "compressor": lambda config: _with(config, compressor={"name": "int8"}),
-    "groups": _in_groups,
+    "groups": lambda config: _with(config, group_size=2),
     "GradScaler": lambda config: use_scaler(config.build(), torch.amp.GradScaler("cpu")),
     "other workers": lambda config: refuse_other_number(RunConfig(), config.build(), 2, 3),
 }
