@@ -87,9 +87,11 @@ class Forecast(NamedTuple):
         if self.strategy is None:
             return {}
         settings = {"name": self.strategy.name} | dict(_changed(self.strategy))
-        if isinstance(self.strategy, ThinLinkConfig) and self.strategy.fragments > 1:  # the default follows from the period
-            settings["delay"] = str(self.strategy.delay)
-        return settings
+        if not isinstance(config := self.strategy, ThinLinkConfig) or config.fragments == 1:
+            return settings
+        if config.feedback == ThinLinkConfig(fragments=config.fragments).feedback:  # fragments have other defaults
+            settings = {key: value for key, value in settings.items() if not key.startswith("feedback")}
+        return settings | {"delay": str(config.delay)}
 
     def __str__(self) -> str:
         words = (value if key == "name" else f"{key}={value}" for key, value in self.settings.items())
