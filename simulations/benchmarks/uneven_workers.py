@@ -1,8 +1,8 @@
 """Measures what shares by speed give to workers of different speeds.
 
-    python -m simulations.benchmarks.uneven_workers speed      # real processes that sleep; 2 minutes
-    python -m simulations.benchmarks.uneven_workers loss       # simulated; 6 minutes of one core
-    python -m simulations.benchmarks.uneven_workers weights    # simulated; 1 minute
+    python -m simulations.benchmarks.uneven_workers speed      # real processes that sleep; 3 minutes
+    python -m simulations.benchmarks.uneven_workers loss       # simulated; 10 minutes of one core
+    python -m simulations.benchmarks.uneven_workers weights    # simulated; 2 minutes
 
 speed: the samples per second in a run's last third, over the sum of the workers' own. Nothing but the speeds is set.
 loss: a tiny language model under thin_link, against equal workers with the same tokens, and against the fastest worker alone.
@@ -40,7 +40,6 @@ checkpoint: {every: 0}
 recording: {log_every: 8, report: false}
 launch: {threads: 1}
 """
-IDEAL_STEP_SECONDS = 0.15
 LEARNING = """
 model: {name: plm, width: 48, layers: 2, heads: 2}
 data: {name: python_source, sequence_length: 64, max_bytes: 2MB}
@@ -64,13 +63,14 @@ def main() -> None:
     parser.add_argument("settings", nargs="*", metavar="a.b=c")
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--speeds", action="append", help="such as 1,2,4, in place of the table's own; may be repeated")
+    parser.add_argument("--step-seconds", type=float, default=0.2, help="of an ideal step; a busy machine needs longer ones")
     options = parser.parse_intermixed_args()
     settings = tuple(options.settings)
     cases = [tuple(map(int, each.split(","))) for each in options.speeds or CASES[options.table]]
     if options.table == "loss":
         print(loss_table(cases, range(options.seeds), settings))
     else:
-        print(speed_table(cases, settings) if options.table == "speed" else weights_table(cases, settings))
+        print(speed_table(cases, options.step_seconds, settings) if options.table == "speed" else weights_table(cases, settings))
 
 
 def named(speeds: Sequence[object]) -> str:
@@ -80,13 +80,13 @@ def named(speeds: Sequence[object]) -> str:
 # --- speed -----------------------------------------------------------------------------------------------------------
 
 
-def speed_table(cases: Sequence[Speeds], settings: Sequence[str]) -> str:
-    rows = [speed_row(speeds, strategy, settings) for speeds in cases for strategy in ("ddp", "thin_link")]
+def speed_table(cases: Sequence[Speeds], step_seconds: float, settings: Sequence[str]) -> str:
+    rows = [speed_row(speeds, strategy, step_seconds, settings) for speeds in cases for strategy in ("ddp", "thin_link")]
     return markdown(["speeds", "strategy", "shares", "from step", "of the sum of speeds", "equal shares could reach"], rows)
 
 
-def speed_row(speeds: Speeds, strategy: str, settings: Sequence[str]) -> list[str]:
-    seconds_at_speed_1 = IDEAL_STEP_SECONDS * mean(speeds)  # for an equal share
+def speed_row(speeds: Speeds, strategy: str, step_seconds: float, settings: Sequence[str]) -> list[str]:
+    seconds_at_speed_1 = step_seconds * mean(speeds)  # for an equal share
     emulated = [f"launch.emulated_step_time={seconds_at_speed_1}", f"launch.emulated_speeds={list(speeds)}"]
     with tempfile.TemporaryDirectory() as name:
         config, folder = Path(name) / "config.yaml", RunFolder(Path(name) / "run")
@@ -97,7 +97,7 @@ def speed_row(speeds: Speeds, strategy: str, settings: Sequence[str]) -> list[st
         records = list(read_metrics(folder.metrics))[:-1]  # the last one has the merge
         step, shares = read_object(folder.shares).get("shares", [["never", ["equal"]]])[-1]
     first, last = records[2 * len(records) // 3], records[-1]
-    ratio = IDEAL_STEP_SECONDS * (last["step"] - first["step"]) / (last["seconds"] - first["seconds"])
+    ratio = step_seconds * (last["step"] - first["step"]) / (last["seconds"] - first["seconds"])
     return [named(speeds), f"`{strategy}`", named(shares), str(step), f"{ratio:.3f}", f"{min(speeds) / mean(speeds):.2f}"]
 
 
