@@ -38,6 +38,7 @@ def train(peer: str, address: str, folder: Path) -> None:
         batch_size_per_step=1,
         target_batch_size=PERIOD * SITES,
         use_local_updates=True,
+        client_mode=dht.client_mode,  # 1.1.12 fails if this is left to its default
         matchmaking_time=3.0,  # these two as in its quickstart
         averaging_timeout=10.0,
         verbose=True,
