@@ -48,7 +48,7 @@ OPTIMIZERS = {
 }
 SIGN_BITS = 1 + 32 / 1024
 """A sign, and its share of a block's scale."""
-PERIODS = {32: ("muon", "adamw", "cosmos"), 8: ("muon", "adamw"), 64: ("muon", "adamw")}
+PERIODS = {32: ("muon", "adamw", "cosmos"), 8: ("muon",), 64: ("muon",)}
 BUDGET = SIGN_BITS / 32
 POWER_SGD_BITS = 0.093
 """Bits for each parameter of SmolLM2-135M that factors of rank 1 have, with its vectors uncompressed."""

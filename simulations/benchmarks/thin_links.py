@@ -146,7 +146,8 @@ def probe(method: str, bandwidth: str) -> Probe:
 def compare(probes: Sequence[Probe], local: Times, seeds: int, unchanged: Sequence[str]) -> list[Outcome]:
     """Trains each method until it has the loss of ddp, and returns what that takes over each link."""
     ddp = trained(METHODS["ddp"], STEPS, seeds)[0]
-    earlier = [Outcome(**each) for each in json.loads(RESULT_FILE.read_text())["outcomes"] if each["method"] in unchanged]
+    stored = json.loads(RESULT_FILE.read_text())["outcomes"] if unchanged else []
+    earlier = [Outcome(**each) for each in stored if each["method"] in unchanged]
     learned = {tuple(each.settings): (each.steps, each.loss, each.wire_bytes) for each in earlier}
     different = {tuple(each.settings) for each in probes} - learned.keys()
     with ThreadPoolExecutor(2) as pool:

@@ -35,7 +35,6 @@ FRAMES = {
     ("align_a_model.md", '"rejected"'): frames.rows_like_this,
     ("choose_an_optimizer.md", "COSMOS("): in_ranks(None, frames.optimizer_alone),
     ("emulate_a_slow_network.md", "at: 10s"): frames.events,
-    ("finetune.md", "pipeline("): frames.script,
     ("lose_a_worker.md", "disttrain hub"): frames.three_hosts,
     ("lose_a_worker.md", "trainer.train()"): in_ranks(None, frames.trainer_as_a_site),
     ("lose_a_worker.md", "exchange.should_stop"): in_ranks(None, frames.loop_as_a_site),
