@@ -15,6 +15,7 @@ Not there: backward (set ``grad`` yourself), streams, and DDP. All of them need 
 from __future__ import annotations
 
 import ctypes
+import gc
 import linecache
 import sys
 import threading
@@ -63,7 +64,8 @@ class CudaTensor(Tensor):
         layout: dict[str, Any] = {"strides": host.stride(), "storage_offset": host.storage_offset(), "dtype": host.dtype}
         made: CudaTensor = Tensor._make_wrapper_subclass(cls, host.shape, device=CUDA, **layout)
         made.host, made.gpu = host, gpu
-        gpu.hold(made)
+        if gpu.counts_memory:
+            gpu.hold(made)
         if host.ndim > 1:
             gpu.dtypes.add(host.dtype)
         return made
@@ -111,11 +113,12 @@ class FakeCuda(TorchDispatchMode):
     ``dtypes`` has those of its tensors with two axes or more.
     """
 
-    def __init__(self, capability: tuple[int, int] = (9, 0), free_bytes: int = 80 * 2**30) -> None:
+    def __init__(self, capability: tuple[int, int] = (9, 0), free_bytes: int = 80 * 2**30, counts_memory: bool = False) -> None:
         super().__init__()
-        self.free_bytes = free_bytes
-        self.held_bytes = self.peak_bytes = 0
-        self._tensors_at = Counter[int]()
+        self.free_bytes, self.counts_memory = free_bytes, counts_memory
+        self.peak_bytes = 0
+        self._measures = False
+        self._held: dict[int, int] = {}  # bytes, by storage
         self.capability, self.dtypes = capability, set[torch.dtype]()
         self.kernels, self.waits = Counter[str](), list[str]()
         self._patches = ExitStack()
@@ -148,23 +151,28 @@ class FakeCuda(TorchDispatchMode):
         """Begins to count anew."""
         self.kernels.clear()
         self.waits.clear()
-        self.peak_bytes = self.held_bytes
+
+    @contextmanager
+    def measuring_memory(self) -> Iterator[None]:
+        """Context in which ``peak_bytes`` is kept. Dispatching leaves cycles behind, so each new peak collects garbage."""
+        gc.collect()
+        gc.freeze()  # or each collection would take a second
+        self.peak_bytes, self._measures = 0, True
+        try:
+            yield
+        finally:
+            self._measures = False
+            gc.unfreeze()
 
     def hold(self, tensor: CudaTensor) -> None:
         """Counts a tensor's memory until the last view of it is gone."""
         storage = tensor.host.untyped_storage()
-        address, size = storage.data_ptr(), storage.nbytes()
-        self._tensors_at[address] += 1
-        if self._tensors_at[address] == 1:
-            self.held_bytes += size
-            self.peak_bytes = max(self.peak_bytes, self.held_bytes)
-        weakref.finalize(tensor, self._release, address, size)
-
-    def _release(self, address: int, size: int) -> None:
-        self._tensors_at[address] -= 1
-        if not self._tensors_at[address]:
-            self.held_bytes -= size
-            del self._tensors_at[address]
+        if storage._cdata not in self._held:
+            self._held[storage._cdata] = storage.nbytes()
+            weakref.finalize(storage, self._held.pop, storage._cdata)
+            if self._measures and sum(self._held.values()) > self.peak_bytes:
+                gc.collect()
+                self.peak_bytes = max(self.peak_bytes, sum(self._held.values()))
 
     def wait(self, what: str) -> None:
         """Notes that the host waits for the GPU here; while a lane's thread does, training goes on."""
@@ -199,7 +207,7 @@ class FakeCuda(TorchDispatchMode):
         if device is not None:
             host_kwargs["device"] = torch.device("cpu")
         result = function(*host_args, **host_kwargs)
-        if not lands_here or name == "_local_scalar_dense":
+        if not lands_here or name == "_local_scalar_dense" or (name == "copy_" and not isinstance(args[0], CudaTensor)):
             return result
         known = {id(each.host): each for each in ours}  # what is changed in place stays the same tensor
         return tree_map_only(Tensor, lambda host: known[id(host)] if id(host) in known else CudaTensor(host, self), result)

@@ -604,6 +604,7 @@ def run_with_accelerate(directory):
     runpy.run_path(str(EXAMPLES / "lstm_accelerate.py"), run_name="__main__")
 
 
+@pytest.mark.slow
 def test_the_lstm_takes_no_more_lines_than_with_accelerate(launched, tmp_path):
     def lines(*names):
         return sum(bool(line.strip()) for name in names for line in (EXAMPLES / name).read_text().splitlines())

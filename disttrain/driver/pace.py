@@ -96,6 +96,11 @@ class Pace:
     def end(self) -> None:
         """Lets the loop train in all further steps, because the strategy has let go of it."""
         self._has_ended = True
+        # These refer to the attachment, or to this object. As cycles, they would keep the model's memory until a collection.
+        steps = self._steps()
+        self._steps = lambda: steps
+        self.decide = lambda step, speeds: None
+        self._stopwatch = Stopwatch(lambda: 0.0)
 
     # --- the loop's side ---------------------------------------------------------------------------------------------
 

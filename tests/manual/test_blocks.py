@@ -49,7 +49,8 @@ def test_commands_have_options_and_settings_that_exist(monkeypatch):
             continue
         _, given, _ = app.parse_args(words[words.index("disttrain") + 1 :], exit_on_error=False, print_error=False)
         if given.args and str(given.args[0]).startswith("configs/"):
-            load_config(given.args[0], given.args[1:])
+            repeats = "training.shares=runs/"  # which needs the folder of an earlier command
+            load_config(given.args[0], [each for each in given.args[1:] if not each.startswith(repeats)])
             checked += 1
     assert checked > 15
 

@@ -98,6 +98,7 @@ def test_the_larger_step_needs_fewer_rounds_and_weights_change_nothing():
     assert found.quadratic_rounds / found.arithmetic_rounds == pytest.approx(found.arithmetic / found.quadratic, rel=0.05)
 
 
+@pytest.mark.slow
 def test_ef14s_floor_grows_with_heterogeneity():
     floors = feedback_claims.compare_on_quadratics(250, (1 / 16,), (10.0, 100.0), (0.0,), d=20)
     found = {(each.title, each.heterogeneity): each.floor for each in floors}

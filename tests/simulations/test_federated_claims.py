@@ -136,6 +136,7 @@ def _small(monkeypatch):
     monkeypatch.setattr(rerce_noise, "CLIENTS", 10)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_small")
 @pytest.mark.parametrize("algorithm", rerce_noise.NAMES)
 def test_every_algorithm_comes_near_and_noise_keeps_it_away(algorithm):

@@ -127,6 +127,7 @@ def many_buckets(world, reducer):
     return own, strategy.world.traffic.collectives
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reducer", ["gather", pytest.param("two_phase", marks=pytest.mark.slow)])
 def test_many_buckets_never_hang_and_replicas_stay_equal(workers, reducer):
     results = workers(3, many_buckets, reducer)

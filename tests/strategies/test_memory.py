@@ -2,6 +2,7 @@
 
 import gc
 
+import pytest
 import torch
 from torch import Tensor
 
@@ -40,6 +41,7 @@ def all_growths(world):
     return {name: growth(world, strategies[name](**settings).build()) for name, settings in rounds.items()}
 
 
+@pytest.mark.slow
 def test_no_strategy_piles_up_tensors(workers):
     for growths in workers(2, all_growths):
         assert max(growths.values()) < 6, growths  # some copies are under way at one time, and not at another

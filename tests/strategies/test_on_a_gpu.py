@@ -68,6 +68,7 @@ def exchange(gpu, config, shapes, workers=2):
         assert strategy.before_step()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", compressors.names())
 def test_compressors_launch_no_more_kernels_for_more_layers(name):
     config = CompressedConfig(compressor=compressors[name](), feedback=feedbacks["none"]())

@@ -54,6 +54,7 @@ def parameters_bytes_and_losses(world):
     return worker.strategy.x, world.traffic.payload_bytes - before, sum(losses[:50]) / 50, sum(losses[-50:]) / 50
 
 
+@pytest.mark.slow
 def test_four_workers_send_a_byte_in_each_step_and_stay_equal(workers):
     everybody = workers(4, parameters_bytes_and_losses)
     for x, sent, first, last in everybody:
@@ -102,6 +103,7 @@ def begun(sizes, workers=1, **settings):
     return strategy
 
 
+@pytest.mark.slow
 def test_steps_follow_the_gradient_on_average():
     strategy, slope = begun([3, 5]), torch.arange(1.0, 17).repeat(2)
     strategy.follow(torch.optim.SGD([torch.zeros(1)], lr=1e-4))

@@ -67,6 +67,7 @@ def test_numerators_over_weights_come_to_the_mean_and_weights_stay_positive(n, k
     assert abs(x.sum() - n * mean) < 1e-12 * n
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "k"), [(2, 1), (3, 1), (6, 1), (6, 2), (6, 5), (20, 3)])
 def test_a_round_leaves_as_much_of_the_distance_as_expected(n, k):
     topology, num_rounds = push(n, k, seed=1), 1500

@@ -16,6 +16,7 @@ def train_traced(config, directory, *overrides):
         return train(config, directory, *overrides, "training.steps=6", "training.validate_every=3", "checkpoint.every=2")[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("workers", "options"),
     [

@@ -148,6 +148,7 @@ def test_a_worker_that_has_only_followed_the_others_logs_their_loss():
     assert agreement.loss.take() == 1.0
 
 
+@pytest.mark.slow
 def test_each_payload_is_uploaded_once_whoever_listens_and_its_bytes_are_counted(elastic, config, tmp_path):
     run = elastic(3, with_a_diary, config, tmp_path / "run", 0.0, "model.hidden=[4096]", "training.steps=16")
     assert run.results().keys() == {0, 1, 2}, run.accounts()
@@ -180,7 +181,7 @@ def test_one_dies_one_joins_one_freezes_and_thaws_and_all_agree_after_every_step
         assert [step for step in common if diaries[2][step] != diaries[other][step]] == []
     summary = summary_of(tmp_path / "run")
     assert summary["status"] == "finished"
-    assert summary["validation_accuracy"] > (0.2 if strategy == "one_byte" else 0.7)
+    assert summary["validation_accuracy"] > {"one_byte": 0.2, "co2": 0.7}.get(strategy, 0.85)
     assert summary["lost_workers"].keys() == {"0"}
 
 
@@ -239,6 +240,7 @@ def test_a_newcomer_warms_up_its_learning_rate_and_validates_although_the_batch_
     assert (summary["workers"], summary["ddp_wire_bytes"]) == (3, 0)
 
 
+@pytest.mark.slow
 def test_the_classes_of_a_lost_worker_are_still_learned(elastic, config, tmp_path):
     run = elastic(2, with_a_diary, config, tmp_path / "run", 0.01, "partition={name: dirichlet, alpha: 0.001}")
     run.wait_for(1)

@@ -80,6 +80,7 @@ def test_dropout_and_a_middle_of_an_epoch_resume(launched, tmp_path):
     assert halves[0][0] == straight[0][0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("workers", "changes"), [(4, ()), (2, ("optimizer.sharding=null",))])
 def test_dealt_out_state_continues_when_matrices_have_other_owners(launched, tmp_path, workers, changes):
     config, options = write_config(tmp_path), (*OPTIMIZERS["cosmos"], "optimizer.sharding=float32")

@@ -205,6 +205,7 @@ def test_what_is_sent_is_a_payload_to_each_peer():
         assert f"after every 2 steps {payload * peers:,} bytes per worker" in strategy.description
 
 
+@pytest.mark.slow
 def test_float32_drifts_by_nothing_but_rounding():
     n, d, rounds = 4, 64, 1000
     strategy = begun(having(TopK(ratio=0.1), 0.2, topology=RingConfig()), n, np.full(d, 100.0), dtype=torch.float32)

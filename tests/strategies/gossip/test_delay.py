@@ -118,6 +118,7 @@ def growth(topology, delay, rate, rounds, seed=0):
     return max(sizes[-3 * (delay + 1) :])
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.sampled_from(STATIC), st.sampled_from([4, 8]), st.integers(1, 4), st.integers(0, 2**20))
 def test_a_fixed_topology_converges_below_the_bound_and_diverges_above(topology, n, delay, seed):

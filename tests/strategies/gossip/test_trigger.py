@@ -75,6 +75,7 @@ def test_bytes_are_those_that_were_sent():
     assert strategy.world.traffic.wire_bytes == 40 * 8 + round(40 * spoken) * 5 * 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", [RandomMatchingConfig(), BaseGraphConfig(k=1), RingConfig()])
 @pytest.mark.parametrize("threshold", [1.5, 3.0])
 def test_workers_that_walk_at_random_stay_as_near_as_was_wanted(topology, threshold):

@@ -10,34 +10,34 @@ from disttrain.worlds import StackedWorld
 from tests.fake_cuda import FakeCuda
 
 
-def trained(config, free_bytes=2**34):
+def trained(config, free_bytes=2**34, counts_memory=False):
     """The peak of the GPU's memory for each parameter, the result, and what the run says."""
     torch.manual_seed(0)
     module = nn.Sequential(nn.Embedding(1500, 32), *(nn.Linear(32, 32) for _ in range(2)))
-    with FakeCuda(free_bytes=free_bytes) as gpu:
+    with FakeCuda(free_bytes=free_bytes, counts_memory=counts_memory) as gpu:
         module.to("cuda")
         strategy, optimizer = config.build(), MuonConfig(ns_dtype="float32").build(module)
         attached = attach(module, strategy, StackedWorld(1))
         attached.follow(optimizer)
         for parameter in module.parameters():
             parameter.grad = parameter.detach().sin()
-        gpu.forget()
-        for step in range(9):
-            optimizer.step()
-            if step == 7 and free_bytes == 0:
-                attached.load_state_dict(attached.state_dict())
-        with attached.exported():
-            assert module[0].weight.is_cuda
-        description = strategy.description
-        attached.merge()
+        with gpu.measuring_memory():
+            for step in range(9):
+                optimizer.step()
+                if step == 7 and free_bytes == 0:
+                    attached.load_state_dict(attached.state_dict())
+            with attached.exported():
+                assert module[0].weight.is_cuda
+            description = strategy.description
+            attached.merge()
         return gpu.peak_bytes / strategy.layout.numel, strategy.x.cpu(), description
 
 
 def test_the_gpu_holds_at_most_three_more_bytes_for_each_parameter_and_the_weights_are_the_same():
     settings = {"isotropic": True, "outer_momentum": 0.5}
-    alone, *_ = trained(strategies["local"]())
-    there, expected, _ = trained(ThinLinkConfig(fragments=8, **settings))
-    here, weights, _ = trained(ThinLinkConfig(fragments=8, offload=True, **settings))
+    alone, *_ = trained(strategies["local"](), counts_memory=True)
+    there, expected, _ = trained(ThinLinkConfig(fragments=8, **settings), counts_memory=True)
+    here, weights, _ = trained(ThinLinkConfig(fragments=8, offload=True, **settings), counts_memory=True)
     assert here <= alone + 3 < alone + 10 < there
     assert torch.equal(weights, expected)
 

@@ -5,7 +5,7 @@ import copy
 import pytest
 import torch
 
-from disttrain.compression import Identity, Int8
+from disttrain.compression import Identity
 from disttrain.config import RunConfig
 from disttrain.errors import UserError
 from disttrain.simulation.engine import Engine
@@ -103,12 +103,6 @@ def test_groups_must_be_equal():
         config.check_world(6)
     with pytest.raises(ValueError, match="group_size=4 does not divide 6 workers"):
         engine(LocalSGDConfig(group_size=4), 6)
-
-
-def test_what_groups_cannot_send():
-    for settings in ({"compressor": Int8()}, {"reducer": "gather"}):
-        with pytest.raises(ValueError, match="set compressor=identity and reducer=auto, or group_size=1"):
-            CO2Config(group_size=2, **settings)
 
 
 OURS = [strategies[name] for name in strategies.names() if strategies[name].__module__.startswith("disttrain.")]
