@@ -180,12 +180,14 @@ class LocalUpdates(InRounds):
 
     # --- the exchange ------------------------------------------------------------------------------------------------
 
-    def delta(self, fragment: Fragment, out: Tensor | None = None) -> Tensor:
+    def delta(self, fragment: Fragment) -> Tensor:
         """Returns the change since the anchor, which is first rounded to the precision of the live parameters.
 
         Otherwise the anchor's rounding error would count as progress.
         """
+        return self._write_delta(fragment)
 
+    def _write_delta(self, fragment: Fragment, out: Tensor | None = None) -> Tensor:
         def subtract(out: Tensor, anchor: Tensor, x: Tensor) -> None:
             torch.sub(anchor.to(x.dtype).to(self.dtype), x.to(anchor.device), out=out)
 

@@ -126,7 +126,7 @@ class ThinLink(LocalUpdates):
     def close(self, fragment: Fragment) -> None:
         self.land(fragment)  # if its delay is a whole round
         anchor, x, sent = map(fragment.of, (self.anchor, self.x, self.sent))  # views, for our fragments are contiguous
-        self.post(fragment, self.delta(fragment, out=sent))
+        self.post(fragment, self._write_delta(fragment, sent))
         if self.delay == 0:
             self.land(fragment)
             if not self._misses[fragment.number]:
