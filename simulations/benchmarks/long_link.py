@@ -1,7 +1,7 @@
 """How well a long link that loses packets is used: by one payload on its way to a hub and back, and by two workers that train.
 
     sudo python -m simulations.benchmarks.long_link [--only payload|training] [--megabytes 17] [--bandwidth 20mbit]
-        [--round-trip 200ms] [--loss 0.01] [--rounds 4] [--without-bbr] [strategy.delay=16 ...]
+        [--round-trip 200ms] [--loss 0.01] [--fill 0.9] [--rounds 4] [--without-bbr] [strategy.delay=16 ...]
 
 payload: a worker's own code cuts, seals and moves it. The first transfer in each direction is printed apart, since TCP does not
 know the link yet.
@@ -80,7 +80,7 @@ def move_payloads(address: str, options: argparse.Namespace) -> None:
 def train(address: str, sites: list[Host], folder: Path, options: argparse.Namespace) -> None:
     width = round(math.sqrt(options.megabytes * 1e6 / 4 + 38**2)) - 38  # of two hidden layers, between 64 pixels and 10 classes
     payload_seconds = 8e6 * options.megabytes / options.bandwidth
-    period = round(payload_seconds / FILL / STEP_SECONDS)
+    period = round(payload_seconds / options.fill / STEP_SECONDS)
     steps = period * (options.rounds + 1)
     (folder / "run.yaml").write_text(CONFIG)
     settings = [f"model.hidden=[{width}, {width}]", f"training.steps={steps}", f"strategy.period={period}"]
@@ -104,6 +104,7 @@ def main() -> None:
     parser.add_argument("--bandwidth", type=parse_bit_rate, default="20mbit")
     parser.add_argument("--round-trip", type=parse_duration, default="200ms")
     parser.add_argument("--loss", type=float, default=0.01)
+    parser.add_argument("--fill", type=float, default=FILL, help="the share of the uplink that training would need")
     parser.add_argument("--rounds", type=int, default=4)
     parser.add_argument("--without-bbr", action="store_true", help="for the payload: as on a system that does not allow it")
     parser.add_argument("settings", nargs="*")
