@@ -10,14 +10,12 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 PERIODS = (8, 32, 64)
-SHARES: Mapping[str, tuple[float, ...]] = {
-    "adamw": (1.0, 0.8, 0.5),
-    "muon": (1.0, 0.8, 0.5),
-    "cosmos": (1.0, 0.8, 0.5),
-}
-"""The share of DDP's gain at these periods, for two workers. Other optimizers count as AdamW."""
+SHARES = (1.0, 0.83, 0.6)
+"""The share of DDP's gain at these periods, for two workers with Muon (`simulations/benchmarks/link_budget.py`)."""
+BELOW_MUON: Mapping[str, float] = {"cosmos": 0.14}
+"""What other optimizers lacked at a period of 32. AdamW did better, and counts as Muon, like those that were not measured."""
 MEASURED_STEPS = 2_000
-"""The length of those runs. In one that is four times shorter, rounds cost as much as twice as long ones do there."""
+"""The length of those runs. We assume that rounds in a run four times shorter cost as much as twice as long ones do there."""
 MORE_WORKERS = 0.15
 """The share is lower by this for each doubling beyond two workers (`simulations/benchmarks/thin_link_loss.py`)."""
 LAST_ROUNDS = 2
@@ -46,7 +44,7 @@ class Worth(NamedTuple):
 
 def share_of_gain(period: float, optimizer: str) -> float:
     """Interpolates the table over the logarithm of the period, and continues its last slope."""
-    shares = SHARES.get(optimizer, SHARES["adamw"])
+    shares = [share - BELOW_MUON.get(optimizer, 0.0) for share in SHARES]
     if period <= PERIODS[0]:
         return min(1.0, shares[0])
     upper = next((place for place, each in enumerate(PERIODS) if period <= each), len(PERIODS) - 1)
