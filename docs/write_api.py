@@ -20,6 +20,8 @@ These names are public: a program that uses them [keeps working](upgrading.md) i
 """
 WITH_METHODS = ("Run", "Strategy", "World")
 """The classes whose methods a program calls or overrides."""
+INHERITED = {"Run": ("record", "step")}
+"""What programs use of a base class that is not public itself."""
 
 
 def public_packages():
@@ -67,10 +69,12 @@ def _has_signature(thing):
 
 
 def methods(cls):
-    """Yields the lines for the public methods and properties that a class defines itself."""
+    """Yields the lines for the public methods and properties that a class defines itself, and for :data:`INHERITED`."""
     for name, member in vars(cls).items():
         if not name.startswith("_") and (inspect.isfunction(member) or isinstance(member, property | classmethod)):
             yield entry(name, getattr(cls, name), "  ")
+    for name in INHERITED.get(cls.__name__, ()):
+        yield entry(name, getattr(cls, name), "  ")
 
 
 def api():
