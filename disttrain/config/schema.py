@@ -19,15 +19,20 @@ import torch
 from pydantic import Field, ValidationInfo, field_validator
 from torch import nn
 
+from disttrain import hub
 from disttrain.component import Config, PathText
 from disttrain.config.by_worker import LEAST_RATIO, MOST_RATIO, by_worker
 from disttrain.config.errors import ConfigError
 from disttrain.data import Corpus, DataConfig
+from disttrain.data.configs import FilesConfig
 from disttrain.data.partitions import NoneConfig, PartitionConfig
 from disttrain.data.text import PythonSourceConfig
-from disttrain.errors import users_mistakes
+from disttrain.data.tokenizer_files import BYTES
+from disttrain.errors import UserError, users_mistakes
 from disttrain.federated.section import FederatedConfig
+from disttrain.log import logger
 from disttrain.models import ModelConfig, PlmConfig
+from disttrain.models.pretrained import PretrainedConfig
 from disttrain.objectives import NextToken, Objective
 from disttrain.optim import AdamWConfig, ConstantConfig, OptimizerConfig, ScheduleConfig
 from disttrain.parameters import train_only
@@ -45,7 +50,7 @@ class TrainingConfig(Config):
     steps: Count = 1000
     """Steps in the whole run."""
     batch_size: Count = 16
-    """Samples per step, of all workers together. A sample of text is a sequence."""
+    """Samples per step, of all workers together; in an elastic run, of the first host's. A sample of text is a sequence."""
     gradient_accumulation: Count = 1
     """Forward and backward passes per step. More passes need less memory."""
     shares: Literal["auto", "equal"] | tuple[Ratio, ...] | tuple[tuple[Count, tuple[CountOrZero, ...]], ...] = "auto"
@@ -185,6 +190,16 @@ class LaunchConfig(Config):
         return value
 
 
+def _may_be_pretrained(model: ModelConfig) -> bool:
+    """Whether a model begins with published weights. A name on the hub counts as such, so that nothing is fetched."""
+    if not isinstance(model, PretrainedConfig) or model.path is None:
+        return False
+    try:
+        return hub.is_name(model.path) or model.is_pretrained
+    except UserError:
+        return True  # it has weights that cannot be used, which is reported when they are needed
+
+
 class RunConfig(Config):
     """Everything that decides a run, validated. :func:`load_config` makes one from a file; so does the constructor."""
 
@@ -216,6 +231,16 @@ class RunConfig(Config):
     """The run's name and folder."""
     launch: LaunchConfig = LaunchConfig()
     """Devices, threads and network."""
+
+    @field_validator("data")
+    @classmethod
+    def _with_the_default_tokenizer(cls, value: DataConfig, info: ValidationInfo) -> DataConfig:
+        """Gives a pretrained model its own tokenizer unless one is named: it would take bytes for the ids of other tokens."""
+        if not isinstance(value, FilesConfig) or "tokenizer" in value.model_fields_set or "model" not in info.data:
+            return value
+        fitted = value.model_copy(update={"tokenizer": None if _may_be_pretrained(info.data["model"]) else BYTES})
+        fitted.model_fields_set.discard("tokenizer")  # it is still a default, also beside another model
+        return fitted
 
     @field_validator("training")
     @classmethod
@@ -304,3 +329,6 @@ class RunConfig(Config):
         with users_mistakes("data: "):
             data.check()
         self.model.check()
+        is_default = isinstance(data, FilesConfig) and "tokenizer" not in self.data.model_fields_set
+        if is_default and not hub.is_name(source := getattr(data, "tokenizer", BYTES)) and source != BYTES:  # 0.1 knew no hub
+            logger.info(f"the data get the model's own tokenizer, in {source}; for bytes, as in 0.1, set data.tokenizer=bytes")

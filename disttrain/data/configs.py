@@ -18,8 +18,9 @@ class FilesConfig(TokenDataConfig):
     paths: list[str] = Field(min_length=1)
     """Files, folders, patterns such as data/*.csv, or data sets on the Hugging Face hub: owner/name, owner/name:split or
     owner/name:subset:split. Relative paths start at the working directory."""
-    tokenizer: str | None = Field(None, min_length=1)
-    """"bytes", a tokenizer.json, a folder, or a name on the hub. null: the model's own, or bytes if it has none."""
+    tokenizer: str | None = Field(BYTES, min_length=1)
+    """"bytes", a tokenizer.json, a folder, or a name on the hub. null: the model's own, or bytes if it has none. With a
+    pretrained model, the default is null."""
     tokenizer_revision: str | None = None
     """The branch, tag or commit of a tokenizer on the hub. null: the main branch, or the model's revision for its own."""
 

@@ -4,7 +4,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from math import sqrt
 from pathlib import Path
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
+
+from pydantic import BeforeValidator
 
 from disttrain.compression import EF21, Compressor
 from disttrain.compression.sparse import VALUES, Sparsifier
@@ -73,6 +75,7 @@ class ParameterGroup:
 
 
 class WSDCConfig(WSDConfig):
+    name: Annotated[Literal["wsd"], BeforeValidator(lambda name: "wsd" if name == "wsdc" else name)] = "wsd"
     minimum_lr_ratio: float = 0.1
     constant_ratio: float = 0.1
 

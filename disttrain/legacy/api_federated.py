@@ -4,6 +4,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from types import SimpleNamespace
 from typing import Any, ClassVar, Literal
 
 import torch
@@ -79,6 +80,12 @@ class ServerOptimizer:
         if self.rule not in ("sgd", "momentum"):
             raise ValueError(f"the server's rule must be sgd, momentum, adam, adagrad or yogi, got {self.rule!r}")
         return fedavg.FedAvg(server_lr=self.lr) if self.rule == "sgd" else fedavg.FedAvgM(server_lr=self.lr, beta1=self.beta1)
+
+    def init(self, x: Tensor) -> Vectors:
+        return {name: vector for name, vector in self.todays().init(x).items() if name != "x"}
+
+    def step(self, server: Vectors, delta: Tensor) -> Vectors:
+        return self.todays().aggregate(server, {"delta": SimpleNamespace(mean=delta)}, None)
 
 
 @dataclass(frozen=True)
@@ -199,6 +206,14 @@ class Order:
     pacing: curriculum.PacingConfig = field(default_factory=curriculum.PacingConfig)
     score: str = "global"
     expert: Tensor | None = None
+
+    @property
+    def asks_the_model(self) -> bool:
+        return self.first != "random" and self.score != "expert"
+
+    @property
+    def remembers(self) -> bool:
+        return self.first != "random" and self.score != "global"
 
 
 def Ordered(inner: Any, order: Order | None = None, reports: curriculum.PacingConfig | None = None) -> curriculum.Ordered:

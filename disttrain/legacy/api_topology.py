@@ -4,9 +4,10 @@ import math
 from collections.abc import Iterable
 from itertools import count
 from pathlib import Path
-from typing import Any, Self
+from typing import Annotated, Any, Literal, Self
 
 import numpy as np
+from pydantic import BeforeValidator
 from torch import Tensor
 
 from disttrain import topology as today
@@ -65,8 +66,12 @@ def one_peer_hypercube(n: int) -> Topology:
     return base_graph(n)
 
 
+def _todays_name(name: Any) -> Any:
+    return "base_graph" if name == "one_peer_hypercube" else name
+
+
 class OnePeerHypercubeConfig(today.BaseGraphConfig):
-    pass
+    name: Annotated[Literal["base_graph"], BeforeValidator(_todays_name)] = "base_graph"
 
 
 def random_matching(n: int, seed: int = 0) -> Topology:

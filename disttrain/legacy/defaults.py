@@ -1,5 +1,6 @@
 """Defaults that have changed. A run that began with the old one keeps it when it is resumed, though its file never named it."""
 
+import json
 import os
 from contextlib import suppress
 from pathlib import Path
@@ -17,15 +18,17 @@ from disttrain.legacy.settings import translated
 from disttrain.recording.output import RunFolder, step_folder
 
 _ROUNDS = "co2 diloco local_sgd overlap_local_sgd slowmo streaming_diloco"
+_FILES = "text answers preferences"
 OLD_DEFAULTS = [
     ("strategy", _ROUNDS, "period", 48),
     ("strategy", "co2", "warmup_rounds", 0),
     ("strategy", "compressed", "compressor", "block_top_k"),
     ("strategy", "overlap_local_sgd", "pull", 0.6),
     ("strategy", "quasi_global_momentum", "momentum", 0.9),
-    ("data", "text answers preferences python_source next_line", "tokenizer", "bytes"),
+    ("data", f"{_FILES} python_source next_line", "tokenizer", "bytes"),
     ("data", "text", "field", ""),
-    ("optimizer", "muon cosmos", "ns_dtype", "bfloat16"),
+    ("data", _FILES, "tokenizer", None),
+    ("optimizer", "muon cosmos", "ns_dtype", "auto"),
     ("training", "", "shares", "equal"),
     ("training", "", "pace", "equal"),
 ]
@@ -44,14 +47,16 @@ def keep_old_defaults(settings: Settings, config: RunConfig) -> bool:
         value = stored[section].get(key, ...)
         had_it = (value.get("name") if isinstance(value, dict) else value) == old
         name = getattr(getattr(config, section), "name", "")
-        if had_it and stored[section].get("name", "") == name and name in names.split(" ") and _is_unset(settings, section, key):
+        is_still_it = key == "tokenizer" and name in _FILES.split() and getattr(config.data, key) == old  # it follows the model
+        is_same_kind = stored[section].get("name", "") == name and name in names.split(" ")
+        if had_it and is_same_kind and not is_still_it and _is_unset(settings, section, key):
             kept[section, key] = value
     if config.model.name == "gpt" and (heads := _false_heads(manifest, stored) - config.optimizer.roles.keys()):
         kept["optimizer", "roles"] = dict.fromkeys(heads, "head") | config.optimizer.roles
     for (section, key), value in kept.items():
         settings.tree.setdefault(section, getattr(config, section).model_dump(include={"name"}))[key] = value
         shown = value.get("name", value) if isinstance(value, dict) else value
-        shown = '""' if shown == "" else shown
+        shown = json.dumps(shown) if shown in ("", None) else shown
         settings.notices.append(f"{section}.{key} stays {shown}, as in the checkpoint; a new run has another default")
     has_new_tokens = stored["data"]["name"] in ("answers", "preferences") and stored["data"].get("tokenizer") != "bytes"
     if manifest.format < 6 and has_new_tokens:

@@ -14,6 +14,8 @@ MODULES: dict[str, str | None] = {
     "strategies.attach_zero": "driver.zero",
     "strategies.prediction": "planning.prediction",
     "training.automatic": "planning.at_start",
+    "worlds.meeting_point": None,
+    "worlds.membership": None,
 }
 """A module that exists no more, and the one that it has become. None: it was dissolved, and its names stand in ``NAMES``."""
 
@@ -91,6 +93,8 @@ NAMES = [
     ("launch.elastic", "launch.crew", "Crew"),
     ("launch.elastic", "launch.joining", "join"),
     ("worlds", "worlds.rules", "LaneError"),
+    ("worlds.meeting_point", "legacy.api_meeting", "MeetingPoint"),
+    ("worlds.membership", "legacy.api_meeting", "Membership"),
     ("worlds", "worlds.world", "InFlight Lane Traffic"),
     ("planning", "planning.command", "COLUMNS ASSUMED_LINK T link_of option compared memory_bytes row"),
     ("strategies.auto", "planning.choice", "Situation Forecast forecast forecasts choose"),

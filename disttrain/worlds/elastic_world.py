@@ -15,15 +15,18 @@ import math
 import threading
 import zlib
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import wait
-from typing import Any, Self
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any, NoReturn, Self
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from disttrain.errors import UserError
+from disttrain.forwarding import legacy
 from disttrain.log import logger
 from disttrain.mailbox.medium import Medium
 from disttrain.protocol import rules
@@ -94,8 +97,18 @@ class _Gathering(TorchWorld):
         """Does nothing, because every round compares steps and sizes anyway."""
 
 
+class _NoConnections:
+    def __get__(self, instance: object, cls: type | None = None) -> NoReturn:
+        raise AttributeError(
+            "ElasticWorld.connect is gone, because workers reach only their hub, and no process group joins them: "
+            "call the world's gather, mean or broadcast in place of the group's"
+        )
+
+
 class ElasticWorld(_Gathering):
     """The workers of an elastic run. ``size`` is the number that began it, and ``rank`` this worker's own number.
+
+    :meth:`enter` makes one. ``membership`` is this worker's ``Log``, and a ``timeout`` replaces the patience of its connection.
 
     Attributes:
         step: returns the run's step, as far as this worker has come.
@@ -105,8 +118,22 @@ class ElasticWorld(_Gathering):
         on_record: is called with every record that this worker goes through.
     """
 
-    def __init__(self, log: Log, debug: bool = False, device: torch.device = CPU) -> None:
-        super().__init__(log, Traffic(), device, debug)
+    def __init__(
+        self,
+        membership: Log,
+        timeout: timedelta | None = None,
+        debug: bool = False,
+        traffic: Traffic | None = None,
+        device: torch.device = CPU,
+        name: str = "world",
+    ) -> None:
+        log: Log = getattr(membership, "log", membership)  # a Membership of version 0.1 has one
+        super().__init__(log, traffic or Traffic(), device, debug)
+        self.name = name
+        self.timeout = timeout
+        if timeout is not None:
+            patience = Patience.from_timeout(timeout.total_seconds())
+            log.connection.patience = replace(patience, refused=patience.stuck) if log.board.charter.serves_hub else patience
         self.step: Callable[[], int] = lambda: 0
         self.take_progress: Callable[[], Progress] = Progress
         self.anchor: Callable[[], Tensor | None] = lambda: None
@@ -120,6 +147,8 @@ class ElasticWorld(_Gathering):
         self._counted_bytes, self._counting = 0, threading.Lock()
         self._last_members = log.last.members
         log.on_record = self._note
+        if log is not membership:
+            legacy("api_elastic").adopt(self, membership)
 
     @classmethod
     def enter(cls, medium: Medium, timeout_seconds: float, worker: int | None = None, debug: bool = False) -> Self:
@@ -132,7 +161,7 @@ class ElasticWorld(_Gathering):
             except Cancelled as error:
                 raise UserError(str(error)) from None
         assert worker is not None
-        return cls(Log(board, worker), debug)
+        return cls(Log(board, worker), debug=debug)
 
     def lane(self, name: str, ranks: Sequence[int] | None = None, in_step: bool = False) -> Lane:
         if ranks is not None or in_step:
@@ -153,12 +182,12 @@ class ElasticWorld(_Gathering):
     @property
     def members(self) -> list[int]:
         """This worker, and those that took part in its last round."""
-        return sorted({self.rank, *self._last_members} - self._dead)
+        return sorted({self.log.worker, *self._last_members} - self._dead)
 
     @property
     def _dead(self) -> set[int]:
         ended = self.log.board.ended
-        return {worker for worker, notice in ended.items() if notice.kind == "gone" and notice.text != LEFT} - {self.rank}
+        return {worker for worker, notice in ended.items() if notice.kind == "gone" and notice.text != LEFT} - {self.log.worker}
 
     def neighbours(self) -> list[int]:
         """Returns the workers that save into this host's folder together. The first one writes for all."""
@@ -171,13 +200,13 @@ class ElasticWorld(_Gathering):
     @property
     def leads(self) -> bool:
         """Whether this worker writes for its host."""
-        return self.neighbours()[0] == self.rank
+        return self.neighbours()[0] == self.log.worker
 
     @property
     def lost(self) -> dict[int, str]:
         """The workers that have been there and are not any more, with the reason."""
         gone = {worker: notice.text for worker, notice in self.log.board.ended.items() if notice.kind == "gone"}
-        return {worker: reason for worker, reason in sorted((self.log.last.lost | gone).items()) if worker != self.rank}
+        return {worker: reason for worker, reason in sorted((self.log.last.lost | gone).items()) if worker != self.log.worker}
 
     # --- exchanges that do not enter the model -----------------------------------------------------------------------
 
@@ -241,6 +270,29 @@ class ElasticWorld(_Gathering):
             sent = self.log.connection.medium.traffic.sent_bytes
             self.traffic.wire_bytes += sent - self._counted_bytes
             self._counted_bytes = sent
+
+    # --- deprecated: see legacy/api_elastic.py -----------------------------------------------------------------------
+
+    connect = _NoConnections()
+
+    @property
+    def membership(self) -> Any:
+        return legacy("api_elastic").membership(self)
+
+    def start(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
+        return legacy("api_elastic").start(self, job, *arguments)
+
+    def begin_order(self) -> None:
+        legacy("api_elastic").begin_order(self)
+
+    def meet_newcomers(self, steps: int, state: Callable[[], Any], news: Callable[[], Any]) -> None:
+        legacy("api_elastic").meet_newcomers(self, steps, state, news)
+
+    def take_over(self, at_once: bool) -> Iterator[tuple[int, dict[str, Any]]]:
+        return legacy("api_elastic").take_over(self, at_once)
+
+    def wait_for_the_summary(self) -> None:
+        legacy("api_elastic").wait_for_the_summary(self)
 
 
 class Round(InFlight):

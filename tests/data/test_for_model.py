@@ -30,8 +30,8 @@ def folder(tmp_path, monkeypatch):
 
 
 def test_the_models_tokenizer_is_taken_unless_one_is_named():
-    def unit(source, **settings):
-        return TextConfig(paths=["a.txt"], sequence_length=2, **settings).for_model(source, None).build(seed=0).unit
+    def unit(source, tokenizer=None):
+        return TextConfig(paths=["a.txt"], sequence_length=2, tokenizer=tokenizer).for_model(source, None).build(seed=0).unit
 
     assert [unit("model"), unit(None), unit("of_bytes")] == ["token", "byte", "byte"]
     assert [unit("model", tokenizer="bytes"), unit(None, tokenizer="other")] == ["byte", "token"]
@@ -46,7 +46,7 @@ def test_a_tokenizer_on_the_hub_is_fetched_at_the_models_revision(monkeypatch):
         return hub.Files(Path("model"), revision)
 
     monkeypatch.setattr(hub, "tokenizer_files", fetched)
-    config = TextConfig(paths=["a.txt"], sequence_length=2).for_model("owner/name", "a" * 40)
+    config = TextConfig(paths=["a.txt"], sequence_length=2, tokenizer=None).for_model("owner/name", "a" * 40)
     assert "encoded by owner/name" in config.build(seed=0).description
     assert config.export_tokenizer(Path("out")) == [0]
     assert asked == {("owner/name", "a" * 40)}

@@ -296,3 +296,14 @@ def test_settings_of_a_users_local_updates_take_effect_by_their_names():
 
     strategy = Late(outer_lr=0.3).build()
     assert (strategy.delay, strategy.outer.lr, strategy.outer.clip, strategy.outer.nesterov) == (3, 0.3, 0.5, True)
+
+
+def test_a_class_with_the_name_of_todays_equal_takes_its_old_name():
+    assert disttrain.optim.WSDCConfig(name="wsdc") == disttrain.optim.WSDCConfig()
+    assert disttrain.topology.OnePeerHypercubeConfig(name="one_peer_hypercube").name == "base_graph"
+
+
+def test_a_server_optimizer_steps_on_its_own():
+    optimizer, x = disttrain.federated.ServerOptimizer("momentum", lr=0.5, beta1=0.5), torch.zeros(1)
+    assert optimizer.init(x) == {"m": 0}
+    assert optimizer.step({"x": x, "m": torch.tensor([2.0])}, torch.ones(1)) == {"x": 1, "m": 2}
