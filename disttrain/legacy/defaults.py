@@ -28,7 +28,7 @@ OLD_DEFAULTS = [
     ("data", f"{_FILES} python_source next_line", "tokenizer", "bytes"),
     ("data", "text", "field", ""),
     ("data", _FILES, "tokenizer", None),
-    ("optimizer", "muon cosmos", "ns_dtype", "auto"),
+    ("optimizer", "muon cosmos", "ns_dtype", "bfloat16"),
     ("training", "", "shares", "equal"),
     ("training", "", "pace", "equal"),
 ]

@@ -65,9 +65,9 @@ class COSMOSConfig(MatrixOptimizerConfig):
     """Step along a mix of gradient and momentum. false: along the momentum."""
     refresh_every: int = Field(1, ge=1)
     """Updates between two renewals of the basis."""
-    ns_dtype: NSDtype = "bfloat16"
+    ns_dtype: NSDtype = "auto"
     """The dtype of the Newton–Schulz iteration. auto: bfloat16 if every worker's device has matrix units for it (GPUs from Ampere
-    on, CPUs with AMX), otherwise float32, which is several times faster there. A resumed run keeps what it had."""
+    on, CPUs with AMX), otherwise float32. A resumed run keeps what it had."""
 
 
 class COSMOS(MatrixOptimizer):

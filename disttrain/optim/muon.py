@@ -114,9 +114,9 @@ class MuonConfig(MatrixOptimizerConfig):
     adjust: Literal["original", "match_rms_adamw"] = "match_rms_adamw"
     """A factor for the step of a matrix [m, n]. match_rms_adamw: 0.2 · √max(m, n), so that it moves about as far as with AdamW at
     the same lr. original: √max(1, m / n)."""
-    ns_dtype: NSDtype = "bfloat16"
+    ns_dtype: NSDtype = "auto"
     """The dtype of the Newton–Schulz iteration. auto: bfloat16 if every worker's device has matrix units for it (GPUs from Ampere
-    on, CPUs with AMX), otherwise float32, which is several times faster there. A resumed run keeps what it had."""
+    on, CPUs with AMX), otherwise float32. A resumed run keeps what it had."""
 
 
 class Muon(MatrixOptimizer):

@@ -22,10 +22,10 @@ def machine(fast):
     return patch("disttrain.optim.precision.has_fast_bfloat16", lambda device: fast)
 
 
-def built(kind, ns_dtype="auto"):
+def built(kind, **settings):
     torch.manual_seed(0)
     module = nn.Linear(70, 66)
-    return module, kind(build_param_groups(module), **({} if kind is SOAP else {"ns_dtype": ns_dtype}))
+    return module, kind(build_param_groups(module), **settings)
 
 
 def stepped(module, optimizer):
@@ -57,7 +57,7 @@ def test_cpus_have_it_with_amx_that_may_be_used(monkeypatch, amx, allowed, fast)
 
 @both
 @pytest.mark.parametrize(("fast", "dtype", "other"), [(False, "float32", "bfloat16"), (True, "bfloat16", "float32")])
-def test_auto_steps_in_the_device_s_dtype_and_a_named_one_stays(kind, fast, dtype, other):
+def test_the_default_steps_in_the_device_s_dtype_and_a_named_one_stays(kind, fast, dtype, other):
     with machine(fast):
         default, same, named = (stepped(*built(kind, **settings)) for settings in ({}, {"ns_dtype": dtype}, {"ns_dtype": other}))
     assert torch.equal(default, same)
@@ -107,7 +107,7 @@ def test_unlike_workers_take_float32_unless_they_resume_and_the_first_says_so(wo
 
 
 def resumed_on_another_machine(config, folder):
-    options = ["optimizer.name=muon", "optimizer.ns_dtype=auto", "training.steps=4", "training.validate_every=0"]
+    options = ["optimizer.name=muon", "training.steps=4", "training.validate_every=0"]
     with machine(True):
         whole, _ = train(config, folder / "whole", *options)
         train(config, folder / "halves", *options, "training.stop_after=2")
