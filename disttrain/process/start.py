@@ -43,10 +43,14 @@ def own_gpu(info: RankInfo) -> torch.device | None:
 
 
 def choose_device(wanted: str, world: World, info: RankInfo) -> torch.device:
-    """The device of this worker: a GPU if every worker of the run has one to itself, else the CPU. All workers decide alike."""
+    """The device of this worker: a GPU if every worker that starts the run has one to itself, else the CPU. These decide alike.
+
+    One that joins an elastic run takes its GPU, whatever the others have.
+    """
     gpu = None if wanted == "cpu" else own_gpu(info)
     identity = None if gpu is None else str(torch.cuda.get_device_properties(gpu).uuid)
-    everybody = world.exchange_facts({"host": socket.gethostname(), "gpu": identity})
+    own: dict[str, Any] = {"host": socket.gethostname(), "gpu": identity}
+    everybody = [own] if world.elastic and world.rank >= world.size else world.exchange_facts(own)
     gpus, hosts = [each["gpu"] for each in everybody], Counter(each["host"] for each in everybody)
     if gpu is not None and None not in gpus and len(set(gpus)) == len(gpus):
         torch.cuda.set_device(gpu)

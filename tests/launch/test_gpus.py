@@ -35,7 +35,7 @@ def choices(monkeypatch, hosts, wanted="auto"):
             everybody.append({"host": host, "gpu": gpu and f"{host}/{sees[gpu.index]}"})
         return everybody
 
-    world = SimpleNamespace(exchange_facts=hear)
+    world = SimpleNamespace(exchange_facts=hear, elastic=False)
     chosen = [choose_device(wanted, world, look(*place)) for place in places]
     assert made_current == [each for each in chosen if each != CPU]  # otherwise every process also uses the first GPU
     return chosen
@@ -60,6 +60,14 @@ def test_too_few_gpus_anywhere_are_told_and_all_take_cpus(monkeypatch, capsys, h
     assert f"note: {lack}, so all workers train on CPUs" in capsys.readouterr().out
     with pytest.raises(UserError, match=f"launch.device=cuda, but {lack}: start one worker for each GPU"):
         choices(monkeypatch, hosts, "cuda")
+
+
+def test_a_worker_that_joins_takes_its_gpu_although_the_first_host_has_none(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "set_device", lambda device: None)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda device: SimpleNamespace(uuid="x"))
+    world = SimpleNamespace(elastic=True, rank=1, size=1, exchange_facts=lambda own: [{"host": "first", "gpu": None}, own])
+    assert [choose_device("auto", world, RankInfo(0, 1, 0, 1))] == gpus(0)
 
 
 def test_without_any_gpu_nothing_is_said(monkeypatch, capsys):
