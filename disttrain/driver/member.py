@@ -166,7 +166,7 @@ class Member:
             loss=loss if math.isfinite(loss) else None,
             wish=self.wish,
             lag=self._lag,
-            effort=self.attached.pace.take_effort(),
+            effort=self.attached.pace.take_effort(self.log.worker in self.log.last.members),
         )
         if self._tokens:
             self._tokens_under_way[self.step] = self._tokens

@@ -29,7 +29,7 @@ from disttrain.log import logger
 from disttrain.strategies.base import Strategy
 from disttrain.worlds.world import InFlight
 
-SHORTEST_WINDOW = 8
+SHORTEST_WINDOW, FIRST_WINDOW = 8, 2
 EARLY_WINDOWS = (4, 12)
 """Further steps after which a window ends, so that a large difference is known soon after the start."""
 ASK = "put forward and backward under `if exchange.trains():`, or `if run.trains():`, and leave optimizer.step() outside"
@@ -61,7 +61,7 @@ class Pace:
         self._steps = steps
         self._earlier_steps = 0  # of a resumed loop that counts from 0 again
         self._measures = self.asks = self._was_told_to_pass = self._has_told_the_cure = False
-        self._has_ended = False
+        self._has_ended = self._has_reported = False
         self._samples = self._weight = 1
         self._work_differs = False
         self._stopwatch = Stopwatch(self._idle_seconds)
@@ -200,12 +200,16 @@ class Pace:
     def _may_pass(self) -> bool:
         return (self.asks or self._strategy.world.elastic) and not self.hindrance
 
-    def take_effort(self) -> Effort | None:
-        """Returns this worker's measurement, once in every window."""
+    def take_effort(self, is_member: bool) -> Effort | None:
+        """Returns this worker's measurement for a round of an elastic run, once in every window.
+
+        The first one goes with the first round that waits for this worker, so that a slow newcomer holds nobody up for long.
+        """
         window = self._windows_in(self.step)
-        if not self._measures or window == self._last_window:
+        is_due = window != self._last_window if self._has_reported else is_member and self._stopwatch.steps >= FIRST_WINDOW
+        if not (self._measures and is_due):
             return None
-        self._last_window = window
+        self._last_window, self._has_reported = window, True
         return self._lap()
 
     def _lap(self) -> Effort:
@@ -233,7 +237,9 @@ class Pace:
         for worker, effort in efforts.items():
             self.totals[worker] = effort.plus(self.totals.get(worker, Effort()))
         self._count_waiting(efforts)
-        self._unable = [worker for worker, effort in efforts.items() if effort.steps and not effort.may_pass]
+        self._unable = [
+            worker for worker, each in efforts.items() if (not each.may_pass if each.steps else worker in self._unable)
+        ]
         if self._evidence.hear(efforts):
             self.decide(self.step, self._evidence.speeds)
             self._prepare()

@@ -2,6 +2,7 @@
 
 A worker times windows of a few steps, without its waiting. All workers hear all measurements, as integers, and reach the same
 verdict in the same step. Equal workers must stay equal on a busy machine, so evidence has to be large, or to last long.
+Only a worker that joins is judged at first sight: such a run depends on the clock anyway.
 """
 
 import time
@@ -62,6 +63,11 @@ class Stopwatch:
             self._steps += 1
             self._work += work
 
+    @property
+    def steps(self) -> int:
+        """The steps that it has timed since the last lap."""
+        return self._steps
+
     def lap(self) -> Effort:
         if self._start is None:
             return Effort()
@@ -100,6 +106,9 @@ EQUAL_PERCENT = 115
 SHORTEST_STEP = 10_000_000
 """Nanoseconds. A shorter step does not count as slow without its waiting for a processor: that is within the noise."""
 WINDOWS_KEPT = 5
+AT_FIRST_SIGHT_PERCENT, LONG_STEP = 150, 500_000_000
+"""A newcomer's first measurement counts if steps differ so much, and the longest takes so many nanoseconds. With shorter steps,
+it costs little to wait for more evidence."""
 
 
 class Streak(NamedTuple):
@@ -145,10 +154,13 @@ class Evidence:
         has_changed = bool(self._adopted) and sorted(efforts) != self._present
         self._present = sorted(efforts)
         measured = {worker: effort for worker, effort in sorted(efforts.items()) if effort.steps and effort.work}
-        if len(measured) < 2:
-            return has_changed
+        newcomers = {worker: effort for worker, effort in measured.items() if self._recent and worker not in self._recent}
         for worker, effort in measured.items():
             self._note(worker, effort)
+        if newcomers and self._adopt_at_first_sight(newcomers):
+            return True
+        if len(measured) < 2:
+            return has_changed
         windows = self._proven_windows(measured)
         if windows:
             self._adopt(measured, windows)
@@ -160,6 +172,18 @@ class Evidence:
         self._most[worker] = effort.most
         if not self._adopted or worker not in self._equal_work:
             self._equal_work[worker] = self._work[worker]
+
+    def _adopt_at_first_sight(self, newcomers: Mapping[int, Effort]) -> bool:
+        """Compares newcomers with what is known of the others. Returns whether they differ enough for a verdict."""
+        known = [worker for worker in self._present if worker in self._recent]
+        costs = {worker: self._adopted.get(worker) or median_high(self._recent[worker]) for worker in known}
+        costs |= {worker: _cost(effort._replace(busy=effort.busy - effort.queued)) for worker, effort in newcomers.items()}
+        times = [cost * self._work[worker] for worker, cost in costs.items()]
+        if max(times) < LONG_STEP or 100 * max(times) < AT_FIRST_SIGHT_PERCENT * min(times):
+            return False
+        self._streaks = {}
+        self._adopted |= costs
+        return True
 
     def _proven_windows(self, measured: Mapping[int, Effort]) -> int:
         """Extends the streaks. Returns the length of the shortest that proves a change, or 0."""

@@ -69,6 +69,22 @@ def test_the_verdict_follows_who_is_there():
     assert evidence.speeds[3] == evidence.speeds[2], "a newcomer counts as the fastest"
 
 
+@pytest.mark.parametrize(
+    ("first", "newcomer", "queued", "ratio"),
+    [(1, 4, 0, 4), (2, 1, 0, 0.5), (1, 1.3, 0, None), (0.05, 0.2, 0, None), (1, 2, 0.5, None)],
+    ids=["slower", "faster", "alike", "short steps", "busy machine"],
+)
+def test_a_newcomer_with_long_steps_is_judged_at_first_sight(first, newcomer, queued, ratio):
+    evidence, efforts = Evidence(), window(first, newcomer, queued=queued)
+    assert not evidence.hear({0: efforts[0]})
+    assert evidence.hear({0: Effort(), 1: efforts[1]}) == bool(ratio)
+    assert (evidence.speeds and evidence.speeds[1].cost / evidence.speeds[0].cost) == ratio
+
+
+def test_workers_that_begin_together_are_not_judged_at_first_sight():
+    assert windows_until_a_verdict(Evidence(), window(1, 4)) == 2
+
+
 @settings(max_examples=20, deadline=None)
 @given(st.lists(st.sampled_from([0.1, 0.12, 0.2, 0.5]), min_size=2, max_size=20))
 def test_a_restored_state_reaches_the_same_verdicts(seconds):
