@@ -10,6 +10,7 @@ from torch.optim import Optimizer
 
 from disttrain.compression import EF14
 from disttrain.optim import MatrixOptimizer
+from disttrain.parameters import Layout
 from disttrain.strategies.local_updates.outer import OuterStep
 
 DECAYING = EF14(decay=0.95)
@@ -21,6 +22,7 @@ GROWTH, MOST_OUTER_LR = 0.35, 2.0
 FEW_ROUNDS = 24
 """A run with fewer rounds has no time to correct long outer steps."""
 GROWTH_IN_FRAGMENTS, GROWTH_IF_ISOTROPIC, MOST_OUTER_LR_IN_FRAGMENTS = 0.27, 0.6, 1.8
+MOMENTUM = 0.5
 
 
 class Steps(Enum):
@@ -45,10 +47,19 @@ def for_whole_models(senders: float, pulls: bool) -> OuterStep:
     return OuterStep(lr=min(senders**GROWTH, MOST_OUTER_LR)) if pulls else OuterStep(nesterov=True)
 
 
-def for_fragments(senders: float, steps: Steps, period: int, total_steps: int | None) -> OuterStep:
-    """Adam's deltas are made isotropic. That shortens them, so their rate is higher. A single sender gets a plain step."""
-    is_long = senders > 1 and (total_steps is None or total_steps >= FEW_ROUNDS * period)
+def has_adapters(layout: Layout) -> bool:
+    return any("lora_" in unit.name for unit in layout.units)
+
+
+def for_fragments(senders: float, steps: Steps, period: int, total_steps: int | None, adapters: bool) -> OuterStep:
+    """Adam's deltas are made isotropic. That shortens them, so their rate is higher. A single sender gets a plain step.
+
+    Unequal senders count as two at least, because signs with a fast decay also shorten the deltas of the one that dominates.
+    LoRA's adapters get no momentum: at their best learning rate, it can make a pair of workers worse than one.
+    """
+    if senders <= 1:
+        return OuterStep(nesterov=True)
+    is_long = total_steps is None or total_steps >= FEW_ROUNDS * period
     isotropic = is_long and steps is Steps.NORMALISED
-    lr = min(senders ** (GROWTH_IF_ISOTROPIC if isotropic else GROWTH_IN_FRAGMENTS), MOST_OUTER_LR_IN_FRAGMENTS)
-    momentum = 1 - 1 / min(senders, 2) if is_long else 0.0
-    return OuterStep(lr, momentum, nesterov=True, isotropic=isotropic)
+    lr = min(max(senders, 2) ** (GROWTH_IF_ISOTROPIC if isotropic else GROWTH_IN_FRAGMENTS), MOST_OUTER_LR_IN_FRAGMENTS)
+    return OuterStep(lr, MOMENTUM if is_long and not adapters else 0.0, nesterov=True, isotropic=isotropic)

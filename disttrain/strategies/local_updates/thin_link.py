@@ -68,6 +68,7 @@ class ThinLink(LocalUpdates):
         self._muons: list[tuple[Muon, dict[Tensor, tuple[int, Unit]]]] = []  # with each parameter's row and place in x
         self._pull = 0.0
         self._steps_are = defaults.Steps.PROPORTIONAL
+        self._has_adapters = defaults.has_adapters(layout)
         self._ending: set[int] = set()  # the fragments whose exchanges are no rounds any more, and get a plain mean
         self._fit_outer(0)
         super().begin(x, layout, world, seed)
@@ -102,7 +103,7 @@ class ThinLink(LocalUpdates):
         if number in self._ending:
             self.outer = OuterStep()
         elif self._chooses_long_steps:
-            self.outer = defaults.for_fragments(senders, self._steps_are, self.period, self.total_steps)
+            self.outer = defaults.for_fragments(senders, self._steps_are, self.period, self.total_steps, self._has_adapters)
         else:
             self.outer = config.outer if config.sets_outer_step else defaults.for_whole_models(senders, bool(self._pull))
 
@@ -280,11 +281,12 @@ class ThinLinkConfig(LocalUpdatesConfig):
     with weights in 16 bits."""
     delay: int = Field(2, ge=0)
     """Local steps that an exchange may take, up to a whole round. Workers wait if it takes longer. Fewer are a little better for
-    the loss. With a whole round, the momentum pull gains nothing. With fragments, the default is period ÷ fragments."""
+    the loss. With a whole round, the momentum pull gains nothing. With fragments, the default is period ÷ fragments,
+    rounded up."""
     momentum_pull: Annotated[float, Field(ge=0, le=1)] | None = None
     """For Muon: the share of the way by which each worker moves its momentum towards the mean of all, when an exchange lands. It
-    sends nothing more. null: 0.8 with disttrain's Muon, and none with other optimizers. 0 also changes the default of
-    outer_lr to 1."""
+    sends nothing more. null: 0.8 with disttrain's Muon, and none with other optimizers. Without fragments, 0 also changes the
+    default of outer_lr to 1."""
     outer_lr: Annotated[float, Field(gt=0)] | None = None
     """The outer learning rate, a factor for the mean delta. null: with a momentum pull, from 1.27 for two workers to 2 for eight,
     and otherwise 1. With fragments, the run chooses it, outer_momentum and isotropic for the optimizer and the number of

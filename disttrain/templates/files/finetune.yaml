@@ -6,7 +6,7 @@ model: {name: huggingface, path: HuggingFaceTB/SmolLM2-135M-Instruct, lora: {ran
 # Each line: {"messages": [{"role": "user", "content": "..."}, {"role": "assistant", "content": "..."}]}
 data: {name: answers, paths: [conversations.jsonl.gz], sequence_length: 512}
 optimizer: {name: adamw, lr: 2e-4}
-strategy: {name: thin_link}  # or auto, which fits its rounds to your link
+strategy: {name: auto}  # measures your link, and fits the exchanges to it
 schedule: {name: wsd, warmup_ratio: 0.05, decay_ratio: 0.2}
 # Sized for the example: a few minutes on two CPU cores. The batch is that of all workers together, and one pass over
 # your own data takes rows / batch_size steps.

@@ -79,6 +79,25 @@ def test_the_outer_step_fits_the_optimizer_and_the_number_of_rounds(optimizer, w
     assert not strategy.warning
 
 
+def outer_step_after_a_round(model, work):
+    replicas, strategy = Replicas(model, len(work)), ThinLinkConfig(period=2, fragments=2).build()
+    engine = Engine(replicas, strategy, StackedWorld(len(work)), AdamWConfig().build)
+    strategy.work = torch.tensor(work, dtype=torch.float64)
+    for _ in range(4):
+        engine.step(torch.ones_like(replicas.x))
+    return strategy.outer.description
+
+
+@pytest.mark.parametrize(("work", "lr"), [([11, 1], "1.52"), ([12, 6, 3], "1.66"), ([7, 7, 7], "1.8")])
+def test_the_outer_rate_follows_the_effective_number_of_workers_from_two_on(work, lr):
+    assert outer_step_after_a_round(nn.Linear(8, 8), work) == f"outer_lr {lr}, outer_momentum 0.5, isotropic"
+
+
+def test_adapters_get_no_outer_momentum():
+    adapter = nn.ModuleDict({"lora_A": nn.Linear(8, 2, bias=False), "lora_B": nn.Linear(2, 8, bias=False)})
+    assert outer_step_after_a_round(adapter, [1, 1]) == "outer_lr 1.52, isotropic"
+
+
 def distance_from_the_minimum(optimizer, **settings):
     torch.manual_seed(0)
     replicas, strategy = Replicas(nn.Linear(16, 16), 2), ThinLinkConfig(period=16, fragments=4, **settings).build()
