@@ -1,19 +1,20 @@
 """The field trial: three uneven sites fine-tune a pretrained model through a hub, beside the fastest site alone and DDP.
 
-    sudo python -m simulations.benchmarks.field_trial [--model NAME] [--weights all|lora] [--steps 150] [--row-time 140ms]
+    sudo python -m simulations.benchmarks.field_trial [--model NAME] [--weights all|lora] [--steps 400] [--row-time 140ms]
         [--outage 20s] [--seed 0] [optimizer.lr=1e-4 strategy.name=thin_link ...]
 
 The sites have speeds 4 : 2 : 1, and the slower two are behind NAT. Each has 20 Mbit/s upwards, 100 downwards, and round trips of
 100 ms to the hub. They run the commands that a user would, and nobody tells them their speeds. The second site loses its link
 once. Training is real, and sleep stretches it to ``--row-time`` for each row on the fastest site. The task is that of `finetune`.
 
-The trial's time counts from its first step to its last exchange. The two others get as many steps as fit into that time:
+The trial's time counts from its first step to its last exchange. The others get as many steps as fit into that time:
 
 - the fastest site alone, with the rows that are its share of a step;
+- the same with the trial's outer step, which by itself makes AdamW better;
 - DDP with perfect shares, and without network or outage. One process with the whole batch has the same gradients.
 
 Prints the share of DDP's gain: (loss alone - loss of the trial) / (loss alone - loss of DDP). Settings of the strategy are for
-the trial, and all others for all three.
+the trial, and all others for all runs.
 """
 
 import argparse
@@ -33,7 +34,9 @@ from disttrain.process.shutdown import StopRequest
 from disttrain.protocol.board import Board
 from disttrain.quantities import parse_duration
 from disttrain.recording.display import readable_bytes
-from simulations.benchmarks.finetune import CONFIG, write_rows
+from disttrain.strategies.choosing.pace import FRAGMENTS, SHORTEST_ROUND
+from disttrain.strategies.local_updates.defaults import Steps, for_fragments
+from simulations.benchmarks.finetune import CONFIG, functions, write_rows
 from simulations.shared.tables import markdown
 from simulations.shared.wide_area import DISTTRAIN, Line, Program, WideArea, wait_for
 
@@ -42,9 +45,12 @@ LINE = Line(up=20e6, down=100e6, round_trip=0.1)
 ROWS_PER_SITE = 7
 ALL_ROWS = ROWS_PER_SITE * len(SPEEDS)
 FASTEST_ROWS = ALL_ROWS * max(SPEEDS.values()) // sum(SPEEDS.values())
-VALIDATION_ROWS = 168
+VALIDATION_ROWS = 420
 """All three batch sizes divide it, so that all runs are validated on the same rows."""
-WEIGHTS = {"all": ["optimizer.lr=1e-4"], "lora": ["model.lora.rank=16", "optimizer.lr=1e-3"]}
+SHORTEST_BODY = 40
+"""Characters. That leaves enough functions for a single pass."""
+WEIGHTS = {"all": ["optimizer.lr=1e-4"], "lora": ["model.lora.rank=16", "optimizer.lr=5e-4"]}
+"""The best rates for one site alone, in factors of 2: in 200 steps on another seed, with a vocabulary of 3,000 tokens."""
 CUT_SITE, CUT_AFTER = 1, 0.4
 GOAL = 0.8
 
@@ -84,7 +90,7 @@ class Trial:
         slowed = {name: f"launch.emulated_sample_time={seconds:g}s" for name, seconds in slowed.items()}
         strategy = [each for each in self.options.settings if each.startswith("strategy")]
         strategy = strategy if any(each.startswith("strategy.name=") for each in strategy) else ["strategy.name=auto", *strategy]
-        elastic = ["--elastic", f"--min-workers={len(SPEEDS)}", "--hub", network.start_hub(self.folder)]
+        elastic = ["--elastic", f"--min-workers={len(SPEEDS) - 1}", "--hub", network.start_hub(self.folder)]
         command = self.command(first.name, ROWS_PER_SITE, self.options.steps, *strategy, slowed[first.name], *elastic)
         programs = [first.start(command, self.folder / f"{first.name}.txt")]
         line = programs[0].says(r"disttrain join (\S+)\n")
@@ -113,22 +119,36 @@ class Trial:
         return max(first_seen.values()) - began
 
     def train_without_a_network(self, steps: int) -> None:
+        outer = for_fragments(2, Steps.NORMALISED, SHORTEST_ROUND, steps, adapters=self.options.weights == "lora")
+        rounds = {"name": "thin_link", "period": SHORTEST_ROUND, "fragments": FRAGMENTS}
+        rounds |= {"outer_lr": outer.lr, "outer_momentum": outer.momentum, "isotropic": outer.isotropic}
+        runs = {
+            "alone": (FASTEST_ROWS, "strategy.name=local"),
+            "outer": (FASTEST_ROWS, f"strategy={json.dumps(rounds)}"),
+            "ddp": (ALL_ROWS, "strategy.name=local"),
+        }
         programs = [
-            Program(self.command(name, rows, steps, "strategy.name=local"), self.folder / f"{name}.txt")
-            for name, rows in (("alone", FASTEST_ROWS), ("ddp", ALL_ROWS))
+            Program(self.command(name, rows, steps, strategy), self.folder / f"{name}.txt")
+            for name, (rows, strategy) in runs.items()
         ]
         wait_for(lambda: all(each.process.poll() == 0 for each in programs), programs)
 
     def report(self, seconds: float) -> bool:
         """Prints the results; returns whether all sites have ended with the same model."""
         first = next(iter(SPEEDS))
-        runs = {"the fastest site alone": "alone", "DDP without a network": "ddp", "three sites through a hub": first}
+        runs = {
+            "the fastest site alone": "alone",
+            "the same, with the outer step": "outer",
+            "three sites through a hub": first,
+            "DDP without a network": "ddp",
+        }
         summaries = {title: self.summary(name) for title, name in runs.items()}
-        alone, ddp, ours = (each["validation_loss"] for each in summaries.values())
+        losses = [each["validation_loss"] for each in summaries.values()]
+        alone, *_, ddp = losses
         heads = ["", "steps", "tokens", "held-out loss", "share of DDP's gain"]
         lines = [
             [title, str(each["steps"]), f"{each['tokens']:,}", f"{loss:.3f}", f"{(alone - loss) / (alone - ddp) + 0:.2f}"]
-            for (title, each), loss in zip(summaries.items(), (alone, ddp, ours), strict=True)
+            for (title, each), loss in zip(summaries.items(), losses, strict=True)
         ]
         print(f"\nAfter {seconds:.0f} s of training; the goal is a share of {GOAL}.\n\n{markdown(heads, lines)}\n")
         parts = [part for record in self.records for part in record.contributions]
@@ -147,7 +167,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--model", default="EleutherAI/pythia-14m")
     parser.add_argument("--weights", choices=WEIGHTS, default="all")
-    parser.add_argument("--steps", type=int, default=150)
+    parser.add_argument("--steps", type=int, default=400)
     parser.add_argument("--row-time", type=parse_duration, default="140ms", help="must be longer than a row really takes")
     parser.add_argument("--outage", type=parse_duration, default="20s")
     parser.add_argument("--seed", type=int, default=0)
@@ -158,7 +178,7 @@ def main() -> None:
         options.model = snapshot_download(options.model, allow_patterns=["*.json", "*.safetensors", "*.txt"])
     trial = Trial(options, Path(tempfile.mkdtemp(prefix="field-trial-")))
     print(f"the runs and their output are in {trial.folder}", flush=True)
-    write_rows(trial.folder / "functions.jsonl")
+    write_rows(trial.folder / "functions.jsonl", dict.fromkeys(functions(SHORTEST_BODY)))
     (trial.folder / "config.yaml").write_text(CONFIG)
 
     def work(stop: StopRequest) -> int:

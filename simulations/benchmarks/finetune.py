@@ -17,7 +17,7 @@ import shutil
 import statistics
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -63,7 +63,7 @@ def main() -> None:
     parser.add_argument("settings", nargs="*", metavar="strategy.a=b")
     options = parser.parse_args()
     options.folder.mkdir(parents=True, exist_ok=True)
-    write_rows(options.folder / "functions.jsonl")
+    write_rows(options.folder / "functions.jsonl", dict(functions()).items())
     (options.folder / "config.yaml").write_text(CONFIG)
     lines = [line for weights in ([options.only] if options.only else WEIGHTS) for line in compare(options, weights)]
     print(markdown(["trained", "strategy", "rate", "held-out loss", "sent by a worker", "share of DDP's gain"], lines))
@@ -87,19 +87,19 @@ def tuning_loss(run: Callable[[int, float], dict[str, Any]], rate: float) -> flo
     return float(run(TUNING_SEED, rate)["validation_loss"])
 
 
-def write_rows(path: Path) -> None:
+def write_rows(path: Path, rows: Iterable[tuple[str, str]]) -> None:
     """Writes the task as JSON lines with a prompt and a completion."""
-    path.write_text("".join(json.dumps({"prompt": head, "completion": body}) + "\n" for head, body in dict(functions()).items()))
+    path.write_text("".join(json.dumps({"prompt": head, "completion": body}) + "\n" for head, body in rows))
 
 
-def functions() -> Iterator[tuple[str, str]]:
+def functions(shortest_body: int = LONGEST_BODY) -> Iterator[tuple[str, str]]:
     """Yields the first line of each function, and the start of its body without the docstring, indented by tabs."""
     for document in PythonSourceConfig().documents():
         for node in ast.walk(ast.parse(document.path.read_bytes())):
             if isinstance(node, ast.FunctionDef):
                 statements = node.body[1:] if ast.get_docstring(node) else node.body
                 body = "".join(f"\n{ast.unparse(statement)}" for statement in statements).replace("    ", "\t")
-                if len(body) >= LONGEST_BODY:
+                if len(body) >= shortest_body:
                     yield f"def {node.name}({ast.unparse(node.args)}):", body[:LONGEST_BODY]
 
 

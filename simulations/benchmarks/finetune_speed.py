@@ -26,7 +26,7 @@ from disttrain.process.rank_info import RankInfo
 from disttrain.process.shutdown import StopRequest, leave
 from disttrain.training.loop import steps
 from disttrain.training.session import Session
-from simulations.benchmarks.finetune import write_rows
+from simulations.benchmarks.finetune import functions, write_rows
 
 BATCH_SIZE = 4
 WARM_UP = 2
@@ -68,7 +68,7 @@ def main() -> None:
 
 def measure(model: str, num_steps: int, folder: Path) -> None:
     """Trains in both loops for ``num_steps`` steps."""
-    write_rows(folder / "rows.jsonl")
+    write_rows(folder / "rows.jsonl", dict(functions()).items())
     (folder / "config.yaml").write_text(CONFIG)
     settings = [f"model.path={model}", f"data.paths=[{folder}/rows.jsonl]", f"training.batch_size={BATCH_SIZE}"]
     config = load_config(folder / "config.yaml", [*settings, f"run.directory={folder}/run"]).config

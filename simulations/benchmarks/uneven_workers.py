@@ -1,14 +1,15 @@
 """Measures what shares by speed give to workers of different speeds.
 
     python -m simulations.benchmarks.uneven_workers speed      # real processes that sleep; 3 minutes
-    python -m simulations.benchmarks.uneven_workers loss       # simulated; 10 minutes of one core
+    python -m simulations.benchmarks.uneven_workers loss       # simulated; 18 minutes of one core
     python -m simulations.benchmarks.uneven_workers weights    # simulated; 2 minutes
 
 speed: the samples per second in a run's last third, over the sum of the workers' own. Nothing but the speeds is set.
-loss: a tiny language model under thin_link, against equal workers with the same tokens, and against the fastest worker alone.
-That one makes the same steps with its own share, and so takes the same time. ddp is one worker with the whole batch.
+loss: a tiny language model under thin_link in 8 fragments, as auto has it, against equal workers with the same tokens, and
+against the fastest worker alone. That one makes the same steps with its own share, and so takes the same time. With passed steps,
+as under a Trainer, every worker has that batch, and slower ones train in fewer steps. All have the best rate of a worker alone.
 weights: deltas that count by samples, by their square root, or equally, on a seed that the other tables do not use.
-Settings on the command line go to all runs.
+Settings on the command line go to all runs with several workers.
 """
 
 import argparse
@@ -19,14 +20,17 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from functools import cache
+from itertools import product
 from pathlib import Path
 from statistics import mean
 from unittest.mock import patch
 
 from disttrain.config import load_config
+from disttrain.config.schema import TrainingConfig
 from disttrain.data.shares import Deal, divide
 from disttrain.process.shutdown import StopRequest
 from disttrain.recording.output import RunFolder, read_metrics, read_object
+from disttrain.simulation.replicas import measure
 from disttrain.simulation.run import Simulation
 from disttrain.simulation.uneven import UnevenRows
 from simulations.shared.tables import markdown
@@ -44,13 +48,17 @@ LEARNING = """
 model: {name: plm, width: 48, layers: 2, heads: 2}
 data: {name: python_source, sequence_length: 64, max_bytes: 2MB}
 schedule: {name: wsd, warmup_ratio: 0.05, decay_ratio: 0.3}
-training: {steps: 300, validate_every: 0}
+training: {steps: 300, validate_every: 0, validation_batches: 1}
 recording: {log_every: 100, report: false}
 launch: {threads: 1}
 """
-BATCH_SIZE, VALIDATION_SAMPLES = 12, 480
-OPTIMIZERS = {"adamw": ("optimizer.name=adamw", "optimizer.lr=5e-3"), "muon": ("optimizer.name=muon",)}
-CASES = {"speed": ("1,3", "1,2,4"), "loss": ("1,3", "1,10"), "weights": ("1,3",)}
+BATCH_SIZE = 12
+VALIDATION = TrainingConfig(batch_size=48, validation_batches=10)
+"""The same samples for all runs, whatever their batch."""
+RATES = {"adamw": 1e-2, "muon": 2e-2}
+"""The best for one worker with 11 samples, in factors of 2, on the tuning seed."""
+FRAGMENTS = "strategy.fragments=8"
+CASES = {"speed": ("1,3", "1,2,4"), "loss": ("1,3", "1,2,4", "1,10"), "weights": ("1,3",)}
 TUNING_SEED = 100
 POWERS = {"samples": 1.0, "square root": 0.5, "equal": 0.0}
 
@@ -63,14 +71,18 @@ def main() -> None:
     parser.add_argument("settings", nargs="*", metavar="a.b=c")
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--speeds", action="append", help="such as 1,2,4, in place of the table's own; may be repeated")
+    parser.add_argument("--only", choices=RATES, help="one optimizer, so that two processes can share the work")
     parser.add_argument("--step-seconds", type=float, default=0.2, help="of an ideal step; a busy machine needs longer ones")
     options = parser.parse_intermixed_args()
     settings = tuple(options.settings)
     cases = [tuple(map(int, each.split(","))) for each in options.speeds or CASES[options.table]]
+    optimizers = [options.only] if options.only else list(RATES)
     if options.table == "loss":
-        print(loss_table(cases, range(options.seeds), settings))
+        print(loss_table(cases, optimizers, range(options.seeds), settings))
+    elif options.table == "weights":
+        print(weights_table(cases, optimizers, settings))
     else:
-        print(speed_table(cases, options.step_seconds, settings) if options.table == "speed" else weights_table(cases, settings))
+        print(speed_table(cases, options.step_seconds, settings))
 
 
 def named(speeds: Sequence[object]) -> str:
@@ -109,12 +121,12 @@ def shares_of(speeds: Speeds) -> Speeds:
 
 
 @cache
-def loss_of(shares: Speeds, optimizer: str, seed: int, settings: tuple[str, ...], power: float = 1.0) -> float:
+def loss_of(shares: Speeds, optimizer: str, seed: int, settings: tuple[str, ...] = (), power: float = 1.0) -> float:
     """Returns the validation loss of workers with these samples in a step, whose deltas count by a ``power`` of them."""
-    batch_size, prepare = sum(shares), UnevenRows.prepare
-    own = [f"training.batch_size={batch_size}", f"training.seed={seed}", *OPTIMIZERS[optimizer]]
-    own.append(f"training.validation_batches={VALIDATION_SAMPLES // batch_size}")
-    own += ["strategy.name=thin_link", f"training.shares={list(shares)}", *settings] if len(shares) > 1 else []
+    prepare = UnevenRows.prepare
+    own = [f"training.batch_size={sum(shares)}", f"training.seed={seed}", f"optimizer.name={optimizer}"]
+    own.append(f"optimizer.lr={RATES[optimizer]}")
+    own += ["strategy.name=thin_link", f"training.shares={list(shares)}"] if len(shares) > 1 else []
 
     def weighed(rows: UnevenRows, steps_made: int) -> Deal:
         deal = prepare(rows, steps_made)
@@ -127,22 +139,28 @@ def loss_of(shares: Speeds, optimizer: str, seed: int, settings: tuple[str, ...]
         config.write_text(LEARNING)
         folder.claim(resume=False)
         with contextlib.redirect_stdout(io.StringIO()):
-            loss = Simulation(load_config(config, own), len(shares), folder, StopRequest(), "loop").run()["validation_loss"]
-    print(f"{optimizer}, seed {seed}, shares {named(shares)}, power {power:g}: {loss:.4f}", file=sys.stderr, flush=True)
-    return float(loss)
+            run = Simulation(load_config(config, [*own, *settings]), len(shares), folder, StopRequest(), "loop")
+            run.run()
+        loss = measure(VALIDATION, run.corpus.validation, run.objective, run.result())["loss"]
+    print(f"{optimizer}, seed {seed}, shares {named(shares)} {' '.join(settings)}: {loss:.4f}", file=sys.stderr, flush=True)
+    return loss
 
 
-def loss_table(cases: Sequence[Speeds], seeds: Sequence[int], settings: tuple[str, ...]) -> str:
-    rows = []
-    for speeds in cases:
-        for optimizer in OPTIMIZERS:
-            shares = shares_of(speeds)
-            runs = (shares, shares_of((1,) * len(speeds)), (max(shares),), (BATCH_SIZE,))
-            ours, equal, alone, ddp = ([loss_of(each, optimizer, seed, settings) for seed in seeds] for each in runs)
-            rows.append([named(speeds), named(shares), optimizer, gap(ours, equal), gap(ours, alone), gap(ddp, alone)])
-    return markdown(
-        ["speeds", "shares", "optimizer", "`thin_link` − equal workers", "`thin_link` − alone", "`ddp` − alone"], rows
-    )
+def loss_table(cases: Sequence[Speeds], optimizers: Sequence[str], seeds: Sequence[int], settings: tuple[str, ...]) -> str:
+    heads = ["speeds", "optimizer", "shares − equal workers", "shares − alone", "passed steps − alone", "one fragment − alone"]
+    return markdown(heads, [loss_row(speeds, optimizer, seeds, settings) for speeds in cases for optimizer in optimizers])
+
+
+def loss_row(speeds: Speeds, optimizer: str, seeds: Sequence[int], settings: tuple[str, ...]) -> list[str]:
+    def losses(shares: Speeds, *settings: str) -> list[float]:
+        return [loss_of(shares, optimizer, seed, settings) for seed in seeds]
+
+    shares = shares_of(speeds)
+    alone, ours = losses((max(shares),)), losses(shares, FRAGMENTS, *settings)
+    equal = losses(shares_of((1,) * len(speeds)), FRAGMENTS, *settings)
+    passing = losses((max(shares),) * len(speeds), FRAGMENTS, f"training.pace={list(speeds)}", *settings)
+    whole = losses(shares, *settings)
+    return [named(speeds), optimizer, gap(ours, equal), *(gap(each, alone) for each in (ours, passing, whole))]
 
 
 def gap(ours: Sequence[float], theirs: Sequence[float]) -> str:
@@ -151,16 +169,11 @@ def gap(ours: Sequence[float], theirs: Sequence[float]) -> str:
     return f"{mean(gaps):+.3f} ({max(gaps):+.3f})"
 
 
-def weights_table(cases: Sequence[Speeds], settings: tuple[str, ...]) -> str:
-    rows = [
-        [
-            optimizer,
-            named(speeds),
-            *(f"{loss_of(shares_of(speeds), optimizer, TUNING_SEED, settings, p):.3f}" for p in POWERS.values()),
-        ]
-        for optimizer in OPTIMIZERS
-        for speeds in cases
-    ]
+def weights_table(cases: Sequence[Speeds], optimizers: Sequence[str], settings: tuple[str, ...]) -> str:
+    rows = []
+    for optimizer, speeds in product(optimizers, cases):
+        losses = (loss_of(shares_of(speeds), optimizer, TUNING_SEED, (FRAGMENTS, *settings), each) for each in POWERS.values())
+        rows.append([optimizer, named(speeds), *(f"{loss:.3f}" for loss in losses)])
     return markdown(["optimizer", "speeds", *POWERS], rows)
 
 
