@@ -179,6 +179,12 @@ class LaunchConfig(Config):
                 "emulated_speeds need a time to divide: set emulated_step_time (--step-time) or emulated_sample_time"
             )
 
+    def check_speeds(self, world_size: int) -> None:
+        """Raises a ConfigError unless each of a fixed number of workers has a speed, or none has."""
+        if len(self.emulated_speeds) not in (0, world_size):
+            named = len(self.emulated_speeds)
+            raise ConfigError([f"launch.emulated_speeds: has {named} for {world_size} workers: give one speed for each"])
+
     def speed_of(self, worker: int) -> float:
         return self.emulated_speeds[worker] if worker < len(self.emulated_speeds) else 1.0
 

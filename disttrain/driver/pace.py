@@ -72,10 +72,13 @@ class Pace:
         self._due = 0  # the step after which it is heard
         self._last_window = 0
 
-    def begin(self, setting: Setting = "auto") -> None:
-        """Begins to measure. All workers must call it with the same setting, before they restore a checkpoint."""
+    def begin(self, setting: Setting = "auto", section: str = "") -> None:
+        """Begins to measure. All workers must call it with the same setting, before they restore a checkpoint.
+
+        Errors put ``section`` before the setting's name.
+        """
         world = self._strategy.world
-        with users_mistakes():
+        with users_mistakes(section):
             self.plan = Plan(setting)
             if world.size == 1 and not world.elastic:
                 self.plan = Plan()

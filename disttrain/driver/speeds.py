@@ -107,8 +107,8 @@ SHORTEST_STEP = 10_000_000
 """Nanoseconds. A shorter step does not count as slow without its waiting for a processor: that is within the noise."""
 WINDOWS_KEPT = 5
 AT_FIRST_SIGHT_PERCENT, LONG_STEP = 150, 500_000_000
-"""A newcomer's first measurement counts if steps differ so much, and the longest takes so many nanoseconds. With shorter steps,
-it costs little to wait for more evidence."""
+"""Among equal workers, a newcomer's first measurement counts if its step takes this share of theirs, and so many nanoseconds.
+With shorter steps, it costs little to wait for more evidence. One that seems faster may have slowed the others by its start."""
 
 
 class Streak(NamedTuple):
@@ -174,13 +174,14 @@ class Evidence:
             self._equal_work[worker] = self._work[worker]
 
     def _adopt_at_first_sight(self, newcomers: Mapping[int, Effort]) -> bool:
-        """Compares newcomers with what is known of the others. Returns whether they differ enough for a verdict."""
+        """Returns whether the newcomers' first measurements are a verdict. They always are if workers differ already."""
         known = [worker for worker in self._present if worker in self._recent]
         costs = {worker: self._adopted.get(worker) or median_high(self._recent[worker]) for worker in known}
-        costs |= {worker: _cost(effort._replace(busy=effort.busy - effort.queued)) for worker, effort in newcomers.items()}
-        times = [cost * self._work[worker] for worker, cost in costs.items()]
-        if max(times) < LONG_STEP or 100 * max(times) < AT_FIRST_SIGHT_PERCENT * min(times):
-            return False
+        if not self._adopted:
+            others = [costs[worker] * self._work[worker] for worker in known if worker not in newcomers]
+            slowest = max(1000 * (each.busy - each.queued) // each.steps for each in newcomers.values())
+            if not others or slowest < LONG_STEP or 100 * slowest < AT_FIRST_SIGHT_PERCENT * max(others):
+                return False
         self._streaks = {}
         self._adopted |= costs
         return True

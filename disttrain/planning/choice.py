@@ -162,9 +162,9 @@ def forecasts(situation: Situation) -> list[Forecast]:
 
 
 def choose(among: Sequence[Forecast]) -> Forecast:
-    """Returns the one that learns fastest, or an earlier one that is nearly as fast."""
+    """Returns the one that learns fastest, or an earlier one that is nearly as fast. If any beats one machine, this one does."""
     most = max(each.speedup for each in among)
-    return next(each for each in among if NEARLY * each.speedup > most)
+    return next(each for each in among if NEARLY * each.speedup > most and (each.speedup >= NEARLY or most < NEARLY))
 
 
 def not_worth_adding(situation: Situation) -> dict[int, float]:

@@ -21,6 +21,8 @@ from disttrain.protocol.pieces import STREAMS, Streams, Transfer
 Payload = bytes | bytearray | memoryview
 DOWNLOADS = 2 * STREAMS
 """The most pieces that a worker fetches at a time, from all others together."""
+LOOKS_BEFORE_TELLING = 2
+"""A single look may fall between two beats of a worker that is only slow."""
 
 
 class OutOfStep(RuntimeError):
@@ -159,7 +161,8 @@ class Gathering:
             for worker, signs in seen.items():
                 connection.spawn(self._listen_for_beats, worker, signs)
             if not connection.wait_for(self._may_close, connection.patience.beat):
-                self._say_why_it_waits()
+                if not self._missing() and self._headcount() < self._terms.least:
+                    logger.info(f"step {self.own.step}: training waits until --min-workers {self._terms.least} are there")
                 connection.wait_for(self._may_close)
         if not self._is_closed():
             self._refuse_to_overrule()
@@ -198,6 +201,8 @@ class Gathering:
             now = self._signs(worker, round, self._board.count_beats(round, worker, seen[1] if seen[0] == round else 0))
             parcel.quiet_looks = parcel.quiet_looks + 1 if now == seen else 0
             seen, pause = now, connection.patience.beat
+            if parcel.quiet_looks == LOOKS_BEFORE_TELLING and not self._terms.waits_for_silent and worker in self._missing():
+                logger.info(f"step {self.own.step}: waiting for worker {worker}, of which nothing is heard")
             if parcel.head is None and self._terms.has_moved_on(worker):
                 parcel.will_not_come = True
             connection.wake()
@@ -231,13 +236,6 @@ class Gathering:
         is_up = self._head_is_up and (self._upload is None or self._upload.complete)
         has_read_notices = len(self._board.notices) >= self._terms.previous.notices
         return is_up and has_read_notices and not self._missing() and self._headcount() >= self._terms.least
-
-    def _say_why_it_waits(self) -> None:
-        silent = [worker for worker in self._missing() if self._parcels[worker].quiet_looks]
-        if silent and not self._terms.waits_for_silent:
-            logger.info(f"step {self.own.step}: waiting for worker {', '.join(map(str, silent))}, of which nothing is heard")
-        elif not self._missing() and self._headcount() < self._terms.least:
-            logger.info(f"step {self.own.step}: training waits until --min-workers {self._terms.least} are there")
 
     def _refuse_to_overrule(self) -> None:
         """Of two workers that do not fit together, the one that has served longer stays."""

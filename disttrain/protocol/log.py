@@ -214,15 +214,14 @@ class Log:
         self._was_in = is_in
         if not is_in or self.worker != self._speaker(record):
             return
+        count = "1 takes part" if len(record.members) == 1 else f"{len(record.members)} take part"
         for worker in previous.members:
             if worker in record.lost:
-                logger.info(
-                    f"step {record.step}: worker {worker} is lost: {record.lost[worker]}; {len(record.members)} take part"
-                )
+                logger.info(f"step {record.step}: worker {worker} is lost: {record.lost[worker]}; {count}")
         for worker in record.members:
             if worker not in previous.members and worker != self.worker:
                 verb = "is back" if worker in previous.lost else "joins"
-                logger.info(f"step {record.step}: worker {worker} {verb}; {len(record.members)} take part")
+                logger.info(f"step {record.step}: worker {worker} {verb}; {count}")
 
     def _speaker(self, record: Record) -> int | None:
         """Returns the one of this host's members that speaks, for they share a terminal."""

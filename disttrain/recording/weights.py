@@ -4,6 +4,7 @@ A file leaves out a frozen base, and has its hash in the metadata instead (see `
 """
 
 import errno
+import json
 import os
 from collections.abc import Mapping
 from contextlib import suppress
@@ -20,6 +21,8 @@ from disttrain.recording.output import RunFolder
 
 BASE = "base"
 """The key of the base's hash, in a file's metadata and in a checkpoint."""
+HEADER_START = 8
+"""The bytes before a safetensors file's header."""
 
 
 def _first_names(module: nn.Module) -> dict[str, str]:
@@ -47,7 +50,9 @@ def write_weights(tensors: dict[str, Tensor], path: Path, base_hash: str = "") -
     beside.touch()
     mode = beside.stat().st_mode  # by the umask: safetensors makes a file that only its owner can read
     try:
-        safetensors.torch.save_file(tensors, beside, {"format": "pt"} | ({BASE: base_hash} if base_hash else {}))
+        metadata = {"format": "pt"} | ({BASE: base_hash} if base_hash else {})
+        safetensors.torch.save_file(tensors, beside, metadata)
+        _put_in_order(metadata, beside)
         with suppress(OSError):  # some file systems have no modes
             beside.chmod(mode)
         with beside.open("rb") as file:
@@ -56,6 +61,16 @@ def write_weights(tensors: dict[str, Tensor], path: Path, base_hash: str = "") -
         beside.unlink(missing_ok=True)
         raise OSError(errno.ENOSPC, str(error), str(path)) from None
     beside.replace(path)
+
+
+def _put_in_order(metadata: dict[str, str], path: Path) -> None:
+    """safetensors writes the metadata in a random order. With a fixed one, equal weights are equal files on all hosts."""
+    wanted = json.dumps({"__metadata__": metadata}, separators=(",", ":")).encode()[:-1]
+    with path.open("r+b") as file:
+        file.seek(HEADER_START)
+        if sorted(file.read(len(wanted))) == sorted(wanted):
+            file.seek(HEADER_START)
+            file.write(wanted)
 
 
 def _file_of(path: Path) -> Path:

@@ -13,6 +13,7 @@ from disttrain.driver.attachment import Attachment
 from disttrain.driver.speeds import Speed
 from disttrain.recording.output import RunFolder
 from disttrain.recording.shares import write_shares
+from disttrain.strategies.choosing.telling import rounded_time
 from disttrain.training.dealing import deal_of, given_pace, given_shares, least_in_a_pass, share_facts, weigh_gradients, why_equal
 from disttrain.training.passes import PassSize
 
@@ -49,7 +50,7 @@ class Dealer:
         self._written: object = None
         self._pace.say = say
         self._pace.trusts_clock = bool(config.launch.emulated_speeds or config.launch.emulated_sample_time)
-        self._pace.begin(given_pace(config))
+        self._pace.begin(given_pace(config), section="training.")
 
     def take_over(self, unit: int = 1, fills_gaps: bool = False) -> None:
         """Lets shares follow the speeds, in multiples of ``unit``. All workers must call it after the same step.
@@ -162,6 +163,10 @@ class Dealer:
         if speeds is None:
             self._say(f"step {step}: workers are about equally fast again, and get {now.slot} samples each")
             return
+        if len(speeds) == 1:
+            (worker,) = speeds
+            self._say(f"step {step}: worker {worker} trains alone now, on {now.of(worker)} samples in a step")
+            return
         worker = rank if has_fallen and rank in speeds else min(speeds, key=lambda each: now.of(each) / before.of(each))
         name = f"this worker ({worker})" if worker == rank else f"worker {worker}"
         is_full = 0 < speeds[worker].most < before.of(worker)
@@ -210,5 +215,5 @@ class Dealer:
 def _slowness(worker: int, speeds: Mapping[int, Speed]) -> str:
     own, least = speeds[worker].cost, min(speed.cost for speed in speeds.values())
     if own == least:
-        return f"takes {own / 1e6:.3g} ms for a sample, and its lead has shrunk"
-    return f"takes {own / 1e6:.3g} ms for a sample, {own / least:.1f} times as long as the fastest"
+        return f"takes {rounded_time(own / 1e3)} for a sample, and its lead has shrunk"
+    return f"takes {rounded_time(own / 1e3)} for a sample, {own / least:.1f} times as long as the fastest"

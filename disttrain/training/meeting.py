@@ -61,6 +61,8 @@ def meet(config: RunConfig, info: RankInfo) -> Meeting:
     if info.max_restarts and config.run.directory is None:
         raise UserError("restarts continue the run in its folder, so they need one: set run.directory")
     launch = config.launch
+    if not info.meeting_point:
+        launch.check_speeds(info.world_size)
     start_cpu(launch.threads, info.local_world_size)
     world = start_world(info, launch.backend, launch.device != "cpu", launch.interface, launch.timeout)
     directory = config.run.directory or ""

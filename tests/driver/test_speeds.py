@@ -71,14 +71,21 @@ def test_the_verdict_follows_who_is_there():
 
 @pytest.mark.parametrize(
     ("first", "newcomer", "queued", "ratio"),
-    [(1, 4, 0, 4), (2, 1, 0, 0.5), (1, 1.3, 0, None), (0.05, 0.2, 0, None), (1, 2, 0.5, None)],
+    [(1, 4, 0, 4), (2.5, 1, 0, None), (1, 1.3, 0, None), (0.05, 0.2, 0, None), (1, 2, 0.5, None)],
     ids=["slower", "faster", "alike", "short steps", "busy machine"],
 )
-def test_a_newcomer_with_long_steps_is_judged_at_first_sight(first, newcomer, queued, ratio):
+def test_a_slow_newcomer_with_long_steps_is_judged_at_first_sight(first, newcomer, queued, ratio):
     evidence, efforts = Evidence(), window(first, newcomer, queued=queued)
     assert not evidence.hear({0: efforts[0]})
     assert evidence.hear({0: Effort(), 1: efforts[1]}) == bool(ratio)
     assert (evidence.speeds and evidence.speeds[1].cost / evidence.speeds[0].cost) == ratio
+
+
+def test_among_uneven_workers_any_newcomer_is_judged_at_first_sight():
+    evidence = Evidence()
+    windows_until_a_verdict(evidence, window(0.1, 0.3))
+    assert evidence.hear({0: Effort(), 1: Effort(), 2: window(0.1, 0.3, 0.12)[2]})
+    assert [each.cost / evidence.speeds[0].cost for each in evidence.speeds.values()] == [1, 3, 1.2]
 
 
 def test_workers_that_begin_together_are_not_judged_at_first_sight():

@@ -5,9 +5,10 @@ import torch
 
 from disttrain.compression import PowerSGD
 from disttrain.parameters import Layout, Unit
-from disttrain.planning.choice import Situation, Worker, choose, forecast, forecasts, not_worth_adding
+from disttrain.planning.choice import Forecast, Situation, Worker, choose, forecast, forecasts, not_worth_adding
 from disttrain.planning.prediction import Link, rehearse
 from disttrain.strategies import CompressedConfig, DDPConfig, ThinLinkConfig
+from disttrain.strategies.choosing.worth import Worth
 
 STEP = 0.1
 
@@ -56,6 +57,11 @@ def test_a_stand_in_predicts_what_the_model_itself_would(config):
     where = situation(0.1, layout=layout)
     whole = rehearse(config.build(), torch.zeros(1, layout.d), layout, 2)
     assert forecast(config, where).step_seconds == pytest.approx(whole.step_seconds(STEP, where.link), rel=0.02)
+
+
+def test_what_hardly_beats_one_machine_is_not_chosen_for_being_simpler():
+    among = [Forecast(None, 1, 0, 0, 0, Worth(speedup)) for speedup in (1, 1.04, 1.09)]
+    assert (choose(among).speedup, choose(among[:2]).speedup) == (1.09, 1)
 
 
 def test_a_short_run_gets_no_longer_round_than_itself():

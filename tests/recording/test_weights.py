@@ -2,11 +2,12 @@
 
 import pytest
 import torch
+from safetensors import safe_open
 from torch import nn
 
 from disttrain.errors import UserError
 from disttrain.recording.output import RunFolder
-from disttrain.recording.weights import export_weights, load_weights
+from disttrain.recording.weights import export_weights, load_weights, write_weights
 
 
 class Tied(nn.Module):
@@ -51,3 +52,13 @@ def test_a_damaged_file_is_named(tmp_path):
     path.write_bytes(b"\xff" * 100)
     with pytest.raises(UserError, match=r"some\.safetensors is unreadable"):
         load_weights(Tied(), path)
+
+
+def test_equal_weights_are_equal_files(tmp_path):
+    path, files = tmp_path / "model.safetensors", set()
+    for _ in range(20):
+        write_weights({"weight": torch.ones(2)}, path, "hash")
+        files.add(path.read_bytes())
+    assert len(files) == 1
+    with safe_open(path, "pt") as file:
+        assert file.metadata() == {"format": "pt", "base": "hash"}

@@ -125,6 +125,19 @@ def test_shares_that_cannot_change_are_explained_once(dealer_of, setting, reason
     assert reason in said
 
 
+def test_long_times_are_told_in_seconds(dealer_of):
+    dealer = dealer_of()
+    decide(dealer, 8, 1280, 400)
+    assert "takes 1.3 s for a sample" in dealer.said[0]
+
+
+def test_emulated_speeds_are_refused_unless_each_worker_has_one(config_of):
+    launch = config_of("launch.emulated_sample_time=1ms", "launch.emulated_speeds=[3]").launch
+    launch.check_speeds(1)
+    with pytest.raises(UserError, match=r"launch\.emulated_speeds: has 1 for 2 workers"):
+        launch.check_speeds(2)
+
+
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
@@ -133,7 +146,7 @@ def test_shares_that_cannot_change_are_explained_once(dealer_of, setting, reason
         (["training.shares=[[1, [16, 0]]]"], "names 1 workers"),
         (["training.shares=[[1, [6, 2]]]"], "must add up to 32 samples"),
         (["training.shares=[3, 1]", "partition.name=iid"], "must be auto or equal, because partition.name=iid"),
-        (["training.pace=[3, 1]"], "needs every worker in every step"),
+        (["training.pace=[3, 1]"], r"^training\.pace=.* needs every worker in every step"),
     ],
 )
 def test_shares_that_do_not_fit_the_run_are_refused(dealer_of, settings, message):

@@ -36,7 +36,8 @@ class Worth(NamedTuple):
 
     def verdict(self, num_workers: int) -> str:
         guess = "" if self.is_measured else " (a guess: so few or so long rounds were not measured)"
-        estimate = f"{num_workers} workers learn about {self.speedup:.2g} times as fast as the fastest of them{guess}"
+        times = f"{self.speedup:.1f}" if self.speedup >= 1 else f"{self.speedup:.2g}"
+        estimate = f"{num_workers} workers learn about {times} times as fast as the fastest of them{guess}"
         if self.beats_one_machine:
             return f"this should beat one machine alone: {estimate}"
         return f"this will probably not beat one machine alone: {estimate}"
