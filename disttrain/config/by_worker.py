@@ -19,9 +19,7 @@ def by_worker(value: Any, are_counts: bool) -> object:
                 raise ValueError("must have rising steps")
             return tuple((step, tuple(numbers)) for step, numbers in value)
     numbers = "a positive whole number" if are_counts else "a positive number"
-    raise ValueError(
-        f'must be "auto", "equal", {numbers} for each worker such as [3, 1], or lists by step: [[9, [24, 8]]]'
-    )
+    raise ValueError(f'must be "auto", "equal", {numbers} for each worker such as [3, 1], or lists by step: [[9, [24, 8]]]')
 
 
 def _is_change(entry: Any, least: int) -> bool:

@@ -173,7 +173,7 @@ class Board:
             round = self.newest.number + 1
             known = seen[2] if seen[0] == round else {}
             beats = {worker: self.count_beats(round, worker, known.get(worker, 0)) for worker in self.present}
-            now = (round, connection.failures, beats)
+            now = (round, connection.lasting_failures, beats)
             quiet_looks = quiet_looks + 1 if now == seen else 0
             seen = now
             if quiet_looks >= silences * LOOKS:

@@ -64,6 +64,7 @@ class Connection:
     Attributes:
         given_up: why this process has stopped using the medium; empty while it does.
         failures: the number of failed calls so far.
+        lasting_failures: those of them in an outage, or of a call that keeps failing. They may also keep others from being heard.
         speaks: whether the user is told about long waits.
     """
 
@@ -72,7 +73,7 @@ class Connection:
         self.patience = patience or Patience()
         self.changed = threading.Condition()
         self.given_up = ""
-        self.failures = 0
+        self.failures = self.lasting_failures = 0
         self.speaks = True
         self._is_out = False  # whether the user has been told of an outage that still lasts
         self._stuck_calls = self._answers = 0
@@ -167,6 +168,7 @@ class Connection:
                         lone_failures += 1
                         if lone_failures == QUIET_ATTEMPTS:
                             self._tell_stuck_call(error, 1)
+                    self.lasting_failures += not self._is_in_touch or lone_failures >= QUIET_ATTEMPTS
                     self.wait_for(unless, _jittered(pause))
                     pause = min(2 * pause, self.patience.beat)
                 else:

@@ -190,18 +190,19 @@ class Gathering:
     def _signs(self, worker: int, round: int, beats: int) -> tuple[int, int, int, int]:
         """Returns what changes while a worker lives, or while this one cannot tell."""
         transfer = self._parcels[worker].transfer
-        return round if beats else 0, beats, transfer.moved if transfer else 0, self._connection.failures
+        return round if beats else 0, beats, transfer.moved if transfer else 0, self._connection.lasting_failures
 
     def _listen_for_beats(self, worker: int, seen: tuple[int, int, int, int]) -> None:
         """Counts the looks in a row that find nothing new. A clock would also count the time in which this worker slept."""
         connection, parcel = self._connection, self._parcels[worker]
-        pause = 0.0
+        pause, is_to_tell = 0.0, not self._terms.waits_for_silent
         while not connection.wait_for(lambda: self._is_closed() or worker in self._whole(), pause):
             round = self._board.newest.number + 1
             now = self._signs(worker, round, self._board.count_beats(round, worker, seen[1] if seen[0] == round else 0))
             parcel.quiet_looks = parcel.quiet_looks + 1 if now == seen else 0
             seen, pause = now, connection.patience.beat
-            if parcel.quiet_looks == LOOKS_BEFORE_TELLING and not self._terms.waits_for_silent and worker in self._missing():
+            if is_to_tell and parcel.quiet_looks == LOOKS_BEFORE_TELLING and worker in self._missing():
+                is_to_tell = False
                 logger.info(f"step {self.own.step}: waiting for worker {worker}, of which nothing is heard")
             if parcel.head is None and self._terms.has_moved_on(worker):
                 parcel.will_not_come = True

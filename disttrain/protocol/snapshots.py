@@ -154,7 +154,7 @@ def _await_part(log: Log, order: Record, part: int | str) -> bytes | None:
         excuse = rules.news(order, board.notices).get(writer) if writer is not None else None
         if writer is None or writer not in newest.members or excuse or newest.loading.get(log.worker) != order.number:
             return None
-        now = (newest.number, board.count_beats(newest.number + 1, writer), connection.failures)
+        now = (newest.number, board.count_beats(newest.number + 1, writer), connection.lasting_failures)
         quiet_looks = quiet_looks + 1 if now == signs else 0
         signs = now
     return None

@@ -71,6 +71,27 @@ def test_a_slow_worker_is_waited_for_and_one_that_is_stuck_is_not():
     assert [record.contributors for record in run.start().end()] == [[0, 1], [0, 1], [0, 1], [0]]
 
 
+def test_a_link_that_loses_some_requests_does_not_make_a_worker_wait_for_a_dead_one():
+    run = Run(2, rounds=2, size=8000)
+    run.workers = [Worker(run, 0, Faults(lost_request=0.2))]
+    assert [record.contributors for record in run.start().end()] == [[0], [0]]
+
+
+def test_an_outage_of_the_store_loses_nobody():
+    run = Run(2, rounds=4, patience=Patience(silence=0.6))
+
+    def fail_for_a_while(round):
+        if round == 3:
+            time.sleep(0.25)  # so that the other one is looking for beats
+            for is_down in (True, False):
+                for worker in run.workers:
+                    worker.medium.down = is_down
+                time.sleep(1.0 * is_down)
+
+    run.workers[1].before_round = fail_for_a_while
+    assert [record.contributors for record in run.start().end()] == [[0, 1]] * 4
+
+
 @pytest.mark.parametrize(("away", "loads"), [(3, 0), (20, 1)])
 def test_a_worker_that_was_cut_off_comes_back_by_replay_or_from_a_snapshot(away, loads):
     run = Run(2, rounds=away + 15)
