@@ -94,7 +94,7 @@ def trls(trainer, lines, tokenizer, output, length, template=None, **settings):
 
 def ours(config, lines, tokenizer, output, length, **settings):
     path = write_lines(output / "rows.jsonl", lines)
-    return sequences(config(paths=[path], sequence_length=length, **settings).for_model(str(tokenizer)).build(seed=0))
+    return sequences(config(paths=[path], sequence_length=length, tokenizer=str(tokenizer), **settings).build(seed=0))
 
 
 @pytest.mark.parametrize("form", SINGLE)
