@@ -235,6 +235,7 @@ def emulate(
         speeds: Each worker's speed, such as 3,1. --step-time is the fastest one's, with an equal share of the batch.
         events: A YAML file of what happens during the run.
     """
+    os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # or torch warns of each address that no name server knows
     preload("disttrain.emulation.command")
     from disttrain.emulation.command import Emulation, check_config, check_options, command_of, settings
     from disttrain.emulation.network import check_machine, isolated
