@@ -34,4 +34,4 @@ def test_init_and_train_in_an_empty_folder(tmp_path, source):
     python("-m", "disttrain", "config", "show", "configs/plm/1_pretrain.yaml")
     python("-m", "disttrain", "train", "finetune.yaml", "--workers", "2", "training.steps=8", "training.validation_batches=1")
     summary = json.loads((empty / "runs" / "finetune" / "summary.json").read_text())
-    assert (summary["status"], summary["strategy"]) == ("finished", "thin_link")
+    assert (summary["status"], summary["strategy"]) == ("finished", "auto")
