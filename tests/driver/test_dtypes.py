@@ -107,6 +107,7 @@ def share(results, name, vocabulary, of):
     return float(moved[0] @ way / (way @ way))
 
 
+@pytest.mark.slow
 def test_in_bfloat16_thin_link_gets_as_far_as_ddp(results):
     ddp = share(results, "ddp", 32, of="ddp")
     assert 0.1 < ddp < 0.5, "bfloat16 must lose most of the updates, or this shows nothing"

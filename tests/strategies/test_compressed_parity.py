@@ -51,5 +51,6 @@ def test_what_is_all_reduced(parity, size):
     )
 
 
+@pytest.mark.slow
 def test_two_buckets_in_flight(parity):
     parity(compressed(BlockTopK(ratio=4 / 64, block=64), EControl(), "gather"), sizes=(3,), wide=True)

@@ -33,6 +33,7 @@ def trained(config, free_bytes=2**34, counts_memory=False):
         return gpu.peak_bytes / strategy.layout.numel, strategy.x.cpu(), description
 
 
+@pytest.mark.slow
 def test_the_gpu_holds_at_most_three_more_bytes_for_each_parameter_and_the_weights_are_the_same():
     settings = {"isotropic": True, "outer_momentum": 0.5}
     alone, *_ = trained(strategies["local"](), counts_memory=True)
