@@ -1,5 +1,6 @@
 """thin_link with its state in the host's memory, on a fake GPU: little more memory than training alone, and the same weights."""
 
+import pytest
 import torch
 from torch import nn
 
