@@ -20,7 +20,7 @@ ATTRIBUTE = "_disttrain_base"
 
 @dataclass
 class Base:
-    """What a module knows about its base. All entries are names of ``named_parameters``."""
+    """A module's record of its base. All entries are names of ``named_parameters``."""
 
     pretrained: set[str] = field(default_factory=set)
     """The parameters that building the model gives again."""

@@ -71,7 +71,7 @@ class AnswerDataset(Dataset):
 
 
 class Summary(Config):
-    """What the arrays of encoded examples do not tell."""
+    """Facts about encoded examples that their arrays do not hold."""
 
     dtype: str
     vocabulary_size: int
@@ -79,7 +79,7 @@ class Summary(Config):
     source_names: tuple[str, ...]
     has_conversations: bool
     notes: str
-    """What was dropped or cut."""
+    """Notes on the rows that were dropped or cut."""
     sha256: dict[str, str]
     """The hash of each of :data:`FILES`."""
 

@@ -1,4 +1,4 @@
-"""What a worker of an elastic run does between its steps, in anybody's loop.
+"""The duties of a worker of an elastic run between its steps, in anybody's loop.
 
 It follows the run's common step. If rounds have closed without it, it passes their steps without training, so that the strategy
 replays them. If their payloads are gone, or it is new, it loads a snapshot. And it writes the snapshots that are ordered from it.

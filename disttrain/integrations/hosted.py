@@ -1,4 +1,4 @@
-"""What the Trainers of transformers and of Lightning have in common: evaluations, checkpoints, resuming and records."""
+"""Code that the Trainers of transformers and of Lightning share: evaluations, checkpoints, resuming and records."""
 
 import shlex
 from collections.abc import Callable, Iterator

@@ -19,7 +19,7 @@ ACCOUNTS = "accounts"
 
 @dataclass(frozen=True)
 class Saved:
-    """What a worker has found of itself in a checkpoint; by default nothing, because there was nothing to keep."""
+    """A worker's own state, as found in a checkpoint; by default nothing, because there was nothing to keep."""
 
     state: dict[str, Any] = field(default_factory=dict)
     accounts: dict[str, Any] = field(default_factory=dict)

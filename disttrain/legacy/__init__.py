@@ -1,4 +1,4 @@
-"""What earlier releases offered and stored. Nothing imports this package until something old is used: see ``forwarding.py``.
+"""Names and stored formats of earlier releases. Nothing imports this package until something old is used: see ``forwarding.py``.
 
 To keep something working, add a line to one of the tables::
 

@@ -1,4 +1,4 @@
-"""What the ``ElasticWorld`` of version 0.1 did, by the rounds and snapshots of today's log.
+"""The ``ElasticWorld`` of version 0.1, built on the rounds and snapshots of today's log.
 
 That world was a lane itself. Inside its jobs, ``size``, ``rank`` and ``positions`` were those among the present members.
 

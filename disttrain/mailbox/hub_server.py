@@ -34,7 +34,7 @@ _protocol_errors.setLevel(logging.CRITICAL)  # aiohttp quotes malformed requests
 
 @dataclass(frozen=True)
 class Limits:
-    """What a hub accepts, besides the limits on names and sizes that every medium has."""
+    """A hub's limits, besides those on names and sizes that every medium has."""
 
     disk_bytes: int = 100 * 10**9
     requests_per_second: float = 5000.0  # of each run, which may also use up one second's worth at once

@@ -46,7 +46,7 @@ _LISTED_BYTES = 250  # and of one name in a listing
 
 
 class _StoreMedium(Medium):
-    """What folders and buckets share. ``place`` names the store in messages."""
+    """The base of folders and buckets. ``place`` names the store in messages."""
 
     longest_pause: float  # between two looks for an object, in seconds
 

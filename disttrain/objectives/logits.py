@@ -34,7 +34,7 @@ Batch = tuple[Tensor, Tensor]
 
 @dataclass(frozen=True)
 class Savings:
-    """What can be saved with one model. The default is nothing.
+    """The savings that one model allows. The default is nothing.
 
     Attributes:
         skips_unscored: whether positions without a target are worth leaving out.

@@ -1,4 +1,4 @@
-"""What everybody can know about a run: its charter, the notices, and the newest record. Workers and launchers both read it."""
+"""The public state of a run: its charter, the notices, and the newest record. Workers and launchers both read it."""
 
 import secrets
 import socket

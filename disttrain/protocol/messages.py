@@ -89,7 +89,7 @@ class Notice(Message):
 
 
 class Progress(Message):
-    """What a worker has done since the last round. It rides with the payload."""
+    """A worker's progress since the last round. It rides with the payload."""
 
     steps: NonNegativeInt = 0
     tokens: NonNegativeInt = 0

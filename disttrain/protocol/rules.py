@@ -1,4 +1,4 @@
-"""What the next record says, as plain functions of the last one, the contributions and the notices.
+"""The content of the next record, as plain functions of the last one, the contributions and the notices.
 
 Workers may propose different records, because they have seen different things. Only the first one counts.
 """

@@ -54,7 +54,7 @@ class Way(IntEnum):
 
 
 class Choice(NamedTuple):
-    """What the workers do, and the steps after which they look again."""
+    """The workers' way of exchanging, and the steps after which they look again."""
 
     way: int = Way.UNDECIDED
     since: int = 0

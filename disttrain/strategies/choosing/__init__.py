@@ -1,1 +1,1 @@
-"""What ``auto`` and ``disttrain plan`` choose by: measurements, the rounds that fit them, and what such rounds are worth."""
+"""The grounds for the choices of ``auto`` and ``disttrain plan``: measurements, the rounds that fit them, and their worth."""

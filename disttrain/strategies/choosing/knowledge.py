@@ -1,4 +1,4 @@
-"""What all workers know alike about their steps and their link: the last reports, the last probe, and what the user has set."""
+"""The workers' common knowledge of their steps and their link: the last reports, the last probe, and what the user has set."""
 
 import statistics
 from typing import NamedTuple
@@ -19,7 +19,7 @@ HOPE = 4
 
 
 class Load(NamedTuple):
-    """What the link has to carry."""
+    """The bytes that the link has to carry."""
 
     fragment_bytes: int
     gradient_bytes: int

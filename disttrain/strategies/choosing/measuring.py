@@ -24,7 +24,7 @@ def now() -> int:
 
 
 class Report(NamedTuple):
-    """What one worker has measured lately. A time of 0 is not known."""
+    """One worker's latest measurements. A time of 0 is not known."""
 
     step: int = 0
     """The time of a step, without waiting."""
@@ -38,7 +38,7 @@ class Report(NamedTuple):
 
 
 class Measures(NamedTuple):
-    """What follows from the reports of all workers."""
+    """The summary of all workers' reports."""
 
     step: int = 0
     """The slowest worker's, which sets the pace."""
