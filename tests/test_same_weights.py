@@ -18,6 +18,8 @@ from disttrain.cli import main
 from tests.training.small_run import train, write_config
 
 RECORD = Path(__file__).with_suffix("").with_name("same_weights.json")
+THIN = "strategy.link=100kbit strategy.step_time=50ms"
+CHANGES = "training.shares=[[3,[6,2]],[11,[3,5]]] training.pace=[[7,[2,1]],[15,[1,1]]]"
 REAL = {
     "ddp": "optimizer.name=muon optimizer.ns_dtype=bfloat16",
     "ddp_cast": "optimizer.name=cosmos optimizer.ns_dtype=bfloat16 training.gradient_accumulation=2",
@@ -39,6 +41,14 @@ REAL = {
     "thin_link": "strategy.period=4",
     "thin_link-muon": "strategy.period=4 optimizer.name=muon optimizer.ns_dtype=bfloat16",
     "thin_link-isotropic": "strategy.isotropic=true strategy.outer_momentum=0.5 strategy.compressor.name=low_bit",
+    "thin_link-fragments": "strategy.period=4 strategy.fragments=4 optimizer.name=muon optimizer.ns_dtype=bfloat16",
+    "thin_link-shares": "strategy.period=4 strategy.fragments=2 training.shares=[3,1] optimizer.name=adamw",
+    "thin_link-pace": "strategy.period=6 strategy.fragments=2 training.pace=[3,1] optimizer.name=adamw",
+    "thin_link-changes": f"strategy.period=4 {CHANGES}",
+    "ddp-shares": "training.shares=[3,1] training.gradient_accumulation=2",
+    "auto-rounds": f"{THIN} optimizer.name=adamw training.steps=40",
+    "auto-gradients": "strategy.link=10gbit strategy.step_time=1s optimizer.name=adamw",
+    "auto-pace": f"{THIN} training.pace=[5,1] training.steps=40",
     "dpsgd": "optimizer.name=adamw schedule.name=wsd",
     "quasi_global_momentum": "",
     "gradient_tracking": "",
@@ -53,6 +63,8 @@ SIMULATED = {
     "dpsgd": "strategy.topology.name=random_matching strategy.communication.name=triggered",
     "choco": "strategy.topology.name=ring strategy.compressor.name=block_top_k",
     "compressed": "strategy.compressor.name=block_top_k strategy.feedback.name=ef21",
+    "auto": f"{THIN} training.steps=40",
+    "thin_link-uneven": "strategy.period=4 strategy.fragments=2 training.shares=[4,2,2,1,1] training.pace=[2,2,2,2,1]",
 }
 FEDERATED = {
     "fedavg": "", "fedyogi": "", "feddyn": "", "scafcom": "", "fedamd": "",
@@ -104,7 +116,7 @@ def test_processes(launched, tmp_path, same, name):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SIMULATED)
 def test_simulated_workers(tmp_path, same, name):
-    options = [f"strategy.name={name}", "training.batch_size=10", *SIMULATED[name].split()]
+    options = [f"strategy.name={name.split('-')[0]}", "training.batch_size=10", *SIMULATED[name].split()]
     digest = command("simulate", write_config(tmp_path), tmp_path / "run", "--workers", "5", "--gradients", "loop", *options)
     same(f"5 simulated, {name}", digest)
 
