@@ -167,7 +167,7 @@ def hub(
         max_disk: The most that its objects may take.
         behind: The URL of a reverse proxy that ends TLS, such as https://example.org/hub. The hub then speaks plain HTTP.
     """
-    from disttrain.mailbox.serving import serve
+    from disttrain.elastic.store.serving import serve
     from disttrain.quantities import parse_size
 
     with users_mistakes("--max-disk: "):
@@ -184,7 +184,7 @@ def new_run(hub: Annotated[str, Parameter(name="HUB")], /) -> None:
     Args:
         hub: The address that `disttrain hub` prints, s3://BUCKET/PATH, or a folder. Or env:NAME or @FILE that holds one.
     """
-    from disttrain.mailbox.joining import new_line
+    from disttrain.elastic.store.joining import new_line
 
     print(new_line(hub).text())
 
@@ -196,10 +196,10 @@ def status(line: Annotated[str, Parameter(name="LINE")], /) -> None:
     Args:
         line: The line by which the run is joined, or env:NAME or @FILE that holds it.
     """
-    from disttrain.mailbox.joining import JoinLine, open_medium
-    from disttrain.protocol.status import status
+    from disttrain.elastic.protocol.status import status
+    from disttrain.elastic.store.joining import JoinLine, open_store
 
-    print(status(open_medium(JoinLine.parse(line))))
+    print(status(open_store(JoinLine.parse(line))))
 
 
 def _scripts_folder(path: str, arguments: Sequence[str]) -> Path:

@@ -20,9 +20,9 @@ from typing import Any
 
 import pytest
 
-from disttrain.mailbox.joining import OwnHub, new_line, open_medium
+from disttrain.elastic.protocol.run_state import RunState, new_spec
+from disttrain.elastic.store.joining import OwnHub, new_line, open_store
 from disttrain.process.rank_info import RankInfo
-from disttrain.protocol.board import Board, new_charter
 
 
 class ElasticRun:
@@ -36,7 +36,7 @@ class ElasticRun:
         folder.mkdir()
         self.hub = OwnHub("127.0.0.1", folder / "hub")
         self.line = new_line(self.hub.address)
-        self.board = Board.open(open_medium(self.line), proposal=new_charter(founders, config="a config"))
+        self.run_state = RunState.open(open_store(self.line), proposal=new_spec(founders, config="a config"))
         for number in range(founders):
             self.start(number)
 
@@ -46,7 +46,7 @@ class ElasticRun:
         self.processes[number].start()
 
     def join(self) -> int:
-        number = self.board.enrol(self.board.charter.place)
+        number = self.run_state.enrol(self.run_state.spec.place)
         self.start(number)
         return number
 
@@ -55,11 +55,11 @@ class ElasticRun:
 
     def kill(self, number: int) -> None:
         self.signal(number, signal.SIGKILL)
-        self.board.post("gone", number, "it was killed")
+        self.run_state.post("gone", number, "it was killed")
 
     def wait_for(self, number: int) -> None:
         """Waits until a round has closed with a contribution of this worker."""
-        self.wait_until(lambda: number in self.board.newest.contributors)
+        self.wait_until(lambda: number in self.run_state.newest.contributors)
 
     def wait_until(self, condition: Callable[[], Any], seconds: float = 120) -> None:
         deadline = time.monotonic() + seconds
@@ -120,5 +120,5 @@ def elastic(server: ForkServerContext, tmp_path: Path) -> Iterator[Callable[...,
         for process in run.processes.values():
             process.kill()
             process.join()
-        run.board.close()
+        run.run_state.close()
         run.hub.close()

@@ -14,7 +14,7 @@ preload(
     "disttrain.driver.fsdp",
     "disttrain.driver.zero",
     "disttrain.launch.worker",
-    "disttrain.mailbox.joining",
+    "disttrain.elastic.store.joining",
     "disttrain.planning.at_start",
     "sklearn.datasets",
     "matplotlib.figure",

@@ -14,17 +14,17 @@ WAITING = {"item", "tolist", "cpu", "numpy", "nonzero", "unique", "masked_select
 ALLOWED = {
     "compression/base.py numpy": 2,  # only for tensors on a CPU
     "compression/mean.py tolist": 1,  # only with find_unused_parameters
-    "compression/passes.py numpy": 10,  # only for tensors on a CPU
+    "compression/sweeps.py numpy": 10,  # only for tensors on a CPU
     "compression/quantize.py nonzero": 1,  # only for tensors on a CPU
     "compression/power_sgd.py tolist": 1,  # whether a worker has announced entries that are zero
     "compression/sparse.py nonzero": 1,  # only for rand_k of long vectors
     "objectives/logits.py nonzero": 1,  # once a pass, with a large vocabulary: it saves the logits of unscored tokens
     "optim/matrices.py tolist": 1,  # only with optimizer.sharding
     "optim/soap.py cpu": 1,  # only after eigh has failed in float32
-    "strategies/auto.py tolist": 4,  # of tensors on the host, but for a hash of the weights once in 8 steps of gradients
-    "strategies/choosing/knowledge.py tolist": 4,  # of tensors on the host
-    "strategies/choosing/knowledge.py unique": 1,  # of a tensor on the host
-    "strategies/choosing/measuring.py tolist": 2,  # of a tensor on the host, and in a probe of the link
+    "strategies/auto/strategy.py tolist": 4,  # of tensors on the host, but for a hash of the weights once in 8 steps of gradients
+    "strategies/auto/estimates.py tolist": 4,  # of tensors on the host
+    "strategies/auto/estimates.py unique": 1,  # of a tensor on the host
+    "strategies/auto/measuring.py tolist": 2,  # of a tensor on the host, and in a probe of the link
     "strategies/local_updates/overshoot.py tolist": 1,  # of a sample, when a mean lands
     "strategies/local_updates/timetable.py tolist": 1,  # of a tensor on the host
     "strategies/gossip/communication.py cpu": 1,  # a trigger decides on the host whether to send

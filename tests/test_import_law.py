@@ -24,11 +24,10 @@ ORDER = [  # from the top to the bottom; a room imports from its own and lower l
     {"strategies", "federated"},
     {"models", "objectives"},
     {"compression", "topology", "optim", "data"},
-    {"recording", "hub"},
+    {"recording", "huggingface_files"},
     {"process", "frozen"},
     {"worlds"},
-    {"protocol"},
-    {"mailbox"},
+    {"elastic"},
     {"parameters", "random", "consensus"},
     {"versions"},
     {"component"},
@@ -60,6 +59,11 @@ def test_imports_point_down():
             if name.startswith("disttrain.") and own != "__init__" and name != "disttrain.__version__":
                 room = name.split(".")[1]
                 assert room == own or HEIGHT[room] < HEIGHT[own], f"{own} imports {room}"
+
+
+def test_a_store_knows_nothing_of_rounds():
+    for path in (PACKAGE / "elastic" / "store").glob("*.py"):
+        assert not [name for name in imports(path) if name.startswith("disttrain.elastic.protocol")], path.name
 
 
 def test_no_two_files_import_each_other():

@@ -17,8 +17,8 @@ from torch import Tensor
 
 from disttrain.component import ComponentConfig, Registry
 from disttrain.compression.base import Compressor, Contraction
-from disttrain.compression.passes import in_pieces
 from disttrain.compression.quantize import LowBit
+from disttrain.compression.sweeps import in_pieces
 
 State = Mapping[str, Tensor]
 

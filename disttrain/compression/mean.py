@@ -23,10 +23,10 @@ from disttrain import random
 from disttrain.component import Config
 from disttrain.compression.base import Compressor
 from disttrain.compression.feedback import EF14, Exchanged, Feedback, NoFeedback
-from disttrain.compression.passes import fill_, fresh_zeros, in_pieces, is_at_least, is_zero
 from disttrain.compression.power_sgd import PowerSGD
 from disttrain.compression.quantize import Int8
 from disttrain.compression.reducers import SERVER_ERROR, AllReduce, Exchange, Gather, Proposal, TwoPhase, cut, part_of
+from disttrain.compression.sweeps import fill_, fresh_zeros, in_pieces, is_at_least, is_zero
 from disttrain.compression.zeros import at_rest
 from disttrain.parameters import Layout, Unit
 from disttrain.worlds.weighing import EQUAL, Weighing, times

@@ -28,7 +28,7 @@ from disttrain.compression.base import (
     unpack,
     weighted_,
 )
-from disttrain.compression.passes import count, is_at_least, is_on_cpu, is_zero, may_be_any, pieces
+from disttrain.compression.sweeps import count, is_at_least, is_on_cpu, is_zero, may_be_any, pieces
 
 SCALE_BYTES = 4
 INT8_MAX = 127

@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from disttrain.compression.passes import is_on_cpu, pieces
+from disttrain.compression.sweeps import is_on_cpu, pieces
 from disttrain.log import logger
 
 LEAST_ENTRIES = 2**17

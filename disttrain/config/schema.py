@@ -19,7 +19,7 @@ import torch
 from pydantic import Field, ValidationInfo, field_validator
 from torch import nn
 
-from disttrain import hub
+from disttrain import huggingface_files
 from disttrain.component import Config, PathText
 from disttrain.config.by_worker import LEAST_RATIO, MOST_RATIO, by_worker
 from disttrain.config.errors import ConfigError
@@ -201,7 +201,7 @@ def _may_be_pretrained(model: ModelConfig) -> bool:
     if not isinstance(model, PretrainedConfig) or model.path is None:
         return False
     try:
-        return hub.is_name(model.path) or model.is_pretrained
+        return huggingface_files.is_name(model.path) or model.is_pretrained
     except UserError:
         return True  # it has weights that cannot be used, which is reported when they are needed
 
@@ -336,5 +336,7 @@ class RunConfig(Config):
             data.check()
         self.model.check()
         is_default = isinstance(data, FilesConfig) and "tokenizer" not in self.data.model_fields_set
-        if is_default and not hub.is_name(source := getattr(data, "tokenizer", BYTES)) and source != BYTES:  # 0.1 knew no hub
+        if (
+            is_default and not huggingface_files.is_name(source := getattr(data, "tokenizer", BYTES)) and source != BYTES
+        ):  # 0.1 knew no hub
             logger.info(f"the data get the model's own tokenizer, in {source}; for bytes, as in 0.1, set data.tokenizer=bytes")

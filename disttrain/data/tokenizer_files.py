@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from disttrain import hub
+from disttrain import huggingface_files
 
 BYTES = "bytes"
 TOKENIZER_FILE = "tokenizer.json"
@@ -23,8 +23,8 @@ def locate(tokenizer: str, revision: str | None = None) -> Path:
     path = Path(tokenizer).expanduser()
     if path.is_file():
         return path.parent if path.name == TOKENIZER_FILE and (path.parent / TOKENIZER_SETTINGS).is_file() else path
-    if hub.is_name(tokenizer) and path.suffix.lower() != ".json":
-        path = hub.tokenizer_files(tokenizer, revision).folder
+    if huggingface_files.is_name(tokenizer) and path.suffix.lower() != ".json":
+        path = huggingface_files.tokenizer_files(tokenizer, revision).folder
     if not any(any(path.glob(pattern)) for pattern in VOCABULARIES):
         allowed = '"bytes", a tokenizer.json, or a folder or a name on the hub with one'
         raise ValueError(f"tokenizer {tokenizer}: no such file as {json_file(path)} (allowed: {allowed})")
@@ -123,7 +123,11 @@ def _files(place: Path) -> dict[str, Path]:
     """The files of a tokenizer, by the names that they have in a folder."""
     if place.is_file():
         return {TOKENIZER_FILE: place}
-    return {file.relative_to(place).as_posix(): file for pattern in hub.TOKENIZER for file in sorted(place.glob(pattern))}
+    return {
+        file.relative_to(place).as_posix(): file
+        for pattern in huggingface_files.TOKENIZER
+        for file in sorted(place.glob(pattern))
+    }
 
 
 def digests(place: Path) -> dict[str, str]:

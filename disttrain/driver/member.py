@@ -20,13 +20,13 @@ from disttrain.driver.attachment import Attachment, StepCounts
 from disttrain.driver.packing import pack, unpack
 from disttrain.driver.speeds import Effort
 from disttrain.driver.step_counts import gap_of
+from disttrain.elastic.protocol import rules, snapshots
+from disttrain.elastic.protocol.connection import Cancelled
+from disttrain.elastic.protocol.messages import Progress, Record
 from disttrain.errors import UserError
 from disttrain.log import logger
 from disttrain.parameters import first_difference, sha256_of
 from disttrain.process.differences import refuse_differences
-from disttrain.protocol import rules, snapshots
-from disttrain.protocol.connection import Cancelled
-from disttrain.protocol.messages import Progress, Record
 from disttrain.worlds.elastic_world import LEFT, ElasticWorld
 from disttrain.worlds.same_start import sha256_of_frozen
 
@@ -95,19 +95,19 @@ class Member:
 
     def _join(self, has_origin: bool) -> None:
         """Replays the run from its beginning, if this worker has the first weights and that is cheaper than a snapshot."""
-        board = self.log.board
-        if board.is_over:
+        run_state = self.log.run_state
+        if run_state.is_over:
             raise TooLate("the run has ended before this worker could join it")
-        replay_bytes = board.newest.number * sum(each.size for each in board.newest.contributions)
-        if has_origin and board.newest.kept_from == 1 and replay_bytes < self.log.state_bytes and board.present:
-            if board.newest.number:
+        replay_bytes = run_state.newest.number * sum(each.size for each in run_state.newest.contributions)
+        if has_origin and run_state.newest.kept_from == 1 and replay_bytes < self.log.state_bytes and run_state.present:
+            if run_state.newest.number:
                 self.attached.fresh_steps = 0
-            self.log.go_on_after(rules.first_record(board.charter))
+            self.log.go_on_after(rules.first_record(run_state.spec))
             logger.info(f"worker {self.log.worker} has the run's first weights, and needs no snapshot")
             return
         self._load()
         if reason := self.log.connection.given_up:
-            raise (TooLate if board.is_over else UserError)(f"this worker could not join: {reason}")
+            raise (TooLate if run_state.is_over else UserError)(f"this worker could not join: {reason}")
 
     # --- between steps -----------------------------------------------------------------------------------------------
 
@@ -136,7 +136,7 @@ class Member:
     @property
     def is_behind(self) -> bool:
         """Whether the next step is to be passed: a later round has closed, or this worker is slow and its loop does not ask."""
-        is_behind = self.log.board.newest.step > self.step or self.attached.pace.passes_unasked
+        is_behind = self.log.run_state.newest.step > self.step or self.attached.pace.passes_unasked
         return is_behind and not self.log.connection.given_up
 
     @property
@@ -251,10 +251,10 @@ class Member:
         self.log.connection.spawn(self._watch, is_asked, stops_all)
 
     def _watch(self, is_asked: Callable[[], bool], stops_all: bool) -> None:
-        board, connection = self.log.board, self.log.connection
+        run_state, connection = self.log.run_state, self.log.connection
         deadline = math.inf
         while not self._has_left.wait(0.05) and not connection.given_up:
-            if any(notice.kind == "halt" for notice in board.notices):
+            if any(notice.kind == "halt" for notice in run_state.notices):
                 connection.give_up("the run was stopped on its first host")
             elif is_asked() and not stops_all:
                 self.leave("gone", LEFT)
@@ -270,11 +270,11 @@ class Member:
             self.leave("done")
         else:
             self.leave("gone", LEFT)
-        self.log.board.close()
+        self.log.run_state.close()
 
     def leave(self, kind: Literal["gone", "done", "halt"], reason: str = "") -> None:
         """Tells the others, and ends this worker's part in the run."""
         if not self._has_left.is_set():
             self._has_left.set()
-            self.log.board.post_briefly(kind, self.log.worker, reason)
+            self.log.run_state.post_briefly(kind, self.log.worker, reason)
             self.log.connection.give_up("this worker was asked to stop" if self._is_asked() else "this worker has left")

@@ -27,7 +27,7 @@ from disttrain.log import logger
 from disttrain.optim import OptimizerConfig
 from disttrain.process.rendezvous import prepare_gloo
 from disttrain.strategies import LocalConfig, OneByteConfig, StrategyConfig
-from disttrain.strategies.auto import Auto
+from disttrain.strategies.auto.strategy import Auto
 from disttrain.training.meeting import meet_attached
 from disttrain.worlds import StackedWorld, TorchWorld
 from disttrain.worlds.same_start import speaks, start_alike

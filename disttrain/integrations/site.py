@@ -19,13 +19,13 @@ from disttrain.driver.attachment import Attachment, attach
 from disttrain.driver.buffers import settle_buffers
 from disttrain.driver.copies import merge_average
 from disttrain.driver.member import Member
+from disttrain.elastic.protocol.connection import Patience
 from disttrain.errors import UserError, users_mistakes
 from disttrain.integrations.pacing import Pacing
 from disttrain.log import logger
 from disttrain.optim import Muon
 from disttrain.process.rendezvous import prepare_gloo
 from disttrain.process.start import enter_run
-from disttrain.protocol.connection import Patience
 from disttrain.strategies import LocalConfig, OneByteConfig, StrategyConfig
 from disttrain.training.meeting import meet_attached
 from disttrain.worlds import ElasticWorld, StackedWorld, TorchWorld, World
@@ -83,7 +83,7 @@ class Site:
 
     def _enter(self, line: str) -> int:
         self.world = enter_run(line, Patience.stuck)
-        if self.world.log.board.charter.config:
+        if self.world.log.run_state.spec.config:
             raise UserError("this run trains a config, not a script: join it by `disttrain join`")
         return self.world.rank
 
@@ -301,7 +301,7 @@ class Site:
         attached, member = self.attached, self._member
         if not self.should_stop and self._has_started:
             if member is not None:
-                others = set(member.log.board.present) - {self.number}
+                others = set(member.log.run_state.present) - {self.number}
                 self.leave()
                 attached.take(attached.strategy.evaluation if others else attached.strategy.finish)
                 if others:
@@ -322,9 +322,9 @@ class Site:
         atexit.unregister(self.leave)
         self._has_left = True
         if self.world is not None and not self.world.log.connection.given_up:
-            self.world.log.board.post_briefly("gone", self.world.rank, LEFT)
+            self.world.log.run_state.post_briefly("gone", self.world.rank, LEFT)
         if self.world is not None:
-            self.world.log.board.close()
+            self.world.log.run_state.close()
 
     def raise_if_cut_off(self) -> None:
         if self.cut_off:

@@ -7,13 +7,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from disttrain.elastic.protocol import rules
+from disttrain.elastic.protocol.connection import Cancelled
+from disttrain.elastic.protocol.run_state import RunState
+from disttrain.elastic.store.joining import JoinLine
 from disttrain.launch.supervision import GRACE_SECONDS, Ending, Processes, ending_of, log_stems, reason_of, start_worker
-from disttrain.mailbox.joining import JoinLine
 from disttrain.process.rank_info import RankInfo
 from disttrain.process.shutdown import DONE, STOPPED, USERS_MISTAKE
-from disttrain.protocol import rules
-from disttrain.protocol.board import Board
-from disttrain.protocol.connection import Cancelled
 
 
 class Crew:
@@ -26,13 +26,13 @@ class Crew:
         self,
         command: Sequence[str],
         folder: Path,
-        board: Board,
+        run_state: RunState,
         line: JoinLine,
         numbers: Sequence[int],
         restarts: int = 0,
         others_here: int = 0,
     ) -> None:
-        self._command, self._folder, self._board, self._line = command, folder, board, line
+        self._command, self._folder, self._run_state, self._line = command, folder, run_state, line
         self._sharing = len(numbers) + others_here
         self._restarts = restarts
         self._lost: set[int] = set()
@@ -42,7 +42,7 @@ class Crew:
 
     def _start(self, place: int) -> subprocess.Popen[bytes]:
         number = self.numbers[place]
-        info = RankInfo(number, self._board.charter.founders, place, self._sharing, meeting_point=self._line.text())
+        info = RankInfo(number, self._run_state.spec.founders, place, self._sharing, meeting_point=self._line.text())
         stem = log_stems(self._folder / "logs", [number])[number]
         python = [sys.executable, "-u", *self._command]
         return start_worker(python, self._folder, info.variables("", 0), stem, on_terminal=True, hears_ctrl_c=False)
@@ -58,7 +58,7 @@ class Crew:
         if not {DONE, STOPPED} & set(codes.values()):
             return None if running or len(codes) < len(self.numbers) else self.end()
         self._first_end = self._first_end or time.monotonic()
-        are_frozen = set(running) <= self._board.newest.lost.keys() and time.monotonic() > self._first_end + GRACE_SECONDS
+        are_frozen = set(running) <= self._run_state.newest.lost.keys() and time.monotonic() > self._first_end + GRACE_SECONDS
         if len(codes) < len(self.numbers) and not are_frozen:
             return None
         return Ending(STOPPED) if STOPPED in codes.values() else Ending(DONE)
@@ -70,18 +70,18 @@ class Crew:
     def report_the_rest(self) -> None:
         """Tells the run of the workers that have ended without a word. Otherwise it would wait for them."""
         for number in self.numbers:
-            if number not in self._board.ended:
-                self._board.post_briefly("gone", number, "its host has ended it")
+            if number not in self._run_state.ended:
+                self._run_state.post_briefly("gone", number, "its host has ended it")
 
     def _lose(self, place: int, code: int) -> None:
-        board, number = self._board, self.numbers[place]
+        run_state, number = self._run_state, self.numbers[place]
         reason = reason_of(number, code, self._folder)
-        board.post_briefly("gone", number, reason)
+        run_state.post_briefly("gone", number, reason)
         self._lost.add(place)
         what = f"disttrain: worker {number} has ended: {reason}"
         with suppress(Cancelled):
-            if self._restarts and set(board.present) - {number}:  # one of these must give it the state
-                self.numbers[place] = board.enrol(rules.places(board.charter, board.notices)[number])
+            if self._restarts and set(run_state.present) - {number}:  # one of these must give it the state
+                self.numbers[place] = run_state.enrol(rules.places(run_state.spec, run_state.notices)[number])
                 self._restarts -= 1
                 self._lost.remove(place)
                 self.processes.start_again(place)

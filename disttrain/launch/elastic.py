@@ -1,6 +1,6 @@
 """``disttrain train --elastic``: begins a run whose workers come and go. `joining.py` is the other hosts' side.
 
-The launcher writes the run's charter, and starts its first workers. Unless the run has a hub or bucket elsewhere, it also serves
+The launcher writes the run's spec, and starts its first workers. Unless the run has a hub or bucket elsewhere, it also serves
 the hub, for as long as anybody trains.
 """
 
@@ -13,14 +13,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from disttrain.config import RunConfig, dump
+from disttrain.elastic.protocol.connection import Cancelled, Patience
+from disttrain.elastic.protocol.messages import RunSpec
+from disttrain.elastic.protocol.run_state import RunState, new_spec
 from disttrain.launch.supervision import Ending, forget_reports, say_ending, supervise
 from disttrain.process.shutdown import DONE, FAILED, StopRequest
-from disttrain.protocol.board import Board, new_charter
-from disttrain.protocol.connection import Cancelled, Patience
-from disttrain.protocol.messages import Charter
 
 if TYPE_CHECKING:
-    from disttrain.mailbox.joining import JoinLine
+    from disttrain.elastic.store.joining import JoinLine
 
 SILENCES_TO_LINGER = 3
 
@@ -39,19 +39,19 @@ def is_loopback(line: JoinLine) -> bool:
     return line.host is not None and (line.host.startswith("127.") or line.host in ("localhost", "::1"))
 
 
-def open_board(line: JoinLine, timeout_seconds: float, charter: Charter | None = None) -> Board:
+def open_run_state(line: JoinLine, timeout_seconds: float, spec: RunSpec | None = None) -> RunState:
     """Opens a launcher's view of a run. It leaves it to the workers to speak of outages."""
-    from disttrain.mailbox.joining import open_medium
+    from disttrain.elastic.store.joining import open_store
 
-    board = Board.open(open_medium(line), Patience.from_timeout(timeout_seconds), charter)
-    board.connection.speaks = False
-    return board
+    run_state = RunState.open(open_store(line), Patience.from_timeout(timeout_seconds), spec)
+    run_state.connection.speaks = False
+    return run_state
 
 
 def train(command: Sequence[str], folder: Path, config: RunConfig, workers: int, terms: Terms, restarts: int) -> int:
     """Runs the first host's part to its end; returns the exit code. ``command`` is what follows ``python`` for a worker."""
-    from disttrain.launch.executor import own_hub
-    from disttrain.mailbox.joining import new_line
+    from disttrain.elastic.store.joining import new_line
+    from disttrain.launch.failover import own_hub
 
     stop = StopRequest().listen()
     if terms.hub is not None:
@@ -74,7 +74,7 @@ def lead(
     from disttrain.launch.crew import Crew
 
     serves = terms.hub is None
-    charter = new_charter(
+    spec = new_spec(
         workers,
         config=dump(config.in_new_folder(config.run.name)),
         least=terms.least,
@@ -82,35 +82,35 @@ def lead(
         serves_hub=serves,
     )
     forget_reports(folder)
-    with closing(open_board(line, config.launch.timeout, charter)) as board:
+    with closing(open_run_state(line, config.launch.timeout, spec)) as run_state:
         print(f"run folder {folder}", flush=True)
         print(f"disttrain: workers can join by:  disttrain join {line.text()}", file=sys.stderr, flush=True)
         if serves and is_loopback(line):
             print(
                 "disttrain: only this host can join; for others, use --hub, or --listen with this host's address", file=sys.stderr
             )
-        crew = Crew(command, folder, board, line, range(workers), restarts)
+        crew = Crew(command, folder, run_state, line, range(workers), restarts)
 
         def watch(codes: dict[int, int]) -> Ending | None:
-            failed = any(codes.values()) and not board.is_over
-            return crew.end() if failed and board.newest.number == 0 else crew.watch(codes)
+            failed = any(codes.values()) and not run_state.is_over
+            return crew.end() if failed and run_state.newest.number == 0 else crew.watch(codes)
 
         ending = supervise(crew.processes, stop, folder, watch)
         crew.report_the_rest()
         if serves:
-            _serve_the_others(board, stop, ending)
-        if ending.code == FAILED and any(notice.kind == "done" for notice in board.notices) and not stop:
+            _serve_the_others(run_state, stop, ending)
+        if ending.code == FAILED and any(notice.kind == "done" for notice in run_state.notices) and not stop:
             return Ending(DONE, "the run has ended on other hosts, and its results are there")
         return ending
 
 
-def _serve_the_others(board: Board, stop: StopRequest, ending: Ending) -> None:
+def _serve_the_others(run_state: RunState, stop: StopRequest, ending: Ending) -> None:
     """Keeps the hub until the workers of other hosts have ended. They may lag behind, or go on without this host's."""
-    goes_on = ending.code == FAILED and bool(board.present) and not stop
+    goes_on = ending.code == FAILED and bool(run_state.present) and not stop
     if goes_on:
         print("disttrain: this host has no worker left, and serves the hub for the others", file=sys.stderr, flush=True)
     with suppress(Cancelled):
-        board.wait_while_anybody_lives(lambda: not board.present or (goes_on and stop), SILENCES_TO_LINGER)
-        if board.present and stop:
-            board.post_briefly("halt", 0)
-            board.connection.wait_for(lambda: not board.present, board.connection.patience.beat)
+        run_state.wait_while_anybody_lives(lambda: not run_state.present or (goes_on and stop), SILENCES_TO_LINGER)
+        if run_state.present and stop:
+            run_state.post_briefly("halt", 0)
+            run_state.connection.wait_for(lambda: not run_state.present, run_state.connection.patience.beat)

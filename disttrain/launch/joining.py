@@ -1,7 +1,7 @@
 """``disttrain join``: adds workers of this host to an elastic run, whose config comes from there.
 
 If the first host serves the hub, this one offers itself as an heir: it keeps a hub of its own ready. Should the first host say
-that its launcher has died (`executor.py`), one heir continues the run from its checkpoint, and the others join it there. Neither
+that its launcher has died (`failover.py`), one heir continues the run from its checkpoint, and the others join it there. Neither
 silence nor refused connections are ever enough for that.
 """
 
@@ -17,18 +17,18 @@ from tempfile import TemporaryDirectory
 
 from disttrain.config import RunConfig, load_config
 from disttrain.config.yaml import Origin, dotted, leaves, read_yaml
+from disttrain.elastic.protocol import rules
+from disttrain.elastic.protocol.connection import Cancelled, Patience
+from disttrain.elastic.protocol.run_state import RunState
+from disttrain.elastic.store.base import StoreError
+from disttrain.elastic.store.joining import JoinLine, open_store
 from disttrain.errors import UserError
 from disttrain.launch.claimed import claimed_folder, with_directory
 from disttrain.launch.crew import Crew
-from disttrain.launch.elastic import Terms, is_loopback, lead, open_board
-from disttrain.launch.executor import own_hub
+from disttrain.launch.elastic import Terms, is_loopback, lead, open_run_state
+from disttrain.launch.failover import own_hub
 from disttrain.launch.supervision import Ending, forget_reports, say_ending, supervise
-from disttrain.mailbox.joining import JoinLine, open_medium
-from disttrain.mailbox.medium import MediumError
 from disttrain.process.shutdown import STOPPED, StopRequest
-from disttrain.protocol import rules
-from disttrain.protocol.board import Board
-from disttrain.protocol.connection import Cancelled, Patience
 from disttrain.recording.output import RunFolder
 
 WORKER = ("-m", "disttrain.launch.worker")
@@ -43,20 +43,20 @@ HEIR_SECONDS = 300.0
 def join(text: str, workers: int, overrides: Sequence[str], restarts: int = 0, approved: bool = False) -> int:
     """Runs this host's part of the run of a join line to its end; returns the exit code."""
     line = JoinLine.parse(text)
-    with TemporaryDirectory() as place, closing(open_board(line, Patience.stuck)) as board:
-        if not board.charter.config:
+    with TemporaryDirectory() as place, closing(open_run_state(line, Patience.stuck)) as run_state:
+        if not run_state.spec.config:
             raise UserError("every site of this run has a script of its own: pass the line to yours, as join=LINE")
         if not approved:
-            ask_about_code(board.charter.config)
+            ask_about_code(run_state.spec.config)
         path = Path(place) / "run.yaml"
-        path.write_text(board.charter.config)
+        path.write_text(run_state.spec.config)
         loaded = load_config(path, overrides)
         if (slowed := loaded.config.launch.emulated_sample_time) and not any("emulated_sample" in each for each in overrides):
             print(f"disttrain: as on the first host, launch.emulated_sample_time is {slowed:g} s", file=sys.stderr)
         with claimed_folder(loaded) as folder, ExitStack() as stack:
             guest = Guest(path, with_directory(overrides, loaded, folder), folder, workers, restarts, stack)
             print(f"disttrain: logs are in {folder.path / 'logs'}", file=sys.stderr, flush=True)
-            return say_ending(guest.take_part(line, board), folder.path)
+            return say_ending(guest.take_part(line, run_state), folder.path)
 
 
 def named_code(config: str) -> list[str]:
@@ -97,56 +97,56 @@ class Guest:
         self._own_line: JoinLine | None = None
         self._successor: JoinLine | None = None
 
-    def take_part(self, line: JoinLine, board: Board) -> Ending:
-        ending = self._work(line, board)
+    def take_part(self, line: JoinLine, run_state: RunState) -> Ending:
+        ending = self._work(line, run_state)
         if self._stop and ending.code == STOPPED:
             return Ending(STOPPED, "this host has left the run")
         if ending.code != STOPPED:
             return ending
-        if not board.is_abandoned:
-            return Ending(STOPPED, "the run was stopped from elsewhere, and saved" if board.is_over else "")
-        if board.charter.stops:
+        if not run_state.is_abandoned:
+            return Ending(STOPPED, "the run was stopped from elsewhere, and saved" if run_state.is_over else "")
+        if run_state.spec.stops:
             return Ending(STOPPED, "stopped by the loss of the first host and saved")
-        return self._go_on_elsewhere(board)
+        return self._go_on_elsewhere(run_state)
 
-    def _work(self, line: JoinLine, board: Board) -> Ending:
+    def _work(self, line: JoinLine, run_state: RunState) -> Ending:
         place = secrets.token_hex(8)
         try:
-            numbers = [board.enrol(place) for _ in range(self._workers)]
-            self._offer_to_inherit(line, board, place)
+            numbers = [run_state.enrol(place) for _ in range(self._workers)]
+            self._offer_to_inherit(line, run_state, place)
         except Cancelled as error:
             raise UserError(str(error)) from None
         forget_reports(self._folder.path)
-        others_here = board.charter.founders if is_loopback(line) else 0
+        others_here = run_state.spec.founders if is_loopback(line) else 0
         command = [*WORKER, str(self._path), *self._overrides]
-        crew = Crew(command, self._folder.path, board, line, numbers, self._restarts, others_here)
+        crew = Crew(command, self._folder.path, run_state, line, numbers, self._restarts, others_here)
         ending = supervise(crew.processes, self._stop, self._folder.path, crew.watch)
-        self._successor = self._agree_on_a_successor(board) if ending.code == STOPPED and not self._stop else None
-        crew.report_the_rest()  # only now, for the first host's executor ends once all have reported
+        self._successor = self._agree_on_a_successor(run_state) if ending.code == STOPPED and not self._stop else None
+        crew.report_the_rest()  # only now, for the first host's failover ends once all have reported
         return ending
 
     # --- when the first host is gone ---------------------------------------------------------------------------------
 
-    def _offer_to_inherit(self, line: JoinLine, board: Board, place: str) -> None:
-        if not board.charter.serves_hub or board.charter.stops or line.host is None:
+    def _offer_to_inherit(self, line: JoinLine, run_state: RunState, place: str) -> None:
+        if not run_state.spec.serves_hub or run_state.spec.stops or line.host is None:
             return
         try:
             self._own_line = self._own_line or self._stack.enter_context(own_hub(_address_towards(line.host), self._folder.path))
         except (OSError, UserError) as error:
             print(f"disttrain: warning: this host could not take the first one's place: {error}", file=sys.stderr)
         else:
-            board.post("heir", text=self._own_line.text(), place=place)
+            run_state.post("heir", text=self._own_line.text(), place=place)
 
-    def _agree_on_a_successor(self, board: Board) -> JoinLine | None:
+    def _agree_on_a_successor(self, run_state: RunState) -> JoinLine | None:
         """Returns the line of the heir that continues an abandoned run. Heirs claim it in turn, and the first claim stands."""
-        connection = board.connection
-        if not board.charter.serves_hub or board.charter.stops:
+        connection = run_state.connection
+        if not run_state.spec.serves_hub or run_state.spec.stops:
             return None
         with suppress(Cancelled):  # the workers may have heard of the end sooner than their launcher
-            connection.wait_for(lambda: board.is_over or board.is_abandoned, connection.patience.silence)
-            if not board.is_abandoned:
+            connection.wait_for(lambda: run_state.is_over or run_state.is_abandoned, connection.patience.silence)
+            if not run_state.is_abandoned:
                 return None
-            heirs, own = _heirs(board), self._own_line and self._own_line.text()
+            heirs, own = _heirs(run_state), self._own_line and self._own_line.text()
             claims = own in heirs and self._folder.holds_checkpoints()
             for _ in range(heirs.index(own) if own and claims else len(heirs)):
                 if found := connection.get("successor", TURN_SECONDS):
@@ -156,50 +156,50 @@ class Guest:
                 return JoinLine.parse(connection.await_object("successor").decode())
         return None
 
-    def _go_on_elsewhere(self, board: Board) -> Ending:
+    def _go_on_elsewhere(self, run_state: RunState) -> Ending:
         """Continues with the successor, which may be this host."""
         line = self._successor
         if line is None:
             return Ending(STOPPED, "the run's first host is lost, and this one knows of no other that has taken its place")
         if self._own_line is not None and line.text() == self._own_line.text():
-            return self._inherit(line, board)
+            return self._inherit(line, run_state)
         if not _has_begun(line, self._stop):
             return Ending(STOPPED, f"the run's first host is lost, and {line.host}, which takes its place, cannot be reached")
         print(f"disttrain: the run's first host is lost, and {line.host} has taken its place", file=sys.stderr, flush=True)
-        with closing(open_board(line, Patience.stuck)) as next_board:
-            if named_code(next_board.charter.config) != named_code(board.charter.config):
-                ask_about_code(next_board.charter.config)
-            self._path.write_text(next_board.charter.config)
-            return self.take_part(line, next_board)
+        with closing(open_run_state(line, Patience.stuck)) as next_run_state:
+            if named_code(next_run_state.spec.config) != named_code(run_state.spec.config):
+                ask_about_code(next_run_state.spec.config)
+            self._path.write_text(next_run_state.spec.config)
+            return self.take_part(line, next_run_state)
 
-    def _inherit(self, line: JoinLine, board: Board) -> Ending:
+    def _inherit(self, line: JoinLine, run_state: RunState) -> Ending:
         before: RunConfig = load_config(self._path, self._overrides).config
-        batch_size = before.training.batch_size // board.charter.founders * self._workers  # each worker's stays
+        batch_size = before.training.batch_size // run_state.spec.founders * self._workers  # each worker's stays
         changed = {"training.resume": "auto", "training.batch_size": batch_size}
         kept = [each for each in self._overrides if each.partition("=")[0] not in changed]
         overrides = [*kept, *(f"{key}={value}" for key, value in changed.items())]
         print("disttrain: the run's first host is lost, and this one has taken its place", file=sys.stderr, flush=True)
         command, config = [*WORKER, str(self._path), *overrides], load_config(self._path, overrides).config
-        terms, stop = Terms(least=board.charter.least), StopRequest().listen()
+        terms, stop = Terms(least=run_state.spec.least), StopRequest().listen()
         return lead(line, command, self._folder.path, config, self._workers, terms, self._restarts, stop)
 
 
-def _heirs(board: Board) -> list[str]:
+def _heirs(run_state: RunState) -> list[str]:
     """Returns the lines of the hosts that have offered to inherit the run and still had a worker, the earliest first."""
-    places = rules.places(board.charter, board.notices)
-    alive = {place for worker, place in enumerate(places) if worker not in board.ended}
-    return [each.text for each in board.notices if each.kind == "heir" and each.place in alive]
+    places = rules.places(run_state.spec, run_state.notices)
+    alive = {place for worker, place in enumerate(places) if worker not in run_state.ended}
+    return [each.text for each in run_state.notices if each.kind == "heir" and each.place in alive]
 
 
 def _has_begun(line: JoinLine, stop: StopRequest) -> bool:
     """Waits for an heir's run."""
     deadline = time.monotonic() + HEIR_SECONDS
-    with open_medium(line) as medium:
+    with open_store(line) as store:
         while time.monotonic() < deadline and not stop:
             try:
-                if medium.get("run", wait=2.0) is not None:
+                if store.get("run", wait=2.0) is not None:
                     return True
-            except MediumError:
+            except StoreError:
                 time.sleep(2.0)
     return False
 

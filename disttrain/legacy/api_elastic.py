@@ -17,12 +17,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from disttrain.elastic.protocol import snapshots
+from disttrain.elastic.protocol.connection import Cancelled
+from disttrain.elastic.protocol.log import Outcome
+from disttrain.elastic.protocol.messages import Progress
 from disttrain.legacy import deprecated
 from disttrain.legacy.api_meeting import Membership
-from disttrain.protocol import snapshots
-from disttrain.protocol.connection import Cancelled
-from disttrain.protocol.log import Outcome
-from disttrain.protocol.messages import Progress
 from disttrain.training import elastic
 from disttrain.worlds.elastic_world import ElasticWorld, RoundLane
 from disttrain.worlds.rules import LaneError
@@ -45,7 +45,7 @@ class _WithJobs(ElasticWorld):
 
     @property
     def size(self) -> int:  # type: ignore[override]
-        return self.log.board.charter.founders if self._job.members is None else len(self._job.members)
+        return self.log.run_state.spec.founders if self._job.members is None else len(self._job.members)
 
     @property
     def rank(self) -> int:  # type: ignore[override]
@@ -253,7 +253,7 @@ def take_over(world: ElasticWorld, at_once: bool) -> Iterator[tuple[int, dict[st
     try:
         data = snapshots.load(world.log)
     except (snapshots.NobodyLeft, Cancelled) as error:
-        if world.log.board.is_over:
+        if world.log.run_state.is_over:
             return
         raise RuntimeError(f"this worker could not join: {error}") from None
     world.log.state_bytes = len(data)
@@ -270,4 +270,4 @@ def wait_for_the_summary(world: ElasticWorld) -> None:
         return
     connection = world.log.connection
     with suppress(Cancelled):
-        connection.wait_for(lambda: world.leads or world.log.board.is_over, connection.patience.stuck)
+        connection.wait_for(lambda: world.leads or world.log.run_state.is_over, connection.patience.stuck)

@@ -19,15 +19,15 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from disttrain.elastic.protocol import rules
+from disttrain.elastic.protocol.log import Log
+from disttrain.elastic.protocol.run_state import RunState, new_spec
+from disttrain.elastic.store.hub_client import HubStore
+from disttrain.elastic.store.joining import JoinLine, OwnHub, open_store
+from disttrain.elastic.store.lines import parse_hub
+from disttrain.elastic.store.places import HubPlace, join_host
+from disttrain.elastic.store.secret import SECRET_BYTES, Secret
 from disttrain.errors import UserError
-from disttrain.mailbox.hub_client import HubMedium
-from disttrain.mailbox.joining import JoinLine, OwnHub, open_medium
-from disttrain.mailbox.lines import parse_hub
-from disttrain.mailbox.places import HubPlace, join_host
-from disttrain.mailbox.secret import SECRET_BYTES, Secret
-from disttrain.protocol import rules
-from disttrain.protocol.board import Board, new_charter
-from disttrain.protocol.log import Log
 from disttrain.worlds import ElasticWorld
 
 INSTEAD = {
@@ -68,11 +68,11 @@ class MeetingPoint:
             folder = Path(stack.enter_context(TemporaryDirectory(prefix="disttrain-hub-")))
             (folder / "certificate.pem").write_bytes(keys.certificate)
             hub = stack.enter_context(OwnHub(join_host(address, port), folder))
-            with HubMedium(hub.place, keys.secret) as medium:
-                medium.register(parse_hub(hub.address).secret)  # type: ignore[union-attr]
-            charter = new_charter(founders, least=least, serves_hub=True).model_copy(update={"place": _place_of(os.getpid())})
-            with open_medium(JoinLine(keys.secret, hub.place)) as sealed:
-                sealed.create("run", charter.encode())
+            with HubStore(hub.place, keys.secret) as store:
+                store.register(parse_hub(hub.address).secret)  # type: ignore[union-attr]
+            spec = new_spec(founders, least=least, serves_hub=True).model_copy(update={"place": _place_of(os.getpid())})
+            with open_store(JoinLine(keys.secret, hub.place)) as sealed:
+                sealed.create("run", spec.encode())
             self.port = hub.port
             self.close = stack.pop_all().close
         atexit.register(self.close)
@@ -104,19 +104,19 @@ class Membership:
         self.own = own
         self.founders = founders
         self.began = False
-        board = Board.open(open_medium(_line(address)))
-        if own < founders != board.charter.founders:
-            board.close()
-            raise UserError(f"{board.charter.founders} workers begin this run, not {founders}: give all the same number")
-        while len(rules.places(board.charter, board.notices)) <= own:  # an old newcomer has chosen its number itself
-            board.enrol(_place_of(os.getppid()))
-        self.log = Log(board, own)
+        run_state = RunState.open(open_store(_line(address)))
+        if own < founders != run_state.spec.founders:
+            run_state.close()
+            raise UserError(f"{run_state.spec.founders} workers begin this run, not {founders}: give all the same number")
+        while len(rules.places(run_state.spec, run_state.notices)) <= own:  # an old newcomer has chosen its number itself
+            run_state.enrol(_place_of(os.getppid()))
+        self.log = Log(run_state, own)
 
     @classmethod
     def of(cls, world: ElasticWorld) -> "Membership":
         """Returns the membership of a world that today's code has made."""
         membership = cls.__new__(cls)
-        vars(membership).update(own=world.log.worker, founders=world.log.board.charter.founders, log=world.log, world=world)
+        vars(membership).update(own=world.log.worker, founders=world.log.run_state.spec.founders, log=world.log, world=world)
         membership.began = world._first_step is not None
         return membership
 
@@ -135,10 +135,10 @@ class Membership:
 
     @property
     def finished(self) -> bool:
-        return self.log.board.is_over
+        return self.log.run_state.is_over
 
     def say(self, do: str, **message: Any) -> None:
         """Ends the run, if ``do`` is "finish"."""
         if do != "finish":
             raise ValueError(f"a hub takes no message {do!r} of the earlier protocol: leave it out, and use the world's methods")
-        self.log.board.post("done", self.own)
+        self.log.run_state.post("done", self.own)

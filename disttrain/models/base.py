@@ -15,7 +15,7 @@ from torch import nn
 from disttrain.component import ComponentConfig, Imported, Registry
 from disttrain.data.base import ClassificationTask, Task, TokenTask
 from disttrain.errors import UserError
-from disttrain.hub import Source
+from disttrain.huggingface_files import Source
 from disttrain.import_path import resolve
 from disttrain.models.transformers_layout import Layout, Weights
 from disttrain.recording.output import write_atomically

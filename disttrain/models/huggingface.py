@@ -14,7 +14,7 @@ from typing import Any, Literal, Self
 import torch
 from torch import Tensor, nn
 
-from disttrain import hub
+from disttrain import huggingface_files
 from disttrain.data.base import Task, TokenTask
 from disttrain.errors import UserError, did_you_mean, needs_extra
 from disttrain.frozen import base_of, mark_base, plain_name
@@ -73,25 +73,29 @@ class HuggingFaceConfig(PretrainedConfig):
     # --- where its files are -------------------------------------------------------------------------------------------
 
     @property
-    def sources(self) -> list[hub.Source]:
+    def sources(self) -> list[huggingface_files.Source]:
         """The model; or an adapter, and then its base."""
         own = super().sources
         if not own or not ((folder := described_in(own[0])) / ADAPTER_SETTINGS).is_file():
             return own
         saved = adapters.adapter_settings(folder, self.lora)
         base = saved["base_model_name_or_path"]
-        if not hub.is_name(base) and not (Path(base) / SETTINGS).is_file():
+        if not huggingface_files.is_name(base) and not (Path(base) / SETTINGS).is_file():
             raise UserError(f"model.path={self.path} is an adapter for {base}, which is not there: restore that folder, or "
                             f"correct base_model_name_or_path in {ADAPTER_SETTINGS}")  # fmt: skip
-        return [*own, hub.Source(base, self.base_revision or saved.get("revision"))]
+        return [*own, huggingface_files.Source(base, self.base_revision or saved.get("revision"))]
 
     def pinned(self, earlier: ModelConfig | None = None) -> Self:
         result = super().pinned(earlier)
-        if isinstance(earlier, HuggingFaceConfig) and earlier.path == self.path and not hub.is_commit(self.base_revision):
+        if (
+            isinstance(earlier, HuggingFaceConfig)
+            and earlier.path == self.path
+            and not huggingface_files.is_commit(self.base_revision)
+        ):
             result = result.model_copy(update={"base_revision": earlier.base_revision or self.base_revision})
         for base in result.sources[1:]:
             with blamed_on("path"):
-                result = result.model_copy(update={"base_revision": hub.tokenizer_files(*base).revision})
+                result = result.model_copy(update={"base_revision": huggingface_files.tokenizer_files(*base).revision})
         return result
 
     def check(self) -> None:
@@ -127,7 +131,7 @@ class HuggingFaceConfig(PretrainedConfig):
 
     @property
     def is_pretrained(self) -> bool:
-        return any(hub.is_name(source.name) or weight_files(Path(source.name)) for source in self.sources[-1:])
+        return any(huggingface_files.is_name(source.name) or weight_files(Path(source.name)) for source in self.sources[-1:])
 
     # --- the module ----------------------------------------------------------------------------------------------------
 
@@ -255,7 +259,10 @@ class HuggingFaceConfig(PretrainedConfig):
                             "name: export the merged model, without --adapter")  # fmt: skip
         name, revision = self.sources[-1]
         return partial(
-            adapters.save_adapter, adapted, base=name if hub.is_name(name) else str(Path(name).resolve()), revision=revision
+            adapters.save_adapter,
+            adapted,
+            base=name if huggingface_files.is_name(name) else str(Path(name).resolve()),
+            revision=revision,
         )
 
     def _trained(self, weights: Weights, base_hash: str) -> tuple[Any, Any]:

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Self
 from pydantic import Field
 from safetensors import SafetensorError, safe_open
 
-from disttrain import hub
+from disttrain import huggingface_files
 from disttrain.component import PathText
 from disttrain.errors import UserError
 from disttrain.models.base import ModelConfig
@@ -30,20 +30,20 @@ class PretrainedConfig(ModelConfig):
         if self.path is None:
             if self.revision is not None:
                 raise ValueError("revision belongs to a name on the hub: give that as path")
-        elif not hub.is_name(self.path):
+        elif not huggingface_files.is_name(self.path):
             _check_folder(Path(self.path))
 
     def pinned(self, earlier: ModelConfig | None = None) -> Self:
-        if self.path is None or not hub.is_name(self.path):
+        if self.path is None or not huggingface_files.is_name(self.path):
             return self
         revision = self.revision
-        if isinstance(earlier, PretrainedConfig) and earlier.path == self.path and not hub.is_commit(revision):
+        if isinstance(earlier, PretrainedConfig) and earlier.path == self.path and not huggingface_files.is_commit(revision):
             revision = earlier.revision
         with blamed_on("path"):
-            return self.model_copy(update={"revision": hub.tokenizer_files(self.path, revision).revision})
+            return self.model_copy(update={"revision": huggingface_files.tokenizer_files(self.path, revision).revision})
 
     def check(self) -> None:
-        if self.path is not None and self.revision is not None and not hub.is_name(self.path):
+        if self.path is not None and self.revision is not None and not huggingface_files.is_name(self.path):
             raise UserError(f"model.revision belongs to a name on the hub, and model.path={self.path} is a folder: remove it")
 
     def check_bytes(self) -> None:
@@ -54,12 +54,12 @@ class PretrainedConfig(ModelConfig):
                             "data.tokenizer, or set that to bytes to train on them all the same")  # fmt: skip
 
     @property
-    def sources(self) -> list[hub.Source]:
+    def sources(self) -> list[huggingface_files.Source]:
         """Where the model's files are, the nearest first."""
-        return [] if self.path is None else [hub.Source(self.path, self.revision)]
+        return [] if self.path is None else [huggingface_files.Source(self.path, self.revision)]
 
     @property
-    def tokenizer_source(self) -> hub.Source | None:
+    def tokenizer_source(self) -> huggingface_files.Source | None:
         for source in self.sources:
             if any((described_in(source) / name).is_file() for name in TOKENIZER_FILES):
                 return source
@@ -79,20 +79,22 @@ def _check_folder(folder: Path) -> None:
     raise ValueError(f"path={str(folder)!r} is neither a folder with a config.json nor a name on the hub, such as owner/model")
 
 
-def described_in(source: hub.Source) -> Path:
+def described_in(source: huggingface_files.Source) -> Path:
     """Returns a folder with the source's settings and tokenizer."""
     with blamed_on("path"):
-        return hub.tokenizer_files(*source).folder
+        return huggingface_files.tokenizer_files(*source).folder
 
 
-def stored_in(source: hub.Source) -> Path:
+def stored_in(source: huggingface_files.Source) -> Path:
     """Returns a folder with all files of the source. Its weights may have to be fetched."""
     with blamed_on("path"):
-        return hub.model_files(*source).folder
+        return huggingface_files.model_files(*source).folder
 
 
-def named(source: hub.Source) -> str:
-    return source.name + (f" (commit {source.revision[:8]})" if source.revision and hub.is_commit(source.revision) else "")
+def named(source: huggingface_files.Source) -> str:
+    return source.name + (
+        f" (commit {source.revision[:8]})" if source.revision and huggingface_files.is_commit(source.revision) else ""
+    )
 
 
 def read_settings(file: Path) -> dict[str, Any]:

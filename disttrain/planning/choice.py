@@ -1,7 +1,7 @@
 """Compares strategies for a link, and with one machine alone, for ``disttrain plan``.
 
 A strategy that sends less makes more steps in the same time, and learns a little less in each. The best one is the first to reach
-a given loss. ``strategies/choosing/`` has the rules, by which ``auto`` goes too.
+a given loss. ``strategies/auto/`` has the rules, by which ``auto`` goes too.
 """
 
 from collections.abc import Iterator, Sequence
@@ -14,9 +14,9 @@ from disttrain.component import Config
 from disttrain.compression import PowerSGD
 from disttrain.parameters import Layout
 from disttrain.planning.prediction import Link, Rehearsal, rehearse, stand_in
+from disttrain.strategies.auto.fitting import FRAGMENTS, SECOND, SHORTEST_ROUND, Timing, fitting
+from disttrain.strategies.auto.speedup import NEARLY, Speedup, speedup_of_gradients, speedup_of_rounds
 from disttrain.strategies.base import StrategyConfig
-from disttrain.strategies.choosing.pace import FRAGMENTS, SECOND, SHORTEST_ROUND, Timing, fitting
-from disttrain.strategies.choosing.worth import NEARLY, Worth, worth_of_gradients, worth_of_rounds
 from disttrain.strategies.every_step import DDPCastConfig, DDPConfig
 from disttrain.strategies.local_updates.thin_link import ThinLinkConfig
 
@@ -74,7 +74,7 @@ class Forecast(NamedTuple):
     wire_bytes: float
     memory_bytes: int
     """The strategy's state, and what an exchange needs for a time."""
-    worth: Worth | None
+    worth: Speedup | None
     """None if it was not measured how well this strategy learns."""
 
     @property
@@ -130,10 +130,10 @@ def forecast(config: StrategyConfig, situation: Situation) -> Forecast:
     memory = rehearsal.state_bytes + round(config.build().temporary_copies * 4 * situation.layout.numel)
     computing, worth = situation.compute_seconds / seconds, None
     if isinstance(config, DDPConfig | DDPCastConfig):
-        worth = worth_of_gradients(situation.speed, computing)
+        worth = speedup_of_gradients(situation.speed, computing)
     elif isinstance(config, ThinLinkConfig) and config == _rounds(config.period, config.delay):
         link_steps = config.period * rehearsal.link_seconds(situation.link) / longer / situation.compute_seconds
-        worth = worth_of_rounds(situation.speed, computing, config.period, link_steps, situation.optimizer, situation.steps)
+        worth = speedup_of_rounds(situation.speed, computing, config.period, link_steps, situation.optimizer, situation.steps)
     return Forecast(config, seconds, max(0.0, 1 - compute / seconds), rehearsal.wire_bytes / longer, memory, worth)
 
 
@@ -155,7 +155,7 @@ def fitting_rounds(situation: Situation) -> ThinLinkConfig:
 
 def forecasts(situation: Situation) -> list[Forecast]:
     """Returns what can be chosen, the simplest first: one machine alone, ddp, ddp_cast and thin_link."""
-    alone = Forecast(None, situation.batch_seconds, 0.0, 0.0, 0, Worth(1.0))
+    alone = Forecast(None, situation.batch_seconds, 0.0, 0.0, 0, Speedup(1.0))
     if len(situation.workers) == 1:
         return [alone]
     return [alone, *(forecast(config, situation) for config in (DDPConfig(), DDPCastConfig(), fitting_rounds(situation)))]

@@ -24,8 +24,8 @@ from disttrain.random import seed_model
 from disttrain.recording.display import Display, readable_bytes
 from disttrain.simulation.memory import activation_bytes, state_bytes
 from disttrain.strategies import AutoConfig, StrategyConfig
-from disttrain.strategies.choosing.pace import SECOND
-from disttrain.strategies.choosing.telling import CURES, budget_text, rounded_time
+from disttrain.strategies.auto.fitting import SECOND
+from disttrain.strategies.auto.messages import CURES, budget_text, rounded_time
 from disttrain.training.revision import check_files
 from disttrain.worlds.world import CPU
 

@@ -20,9 +20,9 @@ from torch import Tensor
 
 from disttrain.parameters import Layout, Unit
 from disttrain.quantities import PAYLOAD_SHARE
+from disttrain.strategies.auto.fitting import BUCKET
+from disttrain.strategies.auto.messages import link_text
 from disttrain.strategies.base import Strategy
-from disttrain.strategies.choosing.pace import BUCKET
-from disttrain.strategies.choosing.telling import link_text
 from disttrain.worlds.stacked_world import AbsentLane
 from disttrain.worlds.world import InFlight, Lane, World, members_of
 

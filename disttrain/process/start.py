@@ -110,9 +110,9 @@ def start_world(
 
 def enter_run(line: str, timeout_seconds: float, worker: int | None = None, debug: bool = False) -> ElasticWorld:
     """Enters the elastic run of a join line, as :meth:`ElasticWorld.enter` does."""
-    from disttrain.mailbox.joining import JoinLine, open_medium  # its libraries take time to import
+    from disttrain.elastic.store.joining import JoinLine, open_store  # its libraries take time to import
 
-    return ElasticWorld.enter(open_medium(JoinLine.parse(line)), timeout_seconds, worker, debug)
+    return ElasticWorld.enter(open_store(JoinLine.parse(line)), timeout_seconds, worker, debug)
 
 
 def has_nccl() -> bool:

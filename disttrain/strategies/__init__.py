@@ -4,7 +4,7 @@ Those that average gradients in every step are in ``every_step.py``. ``local_upd
 steps, and ``gossip/`` those whose workers hear from a few peers. Every strategy needs an import below.
 """
 
-from disttrain.strategies.auto import AutoConfig as AutoConfig
+from disttrain.strategies.auto.strategy import AutoConfig as AutoConfig
 from disttrain.strategies.base import (
     LocalConfig as LocalConfig,
     Strategy as Strategy,

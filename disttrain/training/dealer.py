@@ -13,7 +13,7 @@ from disttrain.driver.attachment import Attachment
 from disttrain.driver.speeds import Speed
 from disttrain.recording.output import RunFolder
 from disttrain.recording.shares import write_shares
-from disttrain.strategies.choosing.telling import rounded_time
+from disttrain.strategies.auto.messages import rounded_time
 from disttrain.training.dealing import deal_of, given_pace, given_shares, least_in_a_pass, share_facts, weigh_gradients, why_equal
 from disttrain.training.passes import PassSize
 

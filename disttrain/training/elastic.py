@@ -9,9 +9,9 @@ from typing import Any
 from torch import Tensor
 
 from disttrain.driver.member import Member
-from disttrain.protocol import rules
-from disttrain.protocol.connection import Cancelled
-from disttrain.protocol.messages import Record
+from disttrain.elastic.protocol import rules
+from disttrain.elastic.protocol.connection import Cancelled
+from disttrain.elastic.protocol.messages import Record
 from disttrain.recording.output import RunFolder
 from disttrain.training.agreement import LossMean
 from disttrain.worlds import ElasticWorld
@@ -75,8 +75,8 @@ class RoundsFile:
     def note(self, record: Record) -> None:
         if not self._world.leads:
             return
-        board = self._world.log.board
-        hosts = dict(enumerate(rules.hosts(board.charter, board.notices)))
+        run_state = self._world.log.run_state
+        hosts = dict(enumerate(rules.hosts(run_state.spec, run_state.notices)))
         new = {worker: hosts[worker] for worker in record.contributors if worker in hosts and worker not in self._named}
         self._named |= new.keys()
         line = {"round": record.number, "step": record.step, "contributors": record.contributors}
@@ -86,11 +86,11 @@ class RoundsFile:
 
 def ending_facts(world: ElasticWorld, completed: bool) -> dict[str, Any]:
     """Returns the summary's entries on who was lost, and on why this worker has ended apart from the others, if it has."""
-    log, board = world.log, world.log.board
-    hosts = rules.hosts(board.charter, board.notices)
+    log, run_state = world.log, world.log.run_state
+    hosts = rules.hosts(run_state.spec, run_state.notices)
     lost = {worker: f"on {hosts[worker]}, {reason}" for worker, reason in world.lost.items() if worker < len(hosts)}
     reason = log.connection.given_up or ("it has missed the last rounds" if log.has_lost_track else "")
-    all_have_stopped = board.is_abandoned or board.is_over
+    all_have_stopped = run_state.is_abandoned or run_state.is_over
     cut_off = None if completed or not reason else {"reason": reason, "others_may_go_on": not all_have_stopped}
     return {"lost_workers": lost, "cut_off": cut_off}
 
@@ -99,4 +99,6 @@ def wait_for_the_summary(world: ElasticWorld) -> None:
     """Waits until this host's leading worker has written it. If that one dies, another one leads, perhaps this one."""
     log = world.log
     with suppress(Cancelled):
-        log.connection.wait_for(lambda: world.leads or world.neighbours()[0] in log.board.ended, log.connection.patience.stuck)
+        log.connection.wait_for(
+            lambda: world.leads or world.neighbours()[0] in log.run_state.ended, log.connection.patience.stuck
+        )

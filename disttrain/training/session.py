@@ -123,7 +123,7 @@ class Session:
             self._earlier_tokens, self._clock.seconds, self._best.found, self.kept.capture(), self.dealer.shares.changes
         )  # fmt: skip
         member.restore_more = self._go_on_from
-        member.listen(self.stopping.asked, stops_all=bool(world.log.board.charter.config) and world.log.is_neighbour(0))
+        member.listen(self.stopping.asked, stops_all=bool(world.log.run_state.spec.config) and world.log.is_neighbour(0))
         world.on_record = RoundsFile(world, self.folder).note
 
     def _go_on_from(self, more: tuple[int, float, dict[str, Any], dict[str, Any], list[Change]]) -> None:

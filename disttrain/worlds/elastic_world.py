@@ -25,15 +25,15 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from disttrain.elastic.protocol import rules
+from disttrain.elastic.protocol.connection import Cancelled, Patience
+from disttrain.elastic.protocol.log import Log, Outcome
+from disttrain.elastic.protocol.messages import Facts, Progress, Record
+from disttrain.elastic.protocol.run_state import RunState, new_spec
+from disttrain.elastic.store.base import Store
 from disttrain.errors import UserError
 from disttrain.forwarding import legacy
 from disttrain.log import logger
-from disttrain.mailbox.medium import Medium
-from disttrain.protocol import rules
-from disttrain.protocol.board import Board, new_charter
-from disttrain.protocol.connection import Cancelled, Patience
-from disttrain.protocol.log import Log, Outcome
-from disttrain.protocol.messages import Facts, Progress, Record
 from disttrain.worlds.rules import LaneError
 from disttrain.worlds.side_stream import PinnedCopy
 from disttrain.worlds.stacked_world import rank_ordered_mean
@@ -55,7 +55,7 @@ class _Gathering(TorchWorld):
 
     def __init__(self, log: Log, traffic: Traffic, device: torch.device, debug: bool) -> None:
         self.log, self.traffic, self.device, self.debug = log, traffic, device, debug
-        self.size, self.rank = log.board.charter.founders, log.worker
+        self.size, self.rank = log.run_state.spec.founders, log.worker
         self.ids = self.positions = torch.tensor([log.worker])
         self.timeout = None
         self._pinned = PinnedCopy()
@@ -91,7 +91,7 @@ class _Gathering(TorchWorld):
         raise ValueError("an elastic run has no exchanges between pairs: gather, and choose among the contributors")
 
     def _call(self, name: str, x: Tensor, wire_bytes: int | None, primitive: Callable[[Tensor], Tensor]) -> Tensor:
-        return super()._call(name, x, 0, primitive)  # the medium counts what it sends
+        return super()._call(name, x, 0, primitive)  # the store counts what it sends
 
     def _check_order(self, call: str, x: Tensor) -> None:
         """Does nothing, because every round compares steps and sizes anyway."""
@@ -133,7 +133,7 @@ class ElasticWorld(_Gathering):
         self.timeout = timeout
         if timeout is not None:
             patience = Patience.from_timeout(timeout.total_seconds())
-            log.connection.patience = replace(patience, refused=patience.stuck) if log.board.charter.serves_hub else patience
+            log.connection.patience = replace(patience, refused=patience.stuck) if log.run_state.spec.serves_hub else patience
         self.step: Callable[[], int] = lambda: 0
         self.take_progress: Callable[[], Progress] = Progress
         self.anchor: Callable[[], Tensor | None] = lambda: None
@@ -151,17 +151,17 @@ class ElasticWorld(_Gathering):
             legacy("api_elastic").adopt(self, membership)
 
     @classmethod
-    def enter(cls, medium: Medium, timeout_seconds: float, worker: int | None = None, debug: bool = False) -> Self:
+    def enter(cls, store: Store, timeout_seconds: float, worker: int | None = None, debug: bool = False) -> Self:
         """Enters a run as ``worker``. Without a number, it starts the run alone, or gets a number if somebody has started it."""
-        proposal = new_charter(1) if worker is None else None
-        board = Board.open(medium, Patience.from_timeout(timeout_seconds), proposal)
+        proposal = new_spec(1) if worker is None else None
+        run_state = RunState.open(store, Patience.from_timeout(timeout_seconds), proposal)
         if proposal is not None:
             try:
-                worker = 0 if board.charter == proposal else board.enrol(proposal.place)
+                worker = 0 if run_state.spec == proposal else run_state.enrol(proposal.place)
             except Cancelled as error:
                 raise UserError(str(error)) from None
         assert worker is not None
-        return cls(Log(board, worker), debug=debug)
+        return cls(Log(run_state, worker), debug=debug)
 
     def lane(self, name: str, ranks: Sequence[int] | None = None, in_step: bool = False) -> Lane:
         if ranks is not None or in_step:
@@ -186,13 +186,13 @@ class ElasticWorld(_Gathering):
 
     @property
     def _dead(self) -> set[int]:
-        ended = self.log.board.ended
+        ended = self.log.run_state.ended
         return {worker for worker, notice in ended.items() if notice.kind == "gone" and notice.text != LEFT} - {self.log.worker}
 
     def neighbours(self) -> list[int]:
         """Returns the workers that save into this host's folder together. The first one writes for all."""
-        board, dead = self.log.board, self._dead
-        everybody = range(len(rules.places(board.charter, board.notices)))
+        run_state, dead = self.log.run_state, self._dead
+        everybody = range(len(rules.places(run_state.spec, run_state.notices)))
         alive = [worker for worker in everybody if self.log.is_neighbour(worker) and worker not in dead]
         here = [worker for worker in self._last_members if worker in alive] or alive[:1]
         return here[:1] if self.log.is_cut_off else here  # the others may be at other steps
@@ -205,7 +205,7 @@ class ElasticWorld(_Gathering):
     @property
     def lost(self) -> dict[int, str]:
         """The workers that have been there and are not any more, with the reason."""
-        gone = {worker: notice.text for worker, notice in self.log.board.ended.items() if notice.kind == "gone"}
+        gone = {worker: notice.text for worker, notice in self.log.run_state.ended.items() if notice.kind == "gone"}
         return {worker: reason for worker, reason in sorted((self.log.last.lost | gone).items()) if worker != self.log.worker}
 
     # --- exchanges that do not enter the model -----------------------------------------------------------------------
@@ -252,22 +252,24 @@ class ElasticWorld(_Gathering):
 
     def _founders_facts(self, name: str) -> list[dict[str, Any]]:
         """Waits for them while the first worker is still starting. Returns none if that one has not said them."""
-        board, connection = self.log.board, self.log.connection
+        run_state, connection = self.log.run_state, self.log.connection
         data = connection.get(name)
-        if data is None and not (board.newest.number or 0 in board.ended or self._has_waited_in_vain):
+        if data is None and not (run_state.newest.number or 0 in run_state.ended or self._has_waited_in_vain):
             if not self._has_waited:
                 logger.info("waiting for the run's first worker, which is still starting")
             self._has_waited = True
             found: list[bytes] = []
-            connection.spawn(lambda: found.append(connection.await_object(name, unless=lambda: board.newest.number > 0)))
-            board.wait_while_anybody_lives(lambda: found or board.newest.number or 0 in board.ended, SILENCES_TO_START)
+            connection.spawn(lambda: found.append(connection.await_object(name, unless=lambda: run_state.newest.number > 0)))
+            run_state.wait_while_anybody_lives(
+                lambda: found or run_state.newest.number or 0 in run_state.ended, SILENCES_TO_START
+            )
             data = connection.get(name)
             self._has_waited_in_vain = data is None
         return [] if data is None else Facts.decode(data).everybody
 
     def count_sent_bytes(self) -> None:
         with self._counting:
-            sent = self.log.connection.medium.traffic.sent_bytes
+            sent = self.log.connection.store.traffic.sent_bytes
             self.traffic.wire_bytes += sent - self._counted_bytes
             self._counted_bytes = sent
 

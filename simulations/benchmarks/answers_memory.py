@@ -21,7 +21,7 @@ from pydoc_data.topics import topics
 import torch
 import transformers
 
-from disttrain import hub
+from disttrain import huggingface_files
 from disttrain.data.preferences import PreferencesConfig
 from simulations.shared.resident_memory import CLEAR, resident
 
@@ -32,7 +32,7 @@ def main() -> None:
     parser.add_argument("--pairs", type=int, default=200_000)
     parser.add_argument("--tokenizer", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="one with a chat template")
     options = parser.parse_args()
-    tokenizer = str(hub.tokenizer_files(options.tokenizer).folder)
+    tokenizer = str(huggingface_files.tokenizer_files(options.tokenizer).folder)
     with tempfile.TemporaryDirectory() as folder:
         os.environ |= {"XDG_CACHE_HOME": folder, "TOKENIZERS_PARALLELISM": "false"}
         path = Path(folder, "pairs.jsonl")

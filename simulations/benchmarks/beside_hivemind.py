@@ -21,10 +21,10 @@ from itertools import pairwise
 from pathlib import Path
 from statistics import median
 
+from disttrain.elastic.protocol.run_state import RunState
+from disttrain.elastic.store.joining import JoinLine, open_store
 from disttrain.emulation.network import check_machine, isolated
-from disttrain.mailbox.joining import JoinLine, open_medium
 from disttrain.process.shutdown import StopRequest
-from disttrain.protocol.board import Board
 from simulations.benchmarks.elastic_diary import CONFIG, VARIABLE, read_diaries
 from simulations.shared.wide_area import DISTTRAIN, HUB, Line, Program, WideArea, wait_for
 
@@ -44,11 +44,11 @@ class Ours:
             self.programs.append(site.start(command, folder / f"{site.name}.txt"))
             line = self.programs[0].says(r"disttrain join (\S+)\n")
             command = ["join", line, "--yes"]
-        self._board = Board.open(open_medium(JoinLine.parse(line)))
+        self._run_state = RunState.open(open_store(JoinLine.parse(line)))
 
     def count_full_rounds(self) -> int:
         """Returns a number that grows with every round of all three sites."""
-        newest = self._board.newest
+        newest = self._run_state.newest
         self._full = newest.number if len(newest.contributors) == len(LINES) else self._full
         return self._full
 
@@ -56,8 +56,8 @@ class Ours:
         """Returns the times of each site's steps, and those of the steps that have reached the model."""
         diaries = read_diaries(self._folder)
         made = [[each["trained"] for each in diary if "trained" in each] for diary in diaries.values()]
-        with closing(self._board) as board:
-            parts = [part for number in range(board.newest.number) for part in board.record(number + 1).contributions]
+        with closing(self._run_state) as run_state:
+            parts = [part for number in range(run_state.newest.number) for part in run_state.record(number + 1).contributions]
         counted = {(part.worker, part.step - back) for part in parts for back in range(part.progress.steps)}
         entries = ((worker, each) for worker, diary in diaries.items() for each in diary if "trained" in each)
         return made, [each["trained"] for worker, each in entries if (worker, each["step"]) in counted]

@@ -33,10 +33,10 @@ from statistics import median
 
 import psutil
 
+from disttrain.elastic.protocol.run_state import RunState
+from disttrain.elastic.store.joining import JoinLine, OwnHub, open_store
 from disttrain.emulation.network import BRIDGE, Network, check_machine, isolated, parse_link
-from disttrain.mailbox.joining import JoinLine, OwnHub, open_medium
 from disttrain.process.shutdown import StopRequest
-from disttrain.protocol.board import Board
 from simulations.benchmarks.elastic_diary import CONFIG, VARIABLE, anchors_by_step, read_diaries
 
 HOSTS, FEWEST = 5, 3
@@ -104,8 +104,8 @@ class Drill:
         self.all_hosts.append(self.hosts[place])
 
     def all_train(self) -> bool:
-        with closing(Board.open(open_medium(JoinLine.parse(self.line)))) as board:
-            return {host.worker for host in self.hosts.values()} <= set(board.newest.contributors)
+        with closing(RunState.open(open_store(JoinLine.parse(self.line)))) as run_state:
+            return {host.worker for host in self.hosts.values()} <= set(run_state.newest.contributors)
 
     def event(self) -> None:
         free = sorted(set(range(HOSTS)) - self.hosts.keys())
@@ -158,8 +158,8 @@ class Drill:
         return [str(host.output) for host in self.hosts.values() if host.launcher.returncode]
 
     def report(self) -> dict[str, object]:
-        with closing(Board.open(open_medium(JoinLine.parse(self.line)))) as board:
-            records = [board.record(number + 1) for number in range(board.newest.number)]
+        with closing(RunState.open(open_store(JoinLine.parse(self.line)))) as run_state:
+            records = [run_state.record(number + 1) for number in range(run_state.newest.number)]
         counted = sum(part.progress.steps for record in records for part in record.contributions)
         diaries = read_diaries(self.folder)
         times = {worker: [entry["trained"] for entry in diary if "trained" in entry] for worker, diary in diaries.items()}

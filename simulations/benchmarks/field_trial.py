@@ -28,13 +28,13 @@ from typing import Any
 
 from huggingface_hub import snapshot_download
 
+from disttrain.elastic.protocol.run_state import RunState
+from disttrain.elastic.store.joining import JoinLine, open_store
 from disttrain.emulation.network import check_machine, isolated
-from disttrain.mailbox.joining import JoinLine, open_medium
 from disttrain.process.shutdown import StopRequest
-from disttrain.protocol.board import Board
 from disttrain.quantities import parse_duration
 from disttrain.recording.display import readable_bytes
-from disttrain.strategies.choosing.pace import FRAGMENTS, SHORTEST_ROUND
+from disttrain.strategies.auto.fitting import FRAGMENTS, SHORTEST_ROUND
 from disttrain.strategies.local_updates.defaults import Steps, for_fragments
 from simulations.benchmarks.finetune import CONFIG, functions, write_rows
 from simulations.shared.tables import markdown
@@ -97,25 +97,25 @@ class Trial:
         for site in others:
             command = [*DISTTRAIN, "join", line, slowed[site.name], f"run.directory={self.folder / site.name}"]
             programs.append(site.start(command, self.folder / f"{site.name}.txt"))
-        with closing(Board.open(open_medium(JoinLine.parse(line)))) as board:
-            return self._follow(network, board, programs)
+        with closing(RunState.open(open_store(JoinLine.parse(line)))) as run_state:
+            return self._follow(network, run_state, programs)
 
-    def _follow(self, network: WideArea, board: Board, programs: list[Program]) -> float:
+    def _follow(self, network: WideArea, run_state: RunState, programs: list[Program]) -> float:
         """The clock starts with the first record, before which the first site may have waited for the others to start."""
-        wait_for(lambda: board.newest.number, programs)
-        began = time.monotonic() - board.record(1).step * ROWS_PER_SITE * self.options.row_time
-        wait_for(lambda: board.newest.step >= CUT_AFTER * self.options.steps, programs)
+        wait_for(lambda: run_state.newest.number, programs)
+        began = time.monotonic() - run_state.record(1).step * ROWS_PER_SITE * self.options.row_time
+        wait_for(lambda: run_state.newest.step >= CUT_AFTER * self.options.steps, programs)
         network.cut(CUT_SITE)
         time.sleep(self.options.outage)
         network.cut(CUT_SITE, False)
         first_seen: dict[int, float] = {}
 
         def have_ended() -> bool:
-            first_seen.setdefault(board.newest.number, time.monotonic())
+            first_seen.setdefault(run_state.newest.number, time.monotonic())
             return all(each.process.poll() == 0 for each in programs)
 
         wait_for(have_ended, programs)
-        self.records = [board.record(number + 1) for number in range(board.newest.number)]
+        self.records = [run_state.record(number + 1) for number in range(run_state.newest.number)]
         return max(first_seen.values()) - began
 
     def train_without_a_network(self, steps: int) -> None:

@@ -21,12 +21,12 @@ from collections.abc import Callable
 from pathlib import Path
 from statistics import median
 
+from disttrain.elastic.protocol.connection import Connection
+from disttrain.elastic.protocol.pieces import Streams, Transfer
+from disttrain.elastic.store import metering, serving
+from disttrain.elastic.store.joining import OwnHub, new_line, open_store
 from disttrain.emulation.network import CLONE_NEWNET, _call_kernel, check_machine, isolated
-from disttrain.mailbox import metering, serving
-from disttrain.mailbox.joining import OwnHub, new_line, open_medium
 from disttrain.process.shutdown import StopRequest
-from disttrain.protocol.connection import Connection
-from disttrain.protocol.pieces import Streams, Transfer
 from disttrain.quantities import parse_bit_rate, parse_duration
 from disttrain.recording.output import read_metrics
 from simulations.shared.wide_area import DISTTRAIN, HUB, Host, Line, WideArea, wait_for
@@ -63,7 +63,7 @@ def timed(connection: Connection, size: int, move: Callable[[int, slice], bool])
 def move_payloads(address: str, options: argparse.Namespace) -> None:
     payload = os.urandom(int(options.megabytes * 1e6))
     least_seconds = 8 * len(payload) / options.bandwidth
-    connection = Connection(open_medium(new_line(address)))
+    connection = Connection(open_store(new_line(address)))
     moves = {
         "up": lambda round: lambda number, place: connection.create(f"{round}/{number}", payload[place]) or True,
         "down": lambda round: lambda number, place: connection.get(f"{round}/{number}") == payload[place],

@@ -23,8 +23,8 @@ import torch
 from torch import Tensor, nn
 
 import disttrain
+from disttrain.elastic.store.joining import OwnHub, new_line
 from disttrain.integrations.handle import Handle
-from disttrain.mailbox.joining import OwnHub, new_line
 from disttrain.worlds.store import serve_store
 
 

@@ -7,7 +7,7 @@ import torch
 
 from disttrain import random
 from disttrain.compression import QSGD, BlockTopK, Cast, Identity, Int8, RandK, ScaledSign, passes, sparse
-from disttrain.compression.passes import pieces
+from disttrain.compression.sweeps import pieces
 
 QUANTIZERS = [
     Identity(),

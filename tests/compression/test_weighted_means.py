@@ -8,9 +8,9 @@ from hypothesis import given, settings, strategies as st
 
 from disttrain.compression import EF14, EF21, BlockTopK, Cast, Identity, Int8, NoFeedback, PowerSGD, ScaledSign
 from disttrain.compression.mean import CompressedMean, CompressedMeanConfig
-from disttrain.mailbox.memory import MemoryMedium, MemoryStore
+from disttrain.elastic.protocol.run_state import new_spec
+from disttrain.elastic.store.memory import MemoryObjects, MemoryStore
 from disttrain.parameters import Layout, Unit
-from disttrain.protocol.board import new_charter
 from disttrain.strategies import OneByteConfig
 from disttrain.strategies.groups import Groups
 from disttrain.worlds import ElasticWorld, StackedWorld
@@ -147,15 +147,15 @@ def test_processes_get_what_rows_get(workers):
 
 
 def in_an_elastic_run(function):
-    store = MemoryStore()
-    MemoryMedium(store).create("run", new_charter(3).encode())
-    worlds = [ElasticWorld.enter(MemoryMedium(store), 30, worker) for worker in range(3)]
+    store = MemoryObjects()
+    MemoryStore(store).create("run", new_spec(3).encode())
+    worlds = [ElasticWorld.enter(MemoryStore(store), 30, worker) for worker in range(3)]
     try:
         with ThreadPoolExecutor(3) as threads:
             return list(threads.map(function, worlds)), worlds[0].log.last.number
     finally:
         for world in worlds:
-            world.log.board.close()
+            world.log.run_state.close()
 
 
 def test_an_elastic_run_gets_what_rows_get_with_one_record_for_each_round():

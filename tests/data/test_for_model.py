@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from disttrain import hub
+from disttrain import huggingface_files
 from disttrain.data.digits import DigitsConfig
 from disttrain.data.encoders import load_encoder
 from disttrain.data.preferences import AnswersConfig, NextLineConfig
@@ -43,9 +43,9 @@ def test_a_tokenizer_on_the_hub_is_fetched_at_the_models_revision(monkeypatch):
 
     def fetched(source, revision=None):
         asked.add((source, revision))
-        return hub.Files(Path("model"), revision)
+        return huggingface_files.Files(Path("model"), revision)
 
-    monkeypatch.setattr(hub, "tokenizer_files", fetched)
+    monkeypatch.setattr(huggingface_files, "tokenizer_files", fetched)
     config = TextConfig(paths=["a.txt"], sequence_length=2, tokenizer=None).for_model("owner/name", "a" * 40)
     assert "encoded by owner/name" in config.build(seed=0).description
     assert config.export_tokenizer(Path("out")) == [0]

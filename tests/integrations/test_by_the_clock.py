@@ -13,8 +13,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import disttrain
+from disttrain.elastic.store.joining import new_line
 from disttrain.errors import UserError
-from disttrain.mailbox.joining import new_line
 from tests.driver.loops import adamw, batch, flat, loss, small_model, started
 from tests.kit import _call, run_workers
 

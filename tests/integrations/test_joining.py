@@ -14,9 +14,9 @@ from torch import nn
 from torch.optim.swa_utils import AveragedModel
 
 import disttrain
+from disttrain.elastic.store.joining import OwnHub, new_line
 from disttrain.errors import UserError
 from disttrain.integrations.site import CutOff
-from disttrain.mailbox.joining import OwnHub, new_line
 from disttrain.optim import MuonConfig
 from tests.driver.loops import flat
 from tests.driver.test_copies import Lookahead

@@ -17,7 +17,7 @@ import pytest
 from disttrain.recording.output import read_metrics
 from simulations.benchmarks.elastic_diary import CONFIG, VARIABLE, anchors_by_step
 from tests.launch.launchers import Launched
-from tests.mailbox.media import minio, use_keys
+from tests.store.servers import minio, use_keys
 
 pytestmark = pytest.mark.slow
 DISTTRAIN = [sys.executable, "-m", "disttrain"]
@@ -225,7 +225,7 @@ def test_a_firewall_that_refuses_makes_no_second_run_and_the_death_of_the_first_
         process.kill()
     scene.wait_for_words(scene.b, "(this one has taken its place)")
     scene.wait_for_words(scene.b, "(continuing from step)")
-    until(lambda: not (scene.a.folder / "run" / ".hub").exists(), 30, lambda: "the executor goes on")
+    until(lambda: not (scene.a.folder / "run" / ".hub").exists(), 30, lambda: "the failover goes on")
     (scene.folder / "enough").touch()
     until(lambda: scene.launchers[scene.b].poll() is not None, 200, scene.account)
     assert scene.launchers[scene.b].returncode == 0, scene.account()

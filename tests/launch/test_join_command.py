@@ -9,9 +9,9 @@ import pytest
 
 from disttrain.cli import main
 from disttrain.config import dump, load_config
+from disttrain.elastic.protocol.run_state import new_spec
+from disttrain.elastic.store.joining import new_line, open_store
 from disttrain.launch.joining import named_code
-from disttrain.mailbox.joining import new_line, open_medium
-from disttrain.protocol.board import new_charter
 from tests.launch.launchers import Launched, write_config
 
 DISTTRAIN = [sys.executable, "-m", "disttrain.cli"]
@@ -27,8 +27,8 @@ def refusal(capsys, *arguments):
 def a_line(folder, config=None):
     line = new_line(str(folder / "shared"))
     if config is not None:
-        with open_medium(line) as medium:
-            medium.create("run", new_charter(1, config=config).encode())
+        with open_store(line) as store:
+            store.create("run", new_spec(1, config=config).encode())
     return line.text()
 
 

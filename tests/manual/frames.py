@@ -10,8 +10,8 @@ import torch
 from ruamel.yaml import YAML
 
 import disttrain
+from disttrain.elastic.store.joining import new_line
 from disttrain.emulation.command import load_events
-from disttrain.mailbox.joining import new_line
 from disttrain.worlds import TorchWorld
 from tests.manual.belongings import NAMES, MyModel, dataset, loss_function
 from tests.manual.terminal import finished_runs, shrunk

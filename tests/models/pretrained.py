@@ -143,7 +143,7 @@ def hub(tmp_path, monkeypatch):
         monkeypatch.setattr(constants, name.replace("HF_ENDPOINT", "ENDPOINT"), value)
     monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", server.endpoint + "/{repo_id}/resolve/{revision}/{filename}")
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
-    monkeypatch.setattr("disttrain.hub._unanswered", set())
+    monkeypatch.setattr("disttrain.huggingface_files._unanswered", set())
     monkeypatch.delenv("HF_HUB_OFFLINE", raising=False)
     monkeypatch.setenv("NO_PROXY", "127.0.0.1")
     yield server

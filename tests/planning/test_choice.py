@@ -8,7 +8,7 @@ from disttrain.parameters import Layout, Unit
 from disttrain.planning.choice import Forecast, Situation, Worker, choose, forecast, forecasts, not_worth_adding
 from disttrain.planning.prediction import Link, rehearse
 from disttrain.strategies import CompressedConfig, DDPConfig, ThinLinkConfig
-from disttrain.strategies.choosing.worth import Worth
+from disttrain.strategies.auto.speedup import Speedup
 
 STEP = 0.1
 
@@ -60,7 +60,7 @@ def test_a_stand_in_predicts_what_the_model_itself_would(config):
 
 
 def test_what_hardly_beats_one_machine_is_not_chosen_for_being_simpler():
-    among = [Forecast(None, 1, 0, 0, 0, Worth(speedup)) for speedup in (1, 1.04, 1.09)]
+    among = [Forecast(None, 1, 0, 0, 0, Speedup(speedup)) for speedup in (1, 1.04, 1.09)]
     assert (choose(among).speedup, choose(among[:2]).speedup) == (1.09, 1)
 
 

@@ -7,15 +7,15 @@ from unittest.mock import Mock
 import pytest
 from hypothesis import given, settings, strategies as st
 
+from disttrain.elastic.protocol import messages, rules, snapshots
+from disttrain.elastic.protocol.connection import Connection, Patience
+from disttrain.elastic.protocol.gathering import OutOfStep
+from disttrain.elastic.protocol.log import Log
+from disttrain.elastic.protocol.messages import Notice, Progress
+from disttrain.elastic.protocol.run_state import RunState, new_spec
+from disttrain.elastic.store.base import Damaged, NobodyListens, Refused, Unreachable
+from disttrain.elastic.store.memory import Faults, FaultyStore, MemoryStore
 from disttrain.errors import UserError
-from disttrain.mailbox.medium import Damaged, NobodyListens, Refused, Unreachable
-from disttrain.mailbox.memory import Faults, FaultyMedium, MemoryMedium
-from disttrain.protocol import messages, rules, snapshots
-from disttrain.protocol.board import Board, new_charter
-from disttrain.protocol.connection import Connection, Patience
-from disttrain.protocol.gathering import OutOfStep
-from disttrain.protocol.log import Log
-from disttrain.protocol.messages import Notice, Progress
 from tests.protocol.workers import QUICK, Run, Worker, payload_of
 
 CALM = Patience(silence=20)
@@ -38,10 +38,10 @@ def with_faults(seed):
         if draw.random() < 0.5:
             run.join(faults(0.002), draw.random())
         else:
-            medium = draw.choice(run.workers).medium
-            medium.down = True
+            store = draw.choice(run.workers).store
+            store.down = True
             time.sleep(draw.uniform(0, 0.2))
-            medium.down = False
+            store.down = False
     return run
 
 
@@ -50,18 +50,18 @@ def test_whatever_fails_all_apply_the_same_records_and_no_payload_twice(seed):
     run = with_faults(seed)
     records = run.end()
     assert records[-1].tokens == sum(len(record.contributors) for record in records)
-    assert any(worker.finished for worker in run.workers) or any(worker.medium.crashed for worker in run.workers)
+    assert any(worker.finished for worker in run.workers) or any(worker.store.crashed for worker in run.workers)
 
 
 def test_without_faults_all_are_in_every_round_upload_once_and_space_stays_bounded():
     run = Run(3, rounds=30, size=20_000, patience=CALM)
     for worker in run.workers:
-        worker.medium.piece_bytes = 8000
+        worker.store.piece_bytes = 8000
     records = run.start().end()
     assert [record.contributors for record in records] == [[0, 1, 2]] * 30
     for worker in run.workers:
-        assert 30 * 20_000 < worker.medium.traffic.sent_bytes < 30 * 21_000
-    kept = {name.split("/")[1] for name in list(run.store.objects) if name.startswith("round/")}
+        assert 30 * 20_000 < worker.store.traffic.sent_bytes < 30 * 21_000
+    kept = {name.split("/")[1] for name in list(run.shared.objects) if name.startswith("round/")}
     assert len(kept) <= rules.FEWEST_KEPT + 1
 
 
@@ -85,7 +85,7 @@ def test_an_outage_of_the_store_loses_nobody():
             time.sleep(0.25)  # so that the other one is looking for beats
             for is_down in (True, False):
                 for worker in run.workers:
-                    worker.medium.down = is_down
+                    worker.store.down = is_down
                 time.sleep(1.0 * is_down)
 
     run.workers[1].before_round = fail_for_a_while
@@ -96,10 +96,10 @@ def test_an_outage_of_the_store_loses_nobody():
 def test_a_worker_that_was_cut_off_comes_back_by_replay_or_from_a_snapshot(away, loads):
     run = Run(2, rounds=away + 15)
     first, second = run.workers
-    second.before_round = lambda round: round == 3 and setattr(second.medium, "down", True)
+    second.before_round = lambda round: round == 3 and setattr(second.store, "down", True)
 
     def let_it_back(round):
-        second.medium.down &= round < 3 + away
+        second.store.down &= round < 3 + away
         time.sleep(0.05 * (round >= 3 + away and 1 not in first.log.last.members))
 
     first.before_round = let_it_back
@@ -107,7 +107,7 @@ def test_a_worker_that_was_cut_off_comes_back_by_replay_or_from_a_snapshot(away,
     assert records[3].lost == {1: rules.SILENT}
     assert (records[-1].contributors, records[-1].lost, records[-1].loading) == ([0, 1], {}, {})
     assert second.loads == loads
-    assert not [name for name in list(run.store.objects) if name.startswith("snapshot/")]
+    assert not [name for name in list(run.shared.objects) if name.startswith("snapshot/")]
 
 
 def test_no_round_closes_with_too_few_and_a_newcomer_ends_the_wait():
@@ -123,13 +123,13 @@ def test_no_round_closes_with_too_few_and_a_newcomer_ends_the_wait():
 def test_a_newcomer_asks_again_if_the_writer_of_its_snapshot_dies():
     run = Run(2, rounds=10**6)
     first, second = run.workers
-    create = first.medium.create
+    create = first.store.create
 
     def die_in_a_snapshot(name, data):
-        first.medium.crashed |= name.startswith("snapshot/") and name.endswith("/2")
+        first.store.crashed |= name.startswith("snapshot/") and name.endswith("/2")
         return create(name, data)
 
-    first.medium.create = die_in_a_snapshot
+    first.store.create = die_in_a_snapshot
     second.before_round = lambda _: time.sleep(0.02)
     second.progress = lambda _: Progress(wish="stop" if 2 in second.log.last.contributors else None, lag=2)
     run.start().join()
@@ -141,7 +141,7 @@ def test_a_newcomer_asks_again_if_the_writer_of_its_snapshot_dies():
 def test_a_worker_that_is_reported_dead_is_not_waited_for():
     run = Run(2, rounds=3, patience=CALM)
     run.workers.pop()
-    launcher = Board.open(MemoryMedium(run.store))
+    launcher = RunState.open(MemoryStore(run.shared))
     run.start()
     launcher.post("gone", 1, "it was killed")
     launcher.close()
@@ -165,7 +165,7 @@ def test_workers_that_enrol_at_once_get_different_numbers_although_answers_are_l
 
 def test_of_two_that_do_not_fit_together_the_senior_goes_on():
     run = Run(2, rounds=1)
-    logs = [Log(Board.open(MemoryMedium(run.store), QUICK), number) for number in range(2)]
+    logs = [Log(RunState.open(MemoryStore(run.shared), QUICK), number) for number in range(2)]
     outcomes = []
     senior = threading.Thread(target=lambda: outcomes.append(logs[0].exchange(8, bytes(4))))
     senior.start()
@@ -174,20 +174,20 @@ def test_of_two_that_do_not_fit_together_the_senior_goes_on():
     senior.join()
     assert outcomes[0].contributors == [0]
     for log in logs:
-        log.board.close()
+        log.run_state.close()
 
 
-def test_a_worker_without_its_medium_gives_up_and_never_goes_on_alone():
+def test_a_worker_without_its_store_gives_up_and_never_goes_on_alone():
     run = Run(2, rounds=5, patience=Patience(0.1, 30, unreachable=0.5))
     for worker in run.workers:
-        worker.before_round = lambda round, medium=worker.medium: round == 3 and setattr(medium, "down", True)
+        worker.before_round = lambda round, store=worker.store: round == 3 and setattr(store, "down", True)
     assert len(run.start().end()) == 2
     assert all("was lost, for" in worker.log.connection.given_up for worker in run.workers)
 
 
 def test_a_line_without_a_run_is_refused():
     with pytest.raises(UserError, match="there is no run for this line"):
-        Board.open(MemoryMedium())
+        RunState.open(MemoryStore())
 
 
 @settings(max_examples=50, derandomize=True, deadline=None)
@@ -207,14 +207,14 @@ def test_a_changed_message_is_refused_or_still_a_message(data):
 
 
 def test_payloads_are_kept_for_a_newcomer_until_it_has_contributed():
-    charter = new_charter(1)
+    spec = new_spec(1)
     notices = [Notice(kind="hello", nonce=""), Notice(kind="load", nonce="", worker=1)]
 
     def after(record, *workers):
         parts = [messages.Contribution(worker=worker, step=0, size=1000) for worker in workers]
-        return rules.next_record(charter, record, notices, parts, 0, state_bytes=0)
+        return rules.next_record(spec, record, notices, parts, 0, state_bytes=0)
 
-    record = rules.first_record(charter)
+    record = rules.first_record(spec)
     for _ in range(30):
         record = after(record, 0)
     notices.append(Notice(kind="ready", nonce="", worker=1))
@@ -225,25 +225,25 @@ def test_payloads_are_kept_for_a_newcomer_until_it_has_contributed():
 
 def test_refused_connections_end_a_worker_in_time_but_never_prove_that_the_first_host_is_gone():
     run = Run(1, rounds=0, serves_hub=True)
-    medium = MemoryMedium(run.store)
-    board = Board.open(medium, Patience(silence=0.1, stuck=0.2))
-    medium.get = Mock(side_effect=NobodyListens("nobody listens"))
-    run.wait_until(lambda: board.connection.given_up)
-    assert "has refused connections" in board.connection.given_up
-    assert not board.is_abandoned
+    store = MemoryStore(run.shared)
+    run_state = RunState.open(store, Patience(silence=0.1, stuck=0.2))
+    store.get = Mock(side_effect=NobodyListens("nobody listens"))
+    run.wait_until(lambda: run_state.connection.given_up)
+    assert "has refused connections" in run_state.connection.given_up
+    assert not run_state.is_abandoned
 
 
 def test_a_damaged_piece_leaves_its_sender_out_or_brings_its_reader_a_snapshot():
     run = Run(2, rounds=30)
     first, second = run.workers
-    get = second.medium.get
+    get = second.store.get
 
     def damaged(name, wait=0.0):
         if name == "round/3/from/0/1":
             raise Damaged("it was changed")
         return get(name, wait)
 
-    second.medium.get = damaged
+    second.store.get = damaged
     for each in run.workers:
         each.before_round = lambda round, each=each: time.sleep(0.05 * (round > 3 and len(each.log.last.contributors) < 2))
     records = run.start().end()
@@ -253,24 +253,24 @@ def test_a_damaged_piece_leaves_its_sender_out_or_brings_its_reader_a_snapshot()
 
 
 def test_an_outage_is_told_once_with_its_end_and_a_single_failure_is_not(caplog):
-    medium = FaultyMedium(MemoryMedium())
-    connection = Connection(medium, Patience(silence=0.4))
-    medium.down = True
+    store = FaultyStore(MemoryStore())
+    connection = Connection(store, Patience(silence=0.4))
+    store.down = True
     with ThreadPoolExecutor(3) as threads:
         calls = [threads.submit(connection.get, "run") for _ in range(3)]
         while not caplog.messages:
             time.sleep(0.01)
-        medium.down = False
+        store.down = False
     assert [call.result() for call in calls] == [None] * 3
     connection.patience = Patience(silence=4)
-    medium.get = Mock(side_effect=[Unreachable("a stale connection"), None])
+    store.get = Mock(side_effect=[Unreachable("a stale connection"), None])
     connection.get("run")
     assert caplog.messages == ["the request was lost; this worker waits, and tries again", "the connection is back"]
 
 
 def test_the_end_of_an_outage_is_told_at_the_first_answer_and_a_call_that_fails_later_says_nothing(caplog):
-    medium = MemoryMedium()
-    connection = Connection(medium, Patience(silence=0.4))
+    store = MemoryStore()
+    connection = Connection(store, Patience(silence=0.4))
     time.sleep(0.31)
     answered = threading.Event()
 
@@ -280,7 +280,7 @@ def test_the_end_of_an_outage_is_told_at_the_first_answer_and_a_call_that_fails_
         yield Unreachable("a connection from the outage has stalled")
         yield None
 
-    medium.get = Mock(side_effect=attempts())
+    store.get = Mock(side_effect=attempts())
     with ThreadPoolExecutor(1) as threads:
         call = threads.submit(connection.get, "run")
         while not caplog.messages:
@@ -294,15 +294,15 @@ def test_the_end_of_an_outage_is_told_at_the_first_answer_and_a_call_that_fails_
 
 def test_payloads_of_later_rounds_travel_while_an_earlier_round_is_open():
     run = Run(2, rounds=0)
-    first, second = logs = [Log(Board.open(MemoryMedium(run.store, piece_bytes=400), CALM), number) for number in range(2)]
+    first, second = logs = [Log(RunState.open(MemoryStore(run.shared, piece_bytes=400), CALM), number) for number in range(2)]
     sent = {log: [log.send(step, payload_of(log.worker, step, 1000)) for step in (1, 2, 3)] for log in logs}
-    run.wait_until(lambda: all(log.connection.medium.traffic.received_bytes > 3000 for log in logs))
+    run.wait_until(lambda: all(log.connection.store.traffic.received_bytes > 3000 for log in logs))
     assert run.records() == []
     for step in (1, 2, 3):
         for log in (first, second):
             assert log.receive(sent[log].pop(0)).payloads == [payload_of(worker, step, 1000) for worker in (0, 1)]
     for log in logs:
-        log.board.close()
+        log.run_state.close()
 
 
 @given(st.binary(max_size=40), st.integers(1, 300), st.binary(max_size=60))

@@ -2,32 +2,32 @@
 
 import pytest
 
+from disttrain.elastic.protocol.connection import Patience
+from disttrain.elastic.protocol.messages import PROTOCOL, Contribution, Notice, Progress, Record, RunSpec
+from disttrain.elastic.protocol.status import status
+from disttrain.elastic.store.memory import FaultyStore, MemoryStore
 from disttrain.errors import UserError
-from disttrain.mailbox.memory import FaultyMedium, MemoryMedium
-from disttrain.protocol.connection import Patience
-from disttrain.protocol.messages import PROTOCOL, Charter, Contribution, Notice, Progress, Record
-from disttrain.protocol.status import status
 from tests.protocol.workers import QUICK, Run
 
 
 def written(notices=(), rounds=(), **newest):
-    """Returns the medium of a run of three founders that nobody runs. ``rounds`` lists each round's contributors."""
-    medium = MemoryMedium()
-    medium.create("run", Charter(protocol=PROTOCOL, founders=3, place="p", host="office").encode())
+    """Returns the store of a run of three founders that nobody runs. ``rounds`` lists each round's contributors."""
+    store = MemoryStore()
+    store.create("run", RunSpec(protocol=PROTOCOL, founders=3, place="p", host="office").encode())
     for number, (kind, worker, text) in enumerate(notices):
-        medium.create(f"notice/{number}", Notice(kind=kind, nonce="n", worker=worker, text=text).encode())
+        store.create(f"notice/{number}", Notice(kind=kind, nonce="n", worker=worker, text=text).encode())
     for number, workers in enumerate(rounds, 1):
         parts = [Contribution(worker=each, step=8 * number, size=0, progress=Progress(loss=2 + each)) for each in workers]
         record = Record(number=number, contributions=parts, members=workers, notices=len(notices), tokens=100 * number, **newest)
-        medium.create(f"record/{number}", record.encode())
-    return medium
+        store.create(f"record/{number}", record.encode())
+    return store
 
 
 def test_every_worker_has_a_line_and_a_run_of_dead_workers_is_not_called_training():
     notices = [("hello", None, "home\x1b[0m"), ("hello", None, "cloud"), ("load", 3, ""), ("gone", 2, "out of\nmemory")]
-    medium = written(notices, [[0, 1, 2]] * 40 + [[0, 1]] * 15 + [[0]] * 5, lost={1: "it fell silent"}, loading={3: 59})
-    before = dict(medium.store.objects)
-    assert status(medium, QUICK).splitlines() == [
+    store = written(notices, [[0, 1, 2]] * 40 + [[0, 1]] * 15 + [[0]] * 5, lost={1: "it fell silent"}, loading={3: 59})
+    before = dict(store.shared.objects)
+    assert status(store, QUICK).splitlines() == [
         "No worker shows life. Workers that are starting, asleep or cut off may still come.",
         "Round 60, step 480, 6,000 tokens or samples, loss 2.0000.",
         "",
@@ -38,7 +38,7 @@ def test_every_worker_has_a_line_and_a_run_of_dead_workers_is_not_called_trainin
         "3       home [0m  0 of 50        loads a snapshot",
         "4       cloud     0 of 50        is joining",
     ]
-    assert medium.store.objects == before
+    assert store.shared.objects == before
 
 
 @pytest.mark.parametrize(
@@ -57,27 +57,27 @@ def test_an_end_is_told_from_a_stop(kind, newest, words):
 def test_workers_that_wait_are_told_from_workers_that_train():
     run = Run(1, rounds=10**9, least=2).start()
     try:
-        assert status(MemoryMedium(run.store), Patience(silence=4)).splitlines()[:2] == [
+        assert status(MemoryStore(run.shared), Patience(silence=4)).splitlines()[:2] == [
             "The run waits until 2 workers are there.",
             "No round has closed yet.",
         ]
     finally:
-        run.workers[0].medium.close()
+        run.workers[0].store.close()
     run = Run(2, rounds=10**9).start()
     try:
-        lines = status(MemoryMedium(run.store)).splitlines()
+        lines = status(MemoryStore(run.shared)).splitlines()
     finally:
         run.rounds = 0
         for worker in run.workers:
-            worker.medium.close()
+            worker.store.close()
     assert lines[0] == "The run is training."
     assert lines[4].endswith("trains")
 
 
 def test_a_line_without_a_run_or_a_hub_is_the_users_mistake():
     with pytest.raises(UserError, match="there is no run for this line"):
-        status(MemoryMedium(), QUICK)
-    medium = FaultyMedium(written())
-    medium.down = True
+        status(MemoryStore(), QUICK)
+    store = FaultyStore(written())
+    store.down = True
     with pytest.raises(UserError, match="the request was lost"):
-        status(medium, QUICK)
+        status(store, QUICK)

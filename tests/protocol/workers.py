@@ -5,13 +5,13 @@ import threading
 import time
 from collections import deque
 
+from disttrain.elastic.protocol import snapshots
+from disttrain.elastic.protocol.connection import Cancelled, Patience
+from disttrain.elastic.protocol.log import Log
+from disttrain.elastic.protocol.messages import Progress, Record
+from disttrain.elastic.protocol.run_state import RunState, new_spec
+from disttrain.elastic.store.memory import FaultyStore, MemoryObjects, MemoryStore
 from disttrain.errors import UserError
-from disttrain.mailbox.memory import FaultyMedium, MemoryMedium, MemoryStore
-from disttrain.protocol import snapshots
-from disttrain.protocol.board import Board, new_charter
-from disttrain.protocol.connection import Cancelled, Patience
-from disttrain.protocol.log import Log
-from disttrain.protocol.messages import Progress, Record
 
 QUICK = Patience(silence=0.2, stuck=30, unreachable=30)
 
@@ -25,20 +25,20 @@ class Worker(threading.Thread):
     def __init__(self, run, number, faults=None, seed=0):
         super().__init__(daemon=True)
         self.the_run, self.number = run, number
-        self.medium = FaultyMedium(MemoryMedium(run.store, piece_bytes=400), faults, seed)
+        self.store = FaultyStore(MemoryStore(run.shared, piece_bytes=400), faults, seed)
         self.states, self.loads, self.error, self.log = {0: bytes(32)}, 0, None, None
         self.before_round = lambda round: None
         self.progress = lambda round: Progress(steps=self.loads, tokens=1)
 
     def run(self):
         try:
-            board = Board.open(self.medium, self.the_run.patience)
+            run_state = RunState.open(self.store, self.the_run.patience)
             try:
-                self.number = board.enrol("elsewhere") if self.number is None else self.number
-                self.log = Log(board, self.number)
+                self.number = run_state.enrol("elsewhere") if self.number is None else self.number
+                self.log = Log(run_state, self.number)
                 self.train(self.log)
             finally:
-                board.close()
+                run_state.close()
         except (Cancelled, UserError, snapshots.NobodyLeft):
             pass
         except Exception as error:
@@ -62,7 +62,7 @@ class Worker(threading.Thread):
             if outcome := log.receive(sent.popleft()):
                 self.states[round] = hashlib.sha256(state + b"".join(outcome.payloads)).digest()
                 snapshots.write(log, bytes(1000) + self.states[round])
-        log.board.post_briefly("done", self.number)
+        log.run_state.post_briefly("done", self.number)
 
     @property
     def finished(self):
@@ -73,8 +73,8 @@ class Run:
     ahead = 0
 
     def __init__(self, founders, rounds, size=1000, patience=QUICK, **terms):
-        self.store, self.rounds, self.size, self.patience = MemoryStore(), rounds, size, patience
-        MemoryMedium(self.store).create("run", new_charter(founders, **terms).encode())
+        self.shared, self.rounds, self.size, self.patience = MemoryObjects(), rounds, size, patience
+        MemoryStore(self.shared).create("run", new_spec(founders, **terms).encode())
         self.workers = [Worker(self, number) for number in range(founders)]
 
     def start(self):
@@ -88,7 +88,7 @@ class Run:
         return self.workers[-1]
 
     def records(self):
-        objects, records = self.store.objects, []
+        objects, records = self.shared.objects, []
         while data := objects.get(f"record/{len(records) + 1}"):
             records.append(Record.decode(data))
         return records

@@ -8,12 +8,12 @@ import pytest
 import torch
 from torch import nn
 
+from disttrain.elastic.protocol.run_state import new_spec
+from disttrain.elastic.store.memory import MemoryObjects, MemoryStore
 from disttrain.errors import UserError
 from disttrain.legacy import api_meeting
 from disttrain.legacy.api_meeting import Membership
-from disttrain.mailbox.memory import MemoryMedium, MemoryStore
 from disttrain.parameters import ParameterVector
-from disttrain.protocol.board import new_charter
 from disttrain.strategies import LocalSGDConfig
 from disttrain.worlds import ElasticWorld, MixingRound
 from disttrain.worlds.rules import LaneError
@@ -29,7 +29,7 @@ def on_all(function, worlds):
             return list(threads.map(function, worlds, timeout=30))
         finally:
             for world in worlds:
-                world.log.board.close()
+                world.log.run_state.close()
 
 
 @pytest.fixture
@@ -37,9 +37,9 @@ def old_worlds(monkeypatch):
     """``old_worlds(founders, newcomers)`` makes worlds as a program for 0.1 does, but with a log in memory."""
 
     def make(founders, newcomers=0):
-        store = MemoryStore()
-        MemoryMedium(store).create("run", new_charter(founders).encode())
-        monkeypatch.setattr(api_meeting, "open_medium", lambda line: MemoryMedium(store))
+        store = MemoryObjects()
+        MemoryStore(store).create("run", new_spec(founders).encode())
+        monkeypatch.setattr(api_meeting, "open_store", lambda line: MemoryStore(store))
         return [ElasticWorld(Membership("s@127.0.0.1:1", own, founders), TIMEOUT, True) for own in range(founders + newcomers)]
 
     return make
@@ -76,7 +76,7 @@ def test_a_job_is_repeated_among_those_that_are_left(old_worlds):
 
         seen.append(lane.start(job, value(world)).take())
         if world.rank == 1:
-            world.log.board.post("gone", 1, "it was killed")  # as its launcher says
+            world.log.run_state.post("gone", 1, "it was killed")  # as its launcher says
             return seen
         return [*seen, world.start(job, value(world)).take(), world.size, world.rank, world.membership.lost]
 
@@ -125,7 +125,7 @@ def test_a_newcomer_takes_over_the_state_and_takes_part(old_worlds):
 def test_a_worker_that_is_cut_off_does_not_go_on_alone(old_worlds):
     (world,) = old_worlds(1)
     world.begin()
-    world.log.board.close()
+    world.log.run_state.close()
     with pytest.raises(RuntimeError, match="so the others go on without it"):
         world.mean(value(world))
 
@@ -144,9 +144,9 @@ def test_a_strategy_runs_on_it(old_worlds):
 
 
 def test_todays_world_starts_jobs_and_says_what_replaces_its_connections():
-    store = MemoryStore()
-    MemoryMedium(store).create("run", new_charter(2).encode())
-    worlds = [ElasticWorld.enter(MemoryMedium(store), 30, worker) for worker in (0, 1)]
+    store = MemoryObjects()
+    MemoryStore(store).create("run", new_spec(2).encode())
+    worlds = [ElasticWorld.enter(MemoryStore(store), 30, worker) for worker in (0, 1)]
     assert on_all(lambda world: world.start(lambda x: world.mean(x) * world.size, value(world)).take()[0, 0], worlds) == [11, 11]
     with pytest.raises(AttributeError, match="call the world's gather"):
         worlds[0].connect(None, 1)

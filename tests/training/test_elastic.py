@@ -167,11 +167,11 @@ def test_one_dies_one_joins_one_freezes_and_thaws_and_all_agree_after_every_step
     newcomer = run.join()
     run.wait_for(newcomer)
     run.signal(1, signal.SIGSTOP)
-    run.wait_until(lambda: 1 in run.board.newest.lost)
-    frozen_at = run.board.newest.step
-    run.wait_until(lambda: run.board.newest.step > frozen_at + 100)
+    run.wait_until(lambda: 1 in run.run_state.newest.lost)
+    frozen_at = run.run_state.newest.step
+    run.wait_until(lambda: run.run_state.newest.step > frozen_at + 100)
     run.signal(1, signal.SIGCONT)
-    run.wait_until(lambda: run.board.newest.contributors == [1, 2, newcomer] and run.board.newest.step > 200)
+    run.wait_until(lambda: run.run_state.newest.contributors == [1, 2, newcomer] and run.run_state.newest.step > 200)
     (tmp_path / "run" / "enough").touch()
     diaries = run.results()
     assert diaries.keys() == {1, 2, newcomer}, run.accounts()
@@ -188,7 +188,7 @@ def test_one_dies_one_joins_one_freezes_and_thaws_and_all_agree_after_every_step
 @pytest.mark.slow
 def test_a_fourth_worker_joins_under_one_byte_and_all_are_equal_at_the_end(elastic, config, tmp_path):
     run = elastic(3, with_a_diary, config, tmp_path / "run", 0.01, *STRATEGIES["one_byte"], "training.steps=400")
-    run.wait_until(lambda: run.board.newest.step >= 100)
+    run.wait_until(lambda: run.run_state.newest.step >= 100)
     run.wait_for(run.join())
     diaries = run.results()
     assert diaries.keys() == {0, 1, 2, 3}, run.accounts()
@@ -202,7 +202,7 @@ def test_gossip_that_one_worker_has_begun_mixes_the_models_of_two_and_goes_on_wi
     run.join()
     run.wait_for(1)
     run.kill(0)
-    run.wait_until(lambda: 0 in run.board.newest.lost)
+    run.wait_until(lambda: 0 in run.run_state.newest.lost)
     run.join()
     assert run.results().keys() == {1, 2}, run.accounts()
     summary = summary_of(tmp_path / "run")

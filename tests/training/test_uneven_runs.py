@@ -267,7 +267,7 @@ def test_sites_that_join_get_shares_by_their_speed_and_a_lost_ones_is_dealt_agai
     run.wait_until(shares_are(5, 9), TIMEOUT)
     run.join()
     run.wait_until(shares_are(3, 6, 12), TIMEOUT)
-    run.wait_until(lambda since=run.board.newest.step: run.board.newest.step > since + 16)
+    run.wait_until(lambda since=run.run_state.newest.step: run.run_state.newest.step > since + 16)
     run.kill(1)
     run.wait_until(shares_are(3, 0, 11), TIMEOUT)
     (folder / "enough").touch()

@@ -9,10 +9,10 @@ from torch import nn
 
 from disttrain.compression import EF14, Identity, ScaledSign
 from disttrain.driver.packing import pack, unpack
-from disttrain.mailbox.memory import FaultyMedium, MemoryMedium, MemoryStore
+from disttrain.elastic.protocol.connection import Patience
+from disttrain.elastic.protocol.run_state import new_spec
+from disttrain.elastic.store.memory import FaultyStore, MemoryObjects, MemoryStore
 from disttrain.parameters import ParameterVector
-from disttrain.protocol.board import new_charter
-from disttrain.protocol.connection import Patience
 from disttrain.strategies import ThinLinkConfig
 from disttrain.worlds import ElasticWorld
 from disttrain.worlds.rules import LaneError
@@ -22,12 +22,12 @@ TIMEOUT_SECONDS = 1.5  # a worker is silent after a third of this
 
 @pytest.fixture
 def worlds():
-    store = MemoryStore()
-    MemoryMedium(store).create("run", new_charter(2).encode())
-    made = [ElasticWorld.enter(FaultyMedium(MemoryMedium(store)), TIMEOUT_SECONDS, worker) for worker in range(2)]
+    shared = MemoryObjects()
+    MemoryStore(shared).create("run", new_spec(2).encode())
+    made = [ElasticWorld.enter(FaultyStore(MemoryStore(shared)), TIMEOUT_SECONDS, worker) for worker in range(2)]
     yield made
     for world in made:
-        world.log.board.close()
+        world.log.run_state.close()
 
 
 def on_all(function, workers):
@@ -52,13 +52,15 @@ def train(strategy, steps, change):
 
 def miss_rounds(first, second, rounds, changes):
     """Lets the second worker train one round that the first closes without it, and pass the further ones."""
-    second.world.log.connection.medium.down = True
+    second.world.log.connection.store.down = True
     train(first, 2 * rounds, changes[0])
     first.settle()
-    second.world.log.connection.medium.down = False
+    second.world.log.connection.store.down = False
     train(second, 2, changes[1])
     train(second, 2 * rounds - 2, 0.0)
-    while first.world.log.board.newest.notices == len(first.world.log.board.notices):  # until it has said that it is ready
+    while first.world.log.run_state.newest.notices == len(
+        first.world.log.run_state.notices
+    ):  # until it has said that it is ready
         time.sleep(0.01)
 
 
@@ -99,11 +101,11 @@ def test_fragments_are_uploaded_while_earlier_ones_wait_and_each_counts_once(wor
     for world in worlds:
         world.log.connection.patience = Patience()
     first, second = strategies = [in_fragments(world) for world in worlds]
-    medium = worlds[0].log.connection.medium
+    store = worlds[0].log.connection.store
     train(first, 3, 1.0)
     for round in (1, 2, 3):
-        assert medium.get(f"round/{round}/from/0/0", wait=20)
-    assert medium.list("record/") == []
+        assert store.get(f"round/{round}/from/0/0", wait=20)
+    assert store.list("record/") == []
     train(second, 3, 3.0)
     on_all(lambda strategy: train(strategy, 9, 0.0), strategies)
     assert [strategy.anchor.unique().tolist() for strategy in strategies] == [[6.0], [6.0]]
@@ -111,13 +113,13 @@ def test_fragments_are_uploaded_while_earlier_ones_wait_and_each_counts_once(wor
 
 def test_a_worker_that_misses_fragments_in_flight_replays_them_and_sends_its_work_later(worlds):
     first, second = strategies = [in_fragments(world) for world in worlds]
-    worlds[1].log.connection.medium.down = True
+    worlds[1].log.connection.store.down = True
     train(second, 3, 16.0)
     train(first, 6, 1.0)
     first.settle()
-    worlds[1].log.connection.medium.down = False
+    worlds[1].log.connection.store.down = False
     train(second, 3, 0.0)
-    assert worlds[0].log.connection.wait_for(lambda: worlds[0].log.board.notices, 20)
+    assert worlds[0].log.connection.wait_for(lambda: worlds[0].log.run_state.notices, 20)
     train(first, 1, 0.0)  # this round's record admits it
     first.settle()
     train(second, 1, 0.0)
@@ -167,7 +169,7 @@ def test_a_worker_that_has_given_up_hears_only_itself_and_writes_nothing(worlds)
     world = worlds[0]
     world.log.connection.give_up("enough")
     assert world.lane("deltas").gather(torch.ones(1, 3)).shape == (1, 1, 3)
-    assert worlds[1].log.connection.medium.list("record/") == []
+    assert worlds[1].log.connection.store.list("record/") == []
 
 
 def test_a_snapshot_keeps_containers_keys_and_dtypes():

@@ -21,8 +21,8 @@ from torch import Tensor
 from disttrain import random
 from disttrain.compression import EF14, Compressor, Identity
 from disttrain.compression.mean import CompressedMean, CompressedMeanConfig
-from disttrain.compression.passes import fresh_zeros, in_pieces
 from disttrain.compression.reducers import AllReduce, Gather
+from disttrain.compression.sweeps import fresh_zeros, in_pieces
 from disttrain.parameters import Layout
 from disttrain.strategies.base import StrategyConfig
 from disttrain.strategies.groups import Groups, check_division

@@ -1,0 +1,223 @@
+"""A store with patience: calls are repeated until they succeed, and the user is told about long waits."""
+
+import math
+import random
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Self, TypeVar
+
+from disttrain.elastic.store.base import Damaged, NobodyListens, Refused, Store, Unreachable
+from disttrain.log import logger
+
+T = TypeVar("T")
+Condition = Callable[[], Any]
+READS_OF_DAMAGED = 3
+QUIET_ATTEMPTS = 4
+"""A call that fails while others succeed, as on a full disk, is reported after so many attempts."""
+LOOKS = 4
+"""A member counts as silent after so many looks in a row that found nothing new."""
+
+
+@dataclass(frozen=True)
+class Patience:
+    """How long a worker waits, in seconds. None of these decides whether workers agree."""
+
+    silence: float = 10.0
+    """For a member of which there is neither a piece nor a beat. Then the round closes without it."""
+    stuck: float = 300.0
+    """For its own next step. Then it stops its beats, so that the others go on."""
+    unreachable: float = 1800.0
+    """For the store. Then it gives up."""
+    refused: float = math.inf
+    """For a hub that cannot come back, while its host refuses connections. Then it gives up."""
+
+    @classmethod
+    def from_timeout(cls, seconds: float) -> Self:
+        """Derives all from ``launch.timeout``."""
+        return cls(min(cls.silence, seconds / 3), seconds, 6 * seconds)
+
+    @property
+    def beat(self) -> float:
+        """The time between two beats, between two looks for them, and at most between two attempts of a call."""
+        return self.silence / LOOKS
+
+    @property
+    def poll(self) -> float:
+        """The wait of one ``get``."""
+        return self.silence / 2
+
+
+class Cancelled(Exception):
+    """A call is no longer needed, or its connection has been given up."""
+
+
+def never() -> bool:
+    return False
+
+
+class Connection:
+    """One process's access to a run. Threads that share it also share ``changed``, which guards all that they write.
+
+    Attributes:
+        given_up: why this process has stopped using the store; empty while it does.
+        failures: the number of failed calls so far.
+        lasting_failures: those of them in an outage, or of a call that keeps failing. They may also keep others from being heard.
+        speaks: whether the user is told about long waits.
+    """
+
+    def __init__(self, store: Store, patience: Patience | None = None) -> None:
+        self.store = store
+        self.patience = patience or Patience()
+        self.changed = threading.Condition()
+        self.given_up = ""
+        self.failures = self.lasting_failures = 0
+        self.speaks = True
+        self._is_out = False  # whether the user has been told of an outage that still lasts
+        self._stuck_calls = self._answers = 0
+        self._answered_at = time.time()  # unlike the monotonic clock, this one goes on while a laptop sleeps
+        self._refused_at: float | None = None
+
+    def create(self, name: str, data: bytes, unless: Condition = never) -> bool:
+        """Returns False also if an earlier attempt of this call has created the object."""
+        return self._repeat(lambda: self.store.create(name, data), unless)
+
+    def get(self, name: str, wait: float = 0.0, unless: Condition = never, may_be_damaged: bool = False) -> bytes | None:
+        """With ``may_be_damaged``, raises ``Damaged`` after some attempts. Otherwise that is a failure like any other."""
+        return self._repeat(lambda: self.store.get(name, wait), unless, may_be_damaged)
+
+    def await_object(self, name: str, unless: Condition = never) -> bytes:
+        while (data := self.get(name, self.patience.poll, unless)) is None:
+            pass
+        return data
+
+    def delete(self, prefix: str) -> None:
+        self._repeat(lambda: self.store.delete(prefix), never)
+
+    def first_free(self, prefix: str, start: int, unless: Condition = never) -> int:
+        """Returns the first number from ``start`` on that no object has, in few calls. The numbers must have no gaps."""
+        taken, stride = start - 1, 1
+        while self.get(f"{prefix}{taken + stride}", unless=unless) is not None:
+            taken += stride
+            stride *= 2
+        free = taken + stride
+        while free - taken > 1:
+            middle = (taken + free) // 2
+            if self.get(f"{prefix}{middle}", unless=unless) is None:
+                free = middle
+            else:
+                taken = middle
+        return free
+
+    def spawn(self, work: Callable[..., Any], *arguments: Any) -> None:
+        """Runs ``work`` in a thread, and wakes all who wait when it ends. If it fails, the connection is given up."""
+
+        def run() -> None:
+            try:
+                with suppress(Cancelled):
+                    work(*arguments)
+            except Exception as error:
+                self.give_up(str(error) if isinstance(error, Refused) else f"{type(error).__name__}: {error}")
+            self.wake()
+
+        threading.Thread(target=run, name=f"log: {work.__name__}", daemon=True).start()
+
+    def wake(self) -> None:
+        with self.changed:
+            self.changed.notify_all()
+
+    def wait_for(self, condition: Condition, seconds: float | None = None) -> bool:
+        """Returns whether ``condition`` came true in time. Raises ``Cancelled`` if the connection is given up before."""
+        with self.changed:
+            self.changed.wait_for(lambda: condition() or self.given_up, seconds)
+            if condition():
+                return True
+        if self.given_up:
+            raise Cancelled(self.given_up)
+        return False
+
+    def give_up(self, reason: str) -> None:
+        with self.changed:
+            self.given_up = self.given_up or reason
+            self.changed.notify_all()
+
+    def _repeat(self, call: Callable[[], T], unless: Condition, may_be_damaged: bool = False) -> T:
+        pause = self.patience.beat / 32
+        lone_failures = damages = 0  # the first counts the attempts that fail although other calls get answers
+        failing_since: float | None = None
+        answers_before = self._answers
+        try:
+            while not (self.given_up or unless()):
+                try:
+                    result = call()
+                except Refused as error:
+                    self.give_up(str(error))
+                except Unreachable as error:
+                    damages += isinstance(error, Damaged)
+                    if may_be_damaged and damages >= READS_OF_DAMAGED:
+                        raise
+                    self.failures += 1
+                    if failing_since is None:
+                        failing_since, answers_before = time.monotonic(), self._answers
+                    self._give_up_in_time(error, time.monotonic() - failing_since)
+                    if not self._is_in_touch:
+                        self._tell_outage(error)
+                    elif self._answers > answers_before:
+                        lone_failures += 1
+                        if lone_failures == QUIET_ATTEMPTS:
+                            self._tell_stuck_call(error, 1)
+                    self.lasting_failures += not self._is_in_touch or lone_failures >= QUIET_ATTEMPTS
+                    self.wait_for(unless, _jittered(pause))
+                    pause = min(2 * pause, self.patience.beat)
+                else:
+                    self._note_answer()
+                    return result
+            raise Cancelled(self.given_up)
+        finally:
+            if lone_failures >= QUIET_ATTEMPTS:
+                self._tell_stuck_call(None, -1)
+
+    def _give_up_in_time(self, error: Unreachable, seconds: float) -> None:
+        now = time.monotonic()
+        self._refused_at = (self._refused_at or now) if isinstance(error, NobodyListens) else None
+        if (refused_seconds := now - (self._refused_at or now)) > self.patience.refused:
+            self.give_up(f"the first host has refused connections for {refused_seconds:.0f} s: the run may have ended there")
+        if seconds > self.patience.unreachable:
+            self.give_up(f"{error}, for {seconds:.0f} s")
+
+    @property
+    def _is_in_touch(self) -> bool:
+        return time.time() - self._answered_at < self.patience.poll + self.patience.beat
+
+    def _note_answer(self) -> None:
+        self._answered_at, self._refused_at = time.time(), None
+        self._answers += 1
+        if self._is_out:
+            self._tell_outage(None)
+
+    def _tell_outage(self, error: Unreachable | None) -> None:
+        """Tells of an outage once, and of its end at the first answer. Calls that began in it may fail much later."""
+        with self.changed:
+            is_news, self._is_out = self._is_out != (error is not None), error is not None
+            if is_news:
+                self._tell(error)
+
+    def _tell_stuck_call(self, error: Unreachable | None, more: int) -> None:
+        """Tells of the first call that fails although others succeed, and of the end of the last."""
+        with self.changed:
+            self._stuck_calls += more
+            if self._stuck_calls == max(more, 0) and not self._is_out:
+                self._tell(error, "the store answers all requests again")
+
+    def _tell(self, error: Unreachable | None, relief: str = "the connection is back") -> None:
+        if self.speaks and not self.given_up:
+            if error is None:
+                logger.info(relief)
+            else:
+                logger.warning(f"{error}; this worker waits, and tries again")
+
+
+def _jittered(seconds: float) -> float:
+    return random.SystemRandom().uniform(seconds / 2, seconds)  # the global generator is the training's

@@ -1,0 +1,294 @@
+"""One round, as one worker sees it: upload the payload, fetch the others', and close the round unless somebody else does.
+
+A worker proposes a record once it holds the payloads of all members that still show life. So a record names only payloads that
+are whole, and a sender's death no longer matters. Whoever loses the race, or gets no answer, reads the record that stands.
+
+Payloads travel from the moment a round is opened, also while earlier rounds are still open. Only the records follow each other.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from disttrain.elastic.protocol import rules
+from disttrain.elastic.protocol.connection import LOOKS, Connection
+from disttrain.elastic.protocol.messages import INLINE_BYTES, Contribution, Record
+from disttrain.elastic.protocol.pieces import STREAMS, Streams, Transfer
+from disttrain.elastic.protocol.run_state import RunState
+from disttrain.elastic.store.base import Damaged
+from disttrain.log import logger
+
+Payload = bytes | bytearray | memoryview
+DOWNLOADS = 2 * STREAMS
+"""The most pieces that a worker fetches at a time, from all others together."""
+LOOKS_BEFORE_TELLING = 2
+"""A single look may fall between two beats of a worker that is only slow."""
+
+
+class OutOfStep(RuntimeError):
+    """This worker does not run what the others run, or does not read the same log."""
+
+
+class Routes:
+    """The streams for a worker's uploads, and for its downloads from each other worker. Rounds that share them take turns."""
+
+    def __init__(self, connection: Connection) -> None:
+        self.up = Streams(connection)
+        self._down: dict[int, Streams] = {}
+
+    def down(self, worker: int, senders: int) -> Streams:
+        streams = self._down.setdefault(worker, Streams(self.up.connection))
+        streams.count = min(STREAMS, max(2, DOWNLOADS // senders))
+        return streams
+
+
+@dataclass(frozen=True)
+class Venue:
+    """Where a round takes place."""
+
+    folder: str
+    record_name: str
+    routes: Routes
+    number: int = 0
+    is_closed: bool = False
+    """Whether the record is known to exist, so that there is no use in an upload."""
+
+
+@dataclass(frozen=True)
+class Terms:
+    """When a round may close, and with what record."""
+
+    previous: Record
+    """Names the members."""
+    propose: Callable[[Sequence[Contribution]], Record]
+    least: int = 1
+    waits_for_silent: bool = False
+    has_moved_on: Callable[[int], bool] = lambda worker: False
+    """Finds out whether a member, although alive, will never come to this round."""
+
+
+class Parcel:
+    """One worker's contribution and payload, while they arrive."""
+
+    def __init__(self, size: int) -> None:
+        self.head: Contribution | None = None
+        self.payload = bytearray(size if size > INLINE_BYTES else 0)
+        self.transfer: Transfer | None = None
+        self.will_not_come = False
+        self.quiet_looks = 0
+
+    @property
+    def has_all_pieces(self) -> bool:
+        return self.transfer is None or self.transfer.complete
+
+    @property
+    def failed(self) -> bool:
+        return self.transfer is not None and self.transfer.failed
+
+
+class Gathering:
+    """Opens a round. All calls to the store are made by other threads, so giving up the connection ends it at once.
+
+    A round that has closed can be fetched before this worker comes to it. ``own`` is then set later, to be checked against it.
+    """
+
+    _terms: Terms
+
+    def __init__(
+        self, run_state: RunState, venue: Venue, own: Contribution, payload: Payload, on_progress: Callable[[], None]
+    ) -> None:
+        self._run_state, self._connection, self.venue = run_state, run_state.connection, venue
+        self.own, self._payload, self._on_progress = own, payload, on_progress
+        self._size = own.size
+        self._parcels: dict[int, Parcel] = {}
+        self._record: Record | None = None
+        self._upload: Transfer | None = None
+        self._head_is_up = self._is_over = False
+        if not venue.is_closed:
+            self._connection.spawn(self._send_head)
+            if own.size > INLINE_BYTES:
+                self._upload = Transfer(venue.routes.up, own.size, self._send_piece, venue.number)
+            self._expect(run_state.present)
+        self._connection.spawn(self._await_record)
+
+    def run(self, terms: Terms) -> tuple[Record, list[Payload] | None]:
+        """Returns the record and its payloads; None if one is not to be had. Raises ``Cancelled`` if the worker gives up."""
+        self._terms = terms
+        try:
+            if not (self.venue.is_closed or self._is_closed()):
+                self._take_part()
+            self._connection.wait_for(self._is_closed)
+            assert self._record is not None
+            return self._record, self._collect(self._record)
+        finally:
+            self.end()
+
+    def end(self) -> None:
+        """Stops all that is still under way."""
+        self._is_over = True
+
+    def _is_closed(self) -> bool:
+        return self._record is not None or self._is_over
+
+    def _close(self, record: Record) -> None:
+        with self._connection.changed:
+            self._record = self._record or record
+            if self.venue.is_closed and record.contributions:
+                self._size = record.contributions[0].size
+            if all(part.size == self._size for part in record.contributions):
+                self._expect(record.contributors)
+
+    def _await_record(self) -> None:
+        self._close(Record.decode(self._connection.await_object(self.venue.record_name, self._is_closed)))
+
+    def _expect(self, workers: Sequence[int]) -> None:
+        """Begins to fetch what these workers send, unless it has begun already."""
+        others = [worker for worker in workers if worker != self.own.worker]
+        with self._connection.changed:
+            for worker in (each for each in others if each not in self._parcels):
+                parcel = self._parcels[worker] = Parcel(self._size)
+                if parcel.payload:
+                    streams, fetch = self.venue.routes.down(worker, len(others)), partial(self._fetch_piece, worker, parcel)
+                    parcel.transfer = Transfer(streams, self._size, fetch, self.venue.number)
+                if not self._is_closed():
+                    self._connection.spawn(self._fetch_head, worker)
+
+    # --- while the round is open -------------------------------------------------------------------------------------
+
+    def _take_part(self) -> None:
+        connection, members = self._connection, self._terms.previous.members
+        self._expect(members)
+        seen = {worker: self._signs(worker, 0, 0) for worker in members if worker != self.own.worker}
+        if not connection.wait_for(self._may_close, connection.patience.beat):
+            for worker, signs in seen.items():
+                connection.spawn(self._listen_for_beats, worker, signs)
+            if not connection.wait_for(self._may_close, connection.patience.beat):
+                if not self._missing() and self._headcount() < self._terms.least:
+                    logger.info(f"step {self.own.step}: training waits until --min-workers {self._terms.least} are there")
+                connection.wait_for(self._may_close)
+        if not self._is_closed():
+            self._refuse_to_overrule()
+            connection.spawn(self._propose, self._terms.propose([self.own, *self._whole().values()]))
+
+    def _send_head(self) -> None:
+        self._connection.create(self._name(self.own.worker, "head"), self.own.encode(), self._is_closed)
+        self._head_is_up = True
+
+    def _send_piece(self, number: int, place: slice) -> bool:
+        self._connection.create(self._name(self.own.worker, number), bytes(self._payload[place]), self._is_closed)
+        self._on_progress()
+        return True
+
+    def _fetch_head(self, worker: int) -> None:
+        parcel = self._parcels[worker]
+        try:
+            while parcel.head is None:
+                data = self._connection.get(self._name(worker, "head"), self._connection.patience.poll, self._is_closed, True)
+                parcel.head = None if data is None else Contribution.decode(data)
+        except Damaged as error:
+            logger.warning(f"{error}; the round goes on without worker {worker}")
+            parcel.will_not_come = True
+
+    def _signs(self, worker: int, round: int, beats: int) -> tuple[int, int, int, int]:
+        """Returns what changes while a worker lives, or while this one cannot tell."""
+        transfer = self._parcels[worker].transfer
+        return round if beats else 0, beats, transfer.moved if transfer else 0, self._connection.lasting_failures
+
+    def _listen_for_beats(self, worker: int, seen: tuple[int, int, int, int]) -> None:
+        """Counts the looks in a row that find nothing new. A clock would also count the time in which this worker slept."""
+        connection, parcel = self._connection, self._parcels[worker]
+        pause, is_to_tell = 0.0, not self._terms.waits_for_silent
+        while not connection.wait_for(lambda: self._is_closed() or worker in self._whole(), pause):
+            round = self._run_state.newest.number + 1
+            now = self._signs(worker, round, self._run_state.count_beats(round, worker, seen[1] if seen[0] == round else 0))
+            parcel.quiet_looks = parcel.quiet_looks + 1 if now == seen else 0
+            seen, pause = now, connection.patience.beat
+            if is_to_tell and parcel.quiet_looks == LOOKS_BEFORE_TELLING and worker in self._missing():
+                is_to_tell = False
+                logger.info(f"step {self.own.step}: waiting for worker {worker}, of which nothing is heard")
+            if parcel.head is None and self._terms.has_moved_on(worker):
+                parcel.will_not_come = True
+            connection.wake()
+
+    def _fits(self, part: Contribution) -> bool:
+        return (part.step, part.size) == (self.own.step, self.own.size)
+
+    def _whole(self) -> dict[int, Contribution]:
+        """Returns the others' contributions whose payloads have arrived."""
+        heads = {worker: parcel.head for worker, parcel in list(self._parcels.items()) if parcel.has_all_pieces}
+        return {worker: head for worker, head in heads.items() if head is not None and self._fits(head)}
+
+    def _missing(self) -> list[int]:
+        """Returns the members that are still worth waiting for."""
+        awaited = rules.awaited(self._terms.previous, self._run_state.notices)
+        whole = self._whole()
+        return [worker for worker in awaited if worker in self._parcels and worker not in whole and self._may_come(worker)]
+
+    def _may_come(self, worker: int) -> bool:
+        parcel = self._parcels[worker]
+        if parcel.failed or parcel.will_not_come or (parcel.head is not None and not self._fits(parcel.head)):
+            return False
+        return self._terms.waits_for_silent or parcel.quiet_looks < LOOKS
+
+    def _headcount(self) -> int:
+        return rules.headcount(self._terms.previous, self._run_state.notices, [self.own.worker, *self._whole()])
+
+    def _may_close(self) -> bool:
+        if self._is_closed():
+            return True
+        is_up = self._head_is_up and (self._upload is None or self._upload.complete)
+        has_read_notices = len(self._run_state.notices) >= self._terms.previous.notices
+        return is_up and has_read_notices and not self._missing() and self._headcount() >= self._terms.least
+
+    def _refuse_to_overrule(self) -> None:
+        """Of two workers that do not fit together, the one that has served longer stays."""
+        for worker in self._terms.previous.members:
+            if worker == self.own.worker:
+                return
+            if (head := self._parcels[worker].head) is not None:
+                self._check(head)
+
+    def _check(self, part: Contribution) -> None:
+        if not self._fits(part):
+            there, here = (f"{each.size:,} bytes at step {each.step}" for each in (part, self.own))
+            raise OutOfStep(f"worker {part.worker} sends {there}, and this one {here}: all must run the same model and strategy")
+
+    def _propose(self, record: Record) -> None:
+        if self._connection.create(self.venue.record_name, record.encode(), self._is_closed):
+            self._close(record)
+
+    # --- payloads ----------------------------------------------------------------------------------------------------
+
+    def _name(self, worker: int, part: int | str) -> str:
+        return f"{self.venue.folder}from/{worker}/{part}"
+
+    def _fetch_piece(self, worker: int, parcel: Parcel, number: int, place: slice) -> bool | None:
+        def is_needless() -> bool:
+            return self._is_over or (self._record is not None and worker not in self._record.contributors)
+
+        is_last_look = self._record is not None  # a piece that a record names is there, or has been deleted
+        wait = 0.0 if is_last_look else self._connection.patience.poll
+        try:
+            data = self._connection.get(self._name(worker, number), wait, is_needless, may_be_damaged=True)
+        except Damaged as error:
+            logger.warning(f"{error}; it is not used")
+            return False
+        if data is None and not is_last_look:
+            return None
+        if data is None or len(data) != place.stop - place.start:
+            return False
+        parcel.payload[place] = data
+        self._on_progress()
+        return True
+
+    def _collect(self, record: Record) -> list[Payload] | None:
+        for part in record.contributions:
+            self._check(part)
+        if self.own.size <= INLINE_BYTES:
+            return [part.inline for part in record.contributions]
+        others = [worker for worker in record.contributors if worker != self.own.worker]
+        parcels = [self._parcels[worker] for worker in others]
+        self._connection.wait_for(lambda: all(each.has_all_pieces for each in parcels) or any(each.failed for each in parcels))
+        if any(each.failed for each in parcels):
+            return None
+        return [self._parcels[worker].payload if worker in others else self._payload for worker in record.contributors]

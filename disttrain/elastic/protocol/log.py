@@ -1,0 +1,271 @@
+"""One worker's way through the log: round after round, also through those that have closed without it."""
+
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+
+from disttrain.elastic.protocol import rules
+from disttrain.elastic.protocol.connection import Cancelled, never
+from disttrain.elastic.protocol.gathering import Gathering, OutOfStep, Payload, Routes, Terms, Venue
+from disttrain.elastic.protocol.messages import INLINE_BYTES, Contribution, Progress, Record
+from disttrain.elastic.protocol.run_state import RunState
+from disttrain.log import logger
+
+ROUNDS_TO_GAIN = 8
+"""A worker that has replayed so many rounds without coming nearer asks the others to wait for it."""
+ROUNDS_AHEAD, BYTES_AHEAD = 8, 64 * 2**20
+"""A worker that replays fetches so much in advance. Otherwise every round would cost it two round trips."""
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The contributors of a round, and their payloads in the same order."""
+
+    contributors: list[int]
+    payloads: list[Payload]
+
+
+class Log:
+    """One worker's place in a run.
+
+    Rounds are opened in order by :meth:`send`, and closed in that order by :meth:`receive`. One thread at a time may be in each
+    of these, and another in :meth:`exchange_aside`.
+
+    Attributes:
+        last: the record of the last round that this worker has been through.
+        has_lost_track: whether it has missed payloads, so that only a snapshot can bring it back.
+        last_sent: the last round for which it has begun an upload. It can never send another payload for that round.
+        orders: the rounds that have ordered a snapshot from this worker, which is still to be written.
+        state_bytes: about the size of a snapshot.
+        on_record: is called with every record that this worker goes through.
+    """
+
+    def __init__(self, run_state: RunState, worker: int) -> None:
+        self.run_state, self.connection, self.worker = run_state, run_state.connection, worker
+        self.last = rules.first_record(run_state.spec)
+        self.has_lost_track = not self.is_founder
+        self.last_sent = 0
+        self._last_opened = 0
+        self._ahead: dict[int, Gathering] = {}
+        self._routes = Routes(self.connection)
+        self.orders: deque[int] = deque()
+        self.state_bytes = 0
+        self.on_record: Callable[[Record], None] = lambda _: None
+        self._progress_at = time.monotonic()
+        self._ready_notice: float = -1  # the number of this worker's last "ready"; infinite while that is under way
+        self._lags: deque[int] = deque(maxlen=ROUNDS_TO_GAIN)
+        self._was_in = self.is_founder
+        run_state.is_far_behind = lambda: run_state.newest.number > self.last.number + 1
+        run_state.on_notice = self._stop_if_abandoned
+        self._stop_if_abandoned()
+        self.connection.spawn(self._beat)
+
+    @property
+    def is_founder(self) -> bool:
+        return self.worker < self.run_state.spec.founders
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether rounds have no outcome now."""
+        return self.has_lost_track or bool(self.connection.given_up)
+
+    def note_progress(self) -> None:
+        self._progress_at = time.monotonic()
+
+    def _stop_if_abandoned(self) -> None:
+        if self.run_state.is_abandoned:
+            self.connection.give_up("the run's first host is lost, and its hub with it")
+
+    # --- rounds ------------------------------------------------------------------------------------------------------
+
+    def exchange(self, step: int, payload: Payload, progress: Progress | None = None) -> Outcome | None:
+        """Takes part in the next round, or replays it if it has closed. Returns None if this worker is cut off."""
+        return self.receive(self.send(step, payload, progress))
+
+    def send(self, step: int, payload: Payload, progress: Progress | None = None) -> Gathering | None:
+        """Opens the next round, without waiting. ``payload`` must stay as it is until the round has been received."""
+        number, newest = self._last_opened + 1, self.run_state.newest
+        self._last_opened = number
+        if newest.kept_from > number:
+            self.has_lost_track = True
+        if self.is_cut_off:
+            return None
+        own = self._contribution(step, payload, progress or Progress())
+        if newest.number < number:
+            self.last_sent = number
+            return Gathering(self.run_state, self._venue(number, is_closed=False), own, payload, self.note_progress)
+        rounds = min(ROUNDS_AHEAD, BYTES_AHEAD // max(1, len(payload) * len(newest.members)))
+        for later in range(number, min(number + rounds, newest.number) + 1):
+            if later not in self._ahead:
+                self._ahead[later] = Gathering(self.run_state, self._venue(later, is_closed=True), own, b"", self.note_progress)
+        round = self._ahead.pop(number)
+        round.own = own
+        return round
+
+    def _venue(self, number: int, is_closed: bool) -> Venue:
+        return Venue(f"round/{number}/", f"record/{number}", self._routes, number, is_closed)
+
+    def receive(self, round: Gathering | None) -> Outcome | None:
+        """Waits for the outcome of the oldest open round. Returns None if this worker is cut off."""
+        previous, run_state = self.last, self.run_state
+        number = previous.number + 1
+        if round is None or self.is_cut_off:
+            self._drop(round)
+            return None
+        assert round.venue.number == number
+
+        def propose(parts: Sequence[Contribution]) -> Record:
+            return rules.next_record(run_state.spec, previous, run_state.notices, parts, self.worker, self.state_bytes)
+
+        record, payloads = self._gather(round, Terms(previous, propose, run_state.spec.least))
+        if record is None:
+            return None
+        if (record.number, record.previous) != (number, previous.digest):
+            raise OutOfStep(
+                f"record {number} does not follow the one that this worker has read: the store has lost or changed one"
+            )
+        run_state.note(record)
+        if payloads is None:
+            self.has_lost_track = True
+            return None
+        self._pass(previous, record)
+        if (senior := rules.stray_from(previous, record, round.own)) is not None:
+            logger.warning(
+                f"step {record.step}: this worker's model has drifted away from that of worker {senior}, and is replaced by it; "
+                "if that happens again, check the memory and the GPUs of both hosts"
+            )
+            self.has_lost_track = True
+        return Outcome(record.contributors, payloads)
+
+    def exchange_aside(self, name: str, step: int, payload: Payload, needs_all: bool = False) -> Outcome | None:
+        """Exchanges what does not enter the model, such as a validation loss. Workers that skip ``step`` may skip this."""
+        if self.is_cut_off:
+            return None
+
+        def propose(parts: Sequence[Contribution]) -> Record:
+            return Record(number=0, author=self.worker, contributions=tuple(sorted(parts, key=lambda each: each.worker)))
+
+        venue = Venue(f"aside/{name}/", f"agreed/{name}", Routes(self.connection))
+        terms = Terms(self.run_state.newest, propose, waits_for_silent=needs_all)
+        if not needs_all:
+            terms = replace(terms, has_moved_on=partial(self._is_beyond, step))
+        own = self._contribution(step, payload, Progress())
+        record, payloads = self._gather(Gathering(self.run_state, venue, own, payload, self.note_progress), terms)
+        if record is not None and record.author == self.worker and len(payload) <= INLINE_BYTES:
+            self.connection.spawn(self.connection.delete, venue.folder)
+        return None if record is None or payloads is None else Outcome(record.contributors, payloads)
+
+    def _is_beyond(self, step: int, worker: int) -> bool:
+        newest = self.run_state.newest
+        if newest.step > step:
+            return True
+        head = self.connection.get(f"round/{newest.number + 1}/from/{worker}/head")
+        return head is not None and Contribution.decode(head).step > step
+
+    def _contribution(self, step: int, payload: Payload, progress: Progress) -> Contribution:
+        inline = bytes(payload) if len(payload) <= INLINE_BYTES else b""
+        return Contribution(worker=self.worker, step=step, size=len(payload), inline=inline, progress=progress)
+
+    def _gather(self, round: Gathering, terms: Terms) -> tuple[Record | None, list[Payload] | None]:
+        try:
+            record, payloads = round.run(terms)
+        except Cancelled:
+            return None, None
+        self.note_progress()
+        if self.worker not in record.contributors:
+            self._take_back(round.venue)
+        return record, payloads
+
+    def _drop(self, round: Gathering | None) -> None:
+        if round is not None:
+            round.end()
+            if round.venue.number < self.run_state.newest.kept_from:
+                self._take_back(round.venue)
+
+    def _take_back(self, venue: Venue) -> None:
+        """Deletes an upload that nobody needs, because the round's cleanup may be over."""
+        if not venue.is_closed:
+            self.connection.spawn(self.connection.delete, f"{venue.folder}from/{self.worker}/")
+
+    def _pass(self, previous: Record, record: Record) -> None:
+        self.last = record
+        if record.snapshot_by == self.worker:
+            self.orders.append(record.number)
+        if record.author == self.worker:
+            self.connection.spawn(self._clean_up, previous, record)
+        self._tell_changes(previous, record)
+        self.on_record(record)
+        self._ask_to_be_awaited()
+
+    def _clean_up(self, previous: Record, record: Record) -> None:
+        """Deletes what nobody needs any more. Records stay: a worker that wakes up could create a deleted one anew."""
+        for number in range(previous.kept_from, record.kept_from):
+            self.connection.delete(f"round/{number}/")
+        for number in set(previous.loading.values()) - set(record.loading.values()):
+            self.connection.delete(f"snapshot/{number}/")
+
+    def _tell_changes(self, previous: Record, record: Record) -> None:
+        is_in = self.worker in record.contributors
+        if is_in != self._was_in:
+            what = "takes part" if is_in else "was left out of a round, and catches up"
+            logger.info(f"step {record.step}: this worker ({self.worker}) {what}")
+        self._was_in = is_in
+        if not is_in or self.worker != self._speaker(record):
+            return
+        count = "1 takes part" if len(record.members) == 1 else f"{len(record.members)} take part"
+        for worker in previous.members:
+            if worker in record.lost:
+                logger.info(f"step {record.step}: worker {worker} is lost: {record.lost[worker]}; {count}")
+        for worker in record.members:
+            if worker not in previous.members and worker != self.worker:
+                verb = "is back" if worker in previous.lost else "joins"
+                logger.info(f"step {record.step}: worker {worker} {verb}; {count}")
+
+    def _speaker(self, record: Record) -> int | None:
+        """Returns the one of this host's members that speaks, for they share a terminal."""
+        return next((worker for worker in record.members if self.is_neighbour(worker)), None)
+
+    def is_neighbour(self, worker: int) -> bool:
+        places = rules.places(self.run_state.spec, self.run_state.notices)
+        return worker < len(places) and places[worker] == places[self.worker]
+
+    # --- coming back -------------------------------------------------------------------------------------------------
+
+    def go_on_after(self, record: Record) -> None:
+        """Continues after a round that this worker has not been through, because it has the state after it."""
+        self.last, self.has_lost_track, self._was_in = record, False, False
+        self._last_opened = record.number
+        while self._ahead:
+            self._ahead.popitem()[1].end()
+        self.orders.clear()
+        self._lags.clear()
+        self._ready_notice = -1
+        self.note_progress()
+        self._ask_to_be_awaited()
+
+    def _ask_to_be_awaited(self) -> None:
+        newest = self.run_state.newest
+        if self.worker in self.run_state.present or self._ready_notice >= newest.notices:
+            self._lags.clear()
+            return
+        self._lags.append(newest.number - self.last.number)
+        gains_nothing = len(self._lags) == ROUNDS_TO_GAIN and self._lags[-1] >= self._lags[0]
+        if self._lags[-1] <= 1 or gains_nothing:
+            self._ready_notice = float("inf")
+            self.connection.spawn(self._post_ready)
+
+    def _post_ready(self) -> None:
+        self._ready_notice = self.run_state.post("ready", self.worker)
+
+    def _beat(self) -> None:
+        """Shows life while a round is open for long, so that the others wait for a worker that is only slow."""
+        connection, patience = self.connection, self.connection.patience
+        round, beats = 0, 0
+        while not connection.wait_for(never, patience.beat / 2 if beats == 0 else patience.beat):
+            if round != self.run_state.newest.number + 1:
+                round, beats = self.run_state.newest.number + 1, 0
+            elif not self.has_lost_track and time.monotonic() - self._progress_at < patience.stuck:
+                connection.create(f"round/{round}/alive/{self.worker}/{beats}", b"")
+                beats += 1

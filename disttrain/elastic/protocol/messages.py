@@ -1,0 +1,164 @@
+"""Every object that workers write into the store, and its name. All but pieces and beats are JSON.
+
+::
+
+    run                         RunSpec        once, by whoever starts the run
+    start/TOPIC                 Facts          what the first workers told each other, for newcomers to compare
+    notice/K                    Notice         K = 0, 1, 2, ...: a worker comes, is ready, or has gone
+    successor                   text           the join line of the heir that continues an abandoned run
+    round/R/from/W/head         Contribution   R = 1, 2, 3, ...: worker W's part in round R
+    round/R/from/W/I            bytes          piece I of its payload
+    round/R/alive/W/K           empty          a beat of worker W, while round R is open for long
+    record/R                    Record         closes round R; never deleted
+    aside/NAME/from/W/...                      as in a round, for numbers that do not enter the model
+    agreed/NAME                 Record         closes that exchange
+    snapshot/R/head             SnapshotHead   the state that record R has ordered
+    snapshot/R/I                bytes          its piece I; deflated if that is shorter
+"""
+
+import hashlib
+from typing import Annotated, Any, Literal, Self
+
+from pydantic import BaseModel, ConfigDict, Field, NonNegativeInt, PositiveInt, ValidationError
+
+from disttrain.elastic.store.base import Refused
+
+PROTOCOL = 2
+"""The version of these messages and of their rules."""
+INLINE_BYTES = 512
+"""A payload up to this size has no pieces. It stands in its contribution, and so in the record."""
+
+
+class Message(BaseModel):
+    model_config = ConfigDict(frozen=True, extra="forbid", ser_json_bytes="base64", val_json_bytes="base64")
+
+    def encode(self) -> bytes:
+        return self.model_dump_json(exclude_defaults=True).encode()
+
+    @classmethod
+    def decode(cls, data: bytes) -> Self:
+        try:
+            return cls.model_validate_json(data)
+        except ValidationError:
+            what = cls.__name__.removeprefix("Run").lower()
+            raise Refused(f"the run's {what} cannot be read: install the same version of disttrain on all hosts") from None
+
+
+class RunSpec(Message):
+    """The terms of a run. Its first workers, the founders, have the numbers from 0 and write to the folder ``place``."""
+
+    protocol: int
+    founders: PositiveInt
+    place: str
+    host: str
+    config: str = ""
+    """The YAML that ``disttrain join`` runs; empty if every site has a script of its own."""
+    least: PositiveInt = 1
+    """No round closes with fewer workers. Those that are catching up count."""
+    stops: bool = False
+    """Whether the run stops once no worker of the first host is left."""
+    serves_hub: bool = False
+    """Whether the first host serves the hub, which then ends with it."""
+
+
+class Facts(Message):
+    everybody: list[dict[str, Any]]
+
+
+class Notice(Message):
+    """News about one worker. The next record takes it into account.
+
+    - hello: a new worker asks for a number. It gets the next one after the founders and all earlier hellos.
+    - load: it needs a snapshot, and nobody should wait for it.
+    - ready: it has caught up, and the others should wait for it again.
+    - gone: its process has ended before the run, for the reason in ``text``.
+    - done: it has reached the run's end, or the step at which all have agreed to stop.
+    - halt: it has stopped the whole run, without time to agree on a step.
+    - heir: a host offers to continue the run if the hub is gone, under the join line in ``text``.
+    - abandoned: the launcher that served the hub has died. Its own host says so, and no worker trains on.
+    """
+
+    kind: Literal["hello", "load", "ready", "gone", "done", "halt", "heir", "abandoned"]
+    nonce: str
+    """Tells its author that it is its own, after a lost answer."""
+    worker: NonNegativeInt | None = None
+    text: str = ""
+    """A hello's host, or a reason."""
+    place: str = ""
+    """In a hello: equal for workers that write to the same folder."""
+
+
+class Progress(Message):
+    """A worker's progress since the last round. It rides with the payload."""
+
+    steps: NonNegativeInt = 0
+    tokens: NonNegativeInt = 0
+    loss: float | None = None
+    wish: Literal["stop", "finish"] | None = None
+    lag: NonNegativeInt = 0
+    """So many steps after this round, every worker has read its record."""
+    anchor: tuple[float, float] | None = None
+    """The norm and the sum of some entries of its anchor, which are the same entries for all."""
+    effort: Annotated[tuple[NonNegativeInt, ...], Field(max_length=6)] | None = None
+    """A measurement of its speed, in some rounds: see ``driver/speeds.py``."""
+
+
+class Contribution(Message):
+    worker: NonNegativeInt
+    step: NonNegativeInt
+    """The run's step at which the round closes. It is the same for all, as is ``size``."""
+    size: NonNegativeInt
+    inline: bytes = b""
+    progress: Progress = Progress()
+
+
+class Record(Message):
+    """Closes a round. The first one that is created stands."""
+
+    number: NonNegativeInt
+    author: NonNegativeInt = 0
+    previous: str = ""
+    """The digest of the record before."""
+    contributions: tuple[Contribution, ...] = ()
+    """The payloads that count, by their workers' numbers."""
+    members: tuple[NonNegativeInt, ...] = ()
+    """The workers that the next round waits for, the longest-serving first."""
+    notices: NonNegativeInt = 0
+    """How many notices have been taken into account."""
+    lost: dict[int, str] = {}
+    """The workers that have been members and are none now, with the reason."""
+    loading: dict[int, int] = {}
+    """The workers that are catching up from a snapshot, with the round that has ordered it."""
+    snapshot_by: NonNegativeInt | None = None
+    kept_from: PositiveInt = 1
+    """The payloads of earlier rounds may have been deleted."""
+    tokens: NonNegativeInt = 0
+    """The tokens of all contributions so far."""
+    stop_at: NonNegativeInt | None = None
+    finished: bool = False
+    """Whether the run counts as finished at ``stop_at``."""
+
+    @property
+    def contributors(self) -> list[int]:
+        return [each.worker for each in self.contributions]
+
+    @property
+    def step(self) -> int:
+        return self.contributions[0].step if self.contributions else 0
+
+    @property
+    def loss(self) -> float | None:
+        """The mean of the contributors' losses, by their tokens if all have counted some."""
+        parts = [(each.progress.loss, each.progress.tokens) for each in self.contributions if each.progress.loss is not None]
+        if not all(tokens for _, tokens in parts):
+            parts = [(loss, 1) for loss, _ in parts]
+        return sum(loss * weight for loss, weight in parts) / sum(weight for _, weight in parts) if parts else None
+
+    @property
+    def digest(self) -> str:
+        return hashlib.sha256(self.encode()).hexdigest()[:32]
+
+
+class SnapshotHead(Message):
+    after_round: NonNegativeInt
+    size: NonNegativeInt

@@ -1,0 +1,91 @@
+"""Moves a large object in pieces, several at a time.
+
+A receiver fetches each piece as soon as it is there, so an upload and its downloads overlap. And many connections fill a long
+link that loses packets, which one does not. Objects that share their streams follow each other without a gap.
+"""
+
+import heapq
+import itertools
+import threading
+from collections.abc import Callable
+
+from disttrain.elastic.protocol.connection import Cancelled, Connection
+
+STREAMS = 16
+"""The most pieces that are under way at a time in one direction, between a worker and the store."""
+WAVES = 4
+"""An object has so many times as many pieces, if it is large enough. Its download ends one wave after its upload."""
+SMALLEST_PIECE_BYTES = 2**16
+
+Move = Callable[[int, slice], bool | None]
+"""Moves the piece with a number and a place. Returns whether it could, or None if the piece is not there yet."""
+
+
+def cut(size: int, largest: int) -> list[slice]:
+    """Returns the places of the pieces in an object of ``size`` bytes."""
+    length = min(max(-(-size // (STREAMS * WAVES)), SMALLEST_PIECE_BYTES), largest)
+    return [slice(start, min(start + length, size)) for start in range(0, size, length)]
+
+
+class Streams:
+    """At most ``count`` threads that move pieces. Of those that wait, the one with the lowest turn goes first."""
+
+    def __init__(self, connection: Connection, count: int = STREAMS) -> None:
+        self.connection, self.count = connection, count
+        self._lock = threading.Lock()
+        self._waiting: list[tuple[int, int, Transfer, int, slice]] = []
+        self._arrivals = itertools.count()
+        self._threads = 0
+
+    def add(self, transfer: "Transfer", places: list[slice], turn: int) -> None:
+        with self._lock:
+            for number, place in enumerate(places):
+                heapq.heappush(self._waiting, (turn, next(self._arrivals), transfer, number, place))
+            more = max(0, min(self.count - self._threads, len(places)))
+            self._threads += more
+        for _ in range(more):
+            self.connection.spawn(self._move_pieces)
+
+    def _move_pieces(self) -> None:
+        again = None
+        while True:
+            with self._lock:
+                if again is not None:  # it lets a piece of an earlier turn pass, which has come meanwhile
+                    heapq.heappush(self._waiting, again)
+                if not self._waiting:
+                    self._threads -= 1
+                    return
+                entry = heapq.heappop(self._waiting)
+            _, _, transfer, number, place = entry
+            again = None if transfer.settle(number, place) else entry
+
+
+class Transfer:
+    """Calls ``move`` for every piece of an object. ``moved`` counts the calls that have returned True."""
+
+    def __init__(self, streams: Streams, size: int, move: Move, turn: int = 0) -> None:
+        self._connection, self._move = streams.connection, move
+        places = cut(size, self._connection.store.piece_bytes)
+        self._total = len(places)
+        self.moved = 0
+        self.failed = False
+        streams.add(self, places, turn)
+
+    @property
+    def complete(self) -> bool:
+        return self.moved == self._total
+
+    def settle(self, number: int, place: slice) -> bool:
+        """Tries to move a piece; returns False if that must be tried again."""
+        try:
+            moved = False if self.failed else self._move(number, place)
+        except Cancelled:
+            moved = False
+        if moved is None:
+            return False
+        with self._connection.changed:
+            self.moved += moved
+            if self.complete or not (moved or self.failed):
+                self._connection.changed.notify_all()
+            self.failed |= not moved
+        return True

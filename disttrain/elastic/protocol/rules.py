@@ -1,0 +1,116 @@
+"""The content of the next record, as plain functions of the last one, the contributions and the notices.
+
+Workers may propose different records, because they have seen different things. Only the first one counts.
+"""
+
+from collections.abc import Sequence
+
+from disttrain.elastic.protocol.messages import Contribution, Notice, Record, RunSpec
+
+FEWEST_KEPT, MOST_KEPT = 8, 512
+"""Bounds for the number of rounds whose payloads are kept."""
+LOADING_FACTOR = 16
+"""So many times as many rounds are kept for a worker that loads a snapshot."""
+ANCHOR_TOLERANCE = 1e-3
+"""Unlike GPUs round differently, so anchors may differ by this share of their norm."""
+SILENT = "it fell silent"
+
+
+def first_record(spec: RunSpec) -> Record:
+    """Returns the record before the first round. It is never written."""
+    return Record(number=0, members=tuple(range(spec.founders)))
+
+
+def places(spec: RunSpec, notices: Sequence[Notice]) -> list[str]:
+    """Returns the place of every worker so far, by its number."""
+    return [spec.place] * spec.founders + [each.place for each in notices if each.kind == "hello"]
+
+
+def hosts(spec: RunSpec, notices: Sequence[Notice]) -> list[str]:
+    """Returns the host of every worker so far, by its number."""
+    return [spec.host] * spec.founders + [each.text for each in notices if each.kind == "hello"]
+
+
+def news(previous: Record, notices: Sequence[Notice]) -> dict[int, Notice]:
+    """Returns each worker's last notice, of those that ``previous`` has not taken into account."""
+    return {each.worker: each for each in notices[previous.notices :] if each.worker is not None}
+
+
+def awaited(previous: Record, notices: Sequence[Notice]) -> list[int]:
+    """Returns the members that have not excused themselves since ``previous``."""
+    last = news(previous, notices)
+    return [worker for worker in previous.members if worker not in last or last[worker].kind == "ready"]
+
+
+def headcount(previous: Record, notices: Sequence[Notice], contributors: Sequence[int]) -> int:
+    """Counts contributors, and workers that are catching up. These need further rounds to get in."""
+    last = news(previous, notices)
+    coming = {worker for worker in (*previous.loading, *last) if worker not in last or last[worker].kind in ("load", "ready")}
+    return len(coming | set(contributors))
+
+
+def stray_from(previous: Record, record: Record, own: Contribution) -> int | None:
+    """Returns the longest-serving contributor, if its anchor is not the one of ``own``."""
+    theirs = {each.worker: each.progress.anchor for each in record.contributions}
+    senior = next((worker for worker in previous.members if worker in theirs), None)
+    if senior is None or (there := theirs[senior]) is None or (here := own.progress.anchor) is None:
+        return None
+    return senior if max(abs(one - other) for one, other in zip(here, there, strict=True)) > ANCHOR_TOLERANCE * there[0] else None
+
+
+def kept_rounds(state_bytes: int, round_bytes: int) -> int:
+    """Returns the number of rounds that weigh as much as a snapshot. Replaying more would not pay."""
+    return min(max(state_bytes // max(1, round_bytes), FEWEST_KEPT), MOST_KEPT)
+
+
+def next_record(
+    spec: RunSpec, previous: Record, notices: Sequence[Notice], parts: Sequence[Contribution], author: int, state_bytes: int
+) -> Record:
+    """Returns the record that ``author`` proposes for the round after ``previous``, with the contributions ``parts``."""
+    number, last = previous.number + 1, news(previous, notices)
+    parts = sorted(parts, key=lambda each: each.worker)
+    contributors = [each.worker for each in parts]
+    ready = [worker for worker, notice in last.items() if notice.kind == "ready"]
+    candidates = dict.fromkeys([*(worker for worker in previous.members if worker in contributors), *contributors, *ready])
+    members = tuple(worker for worker in candidates if worker not in last or worker in ready)
+
+    lost = previous.lost | {worker: SILENT for worker in previous.members if worker not in last}
+    lost |= {worker: notice.text for worker, notice in last.items() if notice.kind == "gone"}
+
+    kept = kept_rounds(state_bytes, sum(each.size for each in parts))
+    asking = [worker for worker, notice in last.items() if notice.kind == "load"]
+    loading = {worker: since for worker, since in previous.loading.items() if number - since < LOADING_FACTOR * kept}
+    settled = {*contributors, *previous.members, *(last.keys() - ready)}  # they have caught up, or never will
+    loading = {worker: since for worker, since in loading.items() if worker not in settled}
+    loading |= dict.fromkeys(asking, number)
+
+    stop_at, finished = _ending(spec, previous, notices, parts, members)
+    return Record(
+        number=number,
+        author=author,
+        previous=previous.digest,
+        contributions=tuple(parts),
+        members=members,
+        notices=len(notices),
+        lost={worker: reason for worker, reason in lost.items() if worker not in members},
+        loading=loading,
+        snapshot_by=next(iter(members), author) if asking else None,
+        kept_from=max(previous.kept_from, min([number + 1 - kept, *loading.values()])),
+        tokens=previous.tokens + sum(each.progress.tokens for each in parts),
+        stop_at=stop_at,
+        finished=finished,
+    )
+
+
+def _ending(
+    spec: RunSpec, previous: Record, notices: Sequence[Notice], parts: Sequence[Contribution], members: Sequence[int]
+) -> tuple[int | None, bool]:
+    """Returns the step at which all stop, if any, and whether the run is then finished."""
+    if previous.stop_at is not None:
+        return previous.stop_at, previous.finished
+    wishes = {each.progress.wish for each in parts} - {None}
+    place_of = places(spec, notices)
+    orphaned = spec.stops and all(place_of[worker] != spec.place for worker in members)
+    if not wishes and not orphaned:
+        return None, False
+    return parts[0].step + max(each.progress.lag for each in parts), "finish" in wishes

@@ -1,0 +1,160 @@
+"""Brings a worker into a run from the state of a member, while nobody waits for it.
+
+The worker posts a notice. The next record orders a snapshot from the longest-serving member, and keeps all later payloads. The
+worker fetches the snapshot while it is uploaded, and replays the rounds since.
+"""
+
+import zlib
+from functools import partial
+
+from disttrain.elastic.protocol import rules
+from disttrain.elastic.protocol.connection import LOOKS
+from disttrain.elastic.protocol.log import Log
+from disttrain.elastic.protocol.messages import Record, SnapshotHead
+from disttrain.elastic.protocol.pieces import STREAMS, Streams, Transfer
+from disttrain.elastic.store.base import Damaged
+
+UPLOADS = STREAMS // 4
+"""The pieces of a snapshot that are uploaded at a time. Payloads get most of the link."""
+SAMPLE_BYTES = 4096
+SILENCES_UNTIL_DESERTED = 6
+DESERTED = "no worker trains in this run any more, so its line is used up; a new start needs a new line"
+
+
+class NobodyLeft(Exception):
+    """No member can write a snapshot, because the run has ended or all are lost."""
+
+
+def write(log: Log, state: bytes) -> None:
+    """Starts to upload ``state``, which is this worker's after ``log.last``, for every open order."""
+    head = SnapshotHead(after_round=log.last.number, size=len(state))
+    while log.orders:
+        log.connection.spawn(_upload, log, log.orders.popleft(), head, state)
+
+
+def _upload(log: Log, order: int, head: SnapshotHead, state: bytes) -> None:
+    connection = log.connection
+
+    def is_needless() -> bool:
+        return order not in log.run_state.newest.loading.values()
+
+    def send(number: int, place: slice) -> bool:
+        connection.create(f"snapshot/{order}/{number}", _packed(state[place]), is_needless)
+        return True
+
+    connection.create(f"snapshot/{order}/head", head.encode(), is_needless)
+    transfer = Transfer(Streams(connection, UPLOADS), head.size, send)
+    connection.wait_for(lambda: transfer.complete or is_needless())
+    if is_needless():
+        connection.delete(f"snapshot/{order}/")
+
+
+def _packed(piece: bytes) -> bytes:
+    """Deflates a piece if its ends show that to pay, as it does for zeros and for the mean of a few workers' signs."""
+    sample = piece[:SAMPLE_BYTES] + piece[-SAMPLE_BYTES:]
+    if len(zlib.compress(sample, 1)) > 0.8 * len(sample):
+        return piece
+    return min(piece, zlib.compress(piece, 1), key=len)
+
+
+def _unpacked(data: bytes, size: int) -> bytes | None:
+    """Returns the piece of ``size`` bytes that ``data`` holds; None if it holds none."""
+    try:
+        piece = data if len(data) == size else zlib.decompressobj().decompress(data, size)
+    except zlib.error:
+        return None
+    return piece if len(piece) == size else None
+
+
+def load(log: Log) -> bytearray:
+    """Returns a member's state, and moves ``log`` to the round after which it was taken.
+
+    Raises:
+        NobodyLeft: if there is no member any more.
+        Cancelled: if the connection is given up.
+    """
+    log.has_lost_track = True
+    loaded: list[tuple[Record, bytearray] | NobodyLeft] = []
+
+    def fetch_snapshot() -> None:
+        try:
+            while not (found := _download(log, _order(log))):
+                pass
+            loaded.append(found)
+        except NobodyLeft as error:
+            loaded.append(error)
+
+    log.connection.spawn(fetch_snapshot)  # so that giving up ends the wait at once
+    log.connection.wait_for(lambda: loaded)
+    if isinstance(loaded[0], NobodyLeft):
+        raise loaded[0]
+    record, state = loaded[0]
+    log.go_on_after(record)
+    return state
+
+
+def _order(log: Log) -> Record:
+    """Asks for a snapshot; returns the record that orders it."""
+    run_state = log.run_state
+    record = run_state.newest
+    notice = run_state.post("load", log.worker)
+    while record.notices <= notice:
+        _await_round(log, record.number + 1)
+        record = run_state.record(max(record.number + 1, run_state.newest.loading.get(log.worker, 0)))
+    return record
+
+
+def _await_round(log: Log, number: int) -> None:
+    """Waits until a round has closed, for as long as some member shows life."""
+    run_state = log.run_state
+
+    def is_decided() -> bool:
+        return run_state.newest.number >= number or run_state.is_over or run_state.is_deserted(but=log.worker)
+
+    run_state.wait_while_anybody_lives(is_decided, SILENCES_UNTIL_DESERTED)
+    if run_state.newest.number < number:
+        raise NobodyLeft("the run has ended" if run_state.is_over else DESERTED)
+
+
+def _download(log: Log, order: Record) -> tuple[Record, bytearray] | None:
+    """Returns the snapshot, and the record after which it was taken; None if it will not come."""
+    data = _await_part(log, order, "head")
+    if data is None:
+        return None
+    head = SnapshotHead.decode(data)
+    if head.after_round < log.last_sent:
+        return None  # the worker would go through a round again in which the others may count its old payload
+    state = bytearray(head.size)
+    transfer = Transfer(Streams(log.connection), head.size, partial(_fetch_piece, log, order, state))
+    log.connection.wait_for(lambda: transfer.complete or transfer.failed)
+    return None if transfer.failed else (log.run_state.record(head.after_round), state)
+
+
+def _fetch_piece(log: Log, order: Record, state: bytearray, number: int, place: slice) -> bool:
+    data = _await_part(log, order, number)
+    piece = None if data is None else _unpacked(data, place.stop - place.start)
+    if piece is not None:
+        state[place] = piece
+    return piece is not None
+
+
+def _await_part(log: Log, order: Record, part: int | str) -> bytes | None:
+    """Returns a part of a snapshot; None if it is damaged, or its writer has failed."""
+    run_state, connection = log.run_state, log.connection
+    signs, quiet_looks = None, 0
+    while quiet_looks < SILENCES_UNTIL_DESERTED * LOOKS:
+        try:
+            if (
+                data := connection.get(f"snapshot/{order.number}/{part}", connection.patience.beat, may_be_damaged=True)
+            ) is not None:
+                return data
+        except Damaged:
+            return None
+        newest, writer = run_state.newest, order.snapshot_by
+        excuse = rules.news(order, run_state.notices).get(writer) if writer is not None else None
+        if writer is None or writer not in newest.members or excuse or newest.loading.get(log.worker) != order.number:
+            return None
+        now = (newest.number, run_state.count_beats(newest.number + 1, writer), connection.lasting_failures)
+        quiet_looks = quiet_looks + 1 if now == signs else 0
+        signs = now
+    return None

@@ -1,0 +1,118 @@
+"""The store: a store of named objects that never change, which is all that the workers of a run share.
+
+- **One store holds one run.** Names are relative to the run. They are parts of ``[a-z0-9_-]+`` joined by ``/``, of at most
+  ``MAX_NAME_LENGTH`` characters. No name is the folder of another. A prefix is empty, or ends in ``/``.
+- **Calls block, and any number of threads may call at once.** Some thirty do, and most of them wait in ``get``. A call that
+  waits must not hold up another, and transfers must run in parallel.
+- **A call is one attempt.** The store never retries: ``Unreachable`` says "try again", ``Refused`` says "never". The caller
+  retries, since only it knows how long to be patient. After ``Unreachable``, a ``create`` or ``delete`` may have happened.
+- **A call fails for lack of progress, never for its total time**: when no byte has moved for ``STALL_SECONDS``, beyond ``wait``.
+- **Progress and bytes** are both told by ``traffic``, which grows while a transfer is under way.
+
+A store is opened by ``disttrain.elastic.store.joining``, of which the protocol needs::
+
+    new_line(hub: str) -> JoinLine          # a new run with a new secret, on a hub, in a bucket or folder; checks the store
+    JoinLine.parse(text: str) -> JoinLine   # raises UserError; ``line.text()`` holds the secret, ``str(line)`` does not
+    open_store(line: JoinLine) -> Store   # sealed; it does not connect yet
+    OwnHub(listen: str, folder: Path)       # a hub in this process; ``.address`` is for ``new_line``; ``.close()``
+"""
+
+import re
+import threading
+from abc import ABC, abstractmethod
+from typing import Self
+
+MAX_NAME_LENGTH = 200
+MAX_OBJECT_BYTES = 4 * 2**20  # what a caller may pass; sealing adds a few bytes to it
+MAX_WAIT_SECONDS = 20.0  # proxies end requests that are silent for longer
+STALL_SECONDS = 15.0
+
+_NAME = re.compile(r"[a-z0-9_-]+(/[a-z0-9_-]+)*")
+
+
+class StoreError(Exception):
+    """A failed call. Its message is for the user: it names the place and the cause, and holds no secret."""
+
+
+class Unreachable(StoreError):
+    """A failure that may pass: no connection, no progress, a busy or full store."""
+
+
+class Damaged(Unreachable):
+    """An object that is not what a member wrote under that name. Reading it again may succeed."""
+
+
+class NobodyListens(Unreachable):
+    """The hub's host has answered, and has refused the connection. So this is no silence: the hub does not run now."""
+
+
+class Refused(StoreError):
+    """A failure that will not pass: a wrong token or certificate, a limit, or a store that has been closed."""
+
+
+def check_name(name: str) -> None:
+    """Raises ``Refused`` unless an object may have this name."""
+    if len(name) > MAX_NAME_LENGTH or not _NAME.fullmatch(name):
+        raise Refused(
+            f"{name[:MAX_NAME_LENGTH]!r} is no name for an object: it must be parts of a-z, 0-9, _ and - between slashes"
+        )
+
+
+def check_prefix(prefix: str) -> None:
+    """Raises ``Refused`` unless ``prefix`` is empty, or a name and a slash."""
+    if prefix and not prefix.endswith("/"):
+        raise Refused(f"the prefix {prefix[:MAX_NAME_LENGTH]!r} does not end in a slash")
+    if prefix:
+        check_name(prefix[:-1])
+
+
+class Traffic:
+    """The bytes that one store has moved, with headers and repeats, as nearly as it knows them."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self.sent_bytes = 0
+        self.received_bytes = 0
+
+    def add(self, *, sent: int = 0, received: int = 0) -> None:
+        with self._lock:
+            self.sent_bytes += sent
+            self.received_bytes += received
+
+
+class Store(ABC):
+    """Four operations on write-once objects. A store that wraps another has that one's ``traffic`` and ``piece_bytes``."""
+
+    piece_bytes = 2**20  # the size of object that it carries best
+
+    def __init__(self) -> None:
+        self.traffic = Traffic()
+
+    @abstractmethod
+    def create(self, name: str, data: bytes) -> bool:
+        """Stores ``data`` unless the name is taken, and returns whether it did.
+
+        Of any number of concurrent calls, exactly one succeeds. From then on, every ``get`` returns all of that call's data,
+        also after a restart of the store.
+        """
+
+    @abstractmethod
+    def get(self, name: str, wait: float = 0.0) -> bytes | None:
+        """Returns the object as soon as it exists, or None after about ``wait`` seconds, at most ``MAX_WAIT_SECONDS``."""
+
+    @abstractmethod
+    def list(self, prefix: str) -> list[str]:
+        """Returns the whole names that begin with ``prefix``, sorted. It may lag behind, and nothing vouches for it."""
+
+    @abstractmethod
+    def delete(self, prefix: str) -> None:
+        """Deletes all objects that begin with ``prefix``, if there are any. It need not be atomic."""
+
+    def close(self) -> None:  # noqa: B027
+        """Frees connections and threads. Calls that are under way end soon, and later ones raise ``Refused``."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()

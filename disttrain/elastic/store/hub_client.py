@@ -1,0 +1,72 @@
+"""A hub as a store."""
+
+from disttrain.elastic.store.base import MAX_WAIT_SECONDS, Refused, Store, Unreachable, check_name, check_prefix
+from disttrain.elastic.store.hub_requests import HUB_HEADER, MAX_LISTING_BYTES, PROGRESS_HEADER, ROOT, may_pass
+from disttrain.elastic.store.places import HubPlace
+from disttrain.elastic.store.sealing import MAX_SEALED_BYTES, check_size
+from disttrain.elastic.store.secret import Secret
+from disttrain.elastic.store.transport import Answer, Transport, printable
+
+
+class HubStore(Store):
+    """The objects of the run that ``secret`` opens, as the hub keeps them: this class does not seal."""
+
+    piece_bytes = 1_000_000  # with its seal, below the 1 MiB that nginx lets through by default
+
+    def __init__(self, place: HubPlace, secret: Secret) -> None:
+        super().__init__()
+        self._place = f"the hub at {place}"
+        self._url = f"{place}{ROOT}{secret.run}/"
+        self._token = secret.token
+        self._is_pinned = place.pin is not None
+        self._transport = Transport(self._place, self.traffic, place.pin)
+
+    def register(self, hub_secret: Secret) -> None:
+        """Makes the hub keep this run. Only that takes the hub's own secret, which the run's members need not know."""
+        self._request("POST", "", (201,), b"", token=hub_secret.token)
+
+    def create(self, name: str, data: bytes) -> bool:
+        check_name(name)
+        check_size(name, len(data))
+        return self._request("PUT", name, (201, 412), data).status == 201
+
+    def get(self, name: str, wait: float = 0.0) -> bytes | None:
+        check_name(name)
+        wait = min(max(wait, 0.0), MAX_WAIT_SECONDS)
+        answer = self._request("GET", f"{name}?wait={wait:.3f}", (200, 404), wait=wait)
+        return answer.body if answer.status == 200 else None
+
+    def list(self, prefix: str) -> list[str]:
+        check_prefix(prefix)
+        return self._request("GET", prefix, (200,), max_bytes=MAX_LISTING_BYTES).body.decode(errors="replace").split()
+
+    def delete(self, prefix: str) -> None:
+        check_prefix(prefix)
+        self._request("DELETE", prefix, (204,))
+
+    def close(self) -> None:
+        self._transport.close()
+
+    def _request(
+        self,
+        method: str,
+        path: str,
+        expected: tuple[int, ...],
+        body: bytes | None = None,
+        *,
+        token: str | None = None,
+        wait: float = 0.0,
+        max_bytes: int = MAX_SEALED_BYTES,
+    ) -> Answer:
+        headers = {"Authorization": f"Bearer {token or self._token}"}
+        if body and self._is_pinned:  # without a pin there is a reverse proxy, and some take an interim answer for the last
+            headers[PROGRESS_HEADER] = "1"
+        answer = self._transport.request(method, self._url + path, headers, body, max_bytes=max_bytes, wait=wait)
+        if HUB_HEADER not in answer.headers:
+            if answer.status == 413:
+                raise Refused(f"a proxy before {self._place} refuses a body of {len(body or b'')} bytes: let it pass 5 MB")
+            raise Unreachable(f"{self._place} cannot be reached: another server answers there, with status {answer.status}")
+        if answer.status not in expected:
+            kind = Unreachable if may_pass(answer.status) else Refused
+            raise kind(f"{self._place} refuses: {printable(answer.body.decode(errors='replace'))}")
+        return answer

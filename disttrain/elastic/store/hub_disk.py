@@ -1,0 +1,153 @@
+"""A hub's objects, one file each. An object can be read only once it would survive a power cut."""
+
+import errno
+import os
+import shutil
+import tempfile
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from disttrain.elastic.store.base import Refused
+from disttrain.elastic.store.sealing import MAX_SEALED_BYTES
+
+_BLOCK_BYTES = 4096
+_RECOUNT_SECONDS = 10.0
+
+
+def sync_folder(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def _on_disk(size: int) -> int:
+    """Returns what an object counts against the limit. An empty one takes room too."""
+    return (size // _BLOCK_BYTES + 1) * _BLOCK_BYTES
+
+
+def _files(folder: Path) -> Iterator[Path]:
+    for parent, _, names in os.walk(folder):
+        yield from (Path(parent, name) for name in names)
+
+
+class Disk:
+    """The files under ``folder``, which take at most ``max_bytes``. Any threads may call. Callers check the names."""
+
+    def __init__(self, folder: Path, max_bytes: int) -> None:
+        self._runs = folder / "runs"
+        self._incoming = folder / "incoming"
+        self._max_bytes = max_bytes
+        self._changed = threading.Condition()
+        self._unfinished: dict[Path, int] = {}  # the objects that are being written, with their sizes
+        self._lasting: dict[Path, list[bool]] = {}  # whether a folder's own place would survive a power cut
+        shutil.rmtree(self._incoming, ignore_errors=True)
+        self._incoming.mkdir(exist_ok=True)
+        self._runs.mkdir(exist_ok=True)
+        sync_folder(folder)
+        self._count()
+
+    def add_run(self, run: str) -> None:
+        (self._runs / run).mkdir(exist_ok=True)
+        sync_folder(self._runs)
+
+    def has_run(self, run: str) -> bool:
+        return (self._runs / run).is_dir()
+
+    def create(self, run: str, name: str, data: bytes) -> bool:
+        """Returns whether the name was free. Raises ``OSError`` if the disk is full."""
+        path = self._runs / run / name
+        with self._changed:
+            self._changed.wait_for(lambda: path not in self._unfinished)
+            if path.is_file():
+                return False
+            self._check_room(_on_disk(len(data)))
+            self._unfinished[path] = _on_disk(len(data))
+        try:
+            with self._synced_file(data) as written:
+                self._link(written, path, name)
+            self._sync_folders(path.parent, name.count("/"))
+        finally:
+            with self._changed:
+                del self._unfinished[path]
+                self._changed.notify_all()
+        return True
+
+    def may_have(self, run: str, name: str) -> bool:
+        """Looks without reading, which is quick enough for an event loop."""
+        return os.path.isfile(f"{self._runs}/{run}/{name}")
+
+    def read(self, run: str, name: str) -> bytes | None:
+        path = self._runs / run / name
+        try:
+            with path.open("rb") as file:
+                with self._changed:
+                    if path in self._unfinished:
+                        return None
+                return file.read(min(os.fstat(file.fileno()).st_size, MAX_SEALED_BYTES + 1))
+        except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
+            return None
+
+    def names(self, run: str, prefix: str) -> list[str]:
+        return sorted(path.relative_to(self._runs / run).as_posix() for path in _files(self._runs / run / prefix))
+
+    def delete(self, run: str, prefix: str) -> None:
+        """Deletes objects and their folders. The run's own folder stays, for it admits the run's token."""
+        root = self._runs / run
+        for parent, _, names in os.walk(root / prefix, topdown=False):
+            for name in names:
+                with self._changed, suppress(FileNotFoundError):
+                    size = os.stat(Path(parent, name)).st_size
+                    os.unlink(Path(parent, name))
+                    self._used_bytes -= _on_disk(size)
+            if Path(parent) != root:
+                with self._changed, suppress(OSError):  # something new is in it
+                    os.rmdir(parent)
+                    self._lasting.pop(Path(parent), None)
+
+    def _sync_folders(self, folder: Path, depth: int) -> None:
+        """Syncs an object's folder, and the ``depth`` folders above it unless that has been done since it was made."""
+        with self._changed:
+            state = self._lasting.setdefault(folder, [False])  # a folder that is deleted and made again gets a new one
+        with suppress(FileNotFoundError):  # deleted meanwhile
+            for each in (folder, *(() if state[0] else folder.parents[:depth])):
+                sync_folder(each)
+            state[0] = True
+
+    @contextmanager
+    def _synced_file(self, data: bytes) -> Iterator[str]:
+        with tempfile.NamedTemporaryFile(dir=self._incoming) as file:
+            file.write(data)
+            file.flush()
+            os.fsync(file.fileno())
+            yield file.name
+
+    def _link(self, written: str, path: Path, name: str) -> None:
+        with self._changed:
+            try:
+                if not path.parent.is_dir():
+                    self._lasting.pop(path.parent, None)
+                    path.parent.mkdir(parents=True)
+                os.link(written, path)
+            except (FileExistsError, NotADirectoryError):
+                raise Refused(f"{name} cannot be created: no object's name may be the folder of another") from None
+            self._used_bytes += self._unfinished[path]
+            self._unfinished[path] = 0
+
+    def _check_room(self, size: int) -> None:
+        size += sum(self._unfinished.values())
+        if self._used_bytes + size > self._max_bytes and time.monotonic() - self._counted_at > _RECOUNT_SECONDS:
+            self._count()  # the operator may have deleted old runs
+        if self._used_bytes + size > self._max_bytes:
+            raise OSError(errno.EDQUOT, f"its objects have reached the {self._max_bytes:,} bytes of --max-disk")
+
+    def _count(self) -> None:
+        self._used_bytes = 0
+        for path in _files(self._runs):
+            with suppress(FileNotFoundError):
+                self._used_bytes += _on_disk(path.stat().st_size)
+        self._counted_at = time.monotonic()

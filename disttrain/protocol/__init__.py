@@ -1,1 +1,0 @@
-"""Rounds as entries of a write-once log in a medium. `docs/explanations/protocol.md` explains it. Nothing here imports torch."""

@@ -1,0 +1,117 @@
+"""The workers' common knowledge of their steps and their link: the last reports, the last probe, and what the user has set."""
+
+import statistics
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from disttrain.strategies.auto.fitting import AMPLE, SECOND, transfer_time, waiting_for_gradients
+from disttrain.strategies.auto.measuring import LinkSpeed, Measures
+from disttrain.worlds.traffic import all_reduce_wire_bytes
+from disttrain.worlds.world import CPU
+
+REMEMBERED = 3
+TIMES = ("step", "fastest_step", "exchange", "latency")
+"""Measures that a report may lack, as after a resume."""
+HOPE = 4
+"""A link may be so many times as fast as it has seemed, because short messages and compression hide its speed."""
+
+
+class Load(NamedTuple):
+    """The bytes that the link has to carry."""
+
+    fragment_bytes: int
+    gradient_bytes: int
+    num_workers: int
+
+
+class Estimates:
+    """Set ``load`` before asking anything.
+
+    A ``step`` that is given replaces what was measured. A ``link`` may still turn out slower, unless the step is given too.
+    """
+
+    load: Load
+
+    def __init__(self, link: LinkSpeed | None, step: int | None) -> None:
+        self._given_link, self._given_step = link, step
+        self._reports = torch.tensor([[Measures()] * REMEMBERED], device=CPU)
+        self._probed = torch.tensor([LinkSpeed(0, 0)], device=CPU)
+
+    @property
+    def state(self) -> dict[str, Tensor]:
+        return {"measures": self._reports, "link": self._probed}
+
+    # --- learning ----------------------------------------------------------------------------------------------------
+
+    def hear(self, latest: Measures) -> None:
+        last = Measures(*self._reports[0, -1].tolist())
+        unknown = {name: getattr(last, name) for name in TIMES if not getattr(latest, name)}
+        self._reports.copy_(self._reports.roll(-1, dims=1))
+        self._reports[0, -1] = torch.tensor(latest._replace(**unknown), device=CPU)
+
+    def assume(self, **known: int) -> None:
+        """Overwrites some measures in all reports."""
+        for name, value in known.items():
+            self._reports[0, :, Measures._fields.index(name)] = value
+
+    def note_probe(self, link: LinkSpeed) -> None:
+        self._probed.copy_(torch.tensor([link], device=CPU))
+
+    # --- asking ------------------------------------------------------------------------------------------------------
+
+    @property
+    def measures(self) -> Measures:
+        """The medians of the last reports, so that one slow round changes nothing."""
+        return self._with_given(Measures(*map(statistics.median_low, self._reports[0].T.tolist())))
+
+    @property
+    def worst(self) -> Measures:
+        """The measures of the last reports that need the longest rounds."""
+        least, most = (Measures(*each.tolist()) for each in self._reports[0].aminmax(dim=0))
+        return self._with_given(most._replace(step=least.step, latency=self.measures.latency))
+
+    @property
+    def has_steady_workers(self) -> bool:
+        return len(self._reports[0, :, Measures._fields.index("workers")].unique()) == 1
+
+    @property
+    def link(self) -> LinkSpeed:
+        return self._given_link or LinkSpeed(*self._probed[0].tolist())
+
+    @property
+    def hoped_link(self) -> LinkSpeed:
+        """The best that another probe might find, by the last one and by the exchanges since."""
+        if self._given_link is not None:
+            return self._given_link
+        measures, probed = self.measures, self.link
+        seen = self.load.fragment_bytes * SECOND // max(1, self._longest_exchange - measures.latency)
+        return LinkSpeed(HOPE * max(seen, probed.bytes_per_second), min(probed.latency, measures.latency))
+
+    @property
+    def seems_faster(self) -> bool:
+        """Whether all of the last exchanges were much quicker than the probe explains. Only another probe can confirm that."""
+        return self._given_link is None and 100 * self.exchange_time(self.link) > AMPLE * self._longest_exchange
+
+    @property
+    def _longest_exchange(self) -> int:
+        return int(self._reports[0, :, Measures._fields.index("exchange")].max())
+
+    def exchange_time(self, link: LinkSpeed) -> int:
+        return transfer_time(self.load.fragment_bytes, link.bytes_per_second) + link.latency
+
+    def waiting(self, link: LinkSpeed, step: int) -> int:
+        """Returns how long workers would wait for gradients in a step."""
+        _, gradient_bytes, size = self.load
+        sending = transfer_time(all_reduce_wire_bytes(gradient_bytes, size), link.bytes_per_second)
+        return waiting_for_gradients(sending + 2 * (size - 1) * link.latency, step, gradient_bytes)
+
+    def _with_given(self, found: Measures) -> Measures:
+        if (step := self._given_step) is not None:
+            found = found._replace(step=step, fastest_step=step, speed=1000 * found.workers)
+        if (link := self._given_link) is None:  # a link with pauses passes short messages faster than it could go on
+            probed = self.exchange_time(self.link) if self.link.bytes_per_second else 0
+            return found._replace(exchange=max(found.exchange, probed))
+        least = {"exchange": self.exchange_time(link), "latency": link.latency, "waiting": self.waiting(link, found.step)}
+        return found._replace(**{name: time if step else max(time, getattr(found, name)) for name, time in least.items()})

@@ -1,0 +1,68 @@
+"""Estimates how much faster several workers learn than the fastest of them alone.
+
+Longer rounds learn less in a step. The measure for that is the *share of DDP's gain*: how much of the loss that ddp without a
+network gains over one machine alone, in the same time, the rounds gain too. The loss falls about evenly with each doubling of
+the speed. So workers that compute R times as fast as one, and keep the share s, learn R^s times as fast.
+"""
+
+import math
+from collections.abc import Mapping
+from typing import NamedTuple
+
+PERIODS = (8, 32, 64)
+SHARES = (1.0, 0.83, 0.6)
+"""The share of DDP's gain at these periods, for two workers with Muon (`simulations/benchmarks/link_budget.py`)."""
+BELOW_MUON: Mapping[str, float] = {"cosmos": 0.14}
+"""What other optimizers lacked at a period of 32. AdamW did better, and counts as Muon, like those that were not measured."""
+MEASURED_STEPS = 2_000
+"""The length of those runs. We assume that rounds in a run four times shorter cost as much as twice as long ones do there."""
+MORE_WORKERS = 0.15
+"""The share is lower by this for each doubling beyond two workers (`simulations/benchmarks/thin_link_loss.py`)."""
+LAST_ROUNDS = 2
+"""About how many exchanges of the whole model workers wait for at the end of a run."""
+NEARLY = 1.05
+"""Whatever is not faster than this does not replace something simpler."""
+
+
+class Speedup(NamedTuple):
+    speedup: float
+    """How many times as fast as the fastest worker alone all of them reach a loss."""
+    is_measured: bool = True
+    """Whether it rests on rounds that are no longer, and no fewer, than those that were measured."""
+
+    @property
+    def beats_one_machine(self) -> bool:
+        return self.speedup >= NEARLY
+
+    def verdict(self, num_workers: int) -> str:
+        guess = "" if self.is_measured else " (a guess: so few or so long rounds were not measured)"
+        times = f"{self.speedup:.1f}" if self.speedup >= 1 else f"{self.speedup:.2g}"
+        estimate = f"{num_workers} workers learn about {times} times as fast as the fastest of them{guess}"
+        if self.beats_one_machine:
+            return f"this should beat one machine alone: {estimate}"
+        return f"this will probably not beat one machine alone: {estimate}"
+
+
+def share_of_gain(period: float, optimizer: str) -> float:
+    """Interpolates the table over the logarithm of the period, and continues its last slope."""
+    shares = [share - BELOW_MUON.get(optimizer, 0.0) for share in SHARES]
+    if period <= PERIODS[0]:
+        return min(1.0, shares[0])
+    upper = next((place for place, each in enumerate(PERIODS) if period <= each), len(PERIODS) - 1)
+    way = math.log(period / PERIODS[upper - 1]) / math.log(PERIODS[upper] / PERIODS[upper - 1])
+    return min(1.0, shares[upper - 1] + way * (shares[upper] - shares[upper - 1]))
+
+
+def speedup_of_gradients(speed: float, computing: float) -> Speedup:
+    """``speed`` is the sum of the workers' speeds over the fastest one's, and ``computing`` the share of time without waiting."""
+    return Speedup(speed * computing)
+
+
+def speedup_of_rounds(
+    speed: float, computing: float, period: int, link_steps: float, optimizer: str, steps: int | None
+) -> Speedup:
+    """As :func:`speedup_of_gradients`. An exchange of the whole model takes as long as ``link_steps`` of the run's ``steps``."""
+    equivalent = period * math.sqrt(max(1.0, MEASURED_STEPS / (steps or MEASURED_STEPS)))
+    learned = speed ** share_of_gain(equivalent, optimizer) / max(1.0, speed / 2) ** MORE_WORKERS
+    ending = LAST_ROUNDS * link_steps / steps if steps else 0.0
+    return Speedup(learned / (1 / computing + ending), is_measured=equivalent <= PERIODS[-1])

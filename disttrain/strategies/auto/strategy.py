@@ -1,0 +1,367 @@
+"""``auto``: ``thin_link`` with rounds as short as the link allows, or averaged gradients if the link is fast enough for them.
+
+Workers make their first steps alone, and time them. Then they probe the link with messages that grow only while they are quick,
+and choose. So a thin link never has to carry a whole gradient.
+
+Once in a round, each worker reports how long its steps and an exchange have taken. The reports are integers, and travel on the
+lane of the exchanges. The median of the last three decides, so one slow round changes nothing. All that decides is in the state.
+
+Workers that change from rounds to gradients take the mean of their models, and worker 0's optimizer state.
+"""
+
+from enum import IntEnum
+from typing import Annotated, ClassVar, Literal, NamedTuple
+
+import torch
+from pydantic import Field
+from torch import Tensor
+from torch.optim import Optimizer
+
+from disttrain.log import logger
+from disttrain.parameters import Layout
+from disttrain.quantities import PAYLOAD_SHARE, BitRate, Duration
+from disttrain.strategies.auto import messages, optimizers
+from disttrain.strategies.auto.estimates import Estimates, Load
+from disttrain.strategies.auto.fitting import (
+    FRAGMENTS,
+    SECOND,
+    SHORTEST_ROUND,
+    RoundSettings,
+    Timing,
+    adapted,
+    fitting,
+    suits_gradients,
+)
+from disttrain.strategies.auto.measuring import LinkSpeed, Measures, Stopwatch, probe, summed_up
+from disttrain.strategies.auto.speedup import Speedup, speedup_of_gradients, speedup_of_rounds
+from disttrain.strategies.base import StrategyConfig, strategies
+from disttrain.strategies.local_updates.fragments import Fragment
+from disttrain.strategies.local_updates.thin_link import ThinLink, ThinLinkConfig
+from disttrain.strategies.rounds import Pending
+from disttrain.worlds.same_start import speaks
+from disttrain.worlds.world import CPU, InFlight, World
+
+FIRST_STEPS = 4
+LEAST_PROBE = 2**18
+LOCAL_NETWORK = 125_000_000
+"""Bytes per second from which GPUs may have a faster way between them than the hosts' one."""
+
+
+class Way(IntEnum):
+    UNDECIDED = 0
+    ROUNDS = 1
+    GRADIENTS = 2
+
+
+class Choice(NamedTuple):
+    """The workers' way of exchanging, and the steps after which they look again."""
+
+    way: int = Way.UNDECIDED
+    since: int = 0
+    probe_at: int = FIRST_STEPS
+    report_from: int = 0
+    read_at: int = 0
+    workers: int = 0
+    late: int = 0
+
+    def probes_in(self, step: int) -> bool:
+        return step >= self.probe_at if self.way == Way.UNDECIDED else step == self.probe_at
+
+    def reports_in(self, step: int) -> bool:
+        return self.way != Way.UNDECIDED and step >= self.report_from and step > self.read_at and not self.probes_in(step)
+
+
+class Auto(ThinLink):
+    may_retime = True
+    may_average_gradients = True
+    """A driver that cannot average them clears this, alike on all workers."""
+    longest_step = 1
+    """The common steps that one step of the slowest worker spans. The driver sets it between steps, alike on all workers."""
+    most_reach = 12
+    """The most that it may span."""
+
+    def __init__(self, config: "AutoConfig") -> None:
+        super().__init__(ThinLinkConfig(period=SHORTEST_ROUND, fragments=FRAGMENTS, buffers=config.buffers))
+        self.settings, self.find_unused_parameters = config, config.find_unused_parameters
+        self._choice = torch.tensor([Choice()], device=CPU)
+        self._known = Estimates(config.given_link, None if config.step_time is None else max(1, round(config.step_time * SECOND)))
+        self._reports = Pending([len(Measures._fields)], self._choice, _summary)
+        self._optimizers: list[Optimizer] = []
+        self._has_told = False
+        self._last_verdict: tuple[int, bool] | None = None
+
+    def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
+        self.averages_gradients = self.may_average_gradients and not world.elastic and world.size > 1
+        super().begin(x, layout, world, seed)
+        self._watch = Stopwatch(world.traffic)
+        self._known.load = Load(self._round_bytes // len(self.fragments), layout.numel * x.element_size(), world.size)
+        if world.size == 1 and not world.elastic:
+            self._note(way=Way.GRADIENTS, probe_at=0, workers=1)
+
+    def follow(self, optimizer: Optimizer) -> None:
+        super().follow(optimizer)
+        if optimizer not in self._optimizers:
+            self._optimizers.append(optimizer)
+
+    @property
+    def choice(self) -> Choice:
+        return Choice(*self._choice[0].tolist())
+
+    def _note(self, **changes: int) -> None:
+        self._choice.copy_(torch.tensor([self.choice._replace(**changes)], device=CPU))
+
+    # --- a step ------------------------------------------------------------------------------------------------------
+
+    @property
+    def gradients_due(self) -> bool:
+        return self.averages_gradients and self.choice.way == Way.GRADIENTS
+
+    @property
+    def exchange_due(self) -> bool:
+        """Always true for gradients, where workers wait for each other in every step anyway."""
+        choice = self.choice
+        if choice.way == Way.GRADIENTS or choice.probes_in(self.steps + 1):
+            return True
+        return choice.way == Way.ROUNDS and super().exchange_due
+
+    def before_step(self) -> bool:
+        if self.gradients_due and self.steps == self.choice.since:  # not earlier: the driver moves copies of the weights in it
+            optimizers.copy_first_state(self._optimizers, self.lane)
+        return super().before_step()
+
+    def after_step(self) -> None:
+        self._watch.end_step(1.0 if self.work is None else float(self.work[0]))
+        choice, step = self.choice, self.steps + 1
+        if choice.reports_in(step) and self.exchange_due:
+            self._reports.post(0, self.lane.start(self._watch.meet, self.lane, self._own_reports()))
+            pause = min(self.period, max(SHORTEST_ROUND, step - choice.since))  # early reports soon correct a probe's error
+            self._note(report_from=step + pause, read_at=step + self.delay)
+        if choice.way == Way.ROUNDS:
+            super().after_step()
+        else:
+            self._steps += 1
+        if choice.probes_in(step):
+            self._choose()
+        elif step == self.choice.read_at and (report := self._reports.take(0)) is not None:
+            self._adapt(Measures(*report[0].tolist()))
+        if self.choice.way != Way.UNDECIDED and not self._has_told:
+            self._tell("goes on with")
+        self._watch.begin_step()
+
+    def average(self, lane: World, fragment: Fragment, delta: Tensor) -> tuple[Tensor, Tensor, int]:
+        averaged = super().average(lane, fragment, delta)
+        self._watch.end_exchange()
+        return averaged
+
+    # --- measurements ------------------------------------------------------------------------------------------------
+
+    def _own_reports(self) -> Tensor:
+        """Returns ``[L, k]``. Gradients need equal weights, and a change to gradients needs optimizers of one kind."""
+        report = self._watch.take_report()
+        if self.gradients_due:
+            hashes = self.x.view(torch.int32).sum(1, dtype=torch.int32).tolist()
+        else:
+            hashes = [optimizers.fingerprint(self._optimizers[0]) if self._optimizers else 0] * len(self.x)
+        return torch.tensor([report._replace(fingerprint=each) for each in hashes], device=CPU)
+
+    def _timing(self, measures: Measures) -> Timing:
+        times = measures.step, measures.exchange, measures.latency
+        return Timing(*times, self.world.elastic, len(self.fragments), self.choice.late)
+
+    def _would_suit_gradients(self, link: LinkSpeed) -> bool:
+        measures = self._known.measures
+        is_possible = self.averages_gradients and self.may_average_gradients and measures.fingerprints == 1
+        return is_possible and suits_gradients(self._known.waiting(link, measures.step), measures.step, measures.fastest_step)
+
+    # --- choosing ----------------------------------------------------------------------------------------------------
+
+    def _choose(self) -> None:
+        """Probes the link while all workers wait, and changes to the way that suits it."""
+        before = self.choice.way
+        self._reports.discard()
+        if before == Way.UNDECIDED:
+            first = _summary(self.lane.start(self._watch.meet, self.lane, self._own_reports()))
+            self._known.assume(**Measures(*first[0].tolist())._asdict())
+            if not self._known.measures.step:  # the run was resumed just now
+                self._note(probe_at=self.steps + FIRST_STEPS)
+                return
+        if self.settings.link is None:
+            self._known.note_probe(self._probe())
+        self._note(since=self.steps, report_from=self.steps + 1, workers=self._known.measures.workers)
+        self._watch.forget_exchange()
+        if before != Way.GRADIENTS and self._would_suit_gradients(self._known.link):
+            self._begin_gradients()
+        elif before != Way.ROUNDS:
+            self._begin_rounds()
+        if self.choice.way != before:
+            self._tell("has chosen" if before == Way.UNDECIDED else "changes to")
+
+    def _probe(self) -> LinkSpeed:
+        load = self._known.load
+        enough = max(LEAST_PROBE, load.gradient_bytes if self.averages_gradients else 2 * load.fragment_bytes)
+        link: LinkSpeed = self.lane.start(probe, self.lane, enough).take()
+        may_be_faster = self.x.is_cuda and link.bytes_per_second >= LOCAL_NETWORK and self.choice.way != Way.GRADIENTS
+        if may_be_faster and self.averages_gradients and not self._would_suit_gradients(link):
+            return probe(self.world, enough, self.x.device)  # the way that gradients would take
+        return link
+
+    def _begin_gradients(self) -> None:
+        self.x.copy_(self.lane.mean(self.x))  # which has the deltas that are still in flight
+        self.restart(self.x[:1])
+        self.retime(SHORTEST_ROUND, 1, anew=True)  # for the reports
+        self._known.assume(waiting=self._known.waiting(self._known.link, self._known.measures.step))
+        self._note(way=Way.GRADIENTS, report_from=self.steps + SHORTEST_ROUND)
+
+    def _begin_rounds(self) -> None:
+        if self.choice.way == Way.GRADIENTS:
+            self._undo_drift()
+            self.restart(self.x[:1])
+        self._known.assume(exchange=self._known.exchange_time(self._known.link), latency=self._known.link.latency)
+        self.retime(*fitting(self._timing(self._known.measures)), anew=True)
+        self._note(way=Way.ROUNDS)
+
+    def _undo_drift(self) -> None:
+        """Unlike processors round differently, so equal gradients do not keep their weights equal."""
+        self.x.copy_(self.lane.broadcast(self.x))
+
+    def _adapt(self, latest: Measures) -> None:
+        self._known.hear(latest)
+        if self.choice.way == Way.ROUNDS:
+            self._adapt_rounds()
+        elif self.averages_gradients:
+            if latest.fingerprints > 1:
+                self._undo_drift()
+            now = self._known.measures
+            suits = not self.settings.adapts or suits_gradients(now.waiting, now.step, now.fastest_step, has_them=True)
+            if not (suits and self.may_average_gradients):
+                self._note(probe_at=self.steps + 1)
+
+    def _adapt_rounds(self) -> None:
+        choice, measures, rounds = self.choice, self._known.measures, RoundSettings(self.period, self.delay)
+        self._note(late=self.longest_step // 2)
+        better = rounds._replace(delay=max(1, min(rounds.period, rounds.delay + self.choice.late - choice.late)))
+        if self.settings.adapts:
+            better = adapted(better, self._timing(measures), self._timing(self._known.worst))
+        if better != rounds:
+            self.retime(*better)
+            self._note(report_from=min(choice.report_from, self.steps + better.period))
+            self._tell("changes to")
+        elif self._known.has_steady_workers and measures.workers != choice.workers:
+            self._note(workers=measures.workers)
+            self._tell("goes on with")
+        may_probe = self.settings.adapts and self.steps >= 2 * choice.since + 4 * SHORTEST_ROUND
+        may_shorten = self.period > SHORTEST_ROUND and self._known.seems_faster
+        if may_probe and (may_shorten or self._would_suit_gradients(self._known.hoped_link)):
+            self._note(probe_at=self.steps + 1)  # ever more seldom, so that workers cannot keep changing their way
+
+    # --- telling -----------------------------------------------------------------------------------------------------
+
+    @property
+    def worth(self) -> Speedup:
+        measures = self._known.measures
+        speed, timing = measures.speed / 1000, self._timing(measures)
+        if self.choice.way == Way.GRADIENTS:
+            return speedup_of_gradients(speed, measures.step / (measures.step + measures.waiting))
+        optimizer = type(self._optimizers[0]).__name__.lower() if self._optimizers else ""
+        link_steps = len(self.fragments) * measures.exchange / measures.step
+        computing = min(1.0, self.period * measures.step / max(1, timing.round))
+        return speedup_of_rounds(speed, computing, self.period, link_steps, optimizer, self.total_steps)
+
+    def _tell(self, verb: str) -> None:
+        self._has_told = True
+        measures, link = self._known.measures, self._known.link
+        if not measures.step or not speaks(self.world):
+            return
+        tell, found = self.tell or logger.info, [f"a step takes {messages.rounded_time(measures.step)}"]
+        if self.steps == self.choice.since:
+            rate = self.settings.link or 8 * link.bytes_per_second
+            how = "is set to" if self.settings.link else "carries"
+            found.append(f"the link {how} {messages.link_text(rate, link.latency / SECOND)}")
+            found.append(messages.budget_text(rate, measures.step / SECOND, self.layout.numel))
+        elif self.choice.way == Way.ROUNDS:
+            found.append(f"a fragment's exchange {messages.rounded_time(measures.exchange)}")
+        rounds = messages.rounds_text(RoundSettings(self.period, self.delay), len(self.fragments))
+        chosen = rounds if self.choice.way == Way.ROUNDS else "gradients in every step, as ddp does with less memory"
+        tell(f"step {self.steps}: auto {verb} {chosen} ({'; '.join(found)})")
+        worth = self.worth
+        if measures.workers == 1 or self._last_verdict == (measures.workers, worth.beats_one_machine):
+            return
+        self._last_verdict = measures.workers, worth.beats_one_machine
+        if worth.beats_one_machine:
+            tell(worth.verdict(measures.workers))
+        else:
+            logger.warning(f"{worth.verdict(measures.workers)}; {messages.CURES}")
+
+    @property
+    def description(self) -> str:
+        if self.world.size == 1 and not self.world.elastic:
+            return "nothing, for there is one worker"
+        return f"chosen after {FIRST_STEPS} steps" + ", and again if the link or the steps change" * self.settings.adapts
+
+    @property
+    def metrics(self) -> dict[str, float]:
+        way = self.choice.way
+        rounds = RoundSettings(self.period, self.delay) if way == Way.ROUNDS else RoundSettings(1, 0)
+        return super().metrics | ({} if way == Way.UNDECIDED else rounds._asdict())
+
+    # --- what leaves the strategy ------------------------------------------------------------------------------------
+
+    @property
+    def lag(self) -> int:
+        way = self.choice.way
+        return super().lag if way == Way.ROUNDS else self.steps * (way == Way.UNDECIDED)
+
+    def evaluation(self) -> Tensor:
+        return self.x[:1] if self.choice.way == Way.GRADIENTS else super().evaluation()
+
+    def finish(self) -> Tensor:
+        self._reports.discard()
+        if self.choice.way != Way.GRADIENTS:
+            return super().finish()
+        self._undo_drift()
+        return self.evaluation()
+
+    def settle(self) -> None:
+        super().settle()
+        self._reports.settle()
+
+    @property
+    def shared(self) -> dict[str, Tensor]:
+        reports = {f"report.{name}": state for name, state in self._reports.state.items()}
+        return super().shared | reports | self._known.state | {"choice": self._choice}
+
+
+def _summary(reports: InFlight) -> Tensor:
+    return torch.tensor([summed_up(reports.take())], device=CPU)
+
+
+@strategies.register
+class AutoConfig(StrategyConfig):
+    """The run measures its first steps and the link. It then takes ``thin_link`` with rounds as short as the link allows, or
+    averages gradients as ``ddp`` does."""
+
+    name: Literal["auto"] = "auto"
+    runs: ClassVar = Auto
+    link: Annotated[BitRate, Field(ge=1_000)] | None = None
+    """The bandwidth of the slowest worker's link, in its slower direction. Rounds still become longer if exchanges turn out to be
+    slower. null: it is measured."""
+    latency: Annotated[Duration, Field(ge=0)] = 0.0
+    """The time that a message takes from one worker to another. It is measured if the link is."""
+    step_time: Annotated[Duration, Field(gt=0)] | None = None
+    """The time of a step. null: it is measured. If this and link are set, the choice depends on no clock, so the run can be
+    repeated exactly, and simulated."""
+    adapts: bool = True
+    """Choose again if the link or the steps change for some rounds. false: keep the first choice."""
+    find_unused_parameters: bool = False
+    """Set this if some parameters get no gradient in some steps. It matters only while gradients are averaged."""
+
+    @property
+    def given_link(self) -> LinkSpeed | None:
+        return None if self.link is None else LinkSpeed(round(self.link * PAYLOAD_SHARE / 8), round(self.latency * SECOND))
+
+    def check_settings(self) -> None:
+        if self.latency and self.link is None:
+            raise ValueError("latency is measured together with the link: set link too, or remove it")
+
+    def check_elastic(self) -> None:
+        """Accepts all settings. An elastic run never averages gradients."""

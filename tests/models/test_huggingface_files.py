@@ -1,0 +1,114 @@
+"""Names on the hub: only what is needed is fetched, the cache serves without a network, and each obstacle is named."""
+
+import json
+
+import pytest
+
+from disttrain.cli import main
+from disttrain.errors import UserError
+from disttrain.huggingface_files import model_files, tokenizer_files
+from disttrain.models import HuggingFaceConfig
+from tests.models.pretrained import write_config
+
+FILES = dict.fromkeys(("config.json", "tokenizer.json", "model.safetensors"), b"{}")
+USELESS = dict.fromkeys(("pytorch_model.bin", "modeling.py", "onnx/model.onnx", "original/tokenizer.model", "README.md"), b"no")
+
+
+def test_only_the_needed_files_are_fetched_and_only_once(hub):
+    sha = hub.push("a/b", {name: name.encode() for name in FILES} | USELESS)
+    assert tokenizer_files("a/b").revision == sha
+    assert hub.fetched == ["config.json", "tokenizer.json"]
+    assert {path.name for path in model_files("a/b").folder.iterdir()} == FILES.keys()
+    assert hub.fetched == ["config.json", "tokenizer.json", "model.safetensors"]
+
+
+@pytest.mark.parametrize("revision", ["../elsewhere", "/elsewhere", "a/../../b", 7])
+def test_a_revision_from_an_adapters_settings_cannot_name_a_file_outside_the_cache(hub, revision):
+    hub.push("a/b", FILES)
+    with pytest.raises(UserError, match="is no branch, tag or commit of a/b"):
+        model_files("a/b", revision)
+
+
+def test_a_commit_stays_when_main_moves_and_needs_no_network(hub):
+    first = hub.push("a/b", FILES)
+    folder = model_files("a/b").folder
+    second = hub.push("a/b", FILES | {"config.json": b"[]"})
+    assert model_files("a/b").revision == second
+    hub.close()
+    assert model_files("a/b", first) == (folder, first)
+    assert model_files("a/b").revision == second
+
+
+def test_a_cache_without_the_weights_does_not_pass_for_a_model(hub):
+    hub.push("a/b", FILES)
+    tokenizer_files("a/b")
+    hub.close()
+    assert (tokenizer_files("a/b").folder / "tokenizer.json").is_file()
+    with pytest.raises(UserError, match="cannot be reached"):
+        model_files("a/b")
+
+
+def test_what_another_program_has_cached_serves_without_a_network(hub):
+    from huggingface_hub import hf_hub_download
+
+    sha = hub.push("a/b", FILES)
+    for name in FILES:
+        hf_hub_download("a/b", name)
+    hub.close()
+    assert model_files("a/b").revision == model_files("a/b", sha).revision == sha
+
+
+def test_a_folder_comes_before_a_name(hub, tmp_path, monkeypatch):
+    hub.push("a/b", FILES)
+    (tmp_path / "a" / "b").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path)
+    assert model_files("a/b").revision is None
+    assert not hub.fetched
+
+
+def test_a_resumed_config_takes_the_earlier_commit_unless_it_names_one(hub):
+    first = hub.push("a/b", FILES)
+    earlier = HuggingFaceConfig(path="a/b").pinned()
+    second = hub.push("a/b", FILES | {"tokenizer.json": b"[]"})
+    assert HuggingFaceConfig(path="a/b").pinned().revision == second
+    assert HuggingFaceConfig(path="a/b", revision="main").pinned(earlier).revision == first
+    assert HuggingFaceConfig(path="a/b", revision=second).pinned(earlier).revision == second
+    assert earlier.tokenizer_source == ("a/b", first)
+
+
+@pytest.mark.parametrize(
+    ("obstacle", "settings", "said"),
+    [
+        ("", ["model.path=a/c"], "a/c is neither a folder here nor a model on the hub: check its spelling"),
+        ("", ["model.revision=v2"], "no branch, tag or commit 'v2'"),
+        ("", ["model.lora={targets: [qproj]}"], "no linear layer called 'qproj'; did you mean \"q_proj\"? it has down_proj,"),
+        ("", ["model.lora={whole: [head]}"], "no module called 'head'; did you mean \"lm_head\"?"),
+        ("gated", [], "a/b is gated: ask for access at http://127.0.0.1"),
+        ("no network", [], "cannot be reached"),
+        ("offline", [], "HF_HUB_OFFLINE forbids downloads"),
+        ("broken", [], "answers with HTTP status 500: try again later"),
+        ("pickled", [], "has no weights as safetensors"),
+        ("quantized", [], "has quantized weights"),
+    ],
+)
+def test_an_obstacle_is_one_message_before_workers_start(hub, base, tmp_path, monkeypatch, capsys, obstacle, settings, said):
+    files = {path.name: path.read_bytes() for path in base.iterdir()}
+    if obstacle == "pickled":
+        files["pytorch_model.bin"] = files.pop("model.safetensors")
+    if obstacle == "quantized":
+        files["config.json"] = json.dumps(json.loads(files["config.json"]) | {"quantization_config": {"bits": 4}}).encode()
+    hub.push("a/b", files)
+    hub.gated = {"a/b"} if obstacle == "gated" else set()
+    hub.status = 500 if obstacle == "broken" else None
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", obstacle == "offline")
+    if obstacle == "no network":
+        hub.close()
+    config = write_config(tmp_path, {"path": "a/b"})
+    with pytest.raises(SystemExit) as ended:
+        main(["train", str(config), *settings, f"run.directory={tmp_path / 'run'}", "--workers", "2"])
+    error = capsys.readouterr().err
+    assert ended.value.code == 2
+    assert said in error
+    assert error.count("disttrain:") == 1
+    assert not (tmp_path / "run").exists()
+    assert "model.safetensors" not in hub.fetched

@@ -1,0 +1,240 @@
+"""``auto`` on stacked workers, whose clock advances by what they compute and by what they send."""
+
+import copy
+import logging
+
+import pytest
+import torch
+from torch import nn
+
+from disttrain.driver.attachment import attach
+from disttrain.optim import MuonConfig
+from disttrain.simulation.engine import Engine
+from disttrain.simulation.replicas import Replicas
+from disttrain.strategies import AutoConfig, DDPConfig, ThinLinkConfig
+from disttrain.strategies.auto import measuring
+from disttrain.strategies.auto.strategy import FIRST_STEPS, Way
+from disttrain.versions import ATTACH_STATE
+from disttrain.worlds import StackedWorld
+from disttrain.worlds.traffic import Traffic
+from tests.fake_cuda import FakeCuda
+from tests.strategies.test_on_a_gpu import drive
+
+STEP_SECONDS = 0.1
+WIDTH = 128
+PARAMETERS = 4 * WIDTH**2
+
+
+def adamw(module):
+    return torch.optim.AdamW(module.parameters(), lr=0.01)
+
+
+class Pair:
+    """Two workers whose link has a ``budget`` in bits for each parameter and step of the usual length."""
+
+    burst_bytes = 0
+    """So much of each message passes at once, as through a shaper that has been idle."""
+
+    def __init__(self, monkeypatch, budget, config=None, optimizer=adamw, steps=2_000):
+        self.budget, self.step_seconds, self.seconds, self.told = budget, STEP_SECONDS, 0.0, []
+        self.world = StackedWorld(2)
+        self.world.traffic.add = self._send
+        self._monkeypatch = monkeypatch
+        torch.manual_seed(0)
+        self.replicas = Replicas(nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(4))), 2)
+        self.strategy = (config or AutoConfig()).build()
+        self.strategy.total_steps, self.strategy.tell = steps, self.told.append
+        self.engine = Engine(self.replicas, self.strategy, self.world, optimizer)
+
+    def _send(self, payload_bytes, wire_bytes):
+        Traffic.add(self.world.traffic, payload_bytes, wire_bytes)
+        seconds = 8 * max(wire_bytes - self.burst_bytes, wire_bytes / 10) / (self.budget * PARAMETERS / STEP_SECONDS)
+        self.seconds += seconds
+        self.world.traffic.expose(seconds)
+
+    def train(self, steps):
+        """Each worker's loss is a bowl around a point that changes in every step."""
+        self._monkeypatch.setattr(measuring, "now", lambda: round(self.seconds * 1e6))
+        for _ in range(steps):
+            self.seconds += self.step_seconds
+            noise = torch.rand(self.replicas.x.shape, generator=torch.Generator().manual_seed(self.engine.steps))
+            self.engine.step(self.replicas.x - noise)
+        return self
+
+    @property
+    def pace(self):
+        return self.strategy.metrics["period"], self.strategy.metrics["delay"]
+
+
+@pytest.fixture
+def pair(monkeypatch):
+    return lambda *arguments, **named: Pair(monkeypatch, *arguments, **named)
+
+
+@pytest.mark.parametrize("budget", [0.005, 0.015, 0.03, 0.13, 1, 32])
+def test_rounds_fit_any_budget_and_choosing_takes_about_a_second(pair, budget):
+    run = pair(budget).train(FIRST_STEPS)
+    period, delay = run.pace
+    sent_bits = 8 * run.strategy._round_bytes / PARAMETERS
+    assert sent_bits <= budget * period
+    assert period == 8 or budget * period < 1.3 * sent_bits
+    assert delay <= period // 8 + 2
+    assert f"auto has chosen thin_link period={period} fragments=8 delay={delay}" in run.told[0]
+    assert f"{budget:g} bits for each parameter and step" in run.told[0]
+    assert budget < 0.1 or run.seconds < 2, "thinner links carry less than 8 kbit/s here"
+    assert run.world.traffic.wire_bytes < PARAMETERS * min(8, 10 * max(budget, 0.03))
+
+
+def test_it_says_whether_the_pair_beats_one_machine(pair, caplog):
+    assert "this should beat one machine alone: 2 workers learn about" in pair(0.13).train(FIRST_STEPS).told[1]
+    with caplog.at_level(logging.WARNING, "disttrain"):
+        assert len(pair(0.005, steps=500).train(FIRST_STEPS).told) == 1
+    assert "will probably not beat one machine alone" in caplog.text
+    assert "not measured" in caplog.text
+
+
+@pytest.mark.parametrize("optimizer", [adamw, MuonConfig(lr=0.01).build], ids=["adamw", "muon"])
+def test_on_a_fast_link_workers_become_replicas_that_step_as_under_ddp(pair, optimizer):
+    run = pair(1_000, optimizer=optimizer).train(FIRST_STEPS + 1)
+    assert "gradients in every step" in run.told[0]
+    ddp = pair(1_000, DDPConfig(), optimizer).train(FIRST_STEPS + 1)
+    ddp.replicas.x.copy_(run.replicas.x)
+    for theirs, ours in zip(ddp.engine.optimizer.instances, run.engine.optimizer.instances, strict=True):
+        theirs.load_state_dict(copy.deepcopy(ours.state_dict()))
+    run.train(12)
+    assert torch.equal(run.replicas.x[0], run.replicas.x[1])
+    assert torch.equal(run.strategy.finish(), ddp.train(12).strategy.finish())
+
+
+def test_replicas_that_have_drifted_apart_are_made_equal(pair):
+    run = pair(1_000).train(FIRST_STEPS + 1)
+    run.replicas.x[1, 7] += 1e-6
+    run.train(8)
+    assert torch.equal(run.replicas.x[0], run.replicas.x[1])
+
+
+def test_a_lasting_change_is_followed_and_a_short_one_is_not(pair):
+    run = pair(0.1).train(30)
+    first = run.pace
+    run.budget = 0.02
+    run.train(first[0])
+    run.budget = 0.1
+    assert run.train(4 * first[0]).pace == first
+    run.budget = 0.05
+    assert run.train(4 * first[0]).pace[0] == pytest.approx(2 * first[0], abs=2)
+    run.step_seconds *= 2
+    assert run.train(10 * first[0]).pace[0] == first[0]
+    assert sum("auto changes to thin_link" in line for line in run.told) == 2
+
+
+def test_rounds_follow_a_faster_link_but_not_one_that_only_passes_short_messages_sooner(pair):
+    run = pair(0.08).train(FIRST_STEPS)
+    first, run.burst_bytes = run.pace, 700
+    assert run.train(5 * first[0]).pace == first
+    run.budget = 0.3
+    assert run.train(5 * first[0]).pace[0] == 8
+
+
+def test_it_gives_up_gradients_when_the_link_becomes_slow_and_takes_them_again(pair):
+    run = pair(1_000).train(20)
+    run.budget = 1
+    assert run.train(24).pace == (8, 1)
+    assert not torch.equal(run.replicas.x[0], run.replicas.x[1])
+    run.budget = 1_000
+    assert run.train(90).strategy.choice.way == Way.GRADIENTS
+    assert torch.equal(run.replicas.x[0], run.replicas.x[1])
+    assert float(run.strategy.finish().mean()) == pytest.approx(0.5, abs=0.1), "the middle of the bowls"
+
+
+def test_a_choice_can_be_kept(pair):
+    run = pair(0.13, AutoConfig(adapts=False)).train(FIRST_STEPS)
+    first, run.budget = run.pace, 0.02
+    assert run.train(50).pace == first
+
+
+def test_a_link_that_is_set_may_turn_out_slower_but_not_faster(pair):
+    config = AutoConfig(link=100_000)
+    assert pair(1_000, config).train(40).pace[0] == 9
+    assert pair(0.05, config).train(40).pace[0] > 20
+
+
+def test_with_a_link_and_a_step_time_no_clock_matters(pair):
+    config = AutoConfig(link=20_000, step_time=STEP_SECONDS)
+    one, other = (pair(budget, config).train(50) for budget in (0.005, 1_000))
+    assert one.pace == other.pace == (41, 6)
+    assert torch.equal(one.strategy.finish(), other.strategy.finish())
+
+
+@pytest.mark.parametrize("adapts", [True, False])
+def test_the_delay_makes_room_for_a_slow_workers_step(pair, adapts):
+    run = pair(10, AutoConfig(adapts=adapts)).train(FIRST_STEPS)
+    for longest_step, delay in ((6, 4), (1, 1)):
+        run.strategy.longest_step = longest_step
+        assert run.train(13).pace == (8, delay)
+
+
+def test_a_driver_can_rule_gradients_out(pair):
+    run = pair(1_000)
+    run.strategy.may_average_gradients = False
+    assert run.train(50).pace == (8, 1)
+
+
+@pytest.mark.parametrize(("budget", "stop"), [(0.05, 1), (0.05, 4), (0.05, 7), (0.05, 33), (1_000, 4), (1_000, 12)])
+def test_a_resumed_run_keeps_its_choice_and_ends_bitwise_equal(pair, budget, stop):
+    """At these steps it is undecided, has just chosen, or has a report or a fragment in flight."""
+    whole, resumed = pair(budget).train(stop), pair(budget).train(1)
+    for run in (whole, resumed):
+        run.strategy.settle()
+    saved = whole.strategy.shared | whole.strategy.local
+    for name, tensor in (resumed.strategy.shared | resumed.strategy.local).items():
+        tensor.copy_(saved[name])
+    resumed.replicas.x.copy_(whole.replicas.x)
+    resumed.engine.steps = stop
+    resumed.engine.optimizer.instances[0].load_state_dict(copy.deepcopy(whole.engine.optimizer.instances[0].state_dict()))
+    assert whole.train(30).pace == resumed.train(30).pace
+    assert torch.equal(whole.strategy.finish(), resumed.strategy.finish())
+    assert f"step {max(stop + 1, FIRST_STEPS)}: auto" in resumed.told[0]
+
+
+@pytest.mark.parametrize("steps", [0, 2, FIRST_STEPS])
+def test_a_run_may_end_before_any_round(pair, steps):
+    run = pair(0.13).train(steps)
+    mean = run.replicas.x.mean(0)
+    assert (run.strategy.finish()[0] - mean).abs().mean() <= 0.002 * steps
+
+
+@pytest.mark.parametrize("link", [None, pytest.param(10_000, marks=pytest.mark.slow)])
+def test_on_a_gpu_it_mixes_no_devices(link):
+    with FakeCuda() as gpu:
+        result, _ = drive(gpu, AutoConfig(link=link, step_time=0.1).build(), steps=14, workers=2)
+        assert result.is_cuda
+        assert result.isfinite().all()
+
+
+def test_a_state_of_the_time_when_auto_between_sites_was_plain_thin_link_goes_on():
+    def attached(config):
+        torch.manual_seed(0)
+        module = nn.Linear(64, 64)
+        attachment = attach(module, config.build(), StackedWorld(1))
+        attachment.follow(adamw(module))
+        return attachment
+
+    old, new = attached(ThinLinkConfig()), attached(AutoConfig())
+    for _ in range(9):
+        old.module(torch.ones(64)).sum().backward()
+        old.optimizer.step()
+    new.load_state_dict(old.state_dict() | dict.fromkeys(ATTACH_STATE.stamp, 2))
+    assert new.strategy.steps == 9
+    assert torch.equal(new.strategy.x, old.strategy.x)
+    assert torch.equal(new.strategy.anchor, old.strategy.anchor)
+
+
+def test_the_speeds_of_uneven_workers_are_summed():
+    reports = [measuring.Report(step=100, waiting=200, work=8), measuring.Report(step=300, waiting=5, work=8)]
+    found = measuring.summed_up(torch.tensor(reports))
+    assert (found.step, found.fastest_step, found.waiting, found.speed) == (300, 100, 5, 1333)
+
+
+def test_a_latency_that_would_be_ignored_is_refused():
+    with pytest.raises(ValueError, match="set link too"):
+        AutoConfig(latency=0.1)

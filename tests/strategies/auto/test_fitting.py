@@ -1,0 +1,79 @@
+"""Rounds that fit a link keep workers from waiting, are no longer than that needs, and do not follow noise."""
+
+from hypothesis import given, strategies as st
+
+from disttrain.planning.prediction import Compute, Link, Send, Wait, replay
+from disttrain.strategies.auto.fitting import SHORTEST_ROUND, RoundSettings, Timing, adapted, fitting, suits_gradients
+from disttrain.strategies.auto.speedup import PERIODS, share_of_gain, speedup_of_rounds
+from disttrain.strategies.local_updates.timetable import Timetable
+
+STEP = 100_000
+timings = st.builds(
+    lambda sending, latency, fragments: Timing(STEP, sending + latency, latency, fragments=fragments),
+    st.integers(1, 25 * STEP),
+    st.integers(0, 2 * STEP),
+    st.integers(1, 8),
+)
+
+
+def waiting(pace, timing):
+    """The time for which a worker waits in three rounds, by the strategy's own timetable. A byte takes a microsecond."""
+    table = Timetable(*pace, [0] * timing.fragments)
+    table.change(0, *pace, anew=True)
+    events, in_flight = [], set()
+    for step in range(1, 3 * pace.period + 1):
+        events.append(Compute(1))
+        for number, (age, lands) in enumerate(zip(table.ages(step), table.landings(step), strict=True)):
+            if lands or (age == 0 and number in in_flight):
+                events.append(Wait(number))
+                in_flight.discard(number)
+            if age == 0:
+                events.append(Send(number, timing.exchange + timing.latency * (number == 0)))  # with the report
+                in_flight.add(number)
+    return replay(events, timing.step, Link(8)) - 3 * pace.period * timing.step
+
+
+@given(timings)
+def test_nobody_waits_with_fitting_rounds_and_the_link_is_busy_most_of_the_time(timing):
+    pace = fitting(timing)
+    assert 1 <= pace.delay <= pace.period
+    assert waiting(pace, timing) == 0
+    assert pace.period == SHORTEST_ROUND or timing.round + timing.latency > 0.75 * pace.period * timing.step
+
+
+@given(timings, st.integers(85, 114))
+def test_noise_changes_no_rounds(timing, percent):
+    noisy = timing._replace(exchange=timing.exchange * percent // 100)
+    assert adapted(fitting(timing), noisy, noisy) == fitting(timing)
+
+
+def test_rounds_follow_a_link_that_is_twice_as_slow_or_as_fast():
+    timing = Timing(STEP, 4 * STEP)
+    assert fitting(timing) == RoundSettings(37, 6)
+    slow, fast = timing._replace(exchange=8 * STEP), timing._replace(exchange=2 * STEP)
+    assert adapted(RoundSettings(37, 6), slow, worst=slow) == RoundSettings(74, 10)
+    assert adapted(RoundSettings(37, 6), fast, worst=fast) == RoundSettings(19, 4)
+    assert adapted(RoundSettings(37, 6), fast, worst=timing) == RoundSettings(37, 6), "it has not been fast for long"
+
+
+def test_through_a_hub_the_latency_lengthens_the_delay_more_than_the_rounds():
+    direct = Timing(STEP, 6 * STEP, 2 * STEP)
+    through_a_hub = fitting(direct._replace(overlaps=True))
+    assert through_a_hub.period < 0.8 * fitting(direct).period
+    assert through_a_hub.delay >= 8
+
+
+def test_gradients_need_a_fast_link_and_workers_of_one_speed_but_are_not_given_up_lightly():
+    assert suits_gradients(10, 100, 90)
+    assert not suits_gradients(20, 100, 90)
+    assert not suits_gradients(10, 100, 70)
+    assert suits_gradients(20, 100, 70, has_them=True)
+    assert not suits_gradients(40, 100, 100, has_them=True)
+
+
+@given(st.integers(8, 1000), st.sampled_from(["adamw", "muon", "cosmos", "sgd"]), st.integers(100, 10_000))
+def test_longer_rounds_and_shorter_runs_are_never_worth_more(period, optimizer, steps):
+    assert share_of_gain(period + 1, optimizer) <= share_of_gain(period, optimizer) <= 1
+    longer, shorter = (speedup_of_rounds(2, 1, period, period, optimizer, each) for each in (2 * steps, steps))
+    assert 0 < shorter.speedup <= longer.speedup <= 2
+    assert period <= PERIODS[-1] or not longer.is_measured
