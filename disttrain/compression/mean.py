@@ -120,7 +120,7 @@ class CompressedMean:
         reducer = self.reducer_name
         if world.elastic and reducer == "auto" and not self.compressor.is_linear:
             reducer = "gather"  # two phases would divide states among workers
-        self.exchange = self._choose(reducer)
+        self.exchange = self.exchange_for(layout.units, world.size, reducer)
         like = torch.empty(0, dtype=torch.promote_types(dtype, torch.float32), device=device)
         self.local_kinds = self.feedback.local + self.exchange.local
         rows = dict.fromkeys(self.local_kinds, len(world.ids)) | dict.fromkeys(self.feedback.shared + self.exchange.shared, 1)
@@ -133,15 +133,15 @@ class CompressedMean:
         for unit in layout.units:
             self.exchange.start(self._numbers[unit.name], self.memory.of(unit), seed)
 
-    def _choose(self, reducer: ReducerName) -> Exchange:
+    def exchange_for(self, units: Sequence[Unit], num_workers: int, reducer: ReducerName = "auto") -> Exchange:
         """Returns the exchange of that name; for ``auto`` the simpler one, unless the other saves bytes."""
         if isinstance(self.compressor, PowerSGD):
             return self.compressor
         if reducer == "all_reduce" or (reducer == "auto" and self.compressor.is_linear):
             return AllReduce()
         two_phase = TwoPhase(self.compressor, self.mean_compressor, remembers=not isinstance(self.feedback, NoFeedback))
-        gather, sizes = Gather(self.compressor), (self.layout.units, self.world.size)
-        saves = two_phase.wire_bytes(*sizes) < 0.95 * gather.wire_bytes(*sizes)  # enough to compress twice for it
+        gather = Gather(self.compressor)
+        saves = two_phase.wire_bytes(units, num_workers) < 0.95 * gather.wire_bytes(units, num_workers)  # worth compressing twice
         return two_phase if reducer == "two_phase" or (reducer == "auto" and saves) else gather
 
     # --- an exchange -------------------------------------------------------------------------------------------------

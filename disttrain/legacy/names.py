@@ -98,7 +98,7 @@ NAMES = [
     ("worlds", "worlds.world", "InFlight Lane Traffic"),
     ("planning", "planning.command", "COLUMNS ASSUMED_LINK T link_of option compared memory_bytes row"),
     ("strategies.auto", "strategies.auto.strategy", "AutoConfig"),
-    ("strategies.auto", "planning.choice", "Situation Forecast forecast forecasts choose"),
+    ("strategies.auto", "planning.choice", "Situation Forecast forecast forecasts"),
     ("strategies.auto planning.choice", "strategies.auto.fitting", "LEEWAY"),
     ("strategies.auto planning.choice", "strategies.auto.speedup", "MORE_WORKERS NEARLY"),
     ("planning.at_start", "planning.trial", "Trial WARM_UP_STEPS SECONDS MOST_WITHOUT_A_CORE agree seconds_without_a_core"),

@@ -1,10 +1,10 @@
 """Compares strategies for a link, and with one machine alone, for ``disttrain plan``.
 
-A strategy that sends less makes more steps in the same time, and learns a little less in each. The best one is the first to reach
-a given loss. ``strategies/auto/`` has the rules, by which ``auto`` goes too.
+A strategy that sends less makes more steps in the same time, and learns a little less in each. A forecast has both.
+Which strategy to take is decided in ``strategies/auto/decision.py``, as it is for ``auto``.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -14,12 +14,14 @@ from disttrain.component import Config
 from disttrain.compression import PowerSGD
 from disttrain.parameters import Layout
 from disttrain.planning.prediction import Link, Rehearsal, rehearse, stand_in
-from disttrain.strategies.auto.fitting import FRAGMENTS, SECOND, SHORTEST_ROUND, Timing, fitting
+from disttrain.strategies.auto.decision import Load, decide
+from disttrain.strategies.auto.fitting import FRAGMENTS, SECOND, RoundSettings
 from disttrain.strategies.auto.speedup import NEARLY, Speedup, speedup_of_gradients, speedup_of_rounds
 from disttrain.strategies.base import StrategyConfig
 from disttrain.strategies.every_step import DDPCastConfig, DDPConfig
 from disttrain.strategies.local_updates.thin_link import ThinLinkConfig
 
+ALONE = "one machine alone"
 LONGEST_REHEARSAL = 256
 """Longer rounds of thin_link are rehearsed with fewer steps, which are longer in turn."""
 
@@ -37,6 +39,8 @@ class Situation(NamedTuple):
     steps: int | None = None
     is_here: bool = False
     """Whether workers compute on processors like this one, so that compression takes as long as it does here."""
+    entry_bytes: int = 4
+    """The size of a trained parameter."""
 
     @property
     def compute_seconds(self) -> float:
@@ -58,6 +62,15 @@ class Situation(NamedTuple):
     def link(self) -> Link:
         """The slowest one. Every exchange waits for it."""
         return min(each.link for each in self.workers)
+
+    @property
+    def load(self) -> Load:
+        return Load.of(self.layout, self.entry_bytes, len(self.workers))
+
+    def decision(self, may_average_gradients: bool = True) -> RoundSettings | None:
+        """Returns what ``auto`` decides once each worker's share fits its speed, so that all steps take equally long."""
+        step = max(1, round(self.compute_seconds * SECOND))
+        return decide(self.load, self.link.speed, step, step, may_average_gradients)
 
     def without(self, number: int) -> "Situation":
         """Returns the situation in which the other workers divide the same batch."""
@@ -95,7 +108,7 @@ class Forecast(NamedTuple):
 
     def __str__(self) -> str:
         words = (value if key == "name" else f"{key}={value}" for key, value in self.settings.items())
-        return " ".join(words) or "one machine alone"
+        return " ".join(words) or ALONE
 
 
 def _changed(config: Config) -> Iterator[tuple[str, str]]:
@@ -131,40 +144,29 @@ def forecast(config: StrategyConfig, situation: Situation) -> Forecast:
     computing, worth = situation.compute_seconds / seconds, None
     if isinstance(config, DDPConfig | DDPCastConfig):
         worth = speedup_of_gradients(situation.speed, computing)
-    elif isinstance(config, ThinLinkConfig) and config == _rounds(config.period, config.delay):
+    elif isinstance(config, ThinLinkConfig) and config == strategy_for(RoundSettings(config.period, config.delay)):
         link_steps = config.period * rehearsal.link_seconds(situation.link) / longer / situation.compute_seconds
         worth = speedup_of_rounds(situation.speed, computing, config.period, link_steps, situation.optimizer, situation.steps)
     return Forecast(config, seconds, max(0.0, 1 - compute / seconds), rehearsal.wire_bytes / longer, memory, worth)
 
 
-def _rounds(period: int, delay: int) -> ThinLinkConfig:
-    return ThinLinkConfig(period=period, fragments=FRAGMENTS, delay=delay)
-
-
-def fitting_rounds(situation: Situation) -> ThinLinkConfig:
-    """Returns the rounds that ``auto`` would take. They are no longer than the run."""
-    shortest = rehearsal_of(_rounds(SHORTEST_ROUND, 1), situation.layout, len(situation.workers))
-    own_seconds = situation.is_here * shortest.own_seconds
-    exchange = (shortest.link_seconds(situation.link) + own_seconds) * SHORTEST_ROUND / FRAGMENTS
-    times = (situation.compute_seconds, exchange, situation.link.latency_seconds)
-    step, exchange, latency = (round(SECOND * each) for each in times)
-    period, delay = fitting(Timing(step, exchange, latency))
-    period = min(period, situation.steps or period)
-    return _rounds(period, min(delay, period))
+def strategy_for(rounds: RoundSettings | None) -> StrategyConfig:
+    """Returns the strategy that does what ``auto`` does after this decision."""
+    return DDPConfig() if rounds is None else ThinLinkConfig(period=rounds.period, fragments=FRAGMENTS, delay=rounds.delay)
 
 
 def forecasts(situation: Situation) -> list[Forecast]:
-    """Returns what can be chosen, the simplest first: one machine alone, ddp, ddp_cast and thin_link."""
+    """Returns the usual ones: of one machine alone, ddp, ddp_cast, and thin_link with the rounds that fit the link."""
     alone = Forecast(None, situation.batch_seconds, 0.0, 0.0, 0, Speedup(1.0))
     if len(situation.workers) == 1:
         return [alone]
-    return [alone, *(forecast(config, situation) for config in (DDPConfig(), DDPCastConfig(), fitting_rounds(situation)))]
+    thin_link = strategy_for(situation.decision(may_average_gradients=False))
+    return [alone, *(forecast(config, situation) for config in (DDPConfig(), DDPCastConfig(), thin_link))]
 
 
-def choose(among: Sequence[Forecast]) -> Forecast:
-    """Returns the one that learns fastest, or an earlier one that is nearly as fast. If any beats one machine, this one does."""
-    most = max(each.speedup for each in among)
-    return next(each for each in among if NEARLY * each.speedup > most and (each.speedup >= NEARLY or most < NEARLY))
+def forecast_of_auto(situation: Situation) -> Forecast:
+    """Returns the forecast of what ``auto`` takes for several workers."""
+    return forecast(strategy_for(situation.decision()), situation)
 
 
 def not_worth_adding(situation: Situation) -> dict[int, float]:
@@ -175,16 +177,16 @@ def not_worth_adding(situation: Situation) -> dict[int, float]:
     numbers, found = list(range(len(situation.workers))), {}
     while len(set(situation.workers)) > 1:
         kinds = {worker: place for place, worker in enumerate(situation.workers)}
-        rates = {place: _pace_of_learning(situation.without(place)) for place in kinds.values()}
+        rates = {place: _rate_of_learning(situation.without(place)) for place in kinds.values()}
         place = max(rates, key=rates.__getitem__)
-        if (gain := _pace_of_learning(situation) / rates[place]) >= NEARLY:
+        if (gain := _rate_of_learning(situation) / rates[place]) >= NEARLY:
             break
         found[numbers.pop(place)] = gain
         situation = situation.without(place)
     return found
 
 
-def _pace_of_learning(situation: Situation) -> float:
+def _rate_of_learning(situation: Situation) -> float:
     """Returns the batches in a second that one machine would need to learn as fast as these workers do together."""
-    among = forecasts(situation)
-    return max(each.speedup for each in among[1:] or among) / situation.batch_seconds
+    speedup = forecast_of_auto(situation).speedup if len(situation.workers) > 1 else 1.0
+    return speedup / situation.batch_seconds

@@ -13,8 +13,8 @@ from disttrain.errors import UserError, users_mistakes
 from disttrain.frozen import left_out
 from disttrain.import_path import preload
 from disttrain.optim.matrices import MatrixOptimizerConfig
-from disttrain.parameters import Layout, Unit, train_only
-from disttrain.planning.choice import Forecast, Situation, Worker, choose, forecast, forecasts, not_worth_adding
+from disttrain.parameters import CACHE_LINE_BYTES, Layout, lay_out, train_only
+from disttrain.planning.choice import ALONE, Forecast, Situation, Worker, forecast, forecast_of_auto, forecasts, not_worth_adding
 from disttrain.planning.prediction import Link
 from disttrain.planning.trial import Trial
 from disttrain.process.rank_info import RankInfo
@@ -25,7 +25,7 @@ from disttrain.recording.display import Display, readable_bytes
 from disttrain.simulation.memory import activation_bytes, state_bytes
 from disttrain.strategies import AutoConfig, StrategyConfig
 from disttrain.strategies.auto.fitting import SECOND
-from disttrain.strategies.auto.messages import CURES, budget_text, rounded_time
+from disttrain.strategies.auto.messages import CURES, budget_text, decision_text, rounded_time
 from disttrain.training.revision import check_files
 from disttrain.worlds.world import CPU
 
@@ -38,6 +38,7 @@ class Subject(NamedTuple):
     """The model that a plan is for, and its step."""
 
     layout: Layout
+    entry_bytes: int
     step_seconds: float
     lines: dict[str, str]
     worker_bytes: int | None = None
@@ -46,7 +47,7 @@ class Subject(NamedTuple):
 
 
 def load_subject(path: str, overrides: Sequence[str], step_time: str | None) -> LoadedConfig:
-    """Loads a config, or makes one for a model on the hub or in a folder."""
+    """Loads a config, or makes one for a model on Hugging Face or in a folder."""
     is_model = (Path(path) / "config.json").is_file() or not (Path(path).exists() or path.endswith((".yaml", ".yml")))
     if not is_model:
         return load_config(path, overrides)
@@ -76,7 +77,9 @@ def plan(
     config = loaded.config.pinned()
     subject = measured(config, num_workers) if seconds is None else outlined(config, num_workers, seconds)
     workers = (Worker(subject.step_seconds * max(relative) / speed, link) for speed, link in zip(relative, links, strict=True))
-    situation = Situation(subject.layout, tuple(workers), config.optimizer.name, config.training.steps, subject.is_here)
+    situation = Situation(
+        subject.layout, tuple(workers), config.optimizer.name, config.training.steps, subject.is_here, subject.entry_bytes
+    )
     display.announce(subject.lines | {
         "run": f"{num_workers} worker{'s' * (num_workers > 1)}, {config.training.steps:,} steps, {config.optimizer.name}",
         "speeds": f"together {situation.speed:.2f} times the fastest one's, with shares that fit them" if speeds else "",
@@ -85,23 +88,25 @@ def plan(
     })  # fmt: skip
     among, own = compared(config, situation)
     display.table(COLUMNS, [row(each, subject.worker_bytes, each in own) for each in among + own])
-    display.announce(
-        {"learns": "an estimate of how many times as fast as one machine a loss is reached"} | advice(among, situation)
-    )
+    display.announce({"learns": "an estimate of how many times as fast as one machine a loss is reached"} | advice(situation))
     for number, gain in not_worth_adding(situation).items():
         effect = f"makes the others learn only {gain - 1:.0%} faster" if gain >= 1 else f"slows the others down by {1 - gain:.0%}"
         display.announce({"leave out": f"worker {number} is not worth adding: it {effect}"})
 
 
-def advice(among: Sequence[Forecast], situation: Situation) -> dict[str, str]:
-    best, num_workers = choose(among), len(situation.workers)
-    take = " ".join(f"strategy.{key}={value}" for key, value in best.settings.items()) or str(best)
-    if num_workers == 1:
-        return {"take": take}
-    together = choose(among[1:]) if best.strategy is None else best
-    assert together.worth is not None
-    is_the_links_fault = best.strategy is None and together.speedup < 0.9 * situation.speed
-    return {"take": take, "because": together.worth.verdict(num_workers) + f"; {CURES}" * is_the_links_fault}
+def advice(situation: Situation) -> dict[str, str]:
+    """Advises what ``auto`` takes, unless that does not beat one machine alone."""
+    if len(situation.workers) == 1:
+        return {"take": ALONE}
+    taken = forecast_of_auto(situation)
+    assert taken.worth is not None
+    settings = " ".join(f"strategy.{key}={value}" for key, value in taken.settings.items())
+    is_the_links_fault = not taken.worth.beats_one_machine and taken.speedup < 0.9 * situation.speed
+    return {
+        "take": settings if taken.worth.beats_one_machine else ALONE,
+        "because": taken.worth.verdict(len(situation.workers)) + f"; {CURES}" * is_the_links_fault,
+        "auto": f"would take {decision_text(situation.decision(), situation.load.fragments)}",
+    }
 
 
 # --- options -----------------------------------------------------------------------------------------------------------------
@@ -159,7 +164,7 @@ def measured(config: RunConfig, num_workers: int) -> Subject:
         **config.model.choices_made(trial.attached.module),
         "compute": f"{seconds * 1e3:,.1f} ms a step, measured here on {device.type}; threads: {threads}",
     }
-    return Subject(layout, seconds, lines, memory_bytes(trial), is_here=device == CPU)
+    return Subject(layout, trial.attached.strategy.x.element_size(), seconds, lines, memory_bytes(trial), is_here=device == CPU)
 
 
 def outlined(config: RunConfig, num_workers: int, step_seconds: float) -> Subject:
@@ -170,20 +175,18 @@ def outlined(config: RunConfig, num_workers: int, step_seconds: float) -> Subjec
         module = config.model.outline(lambda: config.build_corpus().task)
         if config.training.trainable:
             train_only(module, config.training.trainable)
-    units, numel = [], 0
-    for name, parameter in module.named_parameters():
-        if parameter.requires_grad:
-            units.append(Unit(name, tuple(parameter.shape), numel))
-            numel += parameter.numel()
+    trained = [(name, parameter) for name, parameter in module.named_parameters() if parameter.requires_grad]
+    numel = sum(parameter.numel() for _, parameter in trained)
     if not numel:
         raise UserError("the model has no parameter that is trained")
+    entry_bytes = max(parameter.element_size() for _, parameter in trained)
     total = sum(parameter.numel() for parameter in module.parameters())
     share = f", of which {numel:,} are trained" if numel < total else ""
     lines = {
         "model": f"{getattr(config.model, 'path', None) or config.model.name}, {total:,} parameters{share}",
         "compute": f"{step_seconds * 1e3:,.1f} ms a step, as given",
     }
-    return Subject(Layout(tuple(units), numel), step_seconds, lines)
+    return Subject(lay_out(trained, CACHE_LINE_BYTES // entry_bytes), entry_bytes, step_seconds, lines)
 
 
 def memory_bytes(trial: Trial) -> int:
@@ -200,7 +203,7 @@ def memory_bytes(trial: Trial) -> int:
 
 
 def compared(config: RunConfig, situation: Situation) -> tuple[list[Forecast], list[Forecast]]:
-    """Returns the strategies to choose from, and the config's own if it is none of them."""
+    """Returns the forecasts of the usual strategies, and that of the config's own if it is none of them."""
     among, own = forecasts(situation), config.strategy
     if isinstance(own, AutoConfig) or len(situation.workers) == 1 or own in [each.strategy for each in among]:
         return among, []

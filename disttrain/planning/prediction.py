@@ -20,7 +20,8 @@ from torch import Tensor
 
 from disttrain.parameters import Layout, Unit
 from disttrain.quantities import PAYLOAD_SHARE
-from disttrain.strategies.auto.fitting import BUCKET
+from disttrain.strategies.auto.fitting import BUCKET, SECOND
+from disttrain.strategies.auto.measuring import LinkSpeed
 from disttrain.strategies.auto.messages import link_text
 from disttrain.strategies.base import Strategy
 from disttrain.worlds.stacked_world import AbsentLane
@@ -41,9 +42,18 @@ class Link(NamedTuple):
     measured: bool = True
     """Whether the bandwidth was measured with payloads. If not, headers of packets take a part of it."""
 
+    @property
+    def bytes_per_second(self) -> float:
+        """The rate of payloads."""
+        return self.bits_per_second * (1.0 if self.measured else PAYLOAD_SHARE) / 8
+
+    @property
+    def speed(self) -> LinkSpeed:
+        """The link as ``auto`` would know it."""
+        return LinkSpeed(round(self.bytes_per_second), round(self.latency_seconds * SECOND))
+
     def seconds(self, message: Send) -> float:
-        share = 1.0 if self.measured else PAYLOAD_SHARE
-        return message.wire_bytes * 8 / (self.bits_per_second * share) + message.hops * self.latency_seconds
+        return message.wire_bytes / self.bytes_per_second + message.hops * self.latency_seconds
 
     def __str__(self) -> str:
         return link_text(self.bits_per_second, self.latency_seconds)

@@ -18,7 +18,7 @@ import math
 import statistics
 
 from disttrain.config import RunConfig, load_config
-from disttrain.planning.choice import Situation, Worker, fitting_rounds, forecast
+from disttrain.planning.choice import Situation, Worker, forecast, forecast_of_auto
 from disttrain.planning.prediction import Link
 from disttrain.planning.trial import Trial
 from disttrain.process.start import start_cpu
@@ -64,7 +64,7 @@ def compare(width: int, steps: int, seeds: int) -> list[float]:
     layout = Trial(model_of(width, steps), WORKERS, CPU).attached.strategy.layout
     links = [Link(budget * layout.numel / COMPUTE_SECONDS) for budget in BUDGETS]
     situations = [Situation(layout, (Worker(COMPUTE_SECONDS, link),) * WORKERS, "muon", steps) for link in links]
-    chosen = [forecast(fitting_rounds(each), each) for each in situations]
+    chosen = [forecast_of_auto(each) for each in situations]
     swept = [[forecast(each, situation) for each in SWEEP] for situation in situations]
     factors = steps_needed(width, steps, seeds, {str(each): each.strategy for each in sum(swept, chosen) if each.strategy})
     behind = []

@@ -5,10 +5,10 @@ import torch
 
 from disttrain.compression import PowerSGD
 from disttrain.parameters import Layout, Unit
-from disttrain.planning.choice import Forecast, Situation, Worker, choose, forecast, forecasts, not_worth_adding
+from disttrain.planning.choice import Situation, Worker, forecast, forecast_of_auto, forecasts, not_worth_adding
+from disttrain.planning.command import advice
 from disttrain.planning.prediction import Link, rehearse
 from disttrain.strategies import CompressedConfig, DDPConfig, ThinLinkConfig
-from disttrain.strategies.auto.speedup import Speedup
 
 STEP = 0.1
 
@@ -29,9 +29,10 @@ def situation(budget, speeds=(1, 1), layout=SMALL, steps=2_000):
 
 
 def test_the_slower_the_link_the_less_is_sent_until_one_machine_is_better():
-    choices = [choose(forecasts(situation(budget))) for budget in (5_000, 32, 0.13, 0.03, 0.002)]
-    assert [str(each).split()[0] for each in choices] == ["ddp", "thin_link", "thin_link", "thin_link", "one"]
-    sent = [each.wire_bytes for each in choices]
+    situations = [situation(budget) for budget in (5_000, 32, 0.13, 0.03, 0.002)]
+    names = [advice(each)["take"].removeprefix("strategy.name=").split()[0] for each in situations]
+    assert names == ["ddp", "thin_link", "thin_link", "thin_link", "one"]
+    sent = [forecast_of_auto(each).wire_bytes for each in situations]
     assert sent == sorted(sent, reverse=True)
 
 
@@ -59,13 +60,19 @@ def test_a_stand_in_predicts_what_the_model_itself_would(config):
     assert forecast(config, where).step_seconds == pytest.approx(whole.step_seconds(STEP, where.link), rel=0.02)
 
 
-def test_what_hardly_beats_one_machine_is_not_chosen_for_being_simpler():
-    among = [Forecast(None, 1, 0, 0, 0, Speedup(speedup)) for speedup in (1, 1.04, 1.09)]
-    assert (choose(among).speedup, choose(among[:2]).speedup) == (1.09, 1)
+def test_what_hardly_beats_one_machine_is_not_advised():
+    """The second worker adds 4 % and 9 %."""
+    hardly, enough = (advice(situation(1e6, speeds=(100, slower))) for slower in (4, 9))
+    assert (hardly["take"], enough["take"]) == ("one machine alone", "strategy.name=ddp")
+    assert hardly["auto"] == enough["auto"] == "would take gradients in every step, as ddp does with less memory"
 
 
-def test_a_short_run_gets_no_longer_round_than_itself():
-    assert forecasts(situation(0.01, steps=9))[-1].strategy.period == 9
+def test_a_run_that_is_shorter_than_a_round_is_left_to_one_machine():
+    short, long = (advice(situation(0.03, steps=steps)) for steps in (9, 2_000))
+    assert short["take"] == "one machine alone"
+    assert "a longer run" in short["because"]
+    assert long["take"].startswith("strategy.name=thin_link")
+    assert short["auto"] == long["auto"], "auto does not shorten its rounds for a short run"
 
 
 def test_the_choice_can_be_written_on_the_command_line():

@@ -1,14 +1,13 @@
 """The workers' common knowledge of their steps and their link: the last reports, the last probe, and what the user has set."""
 
 import statistics
-from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from disttrain.strategies.auto.fitting import AMPLE, SECOND, transfer_time, waiting_for_gradients
+from disttrain.strategies.auto.decision import Load
+from disttrain.strategies.auto.fitting import AMPLE, SECOND
 from disttrain.strategies.auto.measuring import LinkSpeed, Measures
-from disttrain.worlds.traffic import all_reduce_wire_bytes
 from disttrain.worlds.world import CPU
 
 REMEMBERED = 3
@@ -16,14 +15,6 @@ TIMES = ("step", "fastest_step", "exchange", "latency")
 """Measures that a report may lack, as after a resume."""
 HOPE = 4
 """A link may be so many times as fast as it has seemed, because short messages and compression hide its speed."""
-
-
-class Load(NamedTuple):
-    """The bytes that the link has to carry."""
-
-    fragment_bytes: int
-    gradient_bytes: int
-    num_workers: int
 
 
 class Estimates:
@@ -92,26 +83,21 @@ class Estimates:
     @property
     def seems_faster(self) -> bool:
         """Whether all of the last exchanges were much quicker than the probe explains. Only another probe can confirm that."""
-        return self._given_link is None and 100 * self.exchange_time(self.link) > AMPLE * self._longest_exchange
+        return self._given_link is None and 100 * self.load.exchange_time(self.link) > AMPLE * self._longest_exchange
 
     @property
     def _longest_exchange(self) -> int:
         return int(self._reports[0, :, Measures._fields.index("exchange")].max())
 
-    def exchange_time(self, link: LinkSpeed) -> int:
-        return transfer_time(self.load.fragment_bytes, link.bytes_per_second) + link.latency
-
-    def waiting(self, link: LinkSpeed, step: int) -> int:
-        """Returns how long workers would wait for gradients in a step."""
-        _, gradient_bytes, size = self.load
-        sending = transfer_time(all_reduce_wire_bytes(gradient_bytes, size), link.bytes_per_second)
-        return waiting_for_gradients(sending + 2 * (size - 1) * link.latency, step, gradient_bytes)
-
     def _with_given(self, found: Measures) -> Measures:
         if (step := self._given_step) is not None:
             found = found._replace(step=step, fastest_step=step, speed=1000 * found.workers)
         if (link := self._given_link) is None:  # a link with pauses passes short messages faster than it could go on
-            probed = self.exchange_time(self.link) if self.link.bytes_per_second else 0
+            probed = self.load.exchange_time(self.link) if self.link.bytes_per_second else 0
             return found._replace(exchange=max(found.exchange, probed))
-        least = {"exchange": self.exchange_time(link), "latency": link.latency, "waiting": self.waiting(link, found.step)}
+        least = {
+            "exchange": self.load.exchange_time(link),
+            "latency": link.latency,
+            "waiting": self.load.waiting(link, found.step),
+        }
         return found._replace(**{name: time if step else max(time, getattr(found, name)) for name, time in least.items()})

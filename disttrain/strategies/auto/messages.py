@@ -21,5 +21,7 @@ def budget_text(bits_per_second: float, step_seconds: float, parameters: int) ->
     return f"{f'{bits:.2g}' if bits < 10 else f'{bits:,.0f}'} bits for each parameter and step"
 
 
-def rounds_text(rounds: RoundSettings, fragments: int) -> str:
+def decision_text(rounds: RoundSettings | None, fragments: int) -> str:
+    if rounds is None:
+        return "gradients in every step, as ddp does with less memory"
     return f"thin_link period={rounds.period} fragments={fragments} delay={rounds.delay}"

@@ -21,17 +21,9 @@ from disttrain.log import logger
 from disttrain.parameters import Layout
 from disttrain.quantities import PAYLOAD_SHARE, BitRate, Duration
 from disttrain.strategies.auto import messages, optimizers
-from disttrain.strategies.auto.estimates import Estimates, Load
-from disttrain.strategies.auto.fitting import (
-    FRAGMENTS,
-    SECOND,
-    SHORTEST_ROUND,
-    RoundSettings,
-    Timing,
-    adapted,
-    fitting,
-    suits_gradients,
-)
+from disttrain.strategies.auto.decision import Load, decide
+from disttrain.strategies.auto.estimates import Estimates
+from disttrain.strategies.auto.fitting import FRAGMENTS, SECOND, SHORTEST_ROUND, RoundSettings, Timing, adapted, suits_gradients
 from disttrain.strategies.auto.measuring import LinkSpeed, Measures, Stopwatch, probe, summed_up
 from disttrain.strategies.auto.speedup import Speedup, speedup_of_gradients, speedup_of_rounds
 from disttrain.strategies.base import StrategyConfig, strategies
@@ -94,7 +86,7 @@ class Auto(ThinLink):
         self.averages_gradients = self.may_average_gradients and not world.elastic and world.size > 1
         super().begin(x, layout, world, seed)
         self._watch = Stopwatch(world.traffic)
-        self._known.load = Load(self._round_bytes // len(self.fragments), layout.numel * x.element_size(), world.size)
+        self._known.load = Load.of(layout, x.element_size(), world.size, world.elastic)
         if world.size == 1 and not world.elastic:
             self._note(way=Way.GRADIENTS, probe_at=0, workers=1)
 
@@ -168,10 +160,12 @@ class Auto(ThinLink):
         times = measures.step, measures.exchange, measures.latency
         return Timing(*times, self.world.elastic, len(self.fragments), self.choice.late)
 
-    def _would_suit_gradients(self, link: LinkSpeed) -> bool:
-        measures = self._known.measures
+    def _decide(self, link: LinkSpeed) -> RoundSettings | None:
+        """Workers that average gradients ask only when they have to give that up."""
+        measures, choice = self._known.measures, self.choice
         is_possible = self.averages_gradients and self.may_average_gradients and measures.fingerprints == 1
-        return is_possible and suits_gradients(self._known.waiting(link, measures.step), measures.step, measures.fastest_step)
+        may_begin = is_possible and choice.way != Way.GRADIENTS
+        return decide(self._known.load, link, measures.step, measures.fastest_step, may_begin, choice.late)
 
     # --- choosing ----------------------------------------------------------------------------------------------------
 
@@ -189,10 +183,11 @@ class Auto(ThinLink):
             self._known.note_probe(self._probe())
         self._note(since=self.steps, report_from=self.steps + 1, workers=self._known.measures.workers)
         self._watch.forget_exchange()
-        if before != Way.GRADIENTS and self._would_suit_gradients(self._known.link):
+        rounds = self._decide(self._known.link)
+        if rounds is None:
             self._begin_gradients()
         elif before != Way.ROUNDS:
-            self._begin_rounds()
+            self._begin_rounds(rounds)
         if self.choice.way != before:
             self._tell("has chosen" if before == Way.UNDECIDED else "changes to")
 
@@ -201,7 +196,7 @@ class Auto(ThinLink):
         enough = max(LEAST_PROBE, load.gradient_bytes if self.averages_gradients else 2 * load.fragment_bytes)
         link: LinkSpeed = self.lane.start(probe, self.lane, enough).take()
         may_be_faster = self.x.is_cuda and link.bytes_per_second >= LOCAL_NETWORK and self.choice.way != Way.GRADIENTS
-        if may_be_faster and self.averages_gradients and not self._would_suit_gradients(link):
+        if may_be_faster and self.averages_gradients and self._decide(link) is not None:
             return probe(self.world, enough, self.x.device)  # the way that gradients would take
         return link
 
@@ -209,15 +204,15 @@ class Auto(ThinLink):
         self.x.copy_(self.lane.mean(self.x))  # which has the deltas that are still in flight
         self.restart(self.x[:1])
         self.retime(SHORTEST_ROUND, 1, anew=True)  # for the reports
-        self._known.assume(waiting=self._known.waiting(self._known.link, self._known.measures.step))
+        self._known.assume(waiting=self._known.load.waiting(self._known.link, self._known.measures.step))
         self._note(way=Way.GRADIENTS, report_from=self.steps + SHORTEST_ROUND)
 
-    def _begin_rounds(self) -> None:
+    def _begin_rounds(self, rounds: RoundSettings) -> None:
         if self.choice.way == Way.GRADIENTS:
             self._undo_drift()
             self.restart(self.x[:1])
-        self._known.assume(exchange=self._known.exchange_time(self._known.link), latency=self._known.link.latency)
-        self.retime(*fitting(self._timing(self._known.measures)), anew=True)
+        self._known.assume(exchange=self._known.load.exchange_time(self._known.link), latency=self._known.link.latency)
+        self.retime(*rounds, anew=True)
         self._note(way=Way.ROUNDS)
 
     def _undo_drift(self) -> None:
@@ -251,7 +246,7 @@ class Auto(ThinLink):
             self._tell("goes on with")
         may_probe = self.settings.adapts and self.steps >= 2 * choice.since + 4 * SHORTEST_ROUND
         may_shorten = self.period > SHORTEST_ROUND and self._known.seems_faster
-        if may_probe and (may_shorten or self._would_suit_gradients(self._known.hoped_link)):
+        if may_probe and (may_shorten or self._decide(self._known.hoped_link) is None):
             self._note(probe_at=self.steps + 1)  # ever more seldom, so that workers cannot keep changing their way
 
     # --- telling -----------------------------------------------------------------------------------------------------
@@ -280,8 +275,8 @@ class Auto(ThinLink):
             found.append(messages.budget_text(rate, measures.step / SECOND, self.layout.numel))
         elif self.choice.way == Way.ROUNDS:
             found.append(f"a fragment's exchange {messages.rounded_time(measures.exchange)}")
-        rounds = messages.rounds_text(RoundSettings(self.period, self.delay), len(self.fragments))
-        chosen = rounds if self.choice.way == Way.ROUNDS else "gradients in every step, as ddp does with less memory"
+        rounds = RoundSettings(self.period, self.delay) if self.choice.way == Way.ROUNDS else None
+        chosen = messages.decision_text(rounds, len(self.fragments))
         tell(f"step {self.steps}: auto {verb} {chosen} ({'; '.join(found)})")
         worth = self.worth
         if measures.workers == 1 or self._last_verdict == (measures.workers, worth.beats_one_machine):
