@@ -42,6 +42,13 @@ def test_the_example_has_conversations_that_end_with_a_command():
     compile(Path("trainer.py").read_text(), "trainer.py", "exec")
 
 
+def test_templates_for_real_work_take_auto():
+    for name in ("finetune", "preference", "trainer"):
+        command(f"init {name}")
+    assert {load_config(f"{name}.yaml").config.strategy.name for name in ("finetune", "preference")} == {"auto"}
+    assert 'attach(trainer, strategy="auto")' in Path("trainer.py").read_text()
+
+
 def test_nothing_is_overwritten(capsys):
     Path("conversations.jsonl.gz").write_text("mine")
     assert command("init finetune") == 0

@@ -24,7 +24,7 @@ TEMPLATES = {
     "finetune": Template("finetune.yaml", "disttrain train finetune.yaml --workers 2", "conversations.jsonl.gz"),
     "preference": Template("preference.yaml", "disttrain train preference.yaml --workers 2", "pairs.jsonl.gz"),
     "trainer": Template("trainer.py", "torchrun --nproc-per-node 2 trainer.py", "conversations.jsonl.gz"),
-    "configs": Template("configs", "disttrain train configs/thin_link.yaml --workers 2"),
+    "configs": Template("configs", "disttrain train configs/quickstart.yaml --workers 2 strategy.name=auto"),
     "launchers": Template("launchers", "edit the file for your cluster; its first lines say how to start it"),
 }
 DATA: dict[str, Callable[[], bytes]] = {"conversations.jsonl.gz": conversations, "pairs.jsonl.gz": pairs}

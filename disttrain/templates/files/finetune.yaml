@@ -1,14 +1,14 @@
 # Fine-tunes a pretrained model with LoRA:  disttrain train finetune.yaml --workers 2
 # Afterwards, `disttrain export runs/finetune` writes the result for transformers.
 
-# A name on the Hugging Face hub, or a folder. Without lora, all weights train: then take a rate near 2e-5.
+# A name on Hugging Face, or a folder. Without lora, all weights train: then take a rate near 2e-5.
 model: {name: huggingface, path: HuggingFaceTB/SmolLM2-135M-Instruct, lora: {rank: 16}}
 # Each line: {"messages": [{"role": "user", "content": "..."}, {"role": "assistant", "content": "..."}]}
 data: {name: answers, paths: [conversations.jsonl.gz], sequence_length: 512}
 optimizer: {name: adamw, lr: 2e-4}
 strategy: {name: auto}  # measures your link, and fits the exchanges to it
 schedule: {name: wsd, warmup_ratio: 0.05, decay_ratio: 0.2}
-# Sized for the example: a few minutes on two CPU cores. The batch is that of all workers together, and one pass over
+# Sized for the example: a few minutes on two CPU cores. The batch is that of all workers together, and one epoch of
 # your own data takes rows / batch_size steps.
 training: {steps: 48, batch_size: 4, validate_every: 0}
 recording: {log_every: 8}
