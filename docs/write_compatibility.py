@@ -25,7 +25,8 @@ the checks that a run makes.
 NOTES = """
 - **Own loop:** [`Run`](how-to/use_your_own_script.md) and [`attach`](how-to/use_another_trainer.md). `one_byte` needs a loop that
   gives the optimizer a closure, so no Trainer runs it.
-- **Groups:** `group_size`, for sites with several GPUs. Groups cannot be elastic.
+- **`--elastic`:** the same holds for a script's `join=`, except that `attach(join=…)` refuses `one_byte`.
+- **Groups:** `group_size`, for workers with a fast network between them. Groups cannot be elastic.
 - **Other workers:** resuming with more or fewer workers, without a partition. Elastic runs may always do so, and a Trainer then
   begins the strategy anew.
 - **Optimizers:** [any of them](how-to/choose_an_optimizer.md), except that `inner: fsdp` refuses `muon`, `soap` and `cosmos`.
