@@ -1,4 +1,4 @@
-"""Writes commands.md, which lists every command with its flags, from the functions of `disttrain/cli.py`.
+"""Writes commands.md, which lists every command with its flags, from the functions of `disttrain/cli/`.
 
 `make reference` runs it.
 """

@@ -8,7 +8,7 @@ from pydantic import Field, ValidationError, field_validator, model_validator
 
 from disttrain.component import ComponentConfig, Config, Registry
 from disttrain.config.errors import ConfigError, explain
-from disttrain.config.yaml import Origin, Problem
+from disttrain.config.yaml import ConfigProblem, Origin
 from disttrain.errors import UserError
 
 
@@ -79,7 +79,7 @@ def lines(**tree):
     tree = {"optimizer": {"name": "fancy"}} | tree
     with pytest.raises(ValidationError) as caught:
         Everything.model_validate_json(json.dumps(tree))
-    return [str(Problem(Origin("f"), *found)) for found in explain(caught.value.errors(), tree, Everything)]
+    return [str(ConfigProblem(Origin("f"), *found)) for found in explain(caught.value.errors(), tree, Everything)]
 
 
 def fancy(**settings):
@@ -167,7 +167,7 @@ def test_a_long_value_is_cut():
 
 
 def test_a_problem_is_one_printable_line():
-    problem = Problem(Origin("a\nb.yaml", 3), ("x", "\ud800", 0), "is\tbad")
+    problem = ConfigProblem(Origin("a\nb.yaml", 3), ("x", "\ud800", 0), "is\tbad")
     assert str(problem) == r"a\nb.yaml:3: x.\ud800[0]: is\tbad"
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from disttrain.config import ConfigError, load_config
-from disttrain.emulation.network import Link, parse_link
+from disttrain.emulation.network import ShapedLink, parse_link
 
 
 @pytest.fixture
@@ -47,8 +47,8 @@ def test_utf_16_as_powershell_writes_it(load):
 @pytest.mark.parametrize("typed", ["10 Mbit/s", "10Mbps", "10Mbit", "10 Mb/s", "1.25 MB/s", "10_000 kbit/s"])
 def test_links(load, typed):
     assert load(f"strategy:\n  name: auto\n  link: {typed}").strategy.link == 10**7
-    assert parse_link(typed) == Link(10**7, 10**7)
-    assert parse_link(f"100 Mbit/s/{typed}") == Link(down=10**8, up=10**7)
+    assert parse_link(typed) == ShapedLink(10**7, 10**7)
+    assert parse_link(f"100 Mbit/s/{typed}") == ShapedLink(down=10**8, up=10**7)
 
 
 @pytest.mark.parametrize("typed", ["5m", "5 minutes", "300 sec"])

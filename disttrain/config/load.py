@@ -20,7 +20,7 @@ from pydantic import BaseModel, ValidationError
 from disttrain.component import ComponentConfig, Config, classes_at
 from disttrain.config.errors import ConfigError, explain, respell
 from disttrain.config.schema import RunConfig
-from disttrain.config.yaml import KeyPath, Origin, Problem, Reading, difference, dotted, leaves, read_yaml, write_yaml
+from disttrain.config.yaml import ConfigProblem, KeyPath, Origin, Reading, difference, dotted, leaves, read_yaml, write_yaml
 from disttrain.forwarding import legacy
 from disttrain.recording.shares import read_shares
 from disttrain.versions import CONFIG
@@ -42,7 +42,7 @@ class Settings:
     tree: dict[str, Any] = field(default_factory=dict)
     """Plain values, as in JSON."""
     origins: dict[KeyPath, Origin] = field(default_factory=dict)
-    problems: list[Problem] = field(default_factory=list)
+    problems: list[ConfigProblem] = field(default_factory=list)
     notices: list[str] = field(default_factory=list)
     components: set[KeyPath] = field(default_factory=set)
     """The sections in which ``name`` chooses a class."""
@@ -62,7 +62,7 @@ class Settings:
 
     def complain(self, path: KeyPath, message: str, origin: Origin | None = None) -> None:
         """Note a mistake about the value at ``path``; its origin, unless given, is that of the value."""
-        self.problems.append(Problem(origin or self.origin(path), path, message))
+        self.problems.append(ConfigProblem(origin or self.origin(path), path, message))
 
 
 def read_file(path: str | os.PathLike[str], section: str = "") -> Settings:

@@ -31,7 +31,7 @@ class Origin(NamedTuple):
         return self.source if self.line is None else f"{self.source}:{self.line}"
 
 
-class Problem(NamedTuple):
+class ConfigProblem(NamedTuple):
     """One mistake: where it was written, which setting it concerns (none: the whole file), and what is wrong.
 
     As text it is one printable line, whatever the file holds.
@@ -72,7 +72,7 @@ class Reading:
     value: Any = None
     origins: dict[KeyPath, Origin] = field(default_factory=dict)
     """Where each value inside ``value`` was written."""
-    problems: list[Problem] = field(default_factory=list)
+    problems: list[ConfigProblem] = field(default_factory=list)
 
     def take(self, node: Node, path: KeyPath, origin: Origin) -> Any:
         """The plain value of a node, which stands at ``path`` and was written at ``origin``."""
@@ -80,7 +80,9 @@ class Reading:
             raise RecursionError
         self.origins[path] = origin
         if node.ctag.handle or not KNOWN_TAG.fullmatch(str(node.tag)):
-            self.problems.append(Problem(origin, path, f"the tag {node.tag} is not allowed; a config holds plain values only"))
+            self.problems.append(
+                ConfigProblem(origin, path, f"the tag {node.tag} is not allowed; a config holds plain values only")
+            )
             return None
         if isinstance(node, MappingNode):
             return self._mapping(node, path)
@@ -101,7 +103,7 @@ class Reading:
             if key in values:
                 mistake = f"given twice, first at {self.origins[inner]}"
             if mistake:
-                self.problems.append(Problem(origin, inner, mistake))
+                self.problems.append(ConfigProblem(origin, inner, mistake))
             else:
                 values[key] = self.take(value_node, inner, origin)
         return values
@@ -141,7 +143,7 @@ def read_yaml(text: str, path: KeyPath, origin_of_line: Callable[[int], Origin])
             message += "; indent with spaces, not tabs"
     except (YAMLError, ArithmeticError, ValueError, AssertionError) as error:  # such as what chr() thinks of "\U99999999"
         message = f"not valid YAML: {next(iter(str(error).splitlines()), type(error).__name__)}"
-    reading.problems.append(Problem(origin_of_line(line), path, message))
+    reading.problems.append(ConfigProblem(origin_of_line(line), path, message))
     return reading
 
 

@@ -28,7 +28,7 @@ from disttrain.data.finding import ROW_SUFFIXES, Document, documents_at
 from disttrain.data.notes import Notes
 from disttrain.data.opening import opened
 from disttrain.data.pieces import Piece, read_pieces
-from disttrain.data.prepared import ENDS, MANIFEST, PLAN, TOKENS, Manifest, read_manifest
+from disttrain.data.prepared import ENDS, MANIFEST, PLAN, TOKENS, TokenManifest, read_manifest
 from disttrain.data.rows import kind_of, size_of
 from disttrain.data.tokenizer_files import BYTES, copy_tokenizer
 from disttrain.errors import UserError, users_mistakes
@@ -134,7 +134,7 @@ SAVE_SECONDS = 2.0
 """Interval between saves of the progress: a killed preparation loses no more work than this."""
 
 
-class Place(Config):
+class Bookmark(Config):
     file: int = 0
     """The number of the input that is being read."""
     place: int = 0
@@ -152,7 +152,7 @@ class Writer:
     """
 
     def __init__(self, folder: Path, plan: dict[str, Any], encoder: Encoder) -> None:
-        self._folder, self._encoder, self.progress = folder, encoder, Place()
+        self._folder, self._encoder, self.progress = folder, encoder, Bookmark()
         try:
             folder.mkdir(parents=True, exist_ok=True)
             if (folder / PLAN).is_file():
@@ -186,14 +186,14 @@ class Writer:
             self._tokens.write(np.ascontiguousarray(each, dtype=self._encoder.dtype).data)
         written = self.progress.num_tokens + sum(map(len, tokens))
         file = self.progress.file
-        self.progress = Place(file=file, place=place, num_tokens=written, input_bytes=input_bytes, notes=deepcopy(notes))
+        self.progress = Bookmark(file=file, place=place, num_tokens=written, input_bytes=input_bytes, notes=deepcopy(notes))
         if time.monotonic() - self._saved > SAVE_SECONDS:
             self.save()
 
     def end_file(self, input_bytes: int) -> None:
         num_tokens = self.progress.num_tokens
         self._ends.write(np.array([num_tokens], dtype="<i8").tobytes())
-        self.progress = Place(
+        self.progress = Bookmark(
             file=self.progress.file + 1, num_tokens=num_tokens, input_bytes=input_bytes, notes=self.progress.notes
         )
 
@@ -207,7 +207,7 @@ class Writer:
     def finish(self, sources: tuple[str, ...]) -> None:
         """Completes the folder, by its manifest: without one, it is never read. ``sources`` are those of the inputs."""
         self.save()
-        manifest = Manifest(
+        manifest = TokenManifest(
             dtype=self._encoder.dtype,
             num_tokens=self.progress.num_tokens,
             unit=self._encoder.unit,
@@ -220,7 +220,7 @@ class Writer:
         write_atomically(self._folder / MANIFEST, json.dumps(versions.TOKENS.stamp | manifest.model_dump()))
 
 
-def _progress_of_same_plan(folder: Path, plan: dict[str, Any]) -> Place:
+def _progress_of_same_plan(folder: Path, plan: dict[str, Any]) -> Bookmark:
     """Returns the progress in a folder that was begun; refuses one that cannot be continued with ``plan``."""
     path = folder / PLAN
     try:
@@ -246,9 +246,9 @@ def _was_misread(path: Path, field: str) -> bool:
         return content.stream is not content.file or bool(field and kind_of(path))
 
 
-def _read_progress(path: Path) -> Place:
+def _read_progress(path: Path) -> Bookmark:
     try:
-        return Place.model_validate_json(path.read_text()) if path.exists() else Place()
+        return Bookmark.model_validate_json(path.read_text()) if path.exists() else Bookmark()
     except ValueError:
         raise UserError(f"{path} is damaged: remove {path.parent} and begin again") from None
 

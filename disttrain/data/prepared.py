@@ -32,7 +32,7 @@ ENDS: Final = "ends.bin"
 MANIFEST, PLAN = "manifest.json", "plan.json"
 
 
-class Manifest(Config):
+class TokenManifest(Config):
     dtype: str = Field(pattern="^<u[124]$")
     """The tokens' dtype, as numpy writes it."""
     num_tokens: int = Field(gt=0)
@@ -46,7 +46,7 @@ class Manifest(Config):
     input_bytes: int
 
 
-def read_manifest(folder: Path) -> Manifest:
+def read_manifest(folder: Path) -> TokenManifest:
     """Reads the manifest of a folder, and checks the sizes of its files. A ValueError names a file that is unusable."""
     path = folder / MANIFEST
     if not folder.is_dir():
@@ -56,7 +56,7 @@ def read_manifest(folder: Path) -> Manifest:
         absent = f"{folder} holds no {MANIFEST}: make one by `disttrain data prepare FILES --output {folder}`"
         raise ValueError(begun if (folder / PLAN).is_file() else absent)
     try:
-        manifest = Manifest.model_validate_json(json.dumps(versions.TOKENS.upgraded(json.loads(path.read_bytes()), path)))
+        manifest = TokenManifest.model_validate_json(json.dumps(versions.TOKENS.upgraded(json.loads(path.read_bytes()), path)))
     except versions.NewerRelease:
         raise
     except (ValueError, AttributeError) as error:
@@ -139,7 +139,7 @@ class PreparedConfig(TokenDataConfig):
     def check(self) -> None:
         self._manifests()
 
-    def _manifests(self) -> dict[str, Manifest]:
+    def _manifests(self) -> dict[str, TokenManifest]:
         """The manifest of each folder; ValueError if one is unusable, or was made with another tokenizer."""
         folders = self.folders if self.validation is None else [*self.folders, self.validation]
         manifests = {folder: read_manifest(Path(folder).expanduser()) for folder in folders}
@@ -182,7 +182,7 @@ class PreparedConfig(TokenDataConfig):
         weights = None if self.weights is None else tuple(self.weights)
         return JoinedDataset(tuple(parts), torch.cat(sources), tuple(names), weights)
 
-    def _describe(self, manifests: dict[str, Manifest]) -> str:
+    def _describe(self, manifests: dict[str, TokenManifest]) -> str:
         sizes = {folder: f"{each.num_tokens:,} {each.unit}s in {folder}" for folder, each in manifests.items()}
         parts = [sizes[folder] for folder in self.folders]
         if self.weights:

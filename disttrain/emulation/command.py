@@ -36,7 +36,7 @@ from disttrain.component import Config
 from disttrain.config import LoadedConfig, RunConfig
 from disttrain.config.errors import ConfigError
 from disttrain.config.load import read_file, validate
-from disttrain.emulation.network import INTERFACE, Link, Network, NetworkError, describe, parse_link, parse_links
+from disttrain.emulation.network import INTERFACE, Network, NetworkError, ShapedLink, describe, parse_link, parse_links
 from disttrain.errors import UserError
 from disttrain.launch.supervision import Ending, Processes, all_or_none, start_until_final, supervise
 from disttrain.planning.command import option
@@ -165,7 +165,7 @@ class Timeline:
 MOST_WORKERS = 1000
 
 
-def check_options(workers: int, bandwidth: str, events: str | None) -> tuple[tuple[Link, ...], tuple[Event, ...]]:
+def check_options(workers: int, bandwidth: str, events: str | None) -> tuple[tuple[ShapedLink, ...], tuple[Event, ...]]:
     if workers > MOST_WORKERS:
         raise UserError(f"--workers {workers}: a bridge has ports for {MOST_WORKERS}; `disttrain simulate` takes more")
     links = option("--bandwidth", bandwidth, lambda text: parse_links(text, workers))
@@ -198,7 +198,7 @@ class Emulation:
     command: Sequence[str]
     """What follows ``python``: :func:`command_of` a config, or a user's own script with its arguments."""
     folder: RunFolder
-    links: tuple[Link, ...]
+    links: tuple[ShapedLink, ...]
     events: tuple[Event, ...]
     max_restarts: int
     compute: str = "real"

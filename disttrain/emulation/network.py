@@ -36,7 +36,7 @@ LEAST = 100_000
 """The lowest rate in bits per second. Below it, a shaper's bucket would hold more than a third of a second of traffic."""
 
 
-class Link(NamedTuple):
+class ShapedLink(NamedTuple):
     """The bandwidth of one worker's link, to the worker and from it, in bits per second; frame headers count."""
 
     down: int
@@ -52,16 +52,16 @@ class Link(NamedTuple):
         return down if down == up else f"{down}/{up}"
 
 
-def parse_link(text: str) -> Link:
+def parse_link(text: str) -> ShapedLink:
     """Parses one link: ``100mbit``, or ``100mbit/10mbit`` (to the worker, from the worker)."""
     down, *up = re.split("/(?![sS])", text, maxsplit=1)  # not the slash of Mbit/s
     rates = [parse_bit_rate(part) for part in (down, *(up or [down]))]
     if min(rates) < LEAST:
         raise ValueError(f"must be at least {format_bit_rate(LEAST)}")
-    return Link(down=rates[0], up=rates[1])
+    return ShapedLink(down=rates[0], up=rates[1])
 
 
-def parse_links(spec: str, workers: int) -> tuple[Link, ...]:
+def parse_links(spec: str, workers: int) -> tuple[ShapedLink, ...]:
     """Every worker's link: ``100mbit`` for all, or ``100mbit,100mbit/10mbit,1gbit`` for one each."""
     parts = spec.split(",")
     if len(parts) not in (1, workers):
@@ -76,7 +76,7 @@ def parse_links(spec: str, workers: int) -> tuple[Link, ...]:
     return tuple(links if len(links) == workers else links * workers)
 
 
-def describe(links: tuple[Link, ...]) -> str:
+def describe(links: tuple[ShapedLink, ...]) -> str:
     """The shortest text that means these links on the command line."""
     texts = [str(link) for link in links]
     return texts[0] if len(set(texts)) == 1 else ",".join(texts)
@@ -180,7 +180,7 @@ def _work_inside(work: Callable[[StopRequest], int], stop: StopRequest) -> NoRet
 class Network:
     """The network of all workers, with one link for each. Create it once per process, inside :func:`isolated`."""
 
-    def __init__(self, links: Sequence[Link]) -> None:
+    def __init__(self, links: Sequence[ShapedLink]) -> None:
         _run("ip", "link", "set", "lo", "up")
         _run("ip", "link", "add", "bridge", "type", "bridge")
         _run("ip", "address", "add", f"{BRIDGE}/16", "dev", "bridge")
@@ -203,7 +203,7 @@ class Network:
         """The command line that runs ``command`` in the namespace of ``worker``. The process keeps its id and its parent."""
         return ["nsenter", "-t", str(self._holders[worker].pid), "-n", *command]
 
-    def shape(self, worker: int, link: Link) -> None:
+    def shape(self, worker: int, link: ShapedLink) -> None:
         """Changes the bandwidth of a worker's link. Its queues keep their content."""
         for command in shaping(f"w{worker}", link.down):
             _run(*command)

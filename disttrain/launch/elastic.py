@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 SILENCES_TO_LINGER = 3
 
 
-class Terms(NamedTuple):
+class ElasticOptions(NamedTuple):
     """The options of an elastic run: its ``hub``, or else where to ``listen``; the ``least`` workers that it needs; and whether
     it ``stops`` if its first host is lost."""
 
@@ -48,16 +48,16 @@ def open_run_state(line: JoinLine, timeout_seconds: float, spec: RunSpec | None 
     return run_state
 
 
-def train(command: Sequence[str], folder: Path, config: RunConfig, workers: int, terms: Terms, restarts: int) -> int:
+def train(command: Sequence[str], folder: Path, config: RunConfig, workers: int, options: ElasticOptions, restarts: int) -> int:
     """Runs the first host's part to its end; returns the exit code. ``command`` is what follows ``python`` for a worker."""
     from disttrain.elastic.store.joining import new_line
     from disttrain.launch.failover import own_hub
 
     stop = StopRequest().listen()
-    if terms.hub is not None:
-        return say_ending(lead(new_line(terms.hub), command, folder, config, workers, terms, restarts, stop), folder)
-    with own_hub(terms.listen, folder) as line:
-        return say_ending(lead(line, command, folder, config, workers, terms, restarts, stop), folder)
+    if options.hub is not None:
+        return say_ending(lead(new_line(options.hub), command, folder, config, workers, options, restarts, stop), folder)
+    with own_hub(options.listen, folder) as line:
+        return say_ending(lead(line, command, folder, config, workers, options, restarts, stop), folder)
 
 
 def lead(
@@ -66,19 +66,19 @@ def lead(
     folder: Path,
     config: RunConfig,
     workers: int,
-    terms: Terms,
+    options: ElasticOptions,
     restarts: int,
     stop: StopRequest,
 ) -> Ending:
-    """Begins the run of ``line`` with workers of this host. Without ``terms.hub``, this process serves its hub."""
+    """Begins the run of ``line`` with workers of this host. Without ``options.hub``, this process serves its hub."""
     from disttrain.launch.crew import Crew
 
-    serves = terms.hub is None
+    serves = options.hub is None
     spec = new_spec(
         workers,
         config=dump(config.in_new_folder(config.run.name)),
-        least=terms.least,
-        stops=terms.stops,
+        least=options.least,
+        stops=options.stops,
         serves_hub=serves,
     )
     forget_reports(folder)

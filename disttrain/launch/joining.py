@@ -25,7 +25,7 @@ from disttrain.elastic.store.joining import JoinLine, open_store
 from disttrain.errors import UserError
 from disttrain.launch.claimed import claimed_folder, with_directory
 from disttrain.launch.crew import Crew
-from disttrain.launch.elastic import Terms, is_loopback, lead, open_run_state
+from disttrain.launch.elastic import ElasticOptions, is_loopback, lead, open_run_state
 from disttrain.launch.failover import own_hub
 from disttrain.launch.supervision import Ending, forget_reports, say_ending, supervise
 from disttrain.process.shutdown import STOPPED, StopRequest
@@ -180,8 +180,8 @@ class Guest:
         overrides = [*kept, *(f"{key}={value}" for key, value in changed.items())]
         print("disttrain: the run's first host is lost, and this one has taken its place", file=sys.stderr, flush=True)
         command, config = [*WORKER, str(self._path), *overrides], load_config(self._path, overrides).config
-        terms, stop = Terms(least=run_state.spec.least), StopRequest().listen()
-        return lead(line, command, self._folder.path, config, self._workers, terms, self._restarts, stop)
+        options, stop = ElasticOptions(least=run_state.spec.least), StopRequest().listen()
+        return lead(line, command, self._folder.path, config, self._workers, options, self._restarts, stop)
 
 
 def _heirs(run_state: RunState) -> list[str]:

@@ -20,7 +20,16 @@ from typing import TYPE_CHECKING, NoReturn
 from disttrain.errors import UserError, install_hint
 from disttrain.launch.worker import work
 from disttrain.process.rank_info import RankInfo, others, refuse_torchrun
-from disttrain.process.shutdown import DONE, STOPPED, USERS_MISTAKE, Outcome, StopRequest, leave, report_failure, stop_with_parent
+from disttrain.process.shutdown import (
+    DONE,
+    STOPPED,
+    USERS_MISTAKE,
+    StopRequest,
+    WorkerOutcome,
+    leave,
+    report_failure,
+    stop_with_parent,
+)
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -89,7 +98,7 @@ def refuse_wrong_mpi(environment: Mapping[str, str], size: int) -> None:
                         "mpiexec, or install mpi4py for yours (`pip install --no-binary mpi4py mpi4py`)")  # fmt: skip
 
 
-def end(world: Intracomm, info: RankInfo, outcome: Outcome) -> NoReturn:
+def end(world: Intracomm, info: RankInfo, outcome: WorkerOutcome) -> NoReturn:
     """Exits together with all ranks: after success when all have finished, after a failure at once.
 
     A rank whose peer was lost, or which made the same mistake as the first one, waits until another rank has told the reason.

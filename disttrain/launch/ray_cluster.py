@@ -35,7 +35,7 @@ from disttrain.launch.supervision import (
 from disttrain.log import logger
 from disttrain.process.rank_info import RankInfo, others, refuse_torchrun
 from disttrain.process.ray_cluster import ActorLost, joined, missing, result_of
-from disttrain.process.shutdown import DONE, FAILED, STOPPED, USERS_MISTAKE, Outcome, StopRequest, leave
+from disttrain.process.shutdown import DONE, FAILED, STOPPED, USERS_MISTAKE, StopRequest, WorkerOutcome, leave
 
 DRIVER = "Ray's driver (ray_cluster.py of `disttrain init launchers`)"
 
@@ -82,8 +82,8 @@ def train(
             if launch.device != "cpu" and cluster.gpus >= workers:
                 resources["GPU"] = 1
             arguments = [str(Path(config).absolute()), *with_directory(overrides, loaded, folder)]
-            crew = Crew(arguments, workers, resources, spread, launch.timeout, folder.path.absolute(), stop, address is not None)
-            code = start_until_final(crew.start, folder.path, max_restarts)
+            job = RayJob(arguments, workers, resources, spread, launch.timeout, folder.path.absolute(), stop, address is not None)
+            code = start_until_final(job.start, folder.path, max_restarts)
         if code == USERS_MISTAKE:
             raise AlreadyReported
     return code
@@ -104,7 +104,7 @@ def check() -> None:
 
 
 @dataclass(frozen=True)
-class Place:
+class RayPlacement:
     node: str
     address: str
     gpus: tuple[str, ...]
@@ -117,12 +117,12 @@ class RayWorker:
         self._stop_request = StopRequest()
         self._store: Any = None
 
-    def place(self) -> Place:
+    def place(self) -> RayPlacement:
         """The actor's place. The first answer also shows that the actor has started."""
         import ray
 
         node = ray.get_runtime_context().get_node_id()
-        return Place(node, ray.util.get_node_ip_address(), tuple(map(str, ray.get_gpu_ids())))
+        return RayPlacement(node, ray.util.get_node_ip_address(), tuple(map(str, ray.get_gpu_ids())))
 
     def open_store(self, one_host: bool) -> int:
         from disttrain.worlds.store import serve_store
@@ -134,7 +134,9 @@ class RayWorker:
         """Asks the worker to save and stop, at the next step where all workers can."""
         self._stop_request.signal = signal
 
-    def train(self, arguments: Sequence[str], info: RankInfo, variables: Mapping[str, str], logs: str, work: str) -> Outcome:
+    def train(
+        self, arguments: Sequence[str], info: RankInfo, variables: Mapping[str, str], logs: str, work: str
+    ) -> WorkerOutcome:
         """Trains from the config to the summary.
 
         ``arguments`` are CONFIG and overrides. Relative paths start at ``work``. Output goes to files in ``logs``, except worker
@@ -164,7 +166,7 @@ POLL_SECONDS = 0.5
 
 
 @dataclass(frozen=True)
-class Crew:
+class RayJob:
     arguments: list[str]
     """CONFIG and overrides."""
     size: int
@@ -238,7 +240,7 @@ class Crew:
 
     def _set_to_work(self, actors: list[Any], restarts: int) -> list[Any]:
         """Sorts the actors by rank and starts training on each; returns the calls, by rank."""
-        places: list[Place] = self._wait_for([actor.place.remote() for actor in actors])
+        places: list[RayPlacement] = self._wait_for([actor.place.remote() for actor in actors])
         order = in_rank_order(places)
         actors[:], places = [actors[index] for index in order], [places[index] for index in order]
         infos = ranks(places, restarts)
@@ -254,7 +256,7 @@ class Crew:
         """Waits until all workers have ended; only for a grace period if one has failed or this process is asked to stop."""
         import ray
 
-        outcomes: dict[int, Outcome] = {}
+        outcomes: dict[int, WorkerOutcome] = {}
         waiting, deadline, told = calls, float("inf"), False
         while waiting and time.monotonic() < deadline:
             if self.stop and not told:
@@ -266,13 +268,13 @@ class Crew:
                 try:
                     outcome = result_of(call)
                 except ActorLost as error:
-                    outcome = Outcome(FAILED, "died", str(error))
+                    outcome = WorkerOutcome(FAILED, "died", str(error))
                 outcomes[calls.index(call)] = outcome
                 if outcome.code != DONE:
                     deadline = min(deadline, time.monotonic() + (STOP_SECONDS if outcome.code == STOPPED else GRACE_SECONDS))
         return self._ending(outcomes)
 
-    def _ending(self, outcomes: dict[int, Outcome]) -> Ending:
+    def _ending(self, outcomes: dict[int, WorkerOutcome]) -> Ending:
         """How the run ended. Copies the failure reports of workers on other machines into the run folder here."""
         failures = {rank: outcome for rank, outcome in outcomes.items() if outcome.code not in (DONE, STOPPED)}
         for rank, outcome in failures.items():
@@ -290,13 +292,13 @@ class Crew:
         return Ending(STOPPED, f"stopped by {name} and saved" if name else "")
 
 
-def in_rank_order(places: list[Place]) -> list[int]:
+def in_rank_order(places: list[RayPlacement]) -> list[int]:
     """The actors' positions, sorted by rank: a node's actors stay together, and nodes keep the order in which they appear."""
     nodes = [place.node for place in places]
     return sorted(range(len(places)), key=lambda index: (nodes.index(nodes[index]), index))
 
 
-def ranks(places: list[Place], restarts: int = 0) -> list[RankInfo]:
+def ranks(places: list[RayPlacement], restarts: int = 0) -> list[RankInfo]:
     nodes = [place.node for place in places]
     return [
         RankInfo(rank, len(nodes), nodes[:rank].count(node), nodes.count(node), "ray", restarts)
@@ -304,7 +306,7 @@ def ranks(places: list[Place], restarts: int = 0) -> list[RankInfo]:
     ]
 
 
-def variables(info: RankInfo, places: list[Place], port: int, threads: int | None = None) -> dict[str, str]:
+def variables(info: RankInfo, places: list[RayPlacement], port: int, threads: int | None = None) -> dict[str, str]:
     """The environment variables that torch reads: ranks, meeting point, the number of threads, and the GPUs of this node.
 
     Ray shows each actor only its own GPU. nccl needs to see the neighbours' GPUs too, and disttrain selects one by local rank.

@@ -11,7 +11,16 @@ from disttrain.errors import UserError
 from disttrain.import_path import preload
 from disttrain.log import show_notes_on_stdout
 from disttrain.process.rank_info import MEETING_POINT, RankInfo
-from disttrain.process.shutdown import DONE, STOPPED, Outcome, StopRequest, leave, leave_world, report_failure, stop_with_parent
+from disttrain.process.shutdown import (
+    DONE,
+    STOPPED,
+    StopRequest,
+    WorkerOutcome,
+    leave,
+    leave_world,
+    report_failure,
+    stop_with_parent,
+)
 
 
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
@@ -21,7 +30,7 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
     leave(work(sys.argv[1:] if arguments is None else arguments, stop_request).code)
 
 
-def work(arguments: Sequence[str], stop_request: StopRequest, place: RankInfo | None = None) -> Outcome:
+def work(arguments: Sequence[str], stop_request: StopRequest, place: RankInfo | None = None) -> WorkerOutcome:
     """Does a worker's whole work, from reading the config to writing the summary. Prints a failure, and keeps it in the folder.
 
     Without a ``place``, the environment says which rank this is.
@@ -53,7 +62,7 @@ def work(arguments: Sequence[str], stop_request: StopRequest, place: RankInfo | 
     except BaseException as error:
         return report_failure(error, info, folder)
     leave_world()
-    return Outcome(code)
+    return WorkerOutcome(code)
 
 
 if __name__ == "__main__":

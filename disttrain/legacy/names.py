@@ -120,6 +120,17 @@ NAMES = [
     ("recording.output", "recording.display", "SECONDS_BETWEEN_LINES Display progress_line counted_things"),
     ("recording.output", "recording.display", "readable_seconds readable_bytes"),
     ("recording.output", "recording.summary", "MEASURED summary_of peak_memory_bytes summary_lines"),
+    ("models.transformer", "models.transformer", "Block>TransformerBlock"),
+    ("optim.matrices", "optim.matrices", "Block>MatrixBlock"),
+    ("launch.ray_cluster", "launch.ray_cluster", "Crew>RayJob Place>RayPlacement"),
+    ("launch.elastic", "launch.elastic", "Terms>ElasticOptions"),
+    ("data.preparation", "data.preparation", "Place>Bookmark"),
+    ("data.prepared", "data.prepared", "Manifest>TokenManifest"),
+    ("emulation.network", "emulation.network", "Link>ShapedLink"),
+    ("process.link_speed", "process.link_speed", "Link>MeasuredLink"),
+    ("process.shutdown", "process.shutdown", "Outcome>WorkerOutcome"),
+    ("config.yaml", "config.yaml", "Problem>ConfigProblem"),
+    ("cli", "cli.options", "Config Overrides Workers Restarts Step Gradients Buffers Run"),
     ("worlds.world", "worlds.traffic", "EXPOSED timed_event"),
 ]
 """The modules that names have left, the module that has them now, and the names; ``Old>New`` for one that was renamed.

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from disttrain.data.base import Task
 from disttrain.models.base import Size, at_least, models, token_task
-from disttrain.models.transformer import Block, Decoder, Sizes, TiedOutput, TransformerConfig, causal_attention
+from disttrain.models.transformer import Decoder, Sizes, TiedOutput, TransformerBlock, TransformerConfig, causal_attention
 from disttrain.models.transformers_layout import Layout, Weights, gpt2
 
 
@@ -82,7 +82,7 @@ class Gpt(Decoder):
         self.positions = nn.Embedding(sizes.context, width)
         self.dropout = nn.Dropout(dropout)
         self.blocks = nn.ModuleList(
-            Block(norm, Attention(width, sizes.heads, bias, dropout), FeedForward(width, bias), dropout)
+            TransformerBlock(norm, Attention(width, sizes.heads, bias, dropout), FeedForward(width, bias), dropout)
             for _ in range(sizes.layers)
         )
         self.norm, self.output = norm(), TiedOutput(self.embedding)

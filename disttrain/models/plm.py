@@ -39,10 +39,10 @@ from disttrain.models.pretrained import (
     weight_files,
 )
 from disttrain.models.transformer import (
-    Block,
     Decoder,
     Sizes,
     TiedOutput,
+    TransformerBlock,
     TransformerConfig,
     causal_attention,
     rotary_table,
@@ -238,7 +238,7 @@ class Plm(Decoder):
         self.rope_base = inner.rope_base
         self.embedding = nn.Embedding(sizes.vocabulary_size, width)
         self.blocks = nn.ModuleList(
-            Block(norm, LatentAttention(width, sizes.heads, inner), SquaredReLU(width, inner.feedforward))
+            TransformerBlock(norm, LatentAttention(width, sizes.heads, inner), SquaredReLU(width, inner.feedforward))
             for _ in range(sizes.layers)
         )
         self.norm, self.output = norm(), TiedOutput(self.embedding)

@@ -38,7 +38,7 @@ class TransformerConfig(ModelConfig):
         return self.presets[self.preset]._replace(**self.model_dump(include=set(Sizes._fields), exclude_none=True))
 
 
-class Block(nn.Module):
+class TransformerBlock(nn.Module):
     """Attention and feed-forward layer, each behind a norm and added to the residual stream ``[batch, time, width]``."""
 
     def __init__(self, norm: Callable[[], nn.Module], attention: nn.Module, feedforward: nn.Module, dropout: float = 0.0) -> None:

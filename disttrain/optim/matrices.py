@@ -30,7 +30,7 @@ from disttrain.worlds.world import World
 
 
 @dataclass(frozen=True)
-class Block:
+class MatrixBlock:
     """One matrix of a parameter, or several of the same shape; blocks of the same parameter and rows are equal."""
 
     parameter: nn.Parameter
@@ -63,13 +63,13 @@ class Block:
         return self.parameter.grad[self.start : self.stop].reshape(self.matrices)
 
 
-def blocks(group: Mapping[str, Any]) -> Iterator[Block]:
+def blocks(group: Mapping[str, Any]) -> Iterator[MatrixBlock]:
     for name, parameter in named(group):
         _check(name, parameter, group["role"])
         parts = next((parts for pattern, parts in group["split"].items() if fnmatchcase(name, pattern)), 1)
         start = 0
         for number, rows in enumerate(_rows(name, parameter, parts)):
-            yield Block(parameter, start, start + rows, "" if parts == 1 else f".{number}", group["role"] == "conv")
+            yield MatrixBlock(parameter, start, start + rows, "" if parts == 1 else f".{number}", group["role"] == "conv")
             start += rows
 
 
@@ -110,16 +110,16 @@ def deal(costs: Mapping[Key, float], workers: int) -> dict[Key, int]:
 class Sharding:
     """The owner of each block of matrices, by the ``costs`` of their steps, and the exchange of directions in ``dtype``."""
 
-    def __init__(self, world: World, costs: Mapping[Block, float], dtype: WireDtype) -> None:
+    def __init__(self, world: World, costs: Mapping[MatrixBlock, float], dtype: WireDtype) -> None:
         self._world, self._dtype, self._rank = world, getattr(torch, dtype), int(world.positions[0])
         dealt = deal(costs, world.size)
         self.owners = {block: dealt[block] for block in costs}
         self._shares = [[block for block in costs if dealt[block] == rank] for rank in range(world.size)]
 
-    def owns(self, block: Block) -> bool:
+    def owns(self, block: MatrixBlock) -> bool:
         return self.owners[block] == self._rank
 
-    def exchange(self, moves: Mapping[Block, Tensor]) -> Iterator[tuple[Block, Tensor]]:
+    def exchange(self, moves: Mapping[MatrixBlock, Tensor]) -> Iterator[tuple[MatrixBlock, Tensor]]:
         """Yields the directions ``[count, m, n]`` of all blocks that move, rounded alike; in every step, on every worker."""
         # A flag before each block says whether it moves; its owner decides that for all workers.
         sizes = [[1 + prod(block.matrices) for block in share] for share in self._shares]

@@ -23,8 +23,8 @@ from torch.optim.optimizer import ParamsT
 from disttrain.errors import UserError
 from disttrain.log import logger
 from disttrain.optim.base import fused_by_default
-from disttrain.optim.matrices import ADAMW, OF_THE_MODULE, Block, MatrixOptimizerConfig, Sharding, WireDtype, blocks
-from disttrain.optim.precision import AUTO, Choice
+from disttrain.optim.matrices import ADAMW, OF_THE_MODULE, MatrixBlock, MatrixOptimizerConfig, Sharding, WireDtype, blocks
+from disttrain.optim.precision import AUTO, ChosenDtype
 from disttrain.parameters import named
 from disttrain.worlds.world import World
 
@@ -57,7 +57,7 @@ class MatrixOptimizer(Optimizer):
     """Whether a step looks first whether all gradients are finite; not needed where somebody else has looked."""
     _automatic: tuple[int, ...] = ()
     """The numbers of the groups with ``ns_dtype=auto``. They hold the dtype that was chosen, so a saved state keeps it."""
-    _choice: Choice | None = None
+    _choice: ChosenDtype | None = None
     _is_loaded = _announces = False
 
     def __init_subclass__(cls) -> None:
@@ -114,7 +114,7 @@ class MatrixOptimizer(Optimizer):
             raise
         group = self.param_groups[-1]
         if group.get("ns_dtype") == AUTO:
-            self._choice = self._choice or Choice.on(self._device)
+            self._choice = self._choice or ChosenDtype.on(self._device)
             self._automatic += (len(self.param_groups) - 1,)
             group["ns_dtype"] = self._choice.dtype
 
@@ -129,7 +129,7 @@ class MatrixOptimizer(Optimizer):
     def _groups(self) -> Iterator[Group]:
         return (group for group in self.param_groups if group["algorithm"] != ADAMW)
 
-    def _owns(self, block: Block) -> bool:
+    def _owns(self, block: MatrixBlock) -> bool:
         return self.sharding is None or self.sharding.owns(block)
 
     def _begin(self, group: Group) -> None:
@@ -144,7 +144,7 @@ class MatrixOptimizer(Optimizer):
         for block, state in states.items():
             self.state[block.parameter] |= state
 
-    def _zeros(self, block: Block, group: Group) -> State:
+    def _zeros(self, block: MatrixBlock, group: Group) -> State:
         like: dict[str, Any] = {"dtype": _state_dtype(block.parameter), "device": block.parameter.device}
         shapes = self.state_shapes(block.shape, group)
         entries = {f"{entry}{block.suffix}": torch.zeros(shape, **like) for entry, shape in shapes.items()}
@@ -202,7 +202,7 @@ class MatrixOptimizer(Optimizer):
         """
         if not self._automatic:
             return
-        self._choice = Choice.on(self._device).agreed(world)
+        self._choice = ChosenDtype.on(self._device).agreed(world)
         self._announces = world.leads
         for number in () if self._is_loaded else self._automatic:
             self.param_groups[number]["ns_dtype"] = self._choice.dtype
@@ -249,9 +249,9 @@ class MatrixOptimizer(Optimizer):
             self._move(groups[block], block, direction)
         return loss
 
-    def _stacks(self, group: Group) -> Iterator[tuple[int, list[Block]]]:
+    def _stacks(self, group: Group) -> Iterator[tuple[int, list[MatrixBlock]]]:
         """Yields blocks that this worker computes together, which are alike, and the number of their updates so far."""
-        alike: dict[Any, list[Block]] = {}
+        alike: dict[Any, list[MatrixBlock]] = {}
         for block in blocks(group):
             if block.parameter.grad is not None and self._owns(block):
                 age = int(self.state[block.parameter][f"step{block.suffix}"])
@@ -261,7 +261,7 @@ class MatrixOptimizer(Optimizer):
             most = max(1, STACK_ENTRIES // max(prod(block.matrices) for block in each))
             yield from ((age, each[start : start + most]) for start in range(0, len(each), most))
 
-    def _advance(self, group: Group, alike: list[Block], age: int) -> Iterable[tuple[Block, Tensor]]:
+    def _advance(self, group: Group, alike: list[MatrixBlock], age: int) -> Iterable[tuple[MatrixBlock, Tensor]]:
         """Updates the state with the gradients; returns the blocks that move, with their directions ``[count, m, n]``."""
         dtype = _state_dtype(alike[0].parameter)
         g = _stacked([block.gradient.to(dtype) for block in alike])
@@ -281,7 +281,7 @@ class MatrixOptimizer(Optimizer):
             self.state[block.parameter][f"step{block.suffix}"] += 1
         return () if moved is None else zip(alike, moved.split(counts), strict=True)
 
-    def _move(self, group: Group, block: Block, direction: Tensor) -> None:
+    def _move(self, group: Group, block: MatrixBlock, direction: Tensor) -> None:
         part, lr = block.part, float(group["lr"])
         decay = 1 - lr * group["weight_decay"]
         if not self.decay_follows:

@@ -18,7 +18,7 @@ FIRST_WITH_BFLOAT16 = 8
 
 
 @dataclass(frozen=True)
-class Choice:
+class ChosenDtype:
     dtype: str
     reason: str
 
@@ -28,14 +28,14 @@ class Choice:
             return cls("bfloat16", f"{device.type} multiplies it fast here")
         return cls("float32", f"{device.type} has no matrix units for bfloat16 here")
 
-    def agreed(self, world: World) -> "Choice":
+    def agreed(self, world: World) -> "ChosenDtype":
         """Returns the choice of all workers: bfloat16 only if each has made it. A newcomer follows those that began the run."""
         dtypes = [facts["ns_dtype"] for facts in world.exchange_facts({"ns_dtype": self.dtype})][: world.size]
         if set(dtypes) == {self.dtype}:
             return self
         if "float32" in dtypes:
-            return Choice("float32", f"worker {dtypes.index('float32')} has no matrix units for bfloat16")
-        return Choice("bfloat16", "the other workers have it")
+            return ChosenDtype("float32", f"worker {dtypes.index('float32')} has no matrix units for bfloat16")
+        return ChosenDtype("bfloat16", "the other workers have it")
 
 
 def has_fast_bfloat16(device: torch.device) -> bool:

@@ -34,7 +34,7 @@ TIMEOUT, MEETING = timedelta(seconds=15), timedelta(seconds=60)
 
 
 @dataclass(frozen=True)
-class Link:
+class MeasuredLink:
     interface: str
     first: int
     second: int
@@ -42,7 +42,7 @@ class Link:
     bytes_per_second: float
 
 
-def meet_and_measure(info: RankInfo) -> tuple[list[Link], dict[str, str]]:
+def meet_and_measure(info: RankInfo) -> tuple[list[MeasuredLink], dict[str, str]]:
     """Connects the ranks as a run would, and runs :func:`measure`. Raises a UserError if hosts cannot reach each other."""
     try:
         start_world(info, "gloo", may_use_gpus=False, interface=None, timeout_seconds=MEETING.total_seconds())
@@ -66,7 +66,7 @@ def _networks(world: World) -> tuple[dict[str, str | None], bool]:
     return networks, one_host
 
 
-def measure() -> tuple[list[Link], dict[str, str]]:
+def measure() -> tuple[list[MeasuredLink], dict[str, str]]:
     """Measures every interface. Returns the links, the same on all ranks, and the reason for each interface that failed."""
     world = TorchWorld()
     links, failures = [], {}
@@ -83,7 +83,7 @@ def measure() -> tuple[list[Link], dict[str, str]]:
         if reasons := [each["why"] for each in results if each["why"]]:
             failures[name] = reasons[0]
         else:
-            links += [Link(name, *link) for each in results for link in each["links"]]
+            links += [MeasuredLink(name, *link) for each in results for link in each["links"]]
     return links, failures
 
 

@@ -108,7 +108,7 @@ def leave(code: int) -> NoReturn:
 
 
 @dataclass(frozen=True)
-class Outcome:
+class WorkerOutcome:
     """How a worker ended: its exit code, and after a failure the kind and reason of :func:`describe`."""
 
     code: int
@@ -136,7 +136,7 @@ def report_failure(
     show: ExceptionHook = sys.__excepthook__,
     place: str = "",
     left_to_launcher: Container[str] = (),
-) -> Outcome:
+) -> WorkerOutcome:
     """Prints the reason once, before the traceback, and writes it to the run folder, if there is one, for the launcher.
 
     ``show`` prints the traceback. ``place`` is the line of a user's script that failed. Kinds that are ``left_to_launcher`` are
@@ -164,7 +164,7 @@ def report_failure(
             path.write_text(json.dumps(failure | {"traceback": traceback.format_exception(error)}, indent=1))
         except OSError as unwritable:
             print(f"disttrain: {path} could not be written: {unwritable}", file=sys.stderr)
-    return Outcome(USERS_MISTAKE if kind == "mistake" else FAILED, kind, reason)
+    return WorkerOutcome(USERS_MISTAKE if kind == "mistake" else FAILED, kind, reason)
 
 
 def leave_on_errors() -> None:

@@ -3,9 +3,9 @@
 import pytest
 from hypothesis import given, strategies as st
 
-from disttrain.emulation.network import LEAST, Link, bucket_bytes, describe, parse_links, segment_bytes
+from disttrain.emulation.network import LEAST, ShapedLink, bucket_bytes, describe, parse_links, segment_bytes
 
-FAST, SLOW, LOPSIDED = Link(down=10**8, up=10**8), Link(down=10**7, up=10**7), Link(down=10**8, up=10**7)
+FAST, SLOW, LOPSIDED = ShapedLink(down=10**8, up=10**8), ShapedLink(down=10**7, up=10**7), ShapedLink(down=10**8, up=10**7)
 HEADERS, PACKET = 66, 1514
 
 

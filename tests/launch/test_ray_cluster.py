@@ -9,7 +9,7 @@ import pytest
 
 from disttrain.errors import UserError
 from disttrain.launch.claimed import exit_code_of
-from disttrain.launch.ray_cluster import Place, app, check, in_rank_order, ranks, reserved_cpus, variables
+from disttrain.launch.ray_cluster import RayPlacement, app, check, in_rank_order, ranks, reserved_cpus, variables
 from disttrain.process.ray_cluster import reason_of_death
 from tests.launch.launchers import (
     LONG,
@@ -27,7 +27,7 @@ from tests.training.small_run import train
 
 
 def place(node, *gpus):
-    return Place(node, f"10.0.0.{node}", gpus)
+    return RayPlacement(node, f"10.0.0.{node}", gpus)
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ from torch import nn
 from disttrain.errors import UserError
 from disttrain.optim import COSMOS, SOAP, COSMOSConfig, Muon, MuonConfig, SOAPConfig, build_param_groups
 from disttrain.optim.matrices import blocks
-from disttrain.optim.precision import Choice
+from disttrain.optim.precision import ChosenDtype
 
 CONFIGS = {"muon": (MuonConfig, Muon), "soap": (SOAPConfig, SOAP), "cosmos": (COSMOSConfig, COSMOS)}
 
@@ -38,7 +38,7 @@ def test_a_config_builds_its_class_with_its_own_defaults(name):
     assert type(optimizer) is kind
     settings = config().model_dump()
     own = {key: settings[key] for key in set(settings) - set(config.__mro__[1].model_fields) | {"lr", "weight_decay"}}
-    own |= {key: Choice.on(torch.device("cpu")).dtype for key, value in own.items() if value == "auto"}
+    own |= {key: ChosenDtype.on(torch.device("cpu")).dtype for key, value in own.items() if value == "auto"}
     assert own.items() <= optimizer.param_groups[0].items(), "every setting of the config reaches the optimizer"
 
 

@@ -14,9 +14,9 @@ from disttrain.elastic.protocol.log import Log
 from disttrain.elastic.protocol.messages import Notice, Progress
 from disttrain.elastic.protocol.run_state import RunState, new_spec
 from disttrain.elastic.store.base import Damaged, NobodyListens, Refused, Unreachable
-from disttrain.elastic.store.memory import Faults, FaultyStore, MemoryStore
 from disttrain.errors import UserError
 from tests.protocol.workers import QUICK, Run, Worker, payload_of
+from tests.store.memory import Faults, FaultyStore, MemoryStore
 
 CALM = Patience(silence=20)
 

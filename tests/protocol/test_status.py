@@ -5,9 +5,9 @@ import pytest
 from disttrain.elastic.protocol.connection import Patience
 from disttrain.elastic.protocol.messages import PROTOCOL, Contribution, Notice, Progress, Record, RunSpec
 from disttrain.elastic.protocol.status import status
-from disttrain.elastic.store.memory import FaultyStore, MemoryStore
 from disttrain.errors import UserError
 from tests.protocol.workers import QUICK, Run
+from tests.store.memory import FaultyStore, MemoryStore
 
 
 def written(notices=(), rounds=(), **newest):

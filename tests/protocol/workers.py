@@ -10,8 +10,8 @@ from disttrain.elastic.protocol.connection import Cancelled, Patience
 from disttrain.elastic.protocol.log import Log
 from disttrain.elastic.protocol.messages import Progress, Record
 from disttrain.elastic.protocol.run_state import RunState, new_spec
-from disttrain.elastic.store.memory import FaultyStore, MemoryObjects, MemoryStore
 from disttrain.errors import UserError
+from tests.store.memory import FaultyStore, MemoryObjects, MemoryStore
 
 QUICK = Patience(silence=0.2, stuck=30, unreachable=30)
 

@@ -9,7 +9,6 @@ import torch
 from torch import nn
 
 from disttrain.elastic.protocol.run_state import new_spec
-from disttrain.elastic.store.memory import MemoryObjects, MemoryStore
 from disttrain.errors import UserError
 from disttrain.legacy import api_meeting
 from disttrain.legacy.api_meeting import Membership
@@ -18,6 +17,7 @@ from disttrain.strategies import LocalSGDConfig
 from disttrain.worlds import ElasticWorld, MixingRound
 from disttrain.worlds.rules import LaneError
 from disttrain.worlds.traffic import Traffic
+from tests.store.memory import MemoryObjects, MemoryStore
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 TIMEOUT = timedelta(seconds=30)

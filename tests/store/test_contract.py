@@ -10,7 +10,7 @@ import pytest
 
 from disttrain.elastic.store.base import MAX_NAME_LENGTH, MAX_OBJECT_BYTES, Refused
 from disttrain.elastic.store.joining import JoinLine, OwnHub, new_line, open_store
-from disttrain.elastic.store.memory import MemoryObjects, MemoryStore
+from tests.store.memory import MemoryObjects, MemoryStore
 from tests.store.servers import minio, use_keys
 
 

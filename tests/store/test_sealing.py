@@ -8,9 +8,9 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from hypothesis import given, settings, strategies as st
 
 from disttrain.elastic.store.base import Damaged
-from disttrain.elastic.store.memory import MemoryStore
 from disttrain.elastic.store.sealing import SealedStore
 from disttrain.elastic.store.secret import Secret
+from tests.store.memory import MemoryStore
 
 SECRET = Secret(bytes(range(16)))
 seeded = settings(max_examples=100, derandomize=True, database=None, deadline=None)

@@ -11,11 +11,11 @@ from disttrain.compression import EF14, Identity, ScaledSign
 from disttrain.driver.packing import pack, unpack
 from disttrain.elastic.protocol.connection import Patience
 from disttrain.elastic.protocol.run_state import new_spec
-from disttrain.elastic.store.memory import FaultyStore, MemoryObjects, MemoryStore
 from disttrain.parameters import ParameterVector
 from disttrain.strategies import ThinLinkConfig
 from disttrain.worlds import ElasticWorld
 from disttrain.worlds.rules import LaneError
+from tests.store.memory import FaultyStore, MemoryObjects, MemoryStore
 
 TIMEOUT_SECONDS = 1.5  # a worker is silent after a third of this
 

@@ -29,7 +29,7 @@ INLINE_BYTES = 512
 """A payload up to this size has no pieces. It stands in its contribution, and so in the record."""
 
 
-class Message(BaseModel):
+class WireMessage(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid", ser_json_bytes="base64", val_json_bytes="base64")
 
     def encode(self) -> bytes:
@@ -44,7 +44,7 @@ class Message(BaseModel):
             raise Refused(f"the run's {what} cannot be read: install the same version of disttrain on all hosts") from None
 
 
-class RunSpec(Message):
+class RunSpec(WireMessage):
     """The terms of a run. Its first workers, the founders, have the numbers from 0 and write to the folder ``place``."""
 
     protocol: int
@@ -61,11 +61,11 @@ class RunSpec(Message):
     """Whether the first host serves the hub, which then ends with it."""
 
 
-class Facts(Message):
+class Facts(WireMessage):
     everybody: list[dict[str, Any]]
 
 
-class Notice(Message):
+class Notice(WireMessage):
     """News about one worker. The next record takes it into account.
 
     - hello: a new worker asks for a number. It gets the next one after the founders and all earlier hellos.
@@ -88,7 +88,7 @@ class Notice(Message):
     """In a hello: equal for workers that write to the same folder."""
 
 
-class Progress(Message):
+class Progress(WireMessage):
     """A worker's progress since the last round. It rides with the payload."""
 
     steps: NonNegativeInt = 0
@@ -103,7 +103,7 @@ class Progress(Message):
     """A measurement of its speed, in some rounds: see ``driver/speeds.py``."""
 
 
-class Contribution(Message):
+class Contribution(WireMessage):
     worker: NonNegativeInt
     step: NonNegativeInt
     """The run's step at which the round closes. It is the same for all, as is ``size``."""
@@ -112,7 +112,7 @@ class Contribution(Message):
     progress: Progress = Progress()
 
 
-class Record(Message):
+class Record(WireMessage):
     """Closes a round. The first one that is created stands."""
 
     number: NonNegativeInt
@@ -159,6 +159,6 @@ class Record(Message):
         return hashlib.sha256(self.encode()).hexdigest()[:32]
 
 
-class SnapshotHead(Message):
+class SnapshotHead(WireMessage):
     after_round: NonNegativeInt
     size: NonNegativeInt

@@ -66,7 +66,7 @@ def check_prefix(prefix: str) -> None:
         check_name(prefix[:-1])
 
 
-class Traffic:
+class StoreTraffic:
     """The bytes that one store has moved, with headers and repeats, as nearly as it knows them."""
 
     def __init__(self) -> None:
@@ -86,7 +86,7 @@ class Store(ABC):
     piece_bytes = 2**20  # the size of object that it carries best
 
     def __init__(self) -> None:
-        self.traffic = Traffic()
+        self.traffic = StoreTraffic()
 
     @abstractmethod
     def create(self, name: str, data: bytes) -> bool:

@@ -15,7 +15,7 @@ from disttrain.elastic.store.secret import Secret
 from disttrain.errors import UserError
 
 
-class Identity:
+class HubIdentity:
     """Reads the files ``secret`` and ``certificate.pem`` in ``folder``, and first makes those that are missing."""
 
     def __init__(self, folder: Path) -> None:

@@ -6,7 +6,7 @@ import sys
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from disttrain.elastic.store.base import Traffic
+from disttrain.elastic.store.base import StoreTraffic
 
 _HEADER_BYTES = {socket.AF_INET: 66, socket.AF_INET6: 86}  # of Ethernet, IP, and TCP with timestamps
 _TCP_INFO = struct.Struct("=136xII8xI36xI12xQ")  # the fields of _Segments, in Linux's struct tcp_info
@@ -30,7 +30,7 @@ def prefer_bbr(sock: socket.socket) -> None:
 class MeteredSocket(socket.socket):
     """A TCP socket for asyncio that adds its bytes to ``traffic``. On Linux, they include packet headers and repeats."""
 
-    def __init__(self, family: int, kind: int, protocol: int, traffic: Traffic) -> None:
+    def __init__(self, family: int, kind: int, protocol: int, traffic: StoreTraffic) -> None:
         super().__init__(family, kind, protocol)
         self._traffic = traffic
         self._moved_bytes = 0

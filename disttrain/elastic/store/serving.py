@@ -16,7 +16,7 @@ from typing import Self
 import psutil
 
 from disttrain.elastic.store.hub_disk import Disk
-from disttrain.elastic.store.hub_identity import Identity
+from disttrain.elastic.store.hub_identity import HubIdentity
 from disttrain.elastic.store.hub_server import HubServer, Limits
 from disttrain.elastic.store.lines import HubAddress
 from disttrain.elastic.store.metering import prefer_bbr
@@ -53,7 +53,7 @@ class OwnHub:
         with ExitStack() as stack:
             try:
                 _claim(folder, stack)
-                self._identity = Identity(folder)
+                self._identity = HubIdentity(folder)
                 self._disk = Disk(folder, self._limits.disk_bytes)
                 self._listener = stack.enter_context(_listen(host, port, folder / "port"))
             except OSError as error:

@@ -17,7 +17,7 @@ import aiohttp
 from yarl import URL
 
 from disttrain.elastic.store import base
-from disttrain.elastic.store.base import Damaged, NobodyListens, Refused, StoreError, Traffic, Unreachable
+from disttrain.elastic.store.base import Damaged, NobodyListens, Refused, StoreError, StoreTraffic, Unreachable
 from disttrain.elastic.store.metering import MeteredSocket
 
 KEEP_ALIVE_SECONDS = 55.0  # routers and proxies begin to forget idle connections after a minute
@@ -55,7 +55,7 @@ def proxy_for(url: URL) -> URL | None:
 class _Channel:
     """A session with one connection, so that the progress of its sockets is that of its request."""
 
-    def __init__(self, traffic: Traffic) -> None:
+    def __init__(self, traffic: StoreTraffic) -> None:
         self._traffic = traffic
         self._sockets: list[MeteredSocket] = []
         self.session = aiohttp.ClientSession(
@@ -84,7 +84,7 @@ class _Channel:
 class Transport:
     """Requests to one server, which ``place`` names in messages. Its thread starts with the first request."""
 
-    def __init__(self, place: str, traffic: Traffic, pin: bytes | None = None) -> None:
+    def __init__(self, place: str, traffic: StoreTraffic, pin: bytes | None = None) -> None:
         self._place = place
         self._traffic = traffic
         self._tls = aiohttp.Fingerprint(pin) if pin else ssl.create_default_context()

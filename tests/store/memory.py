@@ -1,4 +1,4 @@
-"""A store in memory, and a wrapper that makes any store fail as networks do. Both serve tests and simulations."""
+"""A store in memory, and a wrapper that makes any store fail as networks do."""
 
 import random
 import threading

@@ -1,0 +1,30 @@
+"""The command ``disttrain``. Each subcommand is a function, whose parameters are the options and whose docstring is the help.
+
+Torch takes seconds to import, so every command imports what it needs itself: ``--help`` and mistakes come at once.
+"""
+
+import sys
+from collections.abc import Sequence
+
+from cyclopts import App, Parameter
+
+from disttrain import __version__
+from disttrain.cli.in_process import federated, plan, simulate
+from disttrain.cli.preparing import doctor, init, prepare, show
+from disttrain.cli.results import export, merge, report
+from disttrain.cli.stores import hub, new_run, status
+from disttrain.cli.workers import emulate, join, train
+from disttrain.launch.claimed import exit_code_of
+
+app = App("disttrain", help="Train PyTorch models data-parallel over any network.", version=__version__)
+app.default_parameter = Parameter(negative=())
+app.command(data := App("data", help="Make files of tokens."))
+app.command(config := App("config", help="Look at a config."))
+for _command in (init, train, join, hub, new_run, status, emulate, plan, simulate, federated, merge, export, report, doctor):
+    app.command(_command)
+data.command(prepare)
+config.command(show)
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    sys.exit(exit_code_of(app, arguments))

@@ -1,0 +1,96 @@
+"""The commands that stand in for many machines in this one process: ``plan``, ``simulate`` and ``federated``."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from disttrain.cli.options import Config, Gradients, Overrides, Workers, speeds_of
+from disttrain.import_path import preload
+from disttrain.launch.claimed import claimed_folder
+from disttrain.process.shutdown import DONE, FAILED, STOPPED, StopRequest
+
+if TYPE_CHECKING:
+    from disttrain.config import LoadedConfig
+    from disttrain.recording.output import RunFolder
+    from disttrain.simulation.in_process import InProcessRun
+
+
+def plan(
+    path: Config,
+    /,
+    *overrides: Overrides,
+    workers: Workers = 2,
+    link: str | None = None,
+    latency: str | None = None,
+    step_time: str | None = None,
+    speeds: str | None = None,
+) -> None:
+    """Say which strategy suits a link, what it costs in time, bytes and memory, and whether it beats one machine. Does not train.
+
+    Measures a step of the config's model in this process. With --step-time it loads no weights, and also takes a model's name on
+    the Hugging Face hub, or its folder, in place of a config.
+
+    Args:
+        link: The bandwidth of each worker's link, such as 10mbit. 100mbit/20mbit: to and from it. With commas: one for each
+            worker. Default: strategy.link, else 100mbit.
+        latency: The time that a message takes from one worker to another, such as 20ms. Default: none.
+        step_time: How long the fastest worker takes for a step with an equal share of the batch, such as 150ms.
+        speeds: Each worker's speed, compared with the others', such as 3,1. Default: all are equal.
+    """
+    preload("disttrain.planning")
+    from disttrain.planning.command import load_subject, plan
+
+    plan(load_subject(path, overrides, step_time), workers, link, latency, step_time, speeds)
+
+
+def simulate(
+    path: Config, /, *overrides: Overrides, workers: Workers, gradients: Gradients | None = None, speeds: str | None = None
+) -> int:
+    """Train many workers in this process, as rows of tensors: the same config, data, strategy and result as so many processes.
+
+    Args:
+        gradients: How gradients are computed. Default: chosen by the model's size.
+        speeds: Each worker's speed, such as 3,1. They get the shares of the batch that fit these.
+    """
+    preload("disttrain.config")
+    from disttrain.config import load_config
+    from disttrain.simulation.run import Simulation, check
+
+    shares = [] if speeds is None else [f"training.shares={speeds_of(speeds, workers)}"]
+    loaded = load_config(path, [*overrides, *shares])
+    check(loaded, workers)
+    return _run_here(loaded, lambda folder, stop_request: Simulation(loaded, workers, folder, stop_request, gradients))
+
+
+def federated(path: Config, /, *overrides: Overrides, workers: Workers | None = None) -> int:
+    """Train one model on the data of many clients, a few of which take part in each round, in this process or on Ray actors.
+
+    Args:
+        workers: Start so many processes, each of which is a client. Only for runs without a server.
+    """
+    from disttrain.config import load_config
+    from disttrain.simulation.federated import FederatedRun, check
+
+    loaded = load_config(path, [*overrides, *([f"federated.clients={workers}"] if workers else [])])
+    check(loaded, workers is not None)
+    return _run_here(loaded, lambda folder, stop_request: FederatedRun(loaded, folder, stop_request, workers is not None))
+
+
+def _run_here(loaded: LoadedConfig, make: Callable[[RunFolder, StopRequest], InProcessRun]) -> int:
+    from disttrain.federated.rounds import EngineFailed
+    from disttrain.simulation.in_process import Diverged
+
+    loaded.print_notices()
+    stop_request = StopRequest().listen()
+    with claimed_folder(loaded) as folder:
+        run = make(folder, stop_request)
+        try:
+            run.run()
+        except (Diverged, EngineFailed) as error:
+            print(f"disttrain: {error}", file=sys.stderr)
+            return FAILED
+        finally:
+            run.close()
+    return STOPPED if stop_request and not run.completed else DONE

@@ -1,0 +1,74 @@
+"""The commands that come before a run: ``init``, ``doctor``, ``data prepare`` and ``config show``."""
+
+from pathlib import Path
+from typing import Annotated
+
+from cyclopts import Parameter
+
+from disttrain.cli.options import Config, Output, Overrides
+from disttrain.errors import UserError
+from disttrain.import_path import preload
+from disttrain.process.shutdown import StopRequest
+
+
+def init(name: Annotated[str, Parameter(name="NAME")], /) -> None:
+    """Write a config or script to start from into this folder, with a small example of data. Overwrites nothing.
+
+    Args:
+        name: quickstart: a small language model, from scratch. finetune: LoRA on a model from the hub, with conversations.
+            preference: DPO on such a model. trainer: a TRL script. configs: a folder with a config for each strategy and
+            optimizer. launchers: a folder with files for Slurm, Kubernetes, MPI and Ray.
+    """
+    from disttrain.templates import write_template
+
+    write_template(name, Path())
+
+
+def doctor(*, json: bool = False) -> int:
+    """Look at what training and its options need, and say for each thing missing the command that mends it.
+
+    Exits with 0 when training can run. Under torchrun or mpirun, also measures latency and bandwidth between ranks, on every
+    network interface.
+
+    Args:
+        json: Print one JSON object.
+    """
+    from disttrain.doctor import doctor
+
+    return doctor(json)
+
+
+def prepare(
+    *paths: Annotated[str, Parameter(name="PATH", required=True)],
+    output: Output,
+    tokenizer: str = "bytes",
+    separator: str | None = None,
+    suffixes: str = ".txt,.md,.rst,.jsonl,.ndjson,.parquet",
+    field: str = "text",
+) -> int:
+    """Turn text into files of tokens that data.name=prepared reads from disk.
+
+    Needs little memory and says how far it is. Given again after an interruption, it goes on where it was.
+
+    Args:
+        paths: Files (text, JSON, CSV, Parquet; compressed or not), folders, or data sets of Hugging Face by folder or name.
+        output: The folder to write.
+        tokenizer: A tokenizer.json, a folder with one, a name on the Hugging Face hub, or bytes.
+        separator: Put after each document. Default: a zero byte, or the token that ends a text.
+        suffixes: What is taken from folders, compressed or not. The command names the files that it skips.
+        field: The field or column with the text. "" reads JSON and CSV as plain text.
+    """
+    from disttrain.data.preparation import prepare
+
+    endings = tuple(suffixes.lower().split(","))
+    if not all(each.startswith(".") and len(each) > 1 for each in endings):
+        raise UserError(f"--suffixes must be endings with a dot, such as .txt,.py, got {suffixes!r}")
+    return prepare(paths, output, StopRequest().listen().__bool__, tokenizer, separator, endings, field)
+
+
+def show(path: Config, /, *overrides: Overrides) -> None:
+    """Print the resolved config, each value with where it comes from. The output is a config file again."""
+    preload("disttrain.config")
+    from disttrain.config import load_config, show
+
+    print(show(load_config(path, overrides)), end="")

@@ -1,0 +1,56 @@
+"""The commands for the store of an elastic run: ``hub``, ``new-run`` and ``status``."""
+
+from pathlib import Path
+from typing import Annotated
+
+from cyclopts import Parameter
+
+from disttrain.cli.options import OptionalOutput
+from disttrain.errors import users_mistakes
+
+
+def hub(
+    *, listen: str = "127.0.0.1:4242", folder: OptionalOutput = None, max_disk: str = "100GB", behind: str | None = None
+) -> None:
+    """Serve a hub, through which the hosts of elastic runs exchange their rounds. Prints its address, for --hub.
+
+    Any host that all can reach will do. The hub needs no GPU, and cannot read what it keeps. Started again with the same folder,
+    it has the same address, and its runs go on.
+
+    Args:
+        listen: An address of this host and a port. 0.0.0.0:4242 or [::]:4242 lets other hosts in.
+        folder: Where it keeps its objects, its secret and its certificate. Default: runs/hub.
+        max_disk: The most that its objects may take.
+        behind: The URL of a reverse proxy that ends TLS, such as https://example.org/hub. The hub then speaks plain HTTP.
+    """
+    from disttrain.elastic.store.serving import serve
+    from disttrain.quantities import parse_size
+
+    with users_mistakes("--max-disk: "):
+        max_disk_bytes = parse_size(max_disk)
+    serve(listen, folder or Path("runs/hub"), max_disk_bytes, behind)
+
+
+def new_run(hub: Annotated[str, Parameter(name="HUB")], /) -> None:
+    """Make an empty run on a hub, in a bucket or in a shared folder, and print the line by which scripts join it.
+
+    The line holds the run's secret. Wherever it is asked for, env:NAME or @FILE may stand in its place.
+
+    Args:
+        hub: The address that `disttrain hub` prints, s3://BUCKET/PATH, or a folder. Or env:NAME or @FILE that holds one.
+    """
+    from disttrain.elastic.store.joining import new_line
+
+    print(new_line(hub).text())
+
+
+def status(line: Annotated[str, Parameter(name="LINE")], /) -> None:
+    """Say how far an elastic run is, who trains in it, and who is lost. Works from any host, and does not join the run.
+
+    Args:
+        line: The line by which the run is joined, or env:NAME or @FILE that holds it.
+    """
+    from disttrain.elastic.protocol.status import status
+    from disttrain.elastic.store.joining import JoinLine, open_store
+
+    print(status(open_store(JoinLine.parse(line))))
