@@ -1,6 +1,6 @@
-"""Finds the files of a model or tokenizer: in a folder, or by name on the Hugging Face hub.
+"""Finds the files of a model or tokenizer: in a folder, or by name on Hugging Face.
 
-From the hub come only the files that are needed, all of one commit: no pickles, no code, no other formats. They are kept in the
+Only the files that are needed are fetched, all of one commit: no pickles, no code, no other formats. They are kept in the
 cache of ``huggingface_hub``, which other programs share. A commit whose files are there needs no network. A branch needs it to
 learn its newest commit, and without a network it is the commit that it was last time.
 """
@@ -24,13 +24,13 @@ TOKENIZER = (
 )  # fmt: skip
 WEIGHTS = ("model.safetensors", "model.safetensors.index.json", "model*-of-*.safetensors", "adapter_model.safetensors")
 ANSWER_SECONDS = 20.0
-"""How long the hub may take to say what a name stands for. ``HF_HUB_ETAG_TIMEOUT`` is for the files, and may be hours."""
+"""How long Hugging Face may take to say what a name stands for. ``HF_HUB_ETAG_TIMEOUT`` is for the files, and may be hours."""
 _unanswered: set[tuple[str, str]] = set()
-"""Names and revisions that the cache has answered for. This process does not wait for the hub on them again."""
+"""Names and revisions that the cache has answered for. This process does not wait for Hugging Face on them again."""
 
 
 class Source(NamedTuple):
-    """A name on the hub or a folder, and the branch, tag or commit of a name. None: its main branch."""
+    """A name on Hugging Face or a folder, and the branch, tag or commit of a name. None: its main branch."""
 
     name: str
     revision: str | None = None
@@ -39,7 +39,7 @@ class Source(NamedTuple):
 class Files(NamedTuple):
     folder: Path
     revision: str | None
-    """The commit on the hub; None for a folder of the user's."""
+    """The commit on Hugging Face; None for a folder of the user's."""
 
 
 class _Commit(NamedTuple):
@@ -54,12 +54,12 @@ def tokenizer_files(source: str, revision: str | None = None) -> Files:
 
 
 def model_files(source: str, revision: str | None = None) -> Files:
-    """Returns a folder with the description, tokenizer and weights of ``source``. A name on the hub must have weights."""
+    """Returns a folder with the description, tokenizer and weights of ``source``. A name on Hugging Face must have weights."""
     return _files(source, revision, DESCRIPTION + TOKENIZER + WEIGHTS)
 
 
 def is_name(source: str) -> bool:
-    """Whether ``source`` stands for a repository on the hub. A folder that exists comes first."""
+    """Whether ``source`` stands for a repository on Hugging Face. A folder that exists comes first."""
     return re.fullmatch(r"(\w[\w.-]{0,95}/)?\w[\w.-]{0,95}", source, re.ASCII) is not None and not Path(source).exists()
 
 
@@ -70,35 +70,34 @@ def is_commit(revision: str | None) -> bool:
 def _files(source: str, revision: str | None, patterns: Sequence[str]) -> Files:
     if not is_name(source):
         return Files(_own_folder(source), None)
-    hub, wanted = _client(source), revision or "main"
+    client, wanted = _client(source), revision or "main"
     if not isinstance(wanted, str) or not re.fullmatch(r"\w[^\\:]*", wanted) or ".." in wanted:  # it names a file in the cache
         raise UserError(f"{str(wanted)[:100]!r} is no branch, tag or commit of {source}: correct the revision")
-    commit = _remembered(hub, source, wanted) if is_commit(wanted) else None
+    commit = _remembered(client, source, wanted) if is_commit(wanted) else None
     if commit is None and (source, wanted) in _unanswered:
-        commit = _cached(hub, source, wanted, patterns)
-    commit = commit or _newest(hub, source, wanted, patterns)
+        commit = _cached(client, source, wanted, patterns)
+    commit = commit or _newest(client, source, wanted, patterns)
     needed = _matching(commit.names, patterns)
     if _lacks_weights(commit.names, patterns):
-        raise UserError(f"{source} on the hub has no weights as safetensors, and pickled ones are not loaded: convert them")
+        raise UserError(f"{source} on Hugging Face has no weights as safetensors, and pickled ones are not loaded: convert them")
     if not needed:
-        raise UserError(f"{source} on the hub has no config.json and no tokenizer: take a model in the format of transformers")
-    folder = _repository(hub, source) / "snapshots" / commit.sha
+        raise UserError(f"{source} on Hugging Face has no config.json and no tokenizer: take a model for transformers")
+    folder = _repository(client, source) / "snapshots" / commit.sha
     for name in needed:
         if not (folder / name).is_file():
-            with _explained(hub, source, wanted):
-                hub.hf_hub_download(source, name, revision=commit.sha)
+            with _explained(client, source, wanted):
+                client.hf_hub_download(source, name, revision=commit.sha)
     if not is_commit(wanted):
-        _write(_repository(hub, source) / "refs" / wanted, commit.sha)
+        _write(_repository(client, source) / "refs" / wanted, commit.sha)
     return Files(folder, commit.sha)
 
 
 def _own_folder(source: str) -> Path:
     folder = Path(os.path.expanduser(source))
+    if not folder.exists():
+        raise UserError(f"{source} is neither a folder nor a name on Hugging Face, such as owner/model")
     if not folder.is_dir():
-        what = (
-            "is a file: give its folder" if folder.exists() else "is neither a folder nor a name on the hub, such as owner/model"
-        )
-        raise UserError(f"{source} {what}")
+        raise UserError(f"{source} is a file: give its folder")
     return folder
 
 
@@ -107,7 +106,7 @@ def _client(source: str) -> Any:
         import huggingface_hub.constants
         import huggingface_hub.errors
     except ImportError:
-        raise needs_extra("hf", f"{source} is no folder here, and a name on the hub") from None
+        raise needs_extra("hf", f"{source} is no folder here, and a name on Hugging Face") from None
     return huggingface_hub
 
 
@@ -120,53 +119,53 @@ def _lacks_weights(names: Sequence[str], patterns: Sequence[str]) -> bool:
     return WEIGHTS[0] in patterns and not _matching(names, WEIGHTS)
 
 
-def _newest(hub: Any, source: str, revision: str, patterns: Sequence[str]) -> _Commit:
-    """Asks the hub for the commit of a revision. If it does not answer, the cache does, provided that it has the files."""
-    with _explained(hub, source, revision):
+def _newest(client: Any, source: str, revision: str, patterns: Sequence[str]) -> _Commit:
+    """Asks Hugging Face for the commit of a revision. If it does not answer, the cache does, provided that it has the files."""
+    with _explained(client, source, revision):
         try:
-            info = hub.HfApi().model_info(source, revision=revision, timeout=ANSWER_SECONDS)
-        except (hub.errors.RepositoryNotFoundError, hub.errors.RevisionNotFoundError, hub.errors.HFValidationError):
+            info = client.HfApi().model_info(source, revision=revision, timeout=ANSWER_SECONDS)
+        except (client.errors.RepositoryNotFoundError, client.errors.RevisionNotFoundError, client.errors.HFValidationError):
             raise
         except Exception:  # each version of the client has the errors of another HTTP library
-            if (cached := _cached(hub, source, revision, patterns)) is None:
+            if (cached := _cached(client, source, revision, patterns)) is None:
                 raise
             if not is_commit(revision):
-                logger.info("the hub does not answer, so %s is commit %s, from the cache", source, cached.sha[:8])
+                logger.info("Hugging Face does not answer, so %s is commit %s, from the cache", source, cached.sha[:8])
             _unanswered.update({(source, revision), (source, cached.sha)})
             return cached
     if not is_commit(info.sha):
-        raise UserError(f"{hub.constants.ENDPOINT} names no commit for {source}: check HF_ENDPOINT")
+        raise UserError(f"{client.constants.ENDPOINT} names no commit for {source}: check HF_ENDPOINT")
     commit = _Commit(info.sha, [file.rfilename for file in info.siblings or ()])
-    _write(_listing(hub, source, commit.sha), json.dumps(commit.names))
+    _write(_listing(client, source, commit.sha), json.dumps(commit.names))
     return commit
 
 
-def _cached(hub: Any, source: str, revision: str, patterns: Sequence[str]) -> _Commit | None:
+def _cached(client: Any, source: str, revision: str, patterns: Sequence[str]) -> _Commit | None:
     """Returns the commit that a revision was last time, if the cache has what is needed of it."""
-    repository, sha = _repository(hub, source), revision
+    repository, sha = _repository(client, source), revision
     with suppress(OSError):
         sha = (repository / "refs" / revision).read_text().strip()
     folder = repository / "snapshots" / sha
     present = [path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file()]
-    commit = _remembered(hub, source, sha) or _Commit(sha, present)  # another program has fetched it
+    commit = _remembered(client, source, sha) or _Commit(sha, present)  # another program has fetched it
     needed = _matching(commit.names, patterns)
     return commit if needed and set(needed) <= set(present) and not _lacks_weights(present, patterns) else None
 
 
-def _remembered(hub: Any, source: str, sha: str) -> _Commit | None:
+def _remembered(client: Any, source: str, sha: str) -> _Commit | None:
     try:
-        return _Commit(sha, json.loads(_listing(hub, source, sha).read_text()))
+        return _Commit(sha, json.loads(_listing(client, source, sha).read_text()))
     except (OSError, ValueError):
         return None
 
 
-def _repository(hub: Any, source: str) -> Path:
-    return Path(hub.constants.HF_HUB_CACHE).expanduser() / f"models--{source.replace('/', '--')}"
+def _repository(client: Any, source: str) -> Path:
+    return Path(client.constants.HF_HUB_CACHE).expanduser() / f"models--{source.replace('/', '--')}"
 
 
-def _listing(hub: Any, source: str, sha: str) -> Path:
+def _listing(client: Any, source: str, sha: str) -> Path:
     """The file with the names of a commit's files. The cache alone cannot tell a missing file from one that never existed."""
-    return Path(hub.constants.HF_ASSETS_CACHE).expanduser() / "disttrain" / source.replace("/", "--") / f"{sha}.json"
+    return Path(client.constants.HF_ASSETS_CACHE).expanduser() / "disttrain" / source.replace("/", "--") / f"{sha}.json"
 
 
 def _write(path: Path, text: str) -> None:
@@ -179,37 +178,39 @@ def _write(path: Path, text: str) -> None:
 
 
 @contextmanager
-def _explained(hub: Any, source: str, revision: str) -> Iterator[None]:
-    """Turns what the hub's client raises into a UserError with the cause and its cure."""
-    errors, endpoint = hub.errors, hub.constants.ENDPOINT
+def _explained(client: Any, source: str, revision: str) -> Iterator[None]:
+    """Turns what Hugging Face's client raises into a UserError with the cause and its cure."""
+    errors, endpoint = client.errors, client.constants.ENDPOINT
     log_in = "log in with `hf auth login`, or set HF_TOKEN"
     try:
         yield
     except errors.GatedRepoError:
         raise UserError(f"{source} is gated: ask for access at {endpoint}/{source}, then {log_in}") from None
     except errors.RevisionNotFoundError:
-        raise UserError(f"{source} on the hub has no branch, tag or commit {revision!r}: correct the revision") from None
+        raise UserError(f"{source} on Hugging Face has no branch, tag or commit {revision!r}: correct the revision") from None
     except Exception as error:
-        if _means_unknown(hub, error):
-            raise UserError(f"{source} is neither a folder here nor a model on the hub: check its spelling. If it is private, "
-                            f"{log_in}") from None  # fmt: skip
-        raise UserError(f"{source} is not a folder, nor whole in the hub's cache, and {_obstacle(hub, error)}") from error
+        if _means_unknown(client, error):
+            raise UserError(f"{source} is neither a folder here nor a model on Hugging Face: check its spelling. If it is "
+                            f"private, {log_in}") from None  # fmt: skip
+        raise UserError(f"{source} is not a folder, nor whole in Hugging Face's cache, and {_obstacle(client, error)}") from error
 
 
-def _means_unknown(hub: Any, error: Exception) -> bool:
-    """Whether there is no such repository. The hub tells a stranger so by status 401, which the client reads over HTTPS only."""
-    if isinstance(error, hub.errors.RepositoryNotFoundError | hub.errors.HFValidationError):
+def _means_unknown(client: Any, error: Exception) -> bool:
+    """Whether there is no such repository. A stranger is told so by status 401, which the client reads over HTTPS only."""
+    if isinstance(error, client.errors.RepositoryNotFoundError | client.errors.HFValidationError):
         return True
-    return isinstance(error, hub.errors.HfHubHTTPError) and error.response.status_code == 401 and "credentials" not in str(error)
+    return (
+        isinstance(error, client.errors.HfHubHTTPError) and error.response.status_code == 401 and "credentials" not in str(error)
+    )
 
 
-def _obstacle(hub: Any, error: BaseException) -> str:
-    endpoint, or_folder = hub.constants.ENDPOINT, "or give a folder with its files"
-    if isinstance(error, hub.errors.LocalEntryNotFoundError) and error.__cause__ is not None:
+def _obstacle(client: Any, error: BaseException) -> str:
+    endpoint, or_folder = client.constants.ENDPOINT, "or give a folder with its files"
+    if isinstance(error, client.errors.LocalEntryNotFoundError) and error.__cause__ is not None:
         error = error.__cause__
-    if isinstance(error, hub.errors.OfflineModeIsEnabled):
+    if isinstance(error, client.errors.OfflineModeIsEnabled):
         return f"HF_HUB_OFFLINE forbids downloads: unset it, {or_folder}"
-    if isinstance(error, hub.errors.HfHubHTTPError):
+    if isinstance(error, client.errors.HfHubHTTPError):
         status = error.response.status_code
         cure = "check your token with `hf auth whoami`" if status in (401, 403) else "try again later"
         return f"{endpoint} answers with HTTP status {status}: {cure}, {or_folder}"

@@ -65,4 +65,4 @@ ATTACH_STATE = Format("attach state", 3)
 TOKENS = Format("tokens", 2)
 """The manifest of a folder of prepared tokens."""
 PREPARATION = Format("preparation", 2)
-"""The plan of an unfinished folder of tokens."""
+"""The recipe of an unfinished folder of tokens."""

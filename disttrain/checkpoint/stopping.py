@@ -19,8 +19,8 @@ class Stopping:
 
     Attributes:
         at: the last step.
-        interrupted: whether ``at`` is no longer the planned end.
-        early: why all workers call the run finished before its planned end; empty if they do not.
+        interrupted: whether ``at`` is no longer the intended end.
+        early: why all workers call the run finished before its intended end; empty if they do not.
         wish: why this worker does.
     """
 

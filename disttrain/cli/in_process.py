@@ -30,7 +30,7 @@ def plan(
     """Say which strategy suits a link, what it costs in time, bytes and memory, and whether it beats one machine. Does not train.
 
     Measures a step of the config's model in this process. With --step-time it loads no weights, and also takes a model's name on
-    the Hugging Face hub, or its folder, in place of a config.
+    Hugging Face, or its folder, in place of a config.
 
     Args:
         link: The bandwidth of each worker's link, such as 10mbit. 100mbit/20mbit: to and from it. With commas: one for each

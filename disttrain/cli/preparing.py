@@ -15,7 +15,7 @@ def init(name: Annotated[str, Parameter(name="NAME")], /) -> None:
     """Write a config or script to start from into this folder, with a small example of data. Overwrites nothing.
 
     Args:
-        name: quickstart: a small language model, from scratch. finetune: LoRA on a model from the hub, with conversations.
+        name: quickstart: a small language model, from scratch. finetune: LoRA on a model from Hugging Face, with conversations.
             preference: DPO on such a model. trainer: a TRL script. configs: a folder with a config for each strategy and
             optimizer. launchers: a folder with files for Slurm, Kubernetes, MPI and Ray.
     """
@@ -53,7 +53,7 @@ def prepare(
     Args:
         paths: Files (text, JSON, CSV, Parquet; compressed or not), folders, or data sets of Hugging Face by folder or name.
         output: The folder to write.
-        tokenizer: A tokenizer.json, a folder with one, a name on the Hugging Face hub, or bytes.
+        tokenizer: A tokenizer.json, a folder with one, a name on Hugging Face, or bytes.
         separator: Put after each document. Default: a zero byte, or the token that ends a text.
         suffixes: What is taken from folders, compressed or not. The command names the files that it skips.
         field: The field or column with the text. "" reads JSON and CSV as plain text.

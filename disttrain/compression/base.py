@@ -200,8 +200,8 @@ class Cast(_Floats):
 
     name: Literal["cast"] = "cast"
     dtype: Literal["bf16", "fp16", "fp32", "fp64"] = "bf16"
-    """bf16 has float32's range. fp16 has three bits more precision, and overflows beyond 65,504: the step is then skipped. fp32
-    and fp64 round nothing, for comparisons."""
+    """bf16 has float32's range. fp16 has three bits more precision, and overflows beyond 65,504: the step is then non-finite.
+    fp32 and fp64 round nothing, for comparisons."""
 
     @property
     def sent_dtype(self) -> torch.dtype:  # type: ignore[override]

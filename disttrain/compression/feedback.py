@@ -4,7 +4,7 @@ States are float32, or float64 for float64 gradients: in bfloat16, sums of small
 steps.
 
 A rule reads the states ``old`` and writes ``new``, never the other way round. They are swapped only when every worker's payloads
-were finite, so a step that all workers skip leaves no trace.
+were finite, so a non-finite step leaves no trace.
 """
 
 from collections.abc import Callable, Mapping

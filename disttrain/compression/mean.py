@@ -41,9 +41,9 @@ CHANGED = 2.0**-100
 class Memory:
     """The states of error feedback, twice: as they are, and as they will be after the step.
 
-    A step may be skipped after parts of it were exchanged. So all new states are written beside the old ones, and the two are
-    swapped when every worker's payloads have turned out to be finite. With ``in_place``, no step can be skipped, so one copy is
-    enough.
+    A step may prove non-finite after parts of it were exchanged. So all new states are written beside the old ones, and the two
+    are swapped when every worker's payloads have turned out to be finite. With ``in_place``, no step can be dropped, so one copy
+    is enough.
 
     ``now`` has a tensor ``[rows, entries]`` for each kind of state, with all parameters in the layout's order. ``sizes`` are the
     entries that each parameter has in it. A kind has a row for each worker that lives here, or one for all.
@@ -110,11 +110,11 @@ class CompressedMean:
         move the entry to and fro for ever. Disable it for exchanges that are to send nothing but errors."""
 
     def begin(
-        self, layout: Layout, world: World, dtype: torch.dtype, device: torch.device, seed: int, may_skip: bool = True
+        self, layout: Layout, world: World, dtype: torch.dtype, device: torch.device, seed: int, may_drop: bool = True
     ) -> None:
         """Lays out the parameters' states, and chooses the exchange. Vectors have at most the precision of ``dtype``.
 
-        With ``may_skip``, the caller may leave out :meth:`advance` after an exchange, as if there had been none.
+        With ``may_drop``, the caller may leave out :meth:`advance` after an exchange, as if there had been none.
         """
         self.layout, self.world, self.seed = layout, world, seed
         reducer = self.reducer_name
@@ -126,7 +126,7 @@ class CompressedMean:
         rows = dict.fromkeys(self.local_kinds, len(world.ids)) | dict.fromkeys(self.feedback.shared + self.exchange.shared, 1)
         own = self.feedback.local + self.feedback.shared
         sizes = [dict.fromkeys(own, unit.numel) | dict(self.exchange.sizes(unit, world.size)) for unit in layout.units]
-        in_place = not may_skip and isinstance(self.feedback, EF14)  # which reads an error before it writes the new one
+        in_place = not may_drop and isinstance(self.feedback, EF14)  # which reads an error before it writes the new one
         self.memory = Memory(layout, sizes, rows, like, in_place)
         self.exchanges = torch.zeros(1, 1, dtype=torch.int64)  # that were committed
         self._numbers = {unit.name: number for number, unit in enumerate(layout.units)}
@@ -265,7 +265,7 @@ class CompressedMean:
 
     @property
     def wire_bytes(self) -> int:
-        size = 2 if self.world.elastic else self.world.size  # through a hub, a payload is sent once
+        size = 2 if self.world.elastic else self.world.size  # through a store, a payload is sent once
         return self.exchange.wire_bytes(self.layout.units, size)
 
     @property

@@ -1,4 +1,4 @@
-"""Passes over long vectors, at about the speed of memory. Each gives the bits of the plain torch expression that it names.
+"""Sweeps over long vectors, at about the speed of memory. Each gives the bits of the plain torch expression that it names.
 
 Three things make torch slow here on a CPU. Its comparisons and masked writes handle one entry at a time, where numpy's are seven
 times as fast. An operation on mixed dtypes first converts whole operands. And the system maps a large new tensor in small pages,

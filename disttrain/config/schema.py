@@ -57,7 +57,7 @@ class TrainingConfig(Config):
     """Each worker's part of the batch. auto: equal, until workers prove to differ in speed; then in proportion to it. [3, 1]: in
     this ratio. A run's folder: as in that run. [[1, [16, 16]], [9, [24, 8]]]: so many samples from these steps on."""
     pace: Literal["auto", "equal"] | tuple[Count, ...] | tuple[tuple[Count, tuple[Count, ...]], ...] = "auto"
-    """Each worker's part of the steps, under strategies with rounds. auto: a slower worker passes steps, if a smaller share is
+    """Each worker's part of the steps, under strategies with rounds. auto: a slower worker skips steps, if a smaller share is
     not possible. equal: all make every step. Lists are as for shares."""
     precision: Literal["fp32", "bf16"] = "fp32"
     """The format in which forward and backward compute. Parameters and optimizer state are always fp32. GPUs multiply fp32
@@ -131,7 +131,7 @@ class RecordingConfig(Config):
     trace: bool = False
     """Write trace.json, a timeline of all workers for https://ui.perfetto.dev."""
     trace_from: CountOrZero = 0
-    """Steps to skip before the timeline begins."""
+    """Steps that are made before the timeline begins."""
     trace_steps: Count = 50
     """Steps in the timeline."""
 
@@ -197,7 +197,7 @@ class LaunchConfig(Config):
 
 
 def _may_be_pretrained(model: ModelConfig) -> bool:
-    """Whether a model begins with published weights. A name on the hub counts as such, so that nothing is fetched."""
+    """Whether a model begins with published weights. A name on Hugging Face counts as such, so that nothing is fetched."""
     if not isinstance(model, PretrainedConfig) or model.path is None:
         return False
     try:
@@ -285,11 +285,11 @@ class RunConfig(Config):
         with users_mistakes("strategy: "):
             self.strategy.check_world(world_size)
         batch_size, passes = self.training.batch_size, self.training.gradient_accumulation
-        share = world_size * passes
-        if batch_size % share:
-            below = batch_size // share * share
-            near = f"{below} or {below + share}" if below else share
-            raise ConfigError([f"training.batch_size: must be a multiple of {share} ({world_size} workers × "
+        multiple = world_size * passes
+        if batch_size % multiple:
+            below = batch_size // multiple * multiple
+            near = f"{below} or {below + multiple}" if below else multiple
+            raise ConfigError([f"training.batch_size: must be a multiple of {multiple} ({world_size} workers × "
                                f"training.gradient_accumulation={passes}), such as {near} (got {batch_size})"])  # fmt: skip
 
     @property
@@ -313,7 +313,7 @@ class RunConfig(Config):
             train_only(module, self.training.trainable)
 
     def pinned(self, earlier: "RunConfig | None" = None) -> "RunConfig":
-        """Returns the config with the commit of a model on the hub: that of an ``earlier`` config, or the newest."""
+        """Returns the config with the commit of a model on Hugging Face: that of an ``earlier`` config, or the newest."""
         return self.model_copy(update={"model": self.model.pinned(None if earlier is None else earlier.model)})
 
     def data_for_model(self) -> DataConfig:
@@ -330,7 +330,7 @@ class RunConfig(Config):
         return corpus if size is None else corpus.narrowed(size)
 
     def check_data(self) -> None:
-        """Raises a UserError if files of data or model are missing, without loading them. Fetches a model from the hub."""
+        """Raises a UserError if files of data or model are missing, without loading them. Fetches a model from Hugging Face."""
         data = self.data_for_model()
         with users_mistakes("data: "):
             data.check()
@@ -338,5 +338,5 @@ class RunConfig(Config):
         is_default = isinstance(data, FilesConfig) and "tokenizer" not in self.data.model_fields_set
         if (
             is_default and not huggingface_files.is_name(source := getattr(data, "tokenizer", BYTES)) and source != BYTES
-        ):  # 0.1 knew no hub
+        ):  # 0.1 knew no names on Hugging Face
             logger.info(f"the data get the model's own tokenizer, in {source}; for bytes, as in 0.1, set data.tokenizer=bytes")

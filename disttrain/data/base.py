@@ -171,7 +171,7 @@ def fingerprint(*arrays: NDArray[Any]) -> str:
 
 class DataConfig(ComponentConfig):
     def for_model(self, source: str | None, revision: str | None = None) -> Self:
-        """Returns the config for a model whose tokenizer is in the folder or hub name ``source``; None if it has none.
+        """Returns the config for a model whose tokenizer is in ``source``, a folder or a name; None if it has none.
 
         Where no tokenizer is named, the copy has the model's, or else bytes. Raises a UserError if the tokens are fixed, and
         are not the model's.

@@ -16,17 +16,17 @@ class FilesConfig(TokenDataConfig):
     suffixes: ClassVar[tuple[str, ...]]
     """The files to take from a folder. If it has none of these, files of rows of any format are taken."""
     paths: list[str] = Field(min_length=1)
-    """Files, folders, patterns such as data/*.csv, or data sets on the Hugging Face hub: owner/name, owner/name:split or
+    """Files, folders, patterns such as data/*.csv, or data sets on Hugging Face: owner/name, owner/name:split or
     owner/name:subset:split. Relative paths start at the working directory."""
     tokenizer: str | None = Field(BYTES, min_length=1)
-    """"bytes", a tokenizer.json, a folder, or a name on the hub. null: the model's own, or bytes if it has none. With a
+    """"bytes", a tokenizer.json, a folder, or a name on Hugging Face. null: the model's own, or bytes if it has none. With a
     pretrained model, the default is null."""
     tokenizer_revision: str | None = None
-    """The branch, tag or commit of a tokenizer on the hub. null: the main branch, or the model's revision for its own."""
+    """The branch, tag or commit of a tokenizer on Hugging Face. null: the main branch, or the model's revision for its own."""
 
     def check_settings(self) -> None:
         if self.tokenizer_revision is not None and self.tokenizer in (None, BYTES):
-            raise ValueError("tokenizer_revision needs a tokenizer that is a name on the hub")
+            raise ValueError("tokenizer_revision needs a tokenizer that is a name on Hugging Face")
 
     def for_model(self, source: str | None, revision: str | None = None) -> Self:
         if self.tokenizer is not None:

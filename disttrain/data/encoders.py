@@ -15,7 +15,7 @@ PIECE = 2**20
 
 
 def load_encoder(tokenizer: str, separator: str | None = None, revision: str | None = None) -> "Encoder":
-    """Returns the encoder for "bytes", a ``tokenizer.json``, a folder with one, or a name on the hub at a ``revision``.
+    """Returns the encoder for "bytes", a ``tokenizer.json``, a folder with one, or a name on Hugging Face at a ``revision``.
 
     Without a ``separator``, bytes are separated by a zero byte, and ids by the tokenizer's end-of-text token, if it has one.
     """

@@ -14,7 +14,7 @@ from disttrain.errors import needs_extra
 
 TEXT_SUFFIXES = (".md", ".rst", ".txt")
 ROW_SUFFIXES = tuple(KINDS)
-HUB_NAME = re.compile(r"(?P<name>(?P<owner>\w[\w.-]*)/\w[\w.-]*)(?:(?::(?P<subset>[\w.-]+))?:(?P<split>[\w.]+))?", re.ASCII)
+DATA_SET_NAME = re.compile(r"(?P<name>(?P<owner>\w[\w.-]*)/\w[\w.-]*)(?:(?::(?P<subset>[\w.-]+))?:(?P<split>[\w.]+))?", re.ASCII)
 NAMED_AT_MOST = 5
 HELD_OUT_NAME = re.compile(r"(^|[/_.-])(test|validation|valid|val|dev|eval)[/_.-]", re.IGNORECASE)
 
@@ -37,14 +37,14 @@ def documents_at(
     """
     notes = Notes() if notes is None else notes
     places = {path: _matches(path) for path in paths}
-    if missing := [os.path.expanduser(path) for path, found in places.items() if not found and not _is_hub_name(path)]:
+    if missing := [os.path.expanduser(path) for path, found in places.items() if not found and not _is_data_set_name(path)]:
         raise ValueError(f"no such file or folder: {', '.join(missing)} (looked in {Path.cwd()})")
     several = len(paths) > 1 or sum(map(len, places.values())) > 1
     documents: list[Document] = []
     skipped: list[Document] = []
     for path, matches in places.items():
         if not matches:
-            documents += _from_hub(path)
+            documents += _from_huggingface(path)
         for place in matches:
             taken, others = _documents_in(_only_split(place), suffixes, otherwise, several)
             documents += taken
@@ -130,23 +130,23 @@ def _refuse(error: OSError) -> None:
     raise ValueError(f"cannot list {error.filename}: {error.strerror}") from error
 
 
-def _is_hub_name(path: str) -> bool:
-    """Whether a path that does not exist stands for a data set on the hub, rather than for a file whose name is mistyped."""
-    match = HUB_NAME.fullmatch(path)
+def _is_data_set_name(path: str) -> bool:
+    """Whether a path that does not exist stands for a data set on Hugging Face, rather than for a file whose name is mistyped."""
+    match = DATA_SET_NAME.fullmatch(path)
     return match is not None and not Path(match["owner"]).exists() and suffix_of(path) not in (*TEXT_SUFFIXES, *ROW_SUFFIXES)
 
 
-def _from_hub(path: str) -> list[Document]:
+def _from_huggingface(path: str) -> list[Document]:
     """Fetches ``owner/name``, ``owner/name:split`` or ``owner/name:subset:split``; returns its files in the cache."""
-    match = HUB_NAME.fullmatch(path)
+    match = DATA_SET_NAME.fullmatch(path)
     assert match is not None
     try:
         import datasets
     except ImportError:
-        raise needs_extra("hf", f"{path} is no file or folder here, and a data set on the hub") from None
+        raise needs_extra("hf", f"{path} is no file or folder here, and a data set on Hugging Face") from None
     try:
         table = datasets.load_dataset(match["name"], match["subset"], split=match["split"] or "train", keep_in_memory=False)
     except Exception as error:  # the library's errors have no common base class
-        raise ValueError(f"{path} is no file or folder in {Path.cwd()}, and the hub did not give it ({error}). A data set there "
-                         "is named as owner/name, owner/name:split or owner/name:subset:split") from error  # fmt: skip
+        raise ValueError(f"{path} is no file or folder in {Path.cwd()}, and Hugging Face did not give it ({error}). A data set "
+                         "there is named as owner/name, owner/name:split or owner/name:subset:split") from error  # fmt: skip
     return [Document(f"{path}/{number}", Path(file["filename"]), path) for number, file in enumerate(table.cache_files)]

@@ -234,13 +234,13 @@ def ranges(starts: Ints, sizes: Ints) -> Ints:
 
 def describe_passes(steps: int, batch_size: int, num_samples: int) -> str:
     """Returns a line for the start of a run, which says how often it goes through its training samples."""
-    passes = steps * batch_size / num_samples
-    if passes < 0.99:
-        amount = f"{100 * passes:.2g} % of one pass"
-    elif passes < 1.05:
-        amount = "1 pass"
-    elif passes < 10:
-        amount = f"{passes:.2g} passes"
+    epochs = steps * batch_size / num_samples
+    if epochs < 0.99:
+        amount = f"{100 * epochs:.2g} % of one epoch"
+    elif epochs < 1.05:
+        amount = "1 epoch"
+    elif epochs < 10:
+        amount = f"{epochs:.2g} epochs"
     else:
-        amount = f"{passes:,.0f} passes"
+        amount = f"{epochs:,.0f} epochs"
     return f"{steps:,} of {batch_size:,} samples each: {amount} over the {num_samples:,} training samples"

@@ -225,7 +225,7 @@ def draw_counts(
 ) -> NDArray[np.int64]:
     """Draws ``size`` samples with these shares of each class ``[C]``, but no more of a class than are ``left``; returns counts.
 
-    A pass that does not reach ``size`` has used up a class, so there are at most C of them.
+    A sweep that does not reach ``size`` has used up a class, so there are at most C of them.
     """
     counts = np.zeros_like(left)
     while missing := size - int(counts.sum()):

@@ -28,7 +28,7 @@ from disttrain.data.finding import ROW_SUFFIXES, Document, documents_at
 from disttrain.data.notes import Notes
 from disttrain.data.opening import opened
 from disttrain.data.pieces import Piece, read_pieces
-from disttrain.data.prepared import ENDS, MANIFEST, PLAN, TOKENS, TokenManifest, read_manifest
+from disttrain.data.prepared import ENDS, MANIFEST, RECIPE, TOKENS, TokenManifest, read_manifest
 from disttrain.data.rows import kind_of, size_of
 from disttrain.data.tokenizer_files import BYTES, copy_tokenizer
 from disttrain.errors import UserError, users_mistakes
@@ -60,8 +60,8 @@ def prepare(
         if (output / MANIFEST).is_file():
             return _already_done(output, encoder, inputs)
         facts = {str(each.path): [each.source, size_of(each.path), each.path.stat().st_mtime_ns] for each in inputs}
-        plan = {"tokenizer": encoder.tokenizer, "separator": encoder.separator.tolist(), "field": field, "inputs": facts}
-        with closing(Writer(output, plan, encoder)) as writer:
+        recipe = {"tokenizer": encoder.tokenizer, "separator": encoder.separator.tolist(), "field": field, "inputs": facts}
+        with closing(Writer(output, recipe, encoder)) as writer:
             if writer.progress.input_bytes:
                 print(f"continuing after {decimal(writer.progress.input_bytes)}", flush=True)
             if not _encode_all(inputs, field, encoder, writer, stop):
@@ -74,7 +74,7 @@ def prepare(
             if tokenizer != BYTES:
                 copy_tokenizer(tokenizer, output)
             writer.finish(tuple(each.source for each in inputs))
-        for name in (PLAN, PROGRESS):  # only an unfinished folder needs them
+        for name in (RECIPE, PROGRESS):  # only an unfinished folder needs them
             (output / name).unlink(missing_ok=True)
     made = f"{writer.progress.num_tokens:,} {encoder.unit}s of {len(inputs)} file{'s' * (len(inputs) > 1)}"
     print(f"{output}: {made}{skipped}{writer.progress.notes}", flush=True)
@@ -148,19 +148,19 @@ class Bookmark(Config):
 class Writer:
     """Writes tokens into ``folder``, and records the ``progress``; continues where an interrupted preparation ended.
 
-    The ``plan`` is everything that decides the tokens. A folder that was begun with a different plan is refused.
+    The ``recipe`` is everything that decides the tokens. A folder that was begun with a different recipe is refused.
     """
 
-    def __init__(self, folder: Path, plan: dict[str, Any], encoder: Encoder) -> None:
+    def __init__(self, folder: Path, recipe: dict[str, Any], encoder: Encoder) -> None:
         self._folder, self._encoder, self.progress = folder, encoder, Bookmark()
         try:
             folder.mkdir(parents=True, exist_ok=True)
-            if (folder / PLAN).is_file():
-                self.progress = _progress_of_same_plan(folder, plan)
+            if (folder / RECIPE).is_file():
+                self.progress = _progress_of_same_recipe(folder, recipe)
             elif any(folder.iterdir()):
                 raise UserError(f"{folder} is not empty: name another --output")
             else:
-                write_atomically(folder / PLAN, json.dumps(plan | versions.PREPARATION.stamp))
+                write_atomically(folder / RECIPE, json.dumps(recipe | versions.PREPARATION.stamp))
             self._tokens = self._reopen(TOKENS, self.progress.num_tokens * np.dtype(encoder.dtype).itemsize)
             self._ends = self._reopen(ENDS, 8 * self.progress.file)
         except OSError as error:
@@ -220,21 +220,21 @@ class Writer:
         write_atomically(self._folder / MANIFEST, json.dumps(versions.TOKENS.stamp | manifest.model_dump()))
 
 
-def _progress_of_same_plan(folder: Path, plan: dict[str, Any]) -> Bookmark:
-    """Returns the progress in a folder that was begun; refuses one that cannot be continued with ``plan``."""
-    path = folder / PLAN
+def _progress_of_same_recipe(folder: Path, recipe: dict[str, Any]) -> Bookmark:
+    """Returns the progress in a folder that was begun; refuses one that cannot be continued with ``recipe``."""
+    path = folder / RECIPE
     try:
         stored = dict(json.loads(path.read_bytes()))
     except (ValueError, TypeError):
         raise UserError(f"{path} is damaged: remove {folder} and begin again") from None
-    _refuse_other_plan(folder, versions.PREPARATION.upgraded(stored, path), plan)
+    _refuse_other_recipe(folder, versions.PREPARATION.upgraded(stored, path), recipe)
     progress = _read_progress(folder / PROGRESS)
     if versions.PREPARATION.version_of(stored, path) == 1:
-        for name in list(plan["inputs"])[: progress.file + bool(progress.place)]:
-            if _was_misread(Path(name), plan["field"]):
+        for name in list(recipe["inputs"])[: progress.file + bool(progress.place)]:
+            if _was_misread(Path(name), recipe["field"]):
                 raise UserError(f"{folder} was begun by a release that took the bytes of {name} for its text: remove it and "
                                 "begin again")  # fmt: skip
-        write_atomically(path, json.dumps(plan | versions.PREPARATION.stamp))
+        write_atomically(path, json.dumps(recipe | versions.PREPARATION.stamp))
     return progress
 
 
@@ -253,7 +253,7 @@ def _read_progress(path: Path) -> Bookmark:
         raise UserError(f"{path} is damaged: remove {path.parent} and begin again") from None
 
 
-def _refuse_other_plan(folder: Path, old: dict[str, Any], new: dict[str, Any]) -> None:
+def _refuse_other_recipe(folder: Path, old: dict[str, Any], new: dict[str, Any]) -> None:
     for key, value in new.items():
         if key != "inputs" and old.get(key) != value:
             raise UserError(f"{folder} was begun with {key} {old.get(key)!r}, not {value!r}: name another --output, or remove it")

@@ -29,7 +29,7 @@ from disttrain.errors import UserError
 
 TOKENS: Final = "tokens.bin"
 ENDS: Final = "ends.bin"
-MANIFEST, PLAN = "manifest.json", "plan.json"
+MANIFEST, RECIPE = "manifest.json", "plan.json"
 
 
 class TokenManifest(Config):
@@ -54,7 +54,7 @@ def read_manifest(folder: Path) -> TokenManifest:
     if not path.is_file():
         begun = f"{folder} is not finished: give the command `disttrain data prepare` that began it again"
         absent = f"{folder} holds no {MANIFEST}: make one by `disttrain data prepare FILES --output {folder}`"
-        raise ValueError(begun if (folder / PLAN).is_file() else absent)
+        raise ValueError(begun if (folder / RECIPE).is_file() else absent)
     try:
         manifest = TokenManifest.model_validate_json(json.dumps(versions.TOKENS.upgraded(json.loads(path.read_bytes()), path)))
     except versions.NewerRelease:

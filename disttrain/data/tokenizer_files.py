@@ -1,4 +1,4 @@
-"""Finds, compares and exports the files of a tokenizer: "bytes", a ``tokenizer.json``, a folder, or a name on the hub."""
+"""Finds, compares and exports the files of a tokenizer: "bytes", a ``tokenizer.json``, a folder, or a name on Hugging Face."""
 
 import hashlib
 import json
@@ -19,14 +19,14 @@ END_OF_TEXT = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[EOS]")
 
 
 def locate(tokenizer: str, revision: str | None = None) -> Path:
-    """Returns the folder of a tokenizer, or its file if that stands alone. A name on the hub is fetched."""
+    """Returns the folder of a tokenizer, or its file if that stands alone. A name on Hugging Face is fetched."""
     path = Path(tokenizer).expanduser()
     if path.is_file():
         return path.parent if path.name == TOKENIZER_FILE and (path.parent / TOKENIZER_SETTINGS).is_file() else path
     if huggingface_files.is_name(tokenizer) and path.suffix.lower() != ".json":
         path = huggingface_files.tokenizer_files(tokenizer, revision).folder
     if not any(any(path.glob(pattern)) for pattern in VOCABULARIES):
-        allowed = '"bytes", a tokenizer.json, or a folder or a name on the hub with one'
+        allowed = '"bytes", a tokenizer.json, or a folder or a name on Hugging Face with one'
         raise ValueError(f"tokenizer {tokenizer}: no such file as {json_file(path)} (allowed: {allowed})")
     return path
 

@@ -125,7 +125,7 @@ NAMES = [
     ("launch.ray_cluster", "launch.ray_cluster", "Crew>RayJob Place>RayPlacement"),
     ("launch.elastic", "launch.elastic", "Terms>ElasticOptions"),
     ("data.preparation", "data.preparation", "Place>Bookmark"),
-    ("data.prepared", "data.prepared", "Manifest>TokenManifest"),
+    ("data.prepared", "data.prepared", "Manifest>TokenManifest PLAN>RECIPE"),
     ("emulation.network", "emulation.network", "Link>ShapedLink"),
     ("process.link_speed", "process.link_speed", "Link>MeasuredLink"),
     ("process.shutdown", "process.shutdown", "Outcome>WorkerOutcome"),

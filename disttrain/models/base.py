@@ -51,7 +51,7 @@ class ModelConfig(ComponentConfig):
         return {}
 
     def pinned(self, earlier: "ModelConfig | None" = None) -> Self:
-        """Returns the config with a commit in place of each branch on the hub: that of an ``earlier`` config, or the newest."""
+        """Returns the config with a commit for each branch on Hugging Face: that of an ``earlier`` config, or the newest."""
         return self
 
     def check(self) -> None:

@@ -57,7 +57,7 @@ class MlpConfig(ModelConfig):
 class CnnConfig(ModelConfig):
     """A small convolutional network for images with classes; on digits it has 1,898 parameters.
 
-    LeNet's plan (LeCun et al., 1998) with today's parts: 3 × 3 convolution, norm, ReLU and pooling, then a linear head.
+    LeNet's design (LeCun et al., 1998) with today's parts: 3 × 3 convolution, norm, ReLU and pooling, then a linear head.
     """
 
     name: Literal["cnn"] = "cnn"

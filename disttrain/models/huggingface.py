@@ -1,4 +1,4 @@
-"""Any causal language model of Hugging Face's ``transformers``: by its name on the hub, from a folder, or with new weights.
+"""Any causal language model of Hugging Face's ``transformers``: by its name on Hugging Face, from a folder, or with new weights.
 
 No code of a checkpoint is run, and weights must be safetensors. A pretrained model stays in evaluation mode, as ``transformers``
 loads it, so it trains without its own dropout.
@@ -56,7 +56,7 @@ class HuggingFaceConfig(PretrainedConfig):
     """The model's config as in transformers: `model_type`, such as llama or gpt2, and its settings. vocab_size is taken from the
     data unless it is given."""
     base_revision: Revision | None = None
-    """If path is an adapter: the revision of its base on the hub. null: the one that the adapter names, or else main."""
+    """If path is an adapter: the revision of its base on Hugging Face. null: the one that the adapter names, or else main."""
     lora: Lora | None = None
     """Freeze the model and train low-rank adapters, such as {rank: 16}. null: train all weights."""
     gradient_checkpointing: bool | None = None
@@ -65,7 +65,7 @@ class HuggingFaceConfig(PretrainedConfig):
 
     def check_settings(self) -> None:
         if (self.config is None) == (self.path is None):
-            raise ValueError("give either config, a model's description, or path, a name on the hub or a folder")
+            raise ValueError("give either config, a model's description, or path, a name on Hugging Face or a folder")
         if self.config is not None and not isinstance(self.config.get("model_type"), str):
             raise ValueError("config needs a model_type, such as llama or gpt2")
         super().check_settings()

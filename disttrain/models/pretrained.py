@@ -21,15 +21,15 @@ Revision = Annotated[str, Field(pattern=r"^\w[\w./-]*$")]
 
 class PretrainedConfig(ModelConfig):
     path: PathText | None = None
-    """A pretrained model: its name on the Hugging Face hub, or a folder in the format of transformers, such as one that
+    """A pretrained model: its name on Hugging Face, or a folder in the format of transformers, such as one that
     `disttrain export` has written."""
     revision: Revision | None = None
-    """The branch, tag or commit of a name on the hub. null: main. A run records the commit, and keeps it when it is resumed."""
+    """The branch, tag or commit of a name on Hugging Face. null: main. A run records the commit, and keeps it on resuming."""
 
     def check_settings(self) -> None:
         if self.path is None:
             if self.revision is not None:
-                raise ValueError("revision belongs to a name on the hub: give that as path")
+                raise ValueError("revision belongs to a name on Hugging Face: give that as path")
         elif not huggingface_files.is_name(self.path):
             _check_folder(Path(self.path))
 
@@ -44,7 +44,9 @@ class PretrainedConfig(ModelConfig):
 
     def check(self) -> None:
         if self.path is not None and self.revision is not None and not huggingface_files.is_name(self.path):
-            raise UserError(f"model.revision belongs to a name on the hub, and model.path={self.path} is a folder: remove it")
+            raise UserError(
+                f"model.revision belongs to a name on Hugging Face, and model.path={self.path} is a folder: remove it"
+            )
 
     def check_bytes(self) -> None:
         if not self.is_pretrained or self.tokenizer_source is not None:
@@ -76,7 +78,9 @@ def _check_folder(folder: Path) -> None:
         return
     if (folder / "config.yaml").is_file():
         raise ValueError(f"path={folder} is a run's folder: give the folder that `disttrain export {folder}` writes")
-    raise ValueError(f"path={str(folder)!r} is neither a folder with a config.json nor a name on the hub, such as owner/model")
+    raise ValueError(
+        f"path={str(folder)!r} is neither a folder with a config.json nor a name on Hugging Face, such as owner/model"
+    )
 
 
 def described_in(source: huggingface_files.Source) -> Path:

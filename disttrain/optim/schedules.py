@@ -36,7 +36,7 @@ class ScheduleConfig(ComponentConfig):
     """The share of the run in which the learning rate rises linearly to its peak."""
 
     def multiplier(self, update: int, total_updates: int) -> float:
-        """Returns lr / base lr for ``update`` (0-based) of ``total_updates``; skipped steps are not updates."""
+        """Returns lr / base lr for ``update`` (0-based) of ``total_updates``; non-finite steps are not updates."""
         return _multiplier(update, round(self.warmup_ratio * total_updates), math.inf, math.inf, 1.0, "linear")
 
 

@@ -45,7 +45,7 @@ def cholesky_qr2(p: Tensor) -> Tensor:
     Scaling the columns to length 1 first changes only the condition number, by orders of magnitude for the power-law spectra of
     gradients. The Gram matrices are float64.
 
-    Dependent columns would stop the first pass, so its Gram matrix is shifted ("Shifted CholeskyQR for computing the QR
+    Dependent columns would stop the first factorisation, so its Gram matrix is shifted ("Shifted CholeskyQR for computing the QR
     factorization of ill-conditioned matrices", arXiv 1809.11085). What these columns then lack in length is filled up with noise
     from outside the span. So it always works, and the host need not wait for a GPU to ask whether it has.
     """

@@ -81,7 +81,7 @@ def start_world(
     """
     if info.meeting_point:
         if backend == "nccl":
-            raise UserError("an elastic run exchanges through its hub, not by launch.backend=nccl: remove that")
+            raise UserError("an elastic run exchanges through its store, not by launch.backend=nccl: remove that")
         return enter_run(info.meeting_point, timeout_seconds, None if info.launcher == "none" else info.rank, debug)
     timeout = timedelta(seconds=timeout_seconds)
     if dist.is_initialized():

@@ -136,7 +136,7 @@ class DDPCastConfig(GradientConfig):
     runs: ClassVar = DDPCast
     dtype: Literal["bf16", "fp16"] = "bf16"
     """The format of the gradients that are sent. Sums are in fp32. fp16 is three bits more precise, but values beyond 65,504
-    overflow, and the step is skipped."""
+    overflow, and the step is non-finite: it changes nothing."""
 
 
 @strategies.register

@@ -1,6 +1,6 @@
 """Replica groups are consecutive workers that train as one replica, beside other such groups. Six workers in groups of two::
 
-    inside   [0, 1] [2, 3] [4, 5]     fast links inside a group: a cabinet, a site
+    inside   [0, 1] [2, 3] [4, 5]     fast links inside a group: a cabinet, a building
     across   [0, 2, 4] [1, 3, 5]      slow links between groups; workers at the same place in their groups are peers
 
 Data that is equal inside a group crosses the slow links once: the member at place j sends part j, over its own connections.

@@ -126,7 +126,7 @@ class Mixing(MixingRound):
 
 
 def in_sites(mixing: Mixing, members: int) -> Mixing:
-    """Expand a round of sites to their consecutive ``members``: each hears from those at its own place in other sites."""
+    """Expand a round of groups to their consecutive ``members``: each hears from those at its own place in other groups."""
     places = torch.arange(members)[None, :, None]
     senders = (mixing.senders[:, None] * members + places).flatten(0, 1)
     return Mixing(senders, mixing.weights.repeat_interleave(members, 0))

@@ -32,7 +32,7 @@ def slow_mean(rows, work):
 
 def begun(world, compressor, reducer, feedback=None, dtype=torch.float64):
     mean = CompressedMean(CompressedMeanConfig(compressor=compressor, reducer=reducer, feedback=feedback or EF14()))
-    mean.begin(LAYOUT, world, dtype, torch.device("cpu"), seed=0, may_skip=world.elastic)
+    mean.begin(LAYOUT, world, dtype, torch.device("cpu"), seed=0, may_drop=world.elastic)
     return mean
 
 

@@ -80,7 +80,7 @@ def test_a_data_set_without_sequences_has_no_order():
 
 
 @pytest.mark.parametrize(
-    ("samples", "amount"), [(380, "42 passes"), (6400, "2.5 passes"), (16_000, "1 pass"), (200_000, "8 % of one pass")]
+    ("samples", "amount"), [(380, "42 epochs"), (6400, "2.5 epochs"), (16_000, "1 epoch"), (200_000, "8 % of one epoch")]
 )
 def test_a_run_says_how_often_it_goes_through_its_data(samples, amount):
     assert describe_passes(1000, 16, samples) == f"1,000 of 16 samples each: {amount} over the {samples:,} training samples"

@@ -127,8 +127,8 @@ def test_a_description_that_does_not_fit_is_refused_with_the_reason(changes, mes
         ({}, "either config.* or path"),
         ({"config": {"model_type": "llama"}, "path": "."}, "either config.* or path"),
         ({"config": {"hidden_size": 16}}, "config needs a model_type"),
-        ({"path": "./meta-llama/Llama-3.2-1B"}, "neither a folder with a config.json nor a name on the hub"),
-        ({"config": {"model_type": "llama"}, "revision": "main"}, "revision belongs to a name on the hub"),
+        ({"path": "./meta-llama/Llama-3.2-1B"}, "neither a folder with a config.json nor a name on Hugging Face"),
+        ({"config": {"model_type": "llama"}, "revision": "main"}, "revision belongs to a name on Hugging Face"),
     ],
 )
 def test_sources_that_are_unclear_are_refused(settings, message):

@@ -79,7 +79,7 @@ def test_a_resumed_config_takes_the_earlier_commit_unless_it_names_one(hub):
 @pytest.mark.parametrize(
     ("obstacle", "settings", "said"),
     [
-        ("", ["model.path=a/c"], "a/c is neither a folder here nor a model on the hub: check its spelling"),
+        ("", ["model.path=a/c"], "a/c is neither a folder here nor a model on Hugging Face: check its spelling"),
         ("", ["model.revision=v2"], "no branch, tag or commit 'v2'"),
         ("", ["model.lora={targets: [qproj]}"], "no linear layer called 'qproj'; did you mean \"q_proj\"? it has down_proj,"),
         ("", ["model.lora={whole: [head]}"], "no module called 'head'; did you mean \"lm_head\"?"),

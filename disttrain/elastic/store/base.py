@@ -1,4 +1,4 @@
-"""The store: a store of named objects that never change, which is all that the workers of a run share.
+"""The store keeps named objects that never change. It is all that the workers of a run share.
 
 - **One store holds one run.** Names are relative to the run. They are parts of ``[a-z0-9_-]+`` joined by ``/``, of at most
   ``MAX_NAME_LENGTH`` characters. No name is the folder of another. A prefix is empty, or ends in ``/``.

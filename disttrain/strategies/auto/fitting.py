@@ -36,7 +36,7 @@ class Timing(NamedTuple):
     latency: int = 0
     """The time of an exchange of a few bytes."""
     overlaps: bool = False
-    """Whether the next fragment is sent while one waits for its answer, as it is through a hub."""
+    """Whether the next fragment is sent while one waits for its answer, as it is through a store."""
     fragments: int = FRAGMENTS
     late: int = 0
     """The steps by which a worker may lag, because one step of its own takes several of the others'."""

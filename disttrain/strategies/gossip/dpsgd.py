@@ -160,7 +160,7 @@ class DPSGDConfig(GossipConfig):
     mixing_rate: float = Field(1.0, gt=0, le=1)
     """How far workers move towards the average of their peers, as a share of the way. A longer delay needs a smaller value."""
     group_size: int = Field(1, ge=1)
-    """Workers in a site. Consecutive ranks average gradients in every step, and the sites exchange models. 1: no sites."""
+    """Workers in a group. Consecutive ranks average gradients in every step, and the groups exchange models. 1: no groups."""
 
     def check_settings(self) -> None:
         super().check_settings()
@@ -171,10 +171,10 @@ class DPSGDConfig(GossipConfig):
 
     def check_world(self, world_size: int) -> None:
         check_division(world_size, self.group_size)
-        sites = world_size // self.group_size
-        super().check_world(sites)
+        groups = world_size // self.group_size
+        super().check_world(groups)
         everybody = isinstance(self.communication, WindowConfig) and self.communication.everybody
-        check_delay(self.topology.build(sites), self.delay, self.mixing_rate, everybody)
+        check_delay(self.topology.build(groups), self.delay, self.mixing_rate, everybody)
 
     def check_elastic(self) -> None:
         if self.group_size > 1:

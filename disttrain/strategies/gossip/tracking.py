@@ -32,7 +32,7 @@ class GradientTracking(Gossip):
         self._tracked, self._last = torch.zeros_like(x), torch.zeros_like(x)
 
     def reduce(self, units: Sequence[Unit], gradients: Sequence[Tensor]) -> list[Tensor]:
-        """Updates the estimates with the worker's own gradients; a step whose gradients are not finite is skipped."""
+        """Updates the estimates with the worker's own gradients; a non-finite step leaves them as they are."""
         estimates = []
         for unit, gradient in zip(units, gradients, strict=True):
             tracked, last = unit.flat(self._tracked), unit.flat(self._last)

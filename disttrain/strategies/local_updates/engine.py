@@ -81,7 +81,7 @@ class LocalUpdates(InRounds):
         self._between = None if self.groups is None else self.groups.between(self.sharded)
         for fragment, mean in zip(self.fragments, self._means, strict=False):
             key = random.key(seed, random.Stream.COMPRESSION, fragment.number)
-            mean.begin(fragment.layout, self._between or world, self.dtype, self.anchor.device, key, may_skip=world.elastic)
+            mean.begin(fragment.layout, self._between or world, self.dtype, self.anchor.device, key, may_drop=world.elastic)
         self._weighings = [EQUAL] * len(self.fragments)  # of each fragment's latest exchange
         self._pending = Pending([fragment.layout.d for fragment in self.fragments], self.anchor, self._receive)
         self._seconds_in_flight = self._seconds_waited = 0.0
@@ -317,7 +317,7 @@ class LocalUpdates(InRounds):
         sizes, entry_bytes = [fragment.layout.d for fragment in self.fragments], self.anchor.element_size()
         if self.groups is not None and not self.sharded:
             return sum(self.groups.wire_bytes(d, entry_bytes) for d in sizes)
-        if self.world.elastic:  # through a hub, a delta is sent once
+        if self.world.elastic:  # through a store, a delta is sent once
             return sum(sizes) * entry_bytes
         return sum(all_reduce_wire_bytes(d * entry_bytes, self.world.size // self.group_size) for d in sizes)
 
