@@ -30,7 +30,8 @@ OLD_CALLS = {
     "BatchedEngine": ("__init__",),
 }
 OLD_MEMBERS = {
-    "Run": ("resume", "let_newcomers_in", "is_behind"),
+    "Run": ("resume", "let_newcomers_in", "is_behind", "pass_step"),
+    "Attachment": ("pace",),
     "LoadedConfig": ("sets",),
     "EpochOrder": ("batch_indices",),
     "Topology": ("matrix", "degree", "links", "is_connected", "spectral_gap", "exact_after", "is_finite_time"),

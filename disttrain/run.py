@@ -95,7 +95,7 @@ class Run(Session):
 
         Every worker starts from worker 0's weights or, with ``training.resume=auto``, from the newest complete checkpoint. Call
         the returned module, which may be torch's DDP around ``module``. If a ``scaler`` multiplies the loss, pass it here:
-        strategies that keep gradients need it. A step that the scaler skips counts as a step, too.
+        strategies that keep gradients need it. A step whose gradients overflow counts as a step, too.
         """
         if optimizer is not None and self._optimizer_origin:
             raise UserError(f"{self._optimizer_origin}: optimizer: prepare() was given one, and only one can be used")
@@ -106,7 +106,7 @@ class Run(Session):
         passes, scale = self.config.training.gradient_accumulation, self.strategy.loss_scale or (lambda: 1.0)
         self.attached.passes, self.attached.completes = passes, passes == 1  # one pass needs no accumulate()
         self.strategy.loss_scale = lambda: passes * scale()
-        self.attached.allow_uneven_ends(lambda step: step >= self._agreement.next or self._saving.due(step))
+        self.attached.allow_uneven_ends(self._checkpoints.saving.due)
         self.display.announce(strategy_lines(self))
         self.begin()
         self._name_own(model=f"{type(module).__name__}, {sum(p.numel() for p in module.parameters()):,} parameters")
@@ -114,9 +114,9 @@ class Run(Session):
 
     def _name_own(self, **own: str) -> None:
         """Names the script's own parts in ``config.yaml``, in place of the sections that it does not use."""
-        self.own |= own
-        if self._recorder is not None:
-            names = "".join(f"# the script's own {part}: {name}\n" for part, name in self.own.items())
+        self._results.own |= own
+        if self._results.recorder is not None:
+            names = "".join(f"# the script's own {part}: {name}\n" for part, name in self._results.own.items())
             write_atomically(self.folder.config, names + dump(self.config, exclude=OWN_SECTIONS))
 
     def mean(self, value: Tensor | float) -> float:
@@ -141,30 +141,30 @@ class Run(Session):
         During training, these may be some steps old. Once the last step is recorded, they are those that :meth:`finish` saves.
         """
         if self.should_stop and self.completed and self.step == self.stopping.at:
-            self._merge_parameters()
+            self._merge_once()
         with super().evaluating() as module:
             yield module
 
-    def _merge_parameters(self) -> None:
+    def _merge_once(self) -> None:
         self._catch_up()
-        if self._merged_at != self.step:
-            self._merged_at = self.step
-            self.attached.merge()
-            self._note_merge()
+        super()._merge_once()
+
+    def _merge_parameters(self) -> None:
+        self.attached.merge()
 
     def _catch_up(self) -> None:
         """Takes part in the steps of workers whose loops go on. Every worker does that once, at the end of its own loop."""
         if not self._caught_up:
             self._caught_up = True
-            self.attached.catch_up(self._pass)
+            self.attached.catch_up(self._follow)
 
-    def _pass(self) -> None:
+    def _follow(self) -> None:
         """Makes and records a step without data, for the sake of workers whose loops go on."""
         if self._recorded != self.step:
             self.record(None)
         self.attached.optimizer.zero_grad()
         self.attached.completes = True
-        self.pass_step()
+        self.skip_step()
         self.record(None)
 
     def merge_average(self, average: nn.Module) -> None:
@@ -180,7 +180,7 @@ class Run(Session):
 
         With ``training.gradient_accumulation: 4``, four passes make a step. In the first three, the block ends at
         ``optimizer.step()``: nothing after it is run. The step uses the mean of the gradients, so do not divide the loss.
-        If a pass runs out of memory, :meth:`shard` deals the step again in smaller batches.
+        If a pass runs out of memory, :meth:`shard` yields the step again in smaller batches.
         """
         attached, batches = self.attached, self._batches
         attached.completes = attached.passes_made == (attached.passes if batches is None else batches.passes) - 1
@@ -198,12 +198,12 @@ class Run(Session):
             attached.completes = attached.passes == 1
 
     def trains(self) -> bool:
-        """Returns whether this worker trains in the next step. A slower one passes some steps, if its script asks this.
+        """Returns whether this worker trains in the next step. A slower one skips some steps, if its script asks this.
 
         It is for scripts with batches of their own. Put forward and backward under ``if run.trains():``, and leave
         ``optimizer.step()`` and :meth:`record` outside.
         """
-        return self.attached.pace.trains()
+        return self.attached.balancer.trains()
 
     def shard(self, data: Any, **loader_options: Any) -> Iterator[Any]:
         """Yields this worker's batches, up to the run's last step. A resumed run continues where it stopped.
@@ -217,11 +217,12 @@ class Run(Session):
         training, stream = self.config.training, isinstance(data, IterableDataset) or not hasattr(data, "__len__")
         place = self.rank % self.world_size  # a newcomer to an elastic run takes a founder's place, with another order
         seed = training.seed + self.rank // self.world_size
-        if "data" not in self.own and not self.world.elastic:
+        if "data" not in self._results.own and not self.world.elastic:
             refuse_other_length(self.world, None if stream or isinstance(data, DataLoader) else len(data))
         self._name_own(data=type(getattr(data, "dataset", data)).__name__)
         if stream or isinstance(data, DataLoader):
-            self.dealer.leave_alone("run.shard() cannot deal a stream or a DataLoader: give it a data set with a length")
+            reason = "run.shard() cannot divide a stream or a DataLoader: give it a data set with a length"
+            self.attached.balancer.refuse_given_shares(reason)
         if isinstance(data, DataLoader):
             batches = self._repeated(data)
         elif stream:
@@ -250,7 +251,7 @@ class Run(Session):
                     batches = iter(loader)
                     batch = next(batches, None)
             if batch is None:
-                raise UserError(f"run.shard() found no whole batch in {self.own['data']}: lower training.batch_size")
+                raise UserError(f"run.shard() found no whole batch in {self._results.own['data']}: lower training.batch_size")
             if number >= used:
                 yield batch
 

@@ -9,9 +9,11 @@ from collections import Counter
 from pathlib import Path
 
 PACKAGE = Path(__file__).parents[1] / "disttrain"
-IN_EVERY_STEP = ("compression", "models", "objectives", "optim", "strategies", "training")
+IN_EVERY_STEP = ("balance", "compression", "models", "objectives", "optim", "strategies", "training")
 WAITING = {"item", "tolist", "cpu", "numpy", "nonzero", "unique", "masked_select", "synchronize"}
 ALLOWED = {
+    "balance/balancer.py tolist": 1,  # of a tensor on the host, once
+    "driver/status.py tolist": 1,  # of a tensor on the host
     "compression/base.py numpy": 2,  # only for tensors on a CPU
     "compression/mean.py tolist": 1,  # only with find_unused_parameters
     "compression/sweeps.py numpy": 10,  # only for tensors on a CPU
@@ -30,7 +32,6 @@ ALLOWED = {
     "strategies/gossip/communication.py cpu": 1,  # a trigger decides on the host whether to send
     "strategies/one_byte.py cpu": 1,  # the step's one wait
     "strategies/one_byte.py tolist": 1,  # of a tensor on the host
-    "training/agreement.py tolist": 1,  # of a tensor on the host
     "training/loop.py tolist": 1,  # after a validation
     "training/script_batches.py tolist": 1,  # of indices on the host
     "training/session.py item": 1,  # only for a loss on a CPU
@@ -40,8 +41,10 @@ ALLOWED = {
 def test_steps_read_tensors_on_the_host_only_where_they_must():
     found = Counter(
         f"{path.relative_to(PACKAGE)} {node.attr}"
-        for folder in IN_EVERY_STEP
-        for path in (PACKAGE / folder).rglob("*.py")
+        for path in [
+            PACKAGE / "driver/status.py",
+            *(each for folder in IN_EVERY_STEP for each in (PACKAGE / folder).rglob("*.py")),
+        ]
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.Attribute) and node.attr in WAITING and ast.unparse(node.value) != "np"
     )

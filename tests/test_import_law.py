@@ -21,6 +21,7 @@ ORDER = [  # from the top to the bottom; a room imports from its own and lower l
     {"checkpoint"},
     {"config"},
     {"driver"},
+    {"balance"},
     {"strategies", "federated"},
     {"models", "objectives"},
     {"compression", "topology", "optim", "data"},

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from disttrain.checkpoint.store import Snapshot
-from disttrain.driver.attachment import Attachment, StepCounts
+from disttrain.driver.attachment import Attachment
 from disttrain.errors import UserError
 from disttrain.frozen import before_loading, left_out, sha256_of_base, stands_for
 from disttrain.optim import MatrixOptimizer
@@ -133,7 +133,7 @@ class TrainingState:
         _copy_into(strategy.shared, snapshot.shared["strategy"], "strategy state", OTHER_STRATEGY)
         self.optimizer_state.restore(replica["optimizer"], [each["dealt_out"] for each in everybody or [own]])
         self._kept.restore(own["kept"], self._attached.optimizer)
-        self._attached.counts = StepCounts(**replica["counts"])
+        self._attached.counts.restore(replica["counts"])
         _copy_into(buffers, own["buffers"], "buffer", OTHER_MODEL)
         if adopts:
             strategy.adopt([each["strategy"] for each in everybody])

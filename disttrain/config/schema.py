@@ -20,8 +20,8 @@ from pydantic import Field, ValidationInfo, field_validator
 from torch import nn
 
 from disttrain import huggingface_files
+from disttrain.balance.settings import LEAST_RATIO, MOST_RATIO, by_worker
 from disttrain.component import Config, PathText
-from disttrain.config.by_worker import LEAST_RATIO, MOST_RATIO, by_worker
 from disttrain.config.errors import ConfigError
 from disttrain.data import Corpus, DataConfig
 from disttrain.data.configs import FilesConfig

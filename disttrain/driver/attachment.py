@@ -41,7 +41,7 @@ class Attachment(Stepping):
         """
 
         def meets(step: int) -> bool:
-            return also_meets(step) or self.pace.exchanges_after(step)
+            return also_meets(step) or self.status.meets_after(step)
 
         if self._weights is not None and self._weights.calls_the_roll(meets) and self._ddp is not None:
             self._ends.callback(CatchUpHook(self._ddp, self.catch_up, self.strategy.averages_gradients).remove)
@@ -68,20 +68,20 @@ class Attachment(Stepping):
     def take(self, result: Callable[[], Tensor]) -> None:
         """Overwrites the parameters with what ``result`` returns."""
         self.reclaim()
-        self.pace.settle()
+        self.status.settle()
         with self._moving():
             parameters = result()
             if parameters.data_ptr() != self.strategy.x.data_ptr():
                 self.strategy.x.copy_(parameters)
 
-    def catch_up(self, pass_step: Callable[[], None] | None = None) -> None:
+    def catch_up(self, skip_step: Callable[[], None] | None = None) -> None:
         """Takes part in the exchanges of workers that still train, until all have called this. See :meth:`allow_uneven_ends`.
 
-        ``pass_step`` makes a step without gradients. By default, the optimizer does not see it.
+        ``skip_step`` makes a step without gradients. By default, the optimizer does not see it.
         """
         self.reclaim()
         if self._weights is not None:
-            self._weights.catch_up(lambda: self.counts.steps, pass_step or self.pass_update)
+            self._weights.catch_up(lambda: self.counts.steps, skip_step or self.skip_update)
 
     def merge(self) -> None:
         """Gives every worker the result: the strategy's, or weights that the script has loaded after its last step.
@@ -93,7 +93,7 @@ class Attachment(Stepping):
             self.take(self.strategy.finish)
         else:
             self._weights.merge(self.catch_up)
-            self.pace.settle()
+            self.status.settle()
 
     @torch.no_grad()
     def undo_drift(self) -> None:
@@ -104,7 +104,7 @@ class Attachment(Stepping):
 
     def merge_average(self, average: nn.Module) -> None:
         """Makes a copy of the model, such as an average of its weights, equal on all workers. All must call it, at any time."""
-        merge_average(average, self.strategy.world, self._buffers == "average")
+        merge_average(average, self.strategy.world, self.strategy.buffer_policy == "average")
 
     def merge_copies(self, world: World, average: bool = True) -> None:
         """Merges the copies of the weights over ``world``, for a loop that has not called :meth:`allow_uneven_ends`."""
@@ -114,7 +114,7 @@ class Attachment(Stepping):
     def detach(self) -> nn.Module:
         """Lets go of the model and the optimizer; returns the user's module, whose parameters have memory of their own again."""
         self._ends.close()
-        self.pace.end()
+        self.balancer.end()
         if self._weights is not None:
             self._weights.close()
         if self._ddp is not None:
@@ -130,19 +130,15 @@ class Attachment(Stepping):
         self.undo_drift()
         ignored = () if self._ddp is None else self._ddp.parameters_to_ignore
         own = {name: buffer[None] for name, buffer in self.module.named_buffers() if name not in ignored}
-        settle_buffers(self._buffers, self.module, own, self.strategy.world, None, on_all=True)
+        settle_buffers(self.strategy.buffer_policy, self.module, own, self.strategy.world, None, on_all=True)
         return self.detach()
-
-    @property
-    def _buffers(self) -> Any:
-        return getattr(self.strategy.config, "buffers", "local")
 
     # --- checkpoints ---------------------------------------------------------------------------------------------------------
 
     def own_state(self) -> dict[str, Any]:
         """Returns what the driver itself must remember. :meth:`make_room` and :meth:`restore_own` take it."""
         weights = {} if self._weights is None else self._weights.state(self._num_first_groups)
-        return weights | {"rate_factors": self._rates.state(), "pace": self.pace.state()}
+        return weights | {"rate_factors": self._rates.state(), "pace": self.balancer.state()}
 
     def make_room(self, saved: dict[str, Any]) -> None:
         """Begins a restore: trains the parameters and groups that were added during the saved run. All workers must call it."""
@@ -154,7 +150,8 @@ class Attachment(Stepping):
         self._rates.restore(saved.get("rate_factors", []))
         if self._weights is not None:
             self._weights.restore(saved)
-        self.pace.restore(saved.get("pace"))
+        self.status.forget()
+        self.balancer.restore(saved.get("pace"))
         self.listen()
 
     def state_dict(self) -> dict[str, Any]:
@@ -197,7 +194,7 @@ def use_scaler(strategy: Strategy, scaler: torch.amp.GradScaler | None) -> None:
     if scaler is None or not scaler.is_enabled():
         return
     if strategy.lockstep and not strategy.replicated:
-        raise ValueError("each worker's GradScaler would skip different steps: use bfloat16, which needs no scaler")
+        raise ValueError("each worker's GradScaler would overflow in different steps: use bfloat16, which needs no scaler")
     strategy.loss_scale = scaler.get_scale
 
 

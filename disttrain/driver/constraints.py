@@ -13,8 +13,6 @@ from torch import Tensor
 from disttrain.compression.base import pack, unpack
 from disttrain.compression.bounded_mean import bounded_mean
 from disttrain.strategies.base import Strategy
-from disttrain.strategies.gossip.engine import Gossip
-from disttrain.strategies.local_updates.engine import LocalUpdates
 
 BLOCK = 1024
 """Entries with one checksum. Blocks need one kernel for the whole model, where parameters would need one each."""
@@ -30,16 +28,8 @@ class Constraints:
         self._sums: Tensor | None = None
         self._steps_left = torch.zeros(0)  # for each block, in which its last write still counts
 
-    @property
-    def applies(self) -> bool:
-        """Whether the result may differ from the weights that the script has seen."""
-        strategy = self._strategy
-        return (
-            strategy.config.merge if isinstance(strategy, Gossip) else isinstance(strategy, LocalUpdates) and not strategy.sharded
-        )
-
     def after_step(self) -> None:
-        if self.applies:
+        if self._strategy.merge_lane is not None:
             self._sums = _block_sums(self._strategy.x)
 
     def written_since_the_step(self) -> bool:
@@ -58,11 +48,10 @@ class Constraints:
     def finish(self) -> Tensor:
         """Returns the strategy's result ``[1, d]``, with the workers' mean in parameters that any of them has written to."""
         strategy = self._strategy
-        if not self.applies:
+        if (lane := strategy.merge_lane) is None:
             return strategy.finish()
-        assert isinstance(strategy, Gossip | LocalUpdates)
         self.before_step()
-        lane, x, units = strategy.lane, strategy.x, strategy.layout.units
+        x, units = strategy.x, strategy.layout.units
         lately = (self._steps_left > 0).cpu()
         own = torch.stack([lately[unit.offset // BLOCK : -(-(unit.offset + unit.numel) // BLOCK)].any() for unit in units])
         anybodys = unpack(lane.gather(pack(own[None], 1))[0], len(units), 1).any(0).tolist()

@@ -1,6 +1,6 @@
 """The duties of a worker of an elastic run between its steps, in anybody's loop.
 
-It follows the run's common step. If rounds have closed without it, it passes their steps without training, so that the strategy
+It follows the run's common step. If rounds have closed without it, it skips their steps without training, so that the strategy
 replays them. If their payloads are gone, or it is new, it loads a snapshot. And it writes the snapshots that are ordered from it.
 """
 
@@ -8,18 +8,17 @@ import hashlib
 import math
 import threading
 import time
-from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import asdict
-from typing import Any, Literal
+from typing import Any, Literal, Protocol
 
 from rich.filesize import decimal
 from torch import Tensor
 
-from disttrain.driver.attachment import Attachment, StepCounts
+from disttrain.driver.attachment import Attachment
 from disttrain.driver.packing import pack, unpack
-from disttrain.driver.speeds import Effort
-from disttrain.driver.step_counts import gap_of
+from disttrain.driver.riding_status import RidingStatus
 from disttrain.elastic.protocol import rules, snapshots
 from disttrain.elastic.protocol.connection import Cancelled
 from disttrain.elastic.protocol.messages import Progress, Record
@@ -27,7 +26,10 @@ from disttrain.errors import UserError
 from disttrain.log import logger
 from disttrain.parameters import first_difference, sha256_of
 from disttrain.process.differences import refuse_differences
+from disttrain.recording.output import RunFolder
+from disttrain.recording.rounds import RoundsFile
 from disttrain.worlds.elastic_world import LEFT, ElasticWorld
+from disttrain.worlds.gathering_world import Participant
 from disttrain.worlds.same_start import sha256_of_frozen
 
 SILENCES_TO_AGREE = 2
@@ -38,45 +40,60 @@ class TooLate(UserError):
     """The run has ended before this worker could join it."""
 
 
-class Member:
-    """Keeps ``attached``, whose strategy has begun in ``world``, in step with the run.
+class Extras(Protocol):
+    """The part of a snapshot that a loop adds."""
 
-    Attributes:
-        has_trained: whether this worker has trained in the last step that it has ended.
-        wish: that the run stops or is finished, at a step that all agree on. It rides with the next round.
-        capture_more: returns what the loop adds to a snapshot.
-        restore_more: takes that on a worker that has loaded one.
-    """
+    def capture_extras(self) -> Any: ...
+
+    def restore_extras(self, extras: Any) -> None: ...
+
+
+class Member(Participant):
+    """Keeps ``attached``, whose strategy has begun in ``world``, in step with the run."""
 
     def __init__(self, attached: Attachment, world: ElasticWorld) -> None:
+        assert isinstance(attached.status, RidingStatus)
         self.attached, self.world, self.log = attached, world, world.log
-        self.wish: Literal["stop", "finish"] | None = None
-        self.capture_more: Callable[[], Any] = lambda: None
-        self.restore_more: Callable[[Any], None] = lambda _: None
-        self.has_trained = False
+        self.status = attached.status
         self._strategy = attached.strategy
-        self._trained_step = -1
-        self._steps = self._tokens = 0  # since the last round
-        self._losses: list[Tensor | float] = []
-        self._tokens_under_way: dict[int, int] = {}  # by the step of their round
+        self._extras: Extras | None = None
+        self._rounds_file: RoundsFile | None = None
         self._steps_with_order = 0
         self._has_left = threading.Event()
         self._is_asked: Callable[[], bool] = lambda: False
-        world.step = lambda: attached.counts.steps
-        world.take_progress = self._take_progress
-        world.anchor = lambda: self._strategy.shared.get("anchor")
-        self._efforts: deque[tuple[int, dict[int, Effort]]] = deque()  # not heard yet, with the step at which they are due
-        self._note_record = self.log.on_record
-        self.log.on_record = self._note_efforts
+        self._stops_all = False
+        world.participant = self
+
+    # --- what the world asks -----------------------------------------------------------------------------------------
 
     @property
     def step(self) -> int:
         return self.attached.counts.steps
 
+    @property
+    def anchor(self) -> Tensor | None:
+        return self._strategy.shared.get("anchor")
+
+    @property
+    def is_leaving(self) -> bool:
+        return self._is_asked() and not self._stops_all
+
+    def take_progress(self) -> Progress:
+        return self.status.take_progress(self.step)
+
+    def note_record(self, record: Record) -> None:
+        self.status.note_record(record)
+        if self._rounds_file is not None and self.world.leads:
+            self._rounds_file.note(record, rules.hosts(self.log.run_state.spec, self.log.run_state.notices))
+
+    def write_rounds_to(self, folder: RunFolder) -> None:
+        self._rounds_file = RoundsFile(folder)
+
     # --- the start ---------------------------------------------------------------------------------------------------
 
-    def begin(self) -> None:
+    def begin(self, extras: Extras | None = None) -> None:
         """Compares the model with the run's. A newcomer then gets the run's state. Raises a UserError if it cannot."""
+        self._extras = extras
         log, world, x = self.log, self.world, self._strategy.x
         log.state_bytes = sum(each.nbytes for each in self._strategy.shared.values()) + x.nbytes * (not self._has_anchor)
         refuse_differences(world, "model", self._model_facts(), "Load the same model on every host, and train the same part")
@@ -111,75 +128,19 @@ class Member:
 
     # --- between steps -----------------------------------------------------------------------------------------------
 
-    def count(self, loss: Tensor | float | None = None, tokens: int = 0) -> None:
-        """Counts a step in which this worker has trained."""
-        self._trained_step = self.step
-        self._steps += 1
-        self._tokens += tokens
-        if loss is not None:
-            self._losses.append(loss)
-
     def end_step(self) -> None:
-        """Runs after every step, passed ones too. If it loads a snapshot, :attr:`step` jumps."""
-        self.log.note_progress()
-        if self.world.rounds is not None:
-            self.world.rounds.wait_for_due_rounds(self.step)  # they may have named this step as the last
-        while self._efforts and self._efforts[0][0] <= self.step:  # all have these by now, and perhaps no later one
-            self.attached.pace.hear(self._efforts.popleft()[1])
+        """Runs after the status of every step, skipped ones too. If it loads a snapshot, :attr:`step` jumps."""
         if self.log.has_lost_track and not self.log.connection.given_up:
             self._load()
         elif self.log.orders and not self.log.is_cut_off and self.step != self._strategy.total_steps:
             self._write_snapshot()
-        self.has_trained = self.step == self._trained_step
         self.world.end_step()
 
     @property
     def is_behind(self) -> bool:
-        """Whether the next step is to be passed: a later round has closed, or this worker is slow and its loop does not ask."""
-        is_behind = self.log.run_state.newest.step > self.step or self.attached.pace.passes_unasked
+        """Whether the next step is to be skipped: a later round has closed, or this worker is slow and its loop does not ask."""
+        is_behind = self.log.run_state.newest.step > self.step or self.attached.balancer.skips_unasked
         return is_behind and not self.log.connection.given_up
-
-    @property
-    def must_stop(self) -> bool:
-        """Whether all have agreed to stop after this step, or this worker is cut off for good."""
-        stop_at = self.log.last.stop_at
-        return bool(self.log.connection.given_up) or (stop_at is not None and self.step >= stop_at)
-
-    @property
-    def tokens(self) -> int:
-        """The tokens of all workers since the run was last started. For rounds that are still open, it is an estimate."""
-        last = self.log.last
-        self._tokens_under_way = {step: tokens for step, tokens in self._tokens_under_way.items() if step > last.step}
-        return last.tokens + (self._tokens + sum(self._tokens_under_way.values())) * len(self.world.members)
-
-    @property
-    def _lag(self) -> int:
-        """The most steps from the start of an exchange to its landing."""
-        strategy = self._strategy
-        return int(getattr(strategy, "delay", strategy.period * (1 + getattr(strategy.config, "delay", 0))))
-
-    def _take_progress(self) -> Progress:
-        loss = float(sum(self._losses)) / len(self._losses) if self._losses else math.nan
-        progress = Progress(
-            steps=self._steps,
-            tokens=self._tokens,
-            loss=loss if math.isfinite(loss) else None,
-            wish=self.wish,
-            lag=self._lag,
-            effort=self.attached.pace.take_effort(self.log.worker in self.log.last.members),
-        )
-        if self._tokens:
-            self._tokens_under_way[self.step] = self._tokens
-        self._steps, self._tokens, self._losses = 0, 0, []
-        return progress
-
-    def _note_efforts(self, record: Record) -> None:
-        """Runs on the lane, for every record that this worker goes through."""
-        efforts = {each.worker: each.progress.effort for each in record.contributions}
-        if any(efforts.values()):
-            due = record.step + max(each.progress.lag for each in record.contributions)
-            self._efforts.append((due, {worker: Effort(*each or ()) for worker, each in efforts.items()}))
-        self._note_record(record)
 
     # --- snapshots ---------------------------------------------------------------------------------------------------
 
@@ -201,14 +162,15 @@ class Member:
     def _write_snapshot(self) -> None:
         """Prefers a step without an exchange in flight, for whose result it would have to wait and send one more copy."""
         self._steps_with_order += 1
-        patience = gap_of(self._strategy)  # fragments may always be in flight
+        patience = self._strategy.cadence.gap  # fragments may always be in flight
         if self.world.rounds is not None and not self.world.rounds.is_idle and self._steps_with_order < patience:
             return
         self._steps_with_order = 0
         with self.attached.live():
             state = self._state()
-            speeds = {"pace": self.attached.pace.state(), "efforts": list(self._efforts)}
-            data = pack({"state": state, "counts": asdict(self.attached.counts), "more": self.capture_more()} | speeds)
+            speeds = {"pace": self.attached.balancer.state(), "efforts": list(self.status.efforts)}
+            more = None if self._extras is None else self._extras.capture_extras()
+            data = pack({"state": state, "counts": asdict(self.attached.counts), "more": more} | speeds)
         if not self.log.is_cut_off:
             snapshots.write(self.log, data)
 
@@ -234,35 +196,48 @@ class Member:
             return self._strategy.x
 
         self.attached.take(restore)
-        self.attached.counts = StepCounts(**received["counts"])
+        self.attached.counts.restore(received["counts"])
         self.attached.fresh_steps = 0
-        self._steps, self._tokens, self._losses = 0, 0, []
-        self.attached.pace.restore(received["pace"], of_this_run=True)
-        self._efforts = deque((step, {w: Effort(*each) for w, each in heard.items()}) for step, heard in received["efforts"])
-        self.restore_more(received["more"])
+        self.status.forget()
+        self.attached.balancer.restore(received["pace"], of_this_run=True)
+        self.status.restore_efforts(received["efforts"])
+        if self._extras is not None:
+            self._extras.restore_extras(received["more"])
         logger.info(f"step {self.step}: worker {self.log.worker} has loaded the state of the run ({decimal(len(data))})")
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
     def listen(self, is_asked: Callable[[], bool], stops_all: bool) -> None:
         """Acts on a request to stop, also while this worker waits. With ``stops_all`` the run stops; otherwise it is left."""
-        self._is_asked = is_asked
-        self.world.is_leaving = lambda: is_asked() and not stops_all
-        self.log.connection.spawn(self._watch, is_asked, stops_all)
+        self._is_asked, self._stops_all = is_asked, stops_all
+        self.log.connection.spawn(self._watch)
 
-    def _watch(self, is_asked: Callable[[], bool], stops_all: bool) -> None:
+    def _watch(self) -> None:
         run_state, connection = self.log.run_state, self.log.connection
         deadline = math.inf
         while not self._has_left.wait(0.05) and not connection.given_up:
             if any(notice.kind == "halt" for notice in run_state.notices):
                 connection.give_up("the run was stopped on its first host")
-            elif is_asked() and not stops_all:
+            elif self.is_leaving:
                 self.leave("gone", LEFT)
-            elif is_asked():
-                self.wish = self.wish or "stop"
+            elif self._is_asked():
+                self.status.wish = self.status.wish or "stop"
                 deadline = min(deadline, time.monotonic() + SILENCES_TO_AGREE * connection.patience.silence)
-                if time.monotonic() > deadline and not self.must_stop:
+                if time.monotonic() > deadline and not self.status.stop:
                     self.leave("halt")
+
+    @property
+    def cut_off(self) -> str:
+        """Why this worker cannot end with the others; empty if it can."""
+        return self.log.connection.given_up or ("it has missed the last rounds" if self.log.has_lost_track else "")
+
+    def facts(self, completed: bool) -> dict[str, Any]:
+        """Returns the summary's entries on who was lost, and on why this worker has ended apart from the others, if it has."""
+        run_state = self.log.run_state
+        hosts = rules.hosts(run_state.spec, run_state.notices)
+        lost = {worker: f"on {hosts[worker]}, {reason}" for worker, reason in self.world.lost.items() if worker < len(hosts)}
+        cut_off = {"reason": self.cut_off, "others_may_go_on": not (run_state.is_abandoned or run_state.is_over)}
+        return {"lost_workers": lost, "cut_off": None if completed or not self.cut_off else cut_off}
 
     def say_goodbye(self, is_done: bool) -> None:
         """Leaves after the last step. Unless that was the end for all, the others go on."""
@@ -278,3 +253,12 @@ class Member:
             self._has_left.set()
             self.log.run_state.post_briefly(kind, self.log.worker, reason)
             self.log.connection.give_up("this worker was asked to stop" if self._is_asked() else "this worker has left")
+
+
+def wait_for_the_summary(world: ElasticWorld) -> None:
+    """Waits until this host's leading worker has written it. If that one dies, another one leads, perhaps this one."""
+    log = world.log
+    with suppress(Cancelled):
+        log.connection.wait_for(
+            lambda: world.leads or world.neighbours()[0] in log.run_state.ended, log.connection.patience.stuck
+        )

@@ -19,13 +19,13 @@ from disttrain.errors import UserError
 from disttrain.worlds.world import InFlight, World
 
 
-class Plan(IntEnum):
+class Intent(IntEnum):
     GOES_ON = 0
     HAS_ENDED = 1
     WIDENS = 2
 
 
-STEP, PLAN, ORIGIN = range(3)
+STEP, INTENT, ORIGIN = range(3)
 
 
 class RollCall:
@@ -47,7 +47,7 @@ class RollCall:
         if self._answered is not None and self._answered[0] == step:
             present: InFlight | Tensor = self._answered[1]
         else:
-            present = self._start(step, Plan.GOES_ON)
+            present = self._start(step, Intent.GOES_ON)
         differ = self.origins_differ()
         self._unread = None if differ else present  # its origins are from before the repair
         return differ
@@ -64,30 +64,30 @@ class RollCall:
             self.origin = 0
         return differ
 
-    def catch_up(self, step: Callable[[], int], pass_step: Callable[[], None]) -> None:
-        """Makes empty steps by ``pass_step`` until all workers have ended, and have the same ``step``."""
+    def catch_up(self, step: Callable[[], int], skip_step: Callable[[], None]) -> None:
+        """Makes empty steps by ``skip_step`` until all workers have ended, and have the same ``step``."""
         all_ended = False
         while not all_ended:
-            rows = self._start(step(), Plan.HAS_ENDED).take()[0]
+            rows = self._start(step(), Intent.HAS_ENDED).take()[0]
             _check_widening(rows)
             target = int(rows[:, STEP].max())
-            all_ended = bool((rows[:, PLAN] == Plan.HAS_ENDED).all())
+            all_ended = bool((rows[:, INTENT] == Intent.HAS_ENDED).all())
             self._answered = None if all_ended else (target, rows)
             while step() < target:
-                pass_step()
+                skip_step()
         self._unread = rows
 
     def widen(self, step: int) -> None:
         """Waits until all workers want to train more parameters in ``step``. Raises a UserError if some do not."""
-        self._unread = self._start(step, Plan.WIDENS).take()[0]
+        self._unread = self._start(step, Intent.WIDENS).take()[0]
         _check_widening(self._unread)
 
-    def _start(self, step: int, plan: Plan) -> InFlight:
-        return self._lane.start(self._lane.gather, torch.tensor([[step, plan, self.origin]], device="cpu"))
+    def _start(self, step: int, intent: Intent) -> InFlight:
+        return self._lane.start(self._lane.gather, torch.tensor([[step, intent, self.origin]], device="cpu"))
 
 
 def _check_widening(rows: Tensor) -> None:
-    widening = (rows[:, PLAN] == Plan.WIDENS).nonzero().flatten().tolist()
+    widening = (rows[:, INTENT] == Intent.WIDENS).nonzero().flatten().tolist()
     if not widening:
         return
     first = widening[0]

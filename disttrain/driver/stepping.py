@@ -6,9 +6,10 @@
 """
 
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 from weakref import WeakSet
 
@@ -17,9 +18,11 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from disttrain.balance.balancer import Balancer
 from disttrain.driver.ddp_hook import GradientHook
-from disttrain.driver.pace import Pace
 from disttrain.driver.rates import WARM_UP_STEPS, Rates
+from disttrain.driver.riding_status import RidingStatus
+from disttrain.driver.status import StatusExchange
 from disttrain.driver.weights import Weights
 from disttrain.errors import UserError
 from disttrain.optim import MatrixOptimizer
@@ -27,6 +30,7 @@ from disttrain.optim.base import refuse_closures
 from disttrain.parameters import ParameterVector, training_mode
 from disttrain.strategies.base import Strategy
 from disttrain.worlds.drift import Drift, replicated_state
+from disttrain.worlds.elastic_world import ElasticWorld
 from disttrain.worlds.torch_world import TorchWorld
 
 followed: WeakSet[Optimizer] = WeakSet()
@@ -43,6 +47,10 @@ class StepCounts:
     updates: int = 0
     """Steps in which the optimizer moved; the schedule counts these."""
     consecutive_skips: int = 0
+    """Steps in a row whose gradients were not finite. Checkpoints have this name."""
+
+    def restore(self, saved: Mapping[str, int]) -> None:
+        vars(self).update(vars(StepCounts(**saved)))
 
 
 class Stepping:
@@ -71,7 +79,6 @@ class Stepping:
         self.strategy = strategy
         self.counts, self.gradient_norm, self.seconds = StepCounts(), float("nan"), 0.0
         self.passes, self.passes_made, self.completes = 1, 0, True
-        self.pace = Pace(strategy, lambda: self.counts.steps)
         self._ddp = ddp
         self._hook: GradientHook | None = None
         self._weights = None if vector is None else Weights(module, strategy, vector, ddp.parameters_to_ignore if ddp else ())
@@ -87,6 +94,16 @@ class Stepping:
                 self._drift = Drift(strategy.world, vector.parameters.values())
         self.listen()
 
+    @cached_property
+    def balancer(self) -> Balancer:
+        return Balancer(self.strategy, self.counts)
+
+    @cached_property
+    def status(self) -> StatusExchange:
+        if isinstance(world := self.strategy.world, ElasticWorld):
+            return RidingStatus(self.strategy, self.balancer, world)
+        return StatusExchange(self.strategy, self.balancer)
+
     @property
     def model(self) -> nn.Module:
         """The module to call: the user's, or torch's DDP around it where gradients are exchanged."""
@@ -97,7 +114,7 @@ class Stepping:
         optimizer: Optimizer,
         multiplier: Callable[[int], float] | None = None,
         clip_norm: float | None = None,
-        sees_skipped: bool = True,
+        sees_overflow: bool = True,
         wrappers: Collection[Optimizer] = (),
     ) -> None:
         """Lets the strategy take part in every ``optimizer.step()`` from now on.
@@ -106,8 +123,8 @@ class Stepping:
             optimizer: holds parameters of the module; its present learning rates are the schedule's peak.
             multiplier: learning rate as a share of the peak at update t = 0, 1, …; None leaves the rates alone.
             clip_norm: gradients with a larger Euclidean norm are scaled down to it; None disables clipping.
-            sees_skipped: whether a GradScaler calls a step that it would skip, which then counts as a step. Lightning would take
-                that for an optimizer whose gradients cannot be clipped.
+            sees_overflow: whether a GradScaler calls a step whose gradients have overflowed, which then counts. Lightning
+                would take that for an optimizer whose gradients cannot be clipped.
             wrappers: optimizers around ``optimizer`` that may keep copies of the weights, as Lookahead does.
         """
         refuse_closures(optimizer)
@@ -123,7 +140,7 @@ class Stepping:
             self._widen_if_needed(0)
             if self._hook is not None:
                 self._hook.follow(optimizer, self._weights.ignored)
-        if sees_skipped:  # a GradScaler then calls every step, puts its scale into `grad_scale`, and lets us skip steps
+        if sees_overflow:  # a GradScaler then calls every step, puts its scale into `grad_scale`, and leaves overflows to us
             optimizer._step_supports_amp_scaling = True  # type: ignore[attr-defined]
         if hasattr(optimizer, "checks_gradients"):  # we do, and every look waits for a GPU
             optimizer.checks_gradients = False
@@ -210,7 +227,7 @@ class Stepping:
         if traffic.trace is not None:
             traffic.trace.fill("compute", "forward and backward")
         parameters = [p for group in self.optimizer.param_groups for p in group["params"] if p.grad is not None]
-        if not self.pace.open_step(has_trained=bool(parameters) or self.strategy.forward_only):
+        if not self.balancer.open_step(has_gradients=bool(parameters) or self.strategy.forward_only):
             while parameters:  # zeros that zero_grad() has left would move the optimizer's moments
                 parameters.pop().grad = None
         with traffic.during("optimizer", "clip"):
@@ -239,7 +256,13 @@ class Stepping:
             with torch.no_grad(), traffic.during("strategy", "after the step"):
                 self._close_step()
         self._rates.give_back()
-        self.pace.end_step(may_exchange=not self._is_in_join())
+        self._end_step()
+
+    def _end_step(self) -> None:
+        self.balancer.prepare()
+        is_left_to_the_loop = self.status.log_every or self.strategy.world.elastic
+        if self.balancer.measures and not (is_left_to_the_loop or self._is_in_join()):
+            self.status.end_step(self.counts.steps)
         self.listen()
 
     def _open_step(self) -> bool:
@@ -264,19 +287,19 @@ class Stepping:
         return self.live() if self._weights is None else self._weights.moving()
 
     @torch.no_grad()
-    def pass_update(self) -> None:
-        """Passes a step in which only other workers have trained. The strategy and the schedule go on, the optimizer does not."""
+    def skip_update(self) -> None:
+        """Skips a step in which only other workers have trained. The strategy and the schedule go on, the optimizer does not."""
         if self.strategy.forward_only:
             with self.live():
                 self.strategy.probe(lambda: torch.zeros(1))  # it rounds the parameters as the others' does
         self.counts.steps += 1
+        self.balancer.open_step(has_gradients=False, skips=True)
         if self._open_step():
             self._rates.set(self.counts.updates)
             self.counts.updates += 1
             self._close_step()
             self._rates.give_back()
-        self.pace.end_step()
-        self.listen()
+        self._end_step()
 
     def _widen_if_needed(self, step: int) -> None:
         """Gives the strategy the parameters that the optimizer has begun to move."""

@@ -188,9 +188,9 @@ class Weights:
 
     # --- the end -------------------------------------------------------------------------------------------------------------
 
-    def catch_up(self, step: Callable[[], int], pass_step: Callable[[], None]) -> None:
+    def catch_up(self, step: Callable[[], int], skip_step: Callable[[], None]) -> None:
         if self._roll is not None:
-            self._roll.catch_up(step, pass_step)
+            self._roll.catch_up(step, skip_step)
 
     @torch.no_grad()
     def merge(self, catch_up: Callable[[], None]) -> None:
@@ -211,7 +211,7 @@ class Weights:
         with self.moving():
             self._strategy.restart(result)  # nothing stays in flight, and the strategy exports the result from now on
             self.vector.x.copy_(result)
-        if getattr(self._strategy.config, "merge", True):
+        if self._strategy.ends_merged:
             self.merge_copies(self._world)
 
     @torch.no_grad()
@@ -230,7 +230,7 @@ class Weights:
         frozen = {name: p for name, p in self._named().items() if p.is_floating_point() and not self._has(p)}
         make_equal(frozen, world, average, what="frozen parameters")
         if (model := differing_average(self._module, world)) is not None:
-            merge_average(model, world, getattr(self._strategy.config, "buffers", "local") == "average", average)
+            merge_average(model, world, self._strategy.buffer_policy == "average", average)
 
     # --- checkpoints ---------------------------------------------------------------------------------------------------------
 

@@ -45,7 +45,7 @@ from disttrain.process.start import available_cores
 from disttrain.quantities import PAYLOAD_SHARE as PAYLOAD_SHARE, Duration, format_duration, parse_duration
 from disttrain.recording.display import readable_bytes
 from disttrain.recording.output import RunFolder, read_metrics, write_atomically
-from disttrain.training.accounts import InterfaceCounter
+from disttrain.training.counters import InterfaceCounter
 
 ACTIONS = ("bandwidth", "cut", "restore", "freeze", "thaw", "kill", "restart")
 SIGNALS = {"freeze": signal.SIGSTOP, "thaw": signal.SIGCONT, "kill": signal.SIGKILL, "restart": signal.SIGKILL}

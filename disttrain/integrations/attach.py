@@ -12,13 +12,14 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from disttrain.balance.settings import PaceSetting
 from disttrain.component import Config
 from disttrain.config import load_config
 from disttrain.config.load import Settings, validate
 from disttrain.config.yaml import Origin
-from disttrain.driver.attachment import Attachment, attach as attach_strategy, followed
-from disttrain.driver.step_counts import Setting
-from disttrain.errors import UserError, users_mistakes
+from disttrain.driver.attachment import Attachment, followed
+from disttrain.errors import UserError
+from disttrain.integrations.beginning import begin_alone, begin_among
 from disttrain.integrations.first_broadcast import tell_the_cost
 from disttrain.integrations.handle import Handle, Training
 from disttrain.integrations.pacing import AUTOMATIC, Pacing
@@ -27,8 +28,7 @@ from disttrain.log import logger
 from disttrain.optim import OptimizerConfig
 from disttrain.process.rendezvous import prepare_gloo
 from disttrain.strategies import LocalConfig, OneByteConfig, StrategyConfig
-from disttrain.strategies.auto.strategy import Auto
-from disttrain.training.meeting import meet_attached
+from disttrain.training.accounts import Account
 from disttrain.worlds import StackedWorld, TorchWorld
 from disttrain.worlds.same_start import speaks, start_alike
 
@@ -49,7 +49,7 @@ def attach(
     scaler: torch.amp.GradScaler | None = None,
     join: str | None = None,
     scheduler: Any = None,
-    pace: Setting = "auto",
+    pace: PaceSetting = "auto",
     batch_size: int | None = None,
     **settings: Any,
 ) -> Handle:
@@ -102,7 +102,7 @@ def attach(
     inner = _innermost(model)
     if isinstance(inner, DistributedDataParallel) and dist.get_rank() == 0 and dist.get_world_size() > 1:
         tell_the_cost(model, inner)
-    return Handle(Training(begin(model, optimizer, config, steps, seed, scaler, pacing=pacing), config.name))
+    return Handle(Training(begin(model, optimizer, config, steps, seed, scaler, pacing=pacing)))
 
 
 def _as_site(
@@ -116,15 +116,15 @@ def _as_site(
     scheduler: Any,
     pacing: Pacing,
 ) -> Handle:
-    attached = begin(model, optimizer, config, steps, seed, scaler, site=site, pacing=pacing)
+    account = begin(model, optimizer, config, steps, seed, scaler, site=site, pacing=pacing)
     if scheduler is not None:
         site.schedulers = [getattr(scheduler, "scheduler", scheduler)]  # Accelerate's wrapper would skip or repeat steps
-    elif "initial_lr" in attached.optimizer.param_groups[0]:
+    elif "initial_lr" in account.attached.optimizer.param_groups[0]:
         logger.warning("the optimizer has a scheduler, which falls behind when the run is ahead: pass it, as scheduler=...")
     site.reseed()
     if site.number:
         site.start()
-    return Handle(Training(attached, config.name, site))
+    return Handle(Training(account, site))
 
 
 def chosen(strategy: str | StrategyConfig, settings: dict[str, Any]) -> StrategyConfig:
@@ -160,51 +160,35 @@ def begin(
     world: TorchWorld | StackedWorld | None = None,
     site: Site | None = None,
     pacing: Pacing = AUTOMATIC,
-) -> Attachment:
+) -> Account:
     """Begins a strategy on a model and an optimizer, as the loop's library has wrapped them."""
     model = _innermost(model)
-    *wrappers, optimizer = _nested_optimizers(optimizer)
+    module = model.module if isinstance(model, DistributedDataParallel) else model
+    optimizers = _nested_optimizers(optimizer)
+    optimizer = optimizers[-1]
     if SHARDS & {type(each).__name__ for each in (*model.modules(), *model.parameters())}:
         raise UserError(SHARDED)
     if optimizer in followed:
         raise UserError("this optimizer already has a strategy: call finish() on it first")
     if site is not None:
-        module = model.module if isinstance(model, DistributedDataParallel) else model
         if module is model and dist.is_initialized() and dist.get_world_size() > 1:
             raise UserError("the processes of a site average their gradients themselves: put the model into torch's DDP")
         if isinstance(model, DistributedDataParallel):  # it may have skipped its broadcast, and a run hands on only what trains
             start_alike(module, world or connect(model), model.parameters_to_ignore)
-        return site.attach(module, [*wrappers, optimizer], config, steps, seed, scaler, pacing)
+        return site.attach(module, optimizers, config, steps, seed, scaler, pacing)
     world = world or connect(model)
     if isinstance(world, StackedWorld):
-        module = model.module if isinstance(model, DistributedDataParallel) else model
         alone = config if isinstance(config, OneByteConfig) else LocalConfig()  # without gradients, a plain step does nothing
-        attached = attach_strategy(module, alone.build(), world, seed)
-        attached.follow(optimizer, sees_skipped=False)
         logger.info("one process: it trains without a strategy")
-        return attached
-    seed = meet_attached(world, optimizer, config, steps, seed)
-    with users_mistakes(f"strategy {config.name}: "):
-        config.check_world(world.size)
-        if steps is not None:
-            config.check_steps(steps)
-        runs = config.build()
-        if isinstance(runs, Auto):  # a static graph would exchange gradients in the first step, before the link is known
-            runs.may_average_gradients = isinstance(model, DistributedDataParallel) and not model.static_graph
-        if runs.reduces_gradients and not isinstance(model, DistributedDataParallel):
-            raise ValueError("it exchanges gradients in backward, which needs the model in torch's DistributedDataParallel")
-        if config.buffers == "recalibrate":
-            raise ValueError("buffers=recalibrate needs training data, which disttrain.Run has: take average")
-        runs.total_steps = steps
-        attached = attach_strategy(model, runs, world, seed, scaler, uneven=True)
-        attached.follow(optimizer, sees_skipped=False, wrappers=wrappers)
-    pacing.begin(attached)
-    atexit.register(_miss_the_end, ref(attached))
+        return begin_alone(module, [optimizer], alone, config.name, seed)
+    account = begin_among(world, model, optimizers, config, steps, seed, scaler, pacing)
+    atexit.register(_miss_the_end, ref(account.attached))
     if speaks(world):
-        logger.info("%s on %d workers%s", config.name, world.size, f": {runs.description}" if runs.description else "")
-        if runs.warning:
-            logger.warning("%s", runs.warning)
-    return attached
+        strategy = account.attached.strategy
+        logger.info("%s on %d workers%s", config.name, world.size, f": {strategy.description}" if strategy.description else "")
+        if strategy.warning:
+            logger.warning("%s", strategy.warning)
+    return account
 
 
 def _miss_the_end(attached: ref[Attachment]) -> None:

@@ -1,5 +1,6 @@
-"""The handle that ``disttrain.attach`` returns for every kind of loop, and the accounts of a training behind it."""
+"""The handle that ``disttrain.attach`` returns for every kind of loop, and the training behind it."""
 
+from contextlib import AbstractContextManager
 from typing import Any
 
 from torch import nn
@@ -7,36 +8,28 @@ from torch import nn
 from disttrain.driver.attachment import Attachment
 from disttrain.integrations.site import Site
 from disttrain.log import logger
-from disttrain.recording.summary import summary_lines, summary_of
-from disttrain.training.accounts import Clock
-from disttrain.training.elastic import ending_facts
-from disttrain.worlds import ElasticWorld
+from disttrain.recording.summary import summary_lines
+from disttrain.training.accounts import Account
 from disttrain.worlds.same_start import speaks
-from disttrain.worlds.traffic import Traffic, all_reduce_wire_bytes
+from disttrain.worlds.traffic import Traffic
 
 
 class Training:
     """A strategy at work in somebody else's loop, from its first step to the closing lines.
 
     Attributes:
-        name: the strategy that the user has chosen.
         site: the loop's part in an elastic run, if it has one.
         merged: whether the workers' models have been merged into the result.
         last: the newest value of each metric that the loop has reported.
-        first_step: the step from which bytes and seconds have been counted.
     """
 
-    def __init__(self, attached: Attachment, name: str, site: Site | None = None) -> None:
-        self.attached = attached
+    def __init__(self, account: Account, site: Site | None = None) -> None:
+        self.account, self.attached, self.world = account, account.attached, account.world
         self.site = site
-        self.name = name
-        self.world = attached.strategy.world
-        self.clock = Clock(self.world.traffic)
-        attached.pace.aside = lambda: sum(self.clock.aside.values())
         self.merged = False
         self.last: dict[str, Any] = {}
-        self.first_step = 0
         self._summary: dict[str, Any] | None = None
+        account.clock.start(account.step)
 
     @property
     def step(self) -> int:
@@ -49,7 +42,7 @@ class Training:
 
     def trains(self) -> bool:
         """Returns whether this process trains in the next step."""
-        return (self.site or self.attached.pace).trains()
+        return (self.site or self.attached.balancer).trains()
 
     def merge_average(self, average: nn.Module) -> None:
         if self.site is None:
@@ -72,44 +65,18 @@ class Training:
         if self.has_others and speaks(self.world):
             for line in summary_lines(self._summary, None):
                 logger.info("%s", line)
-            self._tell_of_passed_batches()
+            self._tell_of_skipped_batches()
 
-    def _tell_of_passed_batches(self) -> None:
+    def _tell_of_skipped_batches(self) -> None:
         """Says by how much a run has fallen short of the samples that its steps or epochs have asked for."""
-        pace = self.attached.pace
-        if self.site is None and (share := pace.plan.trained_share(pace.step)) < 1:
-            logger.info("passed steps     the workers have trained on %.0f %% of their batches: for as many samples as with "
-                        'pace="equal", take %.2f times the steps or epochs', 100 * share, 1 / share)  # fmt: skip
-
-    def totals(self) -> dict[str, Any]:
-        traffic = self.world.traffic
-        traffic.count_stalls()
-        return {
-            "tokens": self.clock.tokens,
-            "seconds": self.clock.seconds,
-            "payload_bytes": traffic.payload_bytes,
-            "wire_bytes": traffic.wire_bytes,
-            "exposed_seconds": traffic.exposed_seconds,
-        }
+        balancer = self.attached.balancer
+        if self.site is None and (ratio := balancer.table.trained_ratio(balancer.step)) < 1:
+            logger.info("skipped steps    the workers have trained on %.0f %% of their batches: for as many samples as with "
+                        'pace="equal", take %.2f times the steps or epochs', 100 * ratio, 1 / ratio)  # fmt: skip
 
     def summary(self) -> dict[str, Any]:
-        if self._summary is not None:
-            return dict(self._summary)
-        module = self.attached.module
-        trained = [each for each in module.parameters() if each.requires_grad]
-        ddp_bytes_per_step = all_reduce_wire_bytes(sum(each.nbytes for each in trained), self.world.size)
         is_finished = self.merged and not (self.site is not None and self.site.cut_off)
-        summary = summary_of(is_finished, self.step, self.last, module, next(module.parameters()).device) | {
-            "workers": self.world.size,
-            "ddp_wire_bytes": (self.step - self.first_step) * ddp_bytes_per_step,
-            "optimizer": type(self.attached.optimizer).__name__,
-            "strategy": self.name,
-            **self.totals(),
-            **self.attached.pace.facts(),
-        }
-        if isinstance(self.world, ElasticWorld):
-            summary |= {"workers": len(self.world.members)} | ending_facts(self.world, is_finished)
-        return summary
+        return dict(self._summary or self.account.summary(is_finished, self.step, self.last))
 
 
 class NotStarted(AttributeError):
@@ -125,7 +92,6 @@ class Handle:
         trainer.train()
         print(exchange.traffic.wire_bytes, exchange.summary()["exposed_seconds"])
 
-    It also has everything that :attr:`attached` has, such as ``exported()``, ``state_dict()``, ``pace`` and ``strategy``.
     With a Trainer, the handle is of the latest ``train()`` or ``fit()``.
     """
 
@@ -155,7 +121,7 @@ class Handle:
 
     @property
     def site(self) -> int:
-        """This site's number in an elastic run, for choosing its data; 0 for the first, and in other runs."""
+        """This site's number as a worker of an elastic run, for choosing its data; 0 for the first, and in other runs."""
         site = self._started().site
         return 0 if site is None else site.number
 
@@ -192,6 +158,14 @@ class Handle:
         """
         self._started().merge_average(average)
 
+    def exported(self) -> AbstractContextManager[None]:
+        """Returns a context in which the module holds the weights that all workers share. It waits for no other worker."""
+        return self.attached.exported()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns this worker's state. Save it beside the loop's own checkpoint, which has worker 0's model and optimizer."""
+        return self.attached.state_dict()
+
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restores what ``state_dict()`` has returned. A site that has joined a run keeps the run's state, which is newer."""
         site = self._started().site
@@ -202,6 +176,7 @@ class Handle:
             site.start()  # at the step of that state
 
     def __getattr__(self, name: str) -> Any:
+        """Passes on what :attr:`attached` has, as earlier releases did. None of that is stable."""
         if name.startswith("__") or name == "training":  # copy and pickle ask an empty object
             raise AttributeError(name)
         return getattr(self._started().attached, name)

@@ -9,20 +9,18 @@ from typing import Any, Literal
 import torch
 from torch import Tensor, nn
 
-from disttrain.driver.attachment import Attachment
 from disttrain.errors import UserError
 from disttrain.integrations import worker_files
 from disttrain.integrations.collectives import counting
 from disttrain.integrations.handle import Training
-from disttrain.integrations.pacing import Passing
+from disttrain.integrations.pacing import Skipping
 from disttrain.integrations.records import Records
 from disttrain.integrations.site import Site
 from disttrain.integrations.worker_files import Saved
 from disttrain.log import logger
 from disttrain.recording.output import TRAINERS_RECORDS, RunFolder
 from disttrain.strategies import StrategyConfig
-from disttrain.training.elastic import RoundsFile
-from disttrain.worlds import ElasticWorld
+from disttrain.training.accounts import Account
 from disttrain.worlds.same_start import make_equal, speaks
 
 
@@ -31,32 +29,32 @@ class HostedTraining(Training):
 
     Attributes:
         undo: what :meth:`close` takes back, such as wrapped methods.
-        passing: knows the steps that this worker passes.
+        skipping: knows the steps that this worker skips.
     """
 
-    def __init__(self, attached: Attachment, config: StrategyConfig, step: Callable[[], int], site: Site | None = None) -> None:
-        super().__init__(attached, config.name, site)
+    def __init__(self, account: Account, config: StrategyConfig, step: Callable[[], int], site: Site | None = None) -> None:
+        super().__init__(account, site)
         self._config = config
         self._step = step
-        self.first_step = step()
+        self.account.first_step = step()
         self._records: Records | None = None
         self._held: ExitStack | None = None
         self._paused = False
         self._lag_explained = False
         self.undo = ExitStack()
         self.undo.callback(self._let_go)
-        self.passing = Passing(attached, self.trains)
-        if self.world.size > 1 and site is None:  # the processes of a site pass steps together
-            self.undo.enter_context(counting(self.world.traffic, self.passing.note_collective))
+        self.skipping = Skipping(self.attached, self.trains)
+        if self.world.size > 1 and site is None:  # the processes of a site skip steps together
+            self.undo.enter_context(counting(self.world.traffic, self.skipping.note_collective))
 
     @property
     def step(self) -> int:
         return self._step()
 
     @property
-    def is_paced(self) -> bool:
-        """Whether some workers pass steps now. Without a site, it is the same on all."""
-        return self.attached.pace.plan.is_uneven(self.attached.pace.step + 1)
+    def has_skips(self) -> bool:
+        """Whether some workers skip steps now. Without a site, it is the same on all."""
+        return self.attached.balancer.table.has_skips(self.attached.balancer.step + 1)
 
     # --- the end ---------------------------------------------------------------------------------------------------------
 
@@ -70,7 +68,7 @@ class HostedTraining(Training):
         if records is None:
             return
         summary = self.summary()
-        records.add({"step": self.step} | {key: summary[key] for key in self.totals()} | self.clock.aside)
+        records.add(self.account.numbers() | {key: summary[key] for key in self.account.totals()} | {"step": self.step})
         if records.finish(summary) and self.has_others:
             logger.info("for a report     disttrain report %s", shlex.quote(str(records.output)))
 
@@ -99,7 +97,7 @@ class HostedTraining(Training):
         self._explain_lag()
         self._paused = True
         try:
-            with nullcontext() if was_paused else self.clock.during(what):
+            with nullcontext() if was_paused else self.account.clock.during(what):
                 yield
         finally:
             self._paused = was_paused
@@ -151,10 +149,10 @@ class HostedTraining(Training):
         state = {} if self.merged else self.attached.state_dict()
         accounts = {
             "step": self.step,
-            "first_step": self.first_step,
-            "tokens": self.clock.tokens,
-            "seconds": self.clock.seconds,
-            "clock": self.clock.state(),
+            "first_step": self.account.first_step,
+            "tokens": self.account.clock.tokens,
+            "seconds": self.account.clock.seconds,
+            "clock": self.account.clock.state(),
         }
         worker_files.write(path, state, accounts)
         if was_held:
@@ -173,11 +171,11 @@ class HostedTraining(Training):
             self._load(saved.state)
         elif saved.missing and (not strategy.replicated or strategy.local or strategy.shared) and speaks(self.world):
             logger.warning("%s: the run goes on from the checkpoint's model and optimizer, and %s begins anew",
-                           saved.missing, self.name)  # fmt: skip
+                           saved.missing, self.account.name)  # fmt: skip
         if accounts := saved.accounts:
-            self.first_step = accounts["first_step"]
-            self.clock.go_on_from(accounts["tokens"], accounts["seconds"])
-            self.clock.restore(accounts["clock"])
+            self.account.first_step = accounts["first_step"]
+            self.account.clock.go_on_from(accounts["tokens"], accounts["seconds"])
+            self.account.clock.restore(accounts["clock"])
 
     def _load(self, state: dict[str, Any]) -> None:
         try:
@@ -193,14 +191,14 @@ class HostedTraining(Training):
     def open_records(self, output: Path, settings: dict[str, Any]) -> None:
         """Makes this worker write records into a trainer's output folder. The report shows ``settings``."""
         self._records = Records(output, {"strategy": self._config.model_dump(mode="json")} | settings, self.step)
-        if isinstance(self.world, ElasticWorld):
-            self.world.on_record = RoundsFile(self.world, RunFolder(output / TRAINERS_RECORDS)).note
+        if self.account.member is not None:
+            self.account.member.write_rounds_to(RunFolder(output / TRAINERS_RECORDS))
 
     def logs(self) -> dict[str, float]:
         """Returns the numbers for a trainer's own logs; none if there is one process."""
         if not self.has_others:
             return {}
-        totals = self.totals()
+        totals = self.account.totals()
         return {
             "disttrain/sent_bytes": totals["wire_bytes"],
             "disttrain/waiting_seconds": totals["exposed_seconds"],
@@ -212,8 +210,7 @@ class HostedTraining(Training):
         """Adds a record of this step; ``metrics`` have the names that they have in ``metrics.jsonl``."""
         self.last |= metrics
         if self._records is not None:
-            strategys = {} if self.merged else self.attached.strategy.metrics
-            self._records.add(metrics | strategys | self.totals() | self.clock.aside | {"step": self.step})
+            self._records.add(metrics | self.account.numbers() | {"step": self.step})
 
 
 def running_statistics(module: nn.Module) -> dict[str, Tensor]:

@@ -21,7 +21,7 @@ from disttrain.integrations.attach import begin, connect
 from disttrain.integrations.handle import Handle
 from disttrain.integrations.hosted import HostedTraining
 from disttrain.integrations.lightning_averages import Averages
-from disttrain.integrations.lightning_passes import LightningPasses, batch_size_of
+from disttrain.integrations.lightning_skips import LightningSkips, batch_size_of
 from disttrain.integrations.pacing import AUTOMATIC, Pacing
 from disttrain.integrations.site import Site
 from disttrain.integrations.worker_files import Saved
@@ -103,8 +103,8 @@ class Exchange:
         saved = worker_files.agree(self._saved(trainer), trainer.global_step, world)
         pacing = self._pacing.or_batch_size(batch_size_of(trainer, 1 if self._site is None else trainer.world_size))
         model, optimizer = trainer.strategy.model, trainer.optimizers[0]
-        attached = begin(model, optimizer, self._config, steps, self._seed, scaler, world, self._site, pacing)
-        training = HostedTraining(attached, self._config, lambda: trainer.global_step, self._site)
+        account = begin(model, optimizer, self._config, steps, self._seed, scaler, world, self._site, pacing)
+        training = HostedTraining(account, self._config, lambda: trainer.global_step, self._site)
         self._training = self.handle.training = training
         self._undo.callback(training.close)
         self._undo.callback(self._validation.close)
@@ -116,7 +116,7 @@ class Exchange:
         self._in_last_batch = False
         self._logged_step = trainer.global_step
         training.resume(saved)
-        self._passes = LightningPasses(trainer, training)
+        self._skips = LightningSkips(trainer, training)
         self._averages = Averages(trainer.callbacks, training)
         if output is not None and "://" not in str(output) and trainer.is_global_zero:
             training.open_records(Path(output), {"model": {"name": type(pl_module).__name__}})
@@ -153,7 +153,7 @@ class Exchange:
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
         self._training.attached.listen()  # Lightning wakes DDP in every batch if the module steps its optimizer itself
-        self._passes.begin_batch(batch_idx)
+        self._skips.begin_batch(batch_idx)
         ends_epoch = trainer.is_last_batch or batch_idx + 1 >= trainer.num_training_batches
         self._in_last_batch = ends_epoch and trainer.current_epoch + 1 == trainer.max_epochs
 

@@ -15,19 +15,20 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from disttrain.driver.attachment import Attachment, attach
+from disttrain.driver.attachment import Attachment
 from disttrain.driver.buffers import settle_buffers
 from disttrain.driver.copies import merge_average
 from disttrain.driver.member import Member
 from disttrain.elastic.protocol.connection import Patience
 from disttrain.errors import UserError, users_mistakes
+from disttrain.integrations.beginning import begin_alone, begin_among
 from disttrain.integrations.pacing import Pacing
 from disttrain.log import logger
 from disttrain.optim import Muon
 from disttrain.process.rendezvous import prepare_gloo
 from disttrain.process.start import enter_run
 from disttrain.strategies import LocalConfig, OneByteConfig, StrategyConfig
-from disttrain.training.meeting import meet_attached
+from disttrain.training.accounts import Account
 from disttrain.worlds import ElasticWorld, StackedWorld, TorchWorld, World
 from disttrain.worlds.elastic_world import LEFT
 
@@ -52,14 +53,14 @@ class Site:
     """Enters the run of ``line``, or starts it if nobody has. All processes of a site must make the same calls.
 
     Attributes:
-        number: this site's number in the run; 0 for the one that has started it.
+        number: this site's number as a worker of the run; 0 for the one that has started it.
         world: the run, in the site's first process.
         should_stop: whether the run has made its last step, or this site is cut off.
         cut_off: why this site has lost the run for good; empty if it has not.
         schedulers: are stepped for every step that the run has made without this site.
     """
 
-    attached: Attachment
+    _account: Account
 
     def __init__(self, line: str) -> None:
         several = dist.is_initialized() and dist.get_world_size() > 1
@@ -72,8 +73,7 @@ class Site:
         self.should_stop = False
         self.cut_off = ""
         self.schedulers: Sequence[Any] = ()
-        self._member: Member | None = None
-        self._has_started = self._has_stepped = self._has_warned = self._has_left = self._passes = False
+        self._has_started = self._has_stepped = self._has_warned = self._has_left = False
         self._result: Tensor | None = None
         self._jump = 0
         self._trains: bool | None = None  # the answer for the next step, once the loop has asked
@@ -118,38 +118,36 @@ class Site:
         seed: int,
         scaler: torch.amp.GradScaler | None,
         pacing: Pacing,
-    ) -> Attachment:
+    ) -> Account:
         """Begins the strategy on a module without its DDP. The last of ``optimizers`` steps, and the others wrap it."""
-        *wrappers, optimizer = optimizers
         if steps is None:
             self.leave()
             raise UserError("sites must agree on the length of the run: give attach() steps=..., or the Trainer max_steps")
         self._steps = steps
-        self._hooks.append(optimizer.register_step_pre_hook(self._before_step))
+        self._hooks.append(optimizers[-1].register_step_pre_hook(self._before_step))
 
         def begin() -> None:
             assert self.world is not None
-            common_seed = meet_attached(self.world, optimizer, config, steps, seed)
             self.world.device = next(module.parameters()).device
-            with users_mistakes(f"strategy {config.name}: "):
-                config.check_steps(steps)
-                if config.buffers == "recalibrate":
-                    raise ValueError("buffers=recalibrate needs training data, which disttrain.Run has: take average")
-                strategy = config.build()
-                strategy.total_steps = steps
-                self.attached = attach(module, strategy, self.world, common_seed, scaler)
-                self.attached.follow(optimizer, sees_skipped=False, wrappers=wrappers)
-            pacing.begin(self.attached)
-            self._member = Member(self.attached, self.world)
+            self._account = begin_among(self.world, module, optimizers, config, steps, seed, scaler, pacing)
             what = "has joined the run" if self.number else "has started the run"
-            logger.info("site %d %s, with %s: %s", self.number, what, config.name, strategy.description)
+            description = self.attached.strategy.description
+            logger.info("this site %s as worker %d, with %s: %s", what, self.number, config.name, description)
 
         self._on_the_first(begin)
         if self.world is None:
-            self.attached = attach(module, LocalConfig().build(), StackedWorld(1))
-            self.attached.follow(optimizer, sees_skipped=False, wrappers=wrappers)
-        self._hooks.append(optimizer.register_step_post_hook(self._after_step))
-        return self.attached
+            self._account = begin_alone(module, optimizers, LocalConfig(), config.name)
+        self._hooks.append(optimizers[-1].register_step_post_hook(self._after_step))
+        return self._account
+
+    @property
+    def attached(self) -> Attachment:
+        return self._account.attached
+
+    @property
+    def _member(self) -> Member | None:
+        """None in a site's further processes."""
+        return self._account.member
 
     def start(self, step: int | None = None) -> None:
         """Takes this site's place in the run. ``step`` is where the loop believes itself, if it has resumed.
@@ -160,15 +158,15 @@ class Site:
             raise UserError("a site that trains in a run cannot go back to a saved state: load it before the first step")
         self._has_started = True
         counts = self.attached.counts
-        step = int(getattr(self.attached.strategy, "steps", 0)) if step is None else step
+        step = self.attached.strategy.counted_steps if step is None else step
         counts.steps = counts.updates = 0 if self.number else step
-        self.attached.pace.restore(None)  # at that step
+        self.attached.balancer.restore(None)  # at that step
 
         def begin() -> None:
-            assert self._member is not None
-            self._member.begin()
-            self._keep_up(self._member, self._steps - 1)  # a loop looks whether it should stop only after a step
-            self._member.world.begin()
+            assert self.world is not None
+            self._account.join()
+            self._keep_up(self._steps - 1)  # a loop looks whether it should stop only after a step
+            self.world.begin()
 
         self._on_the_first(begin)
         self._follow(step, self._hand_on(changed=True))
@@ -178,16 +176,15 @@ class Site:
     def trains(self) -> bool:
         """Returns whether this site trains in the next step. Its first process decides for all."""
         if self._trains is None:
-            own = torch.tensor([[self.attached.pace.trains()]])
+            own = torch.tensor([[self.attached.balancer.trains()]])
             self._trains = bool(own if self._processes is None else self._news.broadcast(own))
         return self._trains
 
     def _before_step(self, *_: Any) -> None:
-        self._passes = self._trains is False
+        if self._trains is False:  # only the first process's driver knows
+            self.attached.optimizer.zero_grad(set_to_none=True)
         self._trains = None
         self._has_stepped = True
-        if self._passes:  # only the first process's driver knows
-            self.attached.optimizer.zero_grad(set_to_none=True)
         if not self._has_started:
             self.start()
         if self.cut_off:
@@ -200,10 +197,8 @@ class Site:
             self._undo_step(self._result)
             return
         if (member := self._member) is not None:
-            if not self._passes:
-                member.count()
-            member.end_step()
-            self._keep_up(member, self._steps)
+            self._account.end_step()
+            self._keep_up(self._steps)
             if member.step >= self._steps and not member.log.is_cut_off:
                 self._merge(member)
         step = self._hand_on(changed=self.attached.strategy.x._version != self._version_before)
@@ -214,17 +209,16 @@ class Site:
             if self._processes is not None:
                 self._merge_copies(self._processes, takes_mean=False)
 
-    def _keep_up(self, member: Member, last_step: int) -> None:
-        while member.is_behind and member.step < last_step:
-            self.attached.pass_update()
-            member.end_step()
+    def _keep_up(self, last_step: int) -> None:
+        while self._account.is_behind and self._account.step < last_step:
+            self._account.skip_step()
 
     def _hand_on(self, changed: bool) -> int:
         """Gives the site's other processes what the run has changed in the first one; returns the run's step."""
         attached, member = self.attached, self._member
         if member is not None and self._result is None:
-            is_too_late = member.log.has_lost_track and member.step >= self._steps  # earlier, the next step loads a snapshot
-            self.cut_off = member.log.connection.given_up or ("it has missed the last rounds" if is_too_late else "")
+            may_load = member.step < self._steps and not member.log.connection.given_up  # a snapshot, in the next step
+            self.cut_off = "" if may_load else member.cut_off
         if self._processes is None:
             return attached.counts.steps
         news = torch.tensor([[attached.counts.steps, attached.fresh_steps, changed, bool(self.cut_off)]])
@@ -263,13 +257,13 @@ class Site:
         self._keep_the_result()
         self._merge_copies(member.world, takes_mean=True)
         own = {name: buffer[None] for name, buffer in attached.module.named_buffers()}
-        settle_buffers(attached.strategy.config.buffers, attached.module, own, member.world, None, on_all=True)
+        settle_buffers(attached.strategy.buffer_policy, attached.module, own, member.world, None, on_all=True)
         member.say_goodbye(is_done=True)
 
     def _merge_copies(self, world: World, takes_mean: bool) -> None:
         """Bounds and masks need no such care: the script applies them to the result, when the last step returns."""
         for average in self._averages:
-            merge_average(average, world, getattr(self.attached.strategy.config, "buffers", "") == "average", takes_mean)
+            merge_average(average, world, self.attached.strategy.buffer_policy == "average", takes_mean)
         self.attached.merge_copies(world, takes_mean)
 
     def merge_at_the_end(self, average: nn.Module) -> None:

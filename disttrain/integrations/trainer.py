@@ -26,7 +26,7 @@ from disttrain.integrations.handle import Handle
 from disttrain.integrations.hosted import HostedTraining
 from disttrain.integrations.pacing import AUTOMATIC, Pacing
 from disttrain.integrations.site import Site
-from disttrain.integrations.trainer_passes import TrainerPasses
+from disttrain.integrations.trainer_skips import TrainerSkips
 from disttrain.integrations.worker_files import Saved
 from disttrain.integrations.wrapping import replaced, wrap, wrapped
 from disttrain.log import logger
@@ -48,7 +48,7 @@ REPORTED_ARGUMENTS = ("learning_rate", "per_device_train_batch_size", "gradient_
 
 class Exchange(TrainerCallback):  # type: ignore[misc]
     _training: HostedTraining
-    _passes: TrainerPasses
+    _skips: TrainerSkips
 
     def __init__(
         self,
@@ -141,13 +141,13 @@ class Exchange(TrainerCallback):  # type: ignore[misc]
         batch_size = processes * trainer._train_batch_size * args.gradient_accumulation_steps
         pacing = self._pacing.or_batch_size(batch_size, self._config.build().replicated and _counts_all_tokens(trainer))
         model, optimizer = trainer.model_wrapped, trainer.optimizer
-        attached = begin(model, optimizer, self._config, state.max_steps, seed, scaler, world, self._site, pacing)
-        self._training = self.handle.training = HostedTraining(attached, self._config, lambda: state.global_step, self._site)
+        account = begin(model, optimizer, self._config, state.max_steps, seed, scaler, world, self._site, pacing)
+        self._training = self.handle.training = HostedTraining(account, self._config, lambda: state.global_step, self._site)
         self._undo.callback(self._training.close)
         self._between_steps = False
         self._training.resume(saved)
         self._wrap_methods()
-        self._passes = TrainerPasses(trainer, self._training)
+        self._skips = TrainerSkips(trainer, self._training)
         if args.should_save:
             self._training.open_records(output, _settings(trainer))
         if self._site is not None:
@@ -197,7 +197,7 @@ class Exchange(TrainerCallback):  # type: ignore[misc]
     def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self._between_steps = False
         self._training.release()
-        self._passes.begin_step()
+        self._skips.begin_step()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self._between_steps = True
@@ -237,7 +237,7 @@ class Exchange(TrainerCallback):  # type: ignore[misc]
         training = self._training
         if "train_runtime" in logs:  # the last log of a run, which may have stopped early
             training.merge()
-        if training.passing.passes:
+        if training.skipping.skips:
             logs.pop("grad_norm", None)
         ours = training.logs()
         logs.update(ours)
@@ -245,8 +245,8 @@ class Exchange(TrainerCallback):  # type: ignore[misc]
         if self._evaluates:  # evaluate() returns this dict, and a search for hyperparameters adds up all that is in it
             for key in ours:
                 logs.pop(key, None)
-        elif tokens := self._passes.tokens_of_all(logs):
-            training.clock.tokens = tokens
+        elif tokens := self._skips.tokens_of_all(logs):
+            training.account.clock.tokens = tokens
         if metrics := _metrics(logs):
             training.record(metrics)
 

@@ -17,14 +17,16 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from disttrain.driver.member import Member, wait_for_the_summary as wait_for_the_leader
 from disttrain.elastic.protocol import snapshots
 from disttrain.elastic.protocol.connection import Cancelled
 from disttrain.elastic.protocol.log import Outcome
-from disttrain.elastic.protocol.messages import Progress
+from disttrain.elastic.protocol.messages import Progress, Record
 from disttrain.legacy import deprecated
 from disttrain.legacy.api_meeting import Membership
-from disttrain.training import elastic
-from disttrain.worlds.elastic_world import ElasticWorld, RoundLane
+from disttrain.worlds.elastic_world import ElasticWorld
+from disttrain.worlds.gathering_world import Participant
+from disttrain.worlds.round_lane import RoundLane
 from disttrain.worlds.rules import LaneError
 from disttrain.worlds.world import InFlight, Lane, name_of
 
@@ -39,7 +41,7 @@ class _OtherMembers(BaseException):
 
 
 class _WithJobs(ElasticWorld):
-    """Runs a job at once. Its exchanges are named by their step, since a worker that passes steps would miss a round."""
+    """Runs a job at once. Its exchanges are named by their step, since a worker that skips steps would miss a round."""
 
     _job: _Job
 
@@ -173,6 +175,14 @@ class _OwnLane(_WithJobs, Lane):
         return self._gather(x)[0][senders]
 
 
+class _OwnProgram(Participant):
+    def __init__(self, world: _OwnLane) -> None:
+        self._world = world
+
+    def take_progress(self) -> Progress:
+        return self._world._before_round()
+
+
 @cache
 def _mixed(mixin: type, cls: type) -> type:
     """Returns ``cls`` with the old behaviour. What a user's subclass overrides comes first."""
@@ -196,15 +206,54 @@ def adopt(world: ElasticWorld, membership: Membership) -> None:
     membership.world = own
     own._membership = membership
     own.rows = torch.tensor([0])
-    own.take_progress = own._before_round
+    own.participant = _OwnProgram(own)
 
 
 def _has_member(world: ElasticWorld) -> bool:
     """Whether a ``Member`` writes and loads this world's snapshots, as in a ``Run``."""
-    return not isinstance(world, _OwnLane) and world.take_progress is not Progress
+    return isinstance(_assigned(world).before, Member)
 
 
 # --- the members that ``ElasticWorld`` forwards ------------------------------------------------------------------------------
+
+
+class _Assigned(Participant):
+    """A participant of which a program has replaced some parts, by assigning functions to the world."""
+
+    def __init__(self, before: Participant) -> None:
+        self.functions: dict[str, Callable[..., Any]] = {
+            "step": lambda: before.step,
+            "anchor": lambda: before.anchor,
+            "is_leaving": lambda: before.is_leaving,
+            "take_progress": before.take_progress,
+            "on_record": lambda record: None,
+        }
+        self.before = before
+
+    step = property(lambda self: self.functions["step"]())
+    anchor = property(lambda self: self.functions["anchor"]())
+    is_leaving = property(lambda self: self.functions["is_leaving"]())
+
+    def take_progress(self) -> Progress:
+        return self.functions["take_progress"]()
+
+    def note_record(self, record: Record) -> None:
+        self.before.note_record(record)
+        self.functions["on_record"](record)
+
+
+def _assigned(world: ElasticWorld) -> _Assigned:
+    return world.participant if isinstance(world.participant, _Assigned) else _Assigned(world.participant)
+
+
+def callback(world: ElasticWorld, name: str) -> Callable[..., Any]:
+    return _assigned(world).functions[name]
+
+
+def assign_callback(world: ElasticWorld, name: str, function: Callable[..., Any]) -> None:
+    deprecated(f"ElasticWorld.{name}", "train through disttrain.Run or attach")
+    assigned = world.participant = _assigned(world)
+    assigned.functions[name] = function
 
 
 def membership(world: ElasticWorld) -> Membership:
@@ -266,7 +315,7 @@ def take_over(world: ElasticWorld, at_once: bool) -> Iterator[tuple[int, dict[st
 def wait_for_the_summary(world: ElasticWorld) -> None:
     deprecated("ElasticWorld.wait_for_the_summary", "call Run.finish(), which waits for it")
     if not isinstance(world, _OwnLane):
-        elastic.wait_for_the_summary(world)
+        wait_for_the_leader(world)
         return
     connection = world.log.connection
     with suppress(Cancelled):

@@ -48,6 +48,16 @@ def is_behind(self: Any) -> bool:
     return False
 
 
+@_of("Run", "call skip_step()")
+def pass_step(self: Any) -> None:
+    self.skip_step()
+
+
+@_of("Attachment", "call trains() and summary() of what attach() has returned", is_property=True)
+def pace(self: Any) -> Any:
+    return self.balancer
+
+
 @_of("LoadedConfig", "call origin(section), which leaves out values that are their defaults")
 def sets(self: Any, section: str) -> bool:
     return any(f"{key}.".startswith(f"{section}.") for key, origin in self.origins.items() if origin != "default")

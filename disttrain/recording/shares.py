@@ -2,7 +2,7 @@
 
 import json
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -12,11 +12,11 @@ from disttrain.recording.output import RunFolder, read_object, write_atomically
 Changes = Sequence[tuple[int, Sequence[int]]]
 
 
-def write_shares(folder: RunFolder, shares: Changes, pace: Mapping[int, Sequence[int]]) -> None:
+def write_shares(folder: RunFolder, shares: Changes, pace: Changes) -> None:
     """Writes the file, whose entries are values of the settings with their names. A run of equal workers has none."""
     with suppress(OSError):  # a full disk is reported by the records
         if shares or pace:
-            write_atomically(folder.shares, json.dumps({"shares": shares or "equal", "pace": [*pace.items()] or "equal"}) + "\n")
+            write_atomically(folder.shares, json.dumps({"shares": shares or "equal", "pace": pace or "equal"}) + "\n")
         else:
             folder.shares.unlink(missing_ok=True)
 

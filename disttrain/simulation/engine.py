@@ -28,7 +28,7 @@ class Engine:
 
     Attributes:
         gradient_norms: the last step's norms before clipping: ``[N]``, or ``[1]`` where all workers have the same gradient.
-        consecutive_skips: int64 ``[N]``, the number of steps that each worker has skipped in a row.
+        non_finite: int64 ``[N]``, each worker's steps in a row whose gradients were not finite.
     """
 
     def __init__(
@@ -44,27 +44,27 @@ class Engine:
         self.replicas, self.strategy, self.world, self._clip_norm = replicas, strategy, world, clip_norm
         self.optimizer = RowOptimizer(replicas, build_optimizer, multiplier)
         self.steps, self.gradient_norms = 0, torch.full((1,), float("nan"))
-        self.consecutive_skips = torch.zeros(len(replicas), dtype=torch.int64)
+        self.non_finite = torch.zeros(len(replicas), dtype=torch.int64)
         strategy.begin(replicas.x, replicas.layout, world, seed)
         for optimizer in self.optimizer.instances:
             strategy.follow(optimizer)
 
     @torch.no_grad()
-    def step(self, gradients: Tensor, idle: Collection[int] = ()) -> None:
+    def step(self, gradients: Tensor, skipping: Collection[int] = ()) -> None:
         """Makes one step of all workers with their own gradients ``[N, d]``, which may be overwritten.
 
-        A worker whose gradient is not finite skips the step. If gradients are averaged, all workers skip it together. ``idle``
-        workers pass the step: their schedule goes on, and their optimizer does not.
+        A gradient that is not finite moves nothing; if gradients are averaged, that holds for all workers together. Workers
+        that skip the step have no gradient: their schedule goes on, and their optimizer does not.
         """
         self.steps += 1
-        gradients[list(idle)] = 0
+        gradients[list(skipping)] = 0
         gradients = self._reduce(gradients)
         self.gradient_norms = self._clip(gradients)
         finite = (self.gradient_norms < float("inf")).expand(len(self.replicas))
         proceed = self.strategy.before_step()
         moves = finite if proceed else torch.zeros_like(finite)
-        self.optimizer.step(gradients, moves, idle)
-        self.consecutive_skips = torch.where(moves, 0, self.consecutive_skips + 1)
+        self.optimizer.step(gradients, moves, skipping)
+        self.non_finite = torch.where(moves, 0, self.non_finite + 1)
         if proceed:
             self.strategy.after_step()
 
@@ -136,14 +136,14 @@ class RowOptimizer:
     def instances(self) -> list[Optimizer]:
         return [self._stacked] if self._stacked else self._single
 
-    def step(self, gradients: Tensor, moves: Tensor, idle: Collection[int] = ()) -> None:
+    def step(self, gradients: Tensor, moves: Tensor, skipping: Collection[int] = ()) -> None:
         """Steps the workers ``moves``, bool ``[N]``, with ``gradients``, ``[N, d]`` or ``[1, d]`` for all.
 
-        For those of them that are ``idle``, only the schedule goes on.
+        For those of them that are ``skipping``, only the schedule goes on.
         """
         start, counted = time.perf_counter(), moves
-        if idle:
-            moves = moves.index_fill(0, torch.tensor(list(idle)), False)
+        if skipping:
+            moves = moves.index_fill(0, torch.tensor(list(skipping)), False)
         if self._stacked is not None and not moves.all() and moves.any():
             self._split()  # from now on the workers' learning rates and step counts differ
         if self._stacked is None:

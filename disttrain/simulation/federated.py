@@ -21,6 +21,7 @@ from disttrain.checkpoint.store import CheckpointStore, Snapshot
 from disttrain.config import ConfigError, LoadedConfig
 from disttrain.data import Dataset
 from disttrain.data.partitions import Part, describe
+from disttrain.driver.status import LossMean
 from disttrain.errors import UserError, users_mistakes
 from disttrain.federated import BatchedEngine, Federation
 from disttrain.federated.decentralized import MemberProcesses, Members
@@ -37,7 +38,6 @@ from disttrain.recording.weights import load_weights
 from disttrain.simulation.gradients import Method, ModuleLoss, WorkerGradients, stacked_batches
 from disttrain.simulation.in_process import Diverged, InProcessRun, cpu_only
 from disttrain.simulation.replicas import Replicas
-from disttrain.training.agreement import LossMean
 from disttrain.worlds import StackedWorld
 
 PIECE = 512

@@ -11,6 +11,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from disttrain.balance.balancer import Balancer
+from disttrain.balance.settings import check_pace, given_pace
 from disttrain.config import ConfigError, LoadedConfig
 from disttrain.consensus import consensus_distance
 from disttrain.data import make_order
@@ -22,16 +24,17 @@ from disttrain.process.shutdown import StopRequest
 from disttrain.process.start import start_cpu
 from disttrain.recording.display import readable_bytes
 from disttrain.recording.output import RunFolder, to_json
+from disttrain.recording.shares import write_shares
 from disttrain.simulation.engine import Engine
 from disttrain.simulation.gradients import Method, WorkerGradients, stacked_batches
 from disttrain.simulation.in_process import Diverged, InProcessRun, cpu_only
 from disttrain.simulation.memory import MemoryForecast, activation_bytes, available_bytes, forecast
 from disttrain.simulation.replicas import Replicas, measure, validate
 from disttrain.simulation.uneven import UnevenRows
-from disttrain.training.assembly import choice_of, expect_samples, settle_buffers
-from disttrain.training.session import MOST_SKIPS
+from disttrain.training.accounts import ddp_step_bytes
+from disttrain.training.assembly import batch_rules, choice_of, expect_samples, settle_buffers
+from disttrain.training.session import MOST_NON_FINITE
 from disttrain.worlds import StackedWorld
-from disttrain.worlds.traffic import all_reduce_wire_bytes
 
 FORECAST_SAMPLES = 8
 """Number of samples whose activations are measured, to be extrapolated to a batch."""
@@ -88,13 +91,14 @@ class Simulation(InProcessRun):
                 training.clip_norm,
                 training.seed,
             )
-        self._uneven = UnevenRows(config, module, self._strategy, self._order, self.corpus.train, self.objective)
-        self._uneven.record(folder)
-        if self._uneven.is_ever and gradients == "vmap":
+        self._balancer = self._balanced(module)
+        self._uneven = UnevenRows(training, self._strategy, self._balancer, self._order, self.corpus, self.objective)
+        is_uneven = bool(self._balancer.table.shares or self._balancer.table.pace)
+        if is_uneven and gradients == "vmap":
             raise UserError("--gradients vmap needs batches of one size, and these workers' differ: leave it out")
         self._gradients = WorkerGradients(self._replicas, self.objective, training.seed, self.memory.chunk, self._autocast)
-        reason = self._gradients.choose(*self.microbatches(0)[0], "loop" if self._uneven.is_ever else gradients)
-        reason = "the workers' batches differ" if self._uneven.is_ever else reason
+        reason = self._gradients.choose(*self.microbatches(0)[0], "loop" if is_uneven else gradients)
+        reason = "the workers' batches differ" if is_uneven else reason
         self.display.announce({"exchange": self._strategy.description, "gradients": f"{self._gradients.method}: {reason}"})
         if self._strategy.warning:
             self.display.say(f"warning: {self._strategy.warning}")
@@ -102,6 +106,16 @@ class Simulation(InProcessRun):
         self._tokens = 0
 
     # --- before training ---------------------------------------------------------------------------------------------
+
+    def _balanced(self, module: nn.Module) -> Balancer:
+        """Returns a balancer with the config's table of work. A simulation measures no speeds, so ``auto`` means equal."""
+        balancer, pace = Balancer(self._strategy, self._engine), self.config.training.pace
+        balancer.begin(pace, batch_rules(self.config, module, self._strategy))
+        with users_mistakes("training."):
+            check_pace(given_pace(pace), self._strategy)  # also for one worker
+        balancer.divide_batches(fills_gaps=True)
+        write_shares(self.folder, balancer.table.shares, balancer.table.pace)
+        return balancer
 
     def _forecast(self, module: nn.Module) -> MemoryForecast:
         """Forecasts the run's memory before any of it is allocated; raises a UserError if the machine has too little.
@@ -145,22 +159,22 @@ class Simulation(InProcessRun):
         return self._engine.steps
 
     def step(self) -> int:
-        """Makes one step of all workers. Raises :class:`Diverged` if a worker has skipped :data:`MOST_SKIPS` steps in a row."""
-        deal = self._uneven.prepare(self.steps_made)
-        if deal.is_even and not deal.idle:
+        """Makes one step of all workers. Raises :class:`Diverged` if a worker's gradients stay non-finite."""
+        row = self._balancer.row
+        if row.is_even and not row.skipping:
             self._losses += self._even_losses()
             self._weights += 1
         else:
-            losses, weights, self._tokens = self._uneven.compute(self.steps_made, deal, self._gradients, self.corpus.task)
+            losses, weights, self._tokens = self._uneven.compute(self._gradients)
             self._losses += losses * weights
             self._weights += weights
-        self._engine.step(self._replicas.g, deal.idle)
-        stuck = self._engine.consecutive_skips >= MOST_SKIPS
+        self._engine.step(self._replicas.g, row.skipping)
+        self._balancer.prepare()
+        stuck = self._engine.non_finite >= MOST_NON_FINITE
         if stuck.any():
             worker = int(stuck.nonzero()[0])
-            raise Diverged(
-                f"diverged: worker {worker}'s gradients have not been finite for {MOST_SKIPS} steps, up to step {self.steps_made}"
-            )
+            since = f"for {MOST_NON_FINITE} steps, up to step {self.steps_made}"
+            raise Diverged(f"diverged: worker {worker}'s gradients have not been finite {since}")
         return self.config.training.batch_size
 
     def _even_losses(self) -> Tensor:
@@ -241,6 +255,6 @@ class Simulation(InProcessRun):
             "chunk": self.memory.chunk,
             "payload_bytes": traffic.payload_bytes,
             "wire_bytes": traffic.wire_bytes,
-            "ddp_wire_bytes": self.steps_made * all_reduce_wire_bytes(4 * self._replicas.layout.numel, world.size),
+            "ddp_wire_bytes": self.steps_made * ddp_step_bytes(self._replicas.template, world.size),
             "forecast_memory_bytes": self.memory.total_bytes,
-        } | self._uneven.facts(self.steps_made)
+        } | self._balancer.facts()

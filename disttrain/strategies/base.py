@@ -6,15 +6,30 @@ By default nothing is communicated, which is the strategy ``local``.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, ClassVar, Literal
+from functools import cached_property
+from typing import Any, ClassVar, Literal, NamedTuple
 
 from torch import Tensor
 from torch.optim import Optimizer
 
 from disttrain.component import ComponentConfig, Registry
 from disttrain.parameters import Layout, Unit
+from disttrain.worlds.timer import StepTimer
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 from disttrain.worlds.world import InFlight, Lane, World
+
+
+class Cadence(NamedTuple):
+    """A strategy's rhythm, in steps."""
+
+    gap: int
+    """From the start of one exchange to that of the next."""
+    delay: int
+    """By which a worker may get ahead of the others."""
+    reach: int
+    """For which one step of a slow worker may last before others wait."""
+    in_flight: int
+    """From the start of an exchange to its landing, at most."""
 
 
 class Strategy:
@@ -32,6 +47,8 @@ class Strategy:
     """Whether ``evaluation()`` is equal on all workers during the run, as it is for replicated ones."""
     lockstep: bool = False
     """Whether workers are never more than a round apart, so that all can agree on a step to stop after."""
+    sharded: bool = False
+    """Whether a worker holds only a part of the parameters, and gathers the rest in every pass."""
     period: int = 1
     group_size: int = 1
     """Workers that train as one; the number of all workers must be a multiple of it."""
@@ -45,12 +62,14 @@ class Strategy:
     """Local steps of the whole run; the driver sets it before :meth:`begin`, if it knows."""
     weights_have_16_bits: bool = False
     """Whether most weights have 16 bits, even if the vector is wider; the driver sets it before :meth:`begin`."""
+    may_average_gradients: bool = True
+    """Whether the loop lets torch average gradients, for a strategy that has the choice; set before :meth:`begin`."""
     work: Tensor | None = None
     """float64 ``[L]``: the samples or tokens that each worker trains on in a common step, on average. Its deltas count by
     that. None: workers count equally. The driver sets it before a step, and turns it on or off alike on all workers."""
     gradient_weights: Tensor | None = None
     """float64 ``[L]``: the factor of each worker's gradient before gradients are averaged. Those that are averaged together have
-    a mean of 1. None: all count equally. Whoever deals the data sets it before backward."""
+    a mean of 1. None: all count equally. The driver sets it before backward."""
     tell: Callable[[str], None] | None = None
     """Shows the user a choice that is made during the run. None: the logger does."""
     loss_scale: Callable[[], float] | None = None
@@ -81,7 +100,7 @@ class Strategy:
         return list(gradients)
 
     def before_step(self) -> bool:
-        """Applies exchanges that are due before the optimizer's step. Returns False if every worker has to skip this step."""
+        """Applies exchanges that are due before the optimizer's step. Returns False if no worker's optimizer may move."""
         return True
 
     def after_step(self) -> None:
@@ -98,6 +117,13 @@ class Strategy:
     def agree_later(self, values: Tensor) -> InFlight:
         """Like :meth:`agree` without waiting, where :attr:`agrees_late`; all take the result in the same later step."""
         raise NotImplementedError(f"{type(self).__name__} does not agree late")
+
+    def allow_for_skips(self, spans: Sequence[int]) -> None:
+        """Learns how many common steps one step of each worker spans; none if all make every step. All get the same."""
+
+    def steps_in_rounds(self, steps: int) -> int:
+        """Returns how many of the run's ``steps`` so far were made in rounds of the present length."""
+        return steps
 
     def join(self) -> None:
         """Runs on a newcomer after it has copied another worker's state. Drops what only that other one may use."""
@@ -139,7 +165,8 @@ class Strategy:
 
     def share_of_ddp(self, sent: int, shards: int = 1) -> str:
         """Compares the bytes that a worker sends in a round with DDP's, for :attr:`description`."""
-        ddp = self.period * all_reduce_wire_bytes(4 * shards * self.layout.numel, self.world.size)
+        entry_bytes = 2 if self.weights_have_16_bits else self.x.element_size()
+        ddp = self.period * all_reduce_wire_bytes(entry_bytes * shards * self.layout.numel, self.world.size)
         return f", {100 * sent / ddp:.3g}% of DDP's" if ddp else ""
 
     @property
@@ -170,6 +197,39 @@ class Strategy:
     def lag(self) -> int:
         """The number of the latest steps that :meth:`evaluation` lacks."""
         return 0
+
+    @property
+    def cadence(self) -> Cadence:
+        return Cadence(gap=self.period, delay=0, reach=self.period, in_flight=self.period)
+
+    @property
+    def steps_to_landing(self) -> int:
+        """The delay of an exchange that has started in the last step; 0 if none has."""
+        return 0
+
+    @property
+    def counted_steps(self) -> int:
+        """The steps that this strategy's own state has been through; 0 if it counts none."""
+        return 0
+
+    @cached_property
+    def step_timer(self) -> StepTimer:
+        """The one timer of this worker's steps, from :meth:`begin` on. The driver counts steps on it; a strategy may read it."""
+        return StepTimer(self.world.traffic)
+
+    @property
+    def buffer_policy(self) -> Literal["local", "average", "recalibrate"]:
+        return self.config.buffers if isinstance(self.config, StrategyConfig) else "local"
+
+    @property
+    def ends_merged(self) -> bool:
+        """Whether all workers are to end with one model."""
+        return True
+
+    @property
+    def merge_lane(self) -> Lane | None:
+        """The lane over which :meth:`finish` computes a result that no worker has held; None if it computes none."""
+        return None
 
     @property
     def gradient_lanes(self) -> Sequence[Lane]:

@@ -1,102 +1,134 @@
-"""Keeps a run's accounts: time, tokens, and the bytes that the network interface has counted."""
+"""The account of a worker: its clock, its membership in an elastic run, its status, and the numbers that it reports.
 
-import time
-from collections.abc import Iterator
-from contextlib import contextmanager
-from pathlib import Path
-from typing import Any, Literal
+Every door holds one: ``Session`` for disttrain's own loop and for ``Run``, and ``Training`` for ``attach``.
+"""
 
-from disttrain.worlds.traffic import Traffic
+from collections.abc import Mapping
+from typing import Any
+
+from torch import Tensor, nn
+
+from disttrain.driver.attachment import Attachment
+from disttrain.driver.member import Extras, Member
+from disttrain.recording.summary import summary_of
+from disttrain.training.counters import Clock, InterfaceCounter
+from disttrain.worlds import ElasticWorld
+from disttrain.worlds.traffic import all_reduce_wire_bytes
 
 
-class Clock:
-    """Measures training time from :meth:`start` on, and adds what earlier starts of the run have counted.
+class Account:
+    """The account of the worker that ``attached`` trains, under the strategy that the user has chosen by ``name``.
 
     Attributes:
-        tokens: the tokens on which all workers together have trained.
-        aside: the seconds spent on evaluation and checkpoints, without the time that the worker waited for others.
+        member: this worker's part in an elastic run; None in any other.
+        first_step: the step from which bytes and seconds have been counted.
+        earlier_tokens: those of an elastic run before it was last started.
+        has_trained: whether this worker has trained in the last step that it has ended.
     """
 
-    def __init__(self, traffic: Traffic) -> None:
-        self._traffic, self.tokens = traffic, 0
-        self.aside = {"evaluation_seconds": 0.0, "checkpoint_seconds": 0.0}
-        self._seconds_before, self._exposed_before = 0.0, 0.0
-        self.start(0)
-
-    def start(self, step: int) -> None:
-        """Starts the clock after ``step``. Earlier waiting for other workers does not count."""
-        self._traffic.exposed_seconds = self._exposed_before
-        self._started = self._logged_at = time.perf_counter()
-        self._logged_step, self._logged_tokens = step, self.tokens
+    def __init__(self, attached: Attachment, name: str, interface: InterfaceCounter | None = None) -> None:
+        self.attached, self.name = attached, name
+        self.world = world = attached.strategy.world
+        self.clock = Clock(attached.strategy.step_timer)
+        self.interface = interface or InterfaceCounter(None)
+        self.member = Member(attached, world) if isinstance(world, ElasticWorld) else None
+        self.first_step = self.earlier_tokens = 0
+        self.has_trained = False
+        self._tokens_per_sample = 0.0
 
     @property
-    def seconds(self) -> float:
-        """The training time, including validation and checkpoints."""
-        return self._seconds_before + time.perf_counter() - self._started
+    def step(self) -> int:
+        return self.attached.counts.steps
 
-    def lap(self, step: int) -> tuple[float, float]:
-        """Tokens per second and seconds per step since the last call, without validation."""
-        now = time.perf_counter()
-        seconds, tokens, steps = now - self._logged_at, self.tokens - self._logged_tokens, step - self._logged_step
-        self._logged_at, self._logged_step, self._logged_tokens = now, step, self.tokens
-        return tokens / seconds, seconds / max(1, steps)
+    # --- steps -------------------------------------------------------------------------------------------------------
 
-    @contextmanager
-    def during(self, what: Literal["evaluation", "checkpoint"]) -> Iterator[None]:
-        """Counts the time inside the context as time spent aside."""
-        start, waited = time.perf_counter(), self._traffic.exposed_seconds
-        try:
-            with self._traffic.during("validation and checkpoints", what):
-                yield
-        finally:
-            seconds = time.perf_counter() - start
-            self.aside[f"{what}_seconds"] += seconds - (self._traffic.exposed_seconds - waited)
-            if what == "evaluation":
-                self._logged_at += seconds
+    def join(self, extras: Extras | None = None) -> None:
+        """Takes this worker's place in an elastic run. A newcomer gets the run's state. Raises a UserError if it cannot."""
+        if self.member is not None:
+            self.earlier_tokens = self.clock.tokens
+            self.member.begin(extras)
 
-    def state(self) -> dict[str, Any]:
-        return {"traffic": self._traffic.state(), "aside": self.aside}
+    def end_step(
+        self,
+        loss: Tensor | float | None = None,
+        tokens: int = 0,
+        stop: bool = False,
+        finished: bool = False,
+        at_once: bool = False,
+    ) -> None:
+        """Counts a step, and tells the others if that is due. If this worker loads a snapshot, :attr:`step` jumps."""
+        step, balancer, status = self.step, self.attached.balancer, self.attached.status
+        if not balancer.has_skipped:
+            status.count(loss, balancer.last_weight, tokens)
+        status.end_step(step, stop, finished, at_once)
+        if self.member is None:
+            self.clock.tokens += self._tokens_of_all(tokens)
+        else:
+            self.member.end_step()
+            if counted := self.member.status.tokens:  # otherwise the loop counts them itself, or nobody does
+                self.clock.tokens = self.earlier_tokens + counted
+        self.has_trained = not balancer.has_skipped and step == self.step
 
-    def go_on_from(self, tokens: int, seconds: float) -> None:
-        self.tokens, self._seconds_before = tokens, seconds
+    def _tokens_of_all(self, own: int) -> int:
+        """Estimates all workers' tokens in the last step from this worker's ``own``."""
+        row, members = self.attached.balancer.last_row, self.world.members
+        if samples := row.of(self.world.rank):
+            self._tokens_per_sample = own / samples
+        return round(self._tokens_per_sample * sum(map(row.of, members)))
 
-    def jump_to(self, seconds: float) -> None:
-        """Sets the time while the clock runs."""
-        self._seconds_before += seconds - self.seconds
+    @property
+    def is_behind(self) -> bool:
+        """Whether the loop has to call :meth:`skip_step` before it trains again."""
+        return self.member is not None and self.member.is_behind
 
-    def restore(self, state: dict[str, Any]) -> None:
-        self._traffic.restore(state["traffic"])
-        self._exposed_before, self.aside = state["traffic"]["exposed_seconds"], state["aside"]
+    def skip_step(self) -> None:
+        """Follows the other workers of an elastic run through a step, without training."""
+        self.attached.skip_update()
+        self.end_step()
+
+    # --- numbers -----------------------------------------------------------------------------------------------------
+
+    def totals(self) -> dict[str, Any]:
+        """Returns the numbers that stand in every record and in the summary."""
+        traffic = self.world.traffic
+        traffic.count_stalls()
+        return {
+            "tokens": self.clock.tokens,
+            "seconds": self.clock.seconds,
+            "payload_bytes": traffic.payload_bytes,
+            "wire_bytes": traffic.wire_bytes,
+            "exposed_seconds": traffic.exposed_seconds,
+            **self.interface.counts(),
+        }
+
+    def numbers(self) -> dict[str, Any]:
+        """Returns a record of ``metrics.jsonl``. The loop adds its step, and what only it knows, such as its loss."""
+        attached = self.attached
+        return {
+            # On a GPU, the host's clock sees the kernels' launch and not their work.
+            "optimizer_seconds": None if attached.strategy.x.is_cuda else attached.seconds,
+            "skipped_steps": attached.counts.steps - attached.counts.updates,  # those whose gradients were not finite
+            **self.totals(),
+            **self.clock.aside,
+            **attached.status.metrics,
+            **attached.strategy.metrics,
+        }
+
+    def summary(self, completed: bool, step: int, last: Mapping[str, Any]) -> dict[str, Any]:
+        """Returns ``summary.json`` after the loop's ``step``; ``last`` is its last record."""
+        attached, world = self.attached, self.world
+        have_stayed = world.members == list(range(world.size))  # otherwise there is nothing to compare, for DDP's workers do
+        return summary_of(completed, step, last, attached.module, attached.strategy.x.device) | {
+            "workers": len(world.members),
+            "ddp_wire_bytes": (step - self.first_step) * ddp_step_bytes(attached.module, world.size) if have_stayed else 0,
+            "optimizer": type(attached.keeper).__name__,
+            "strategy": self.name,
+            **self.totals(),
+            **attached.balancer.facts(),
+            **({} if self.member is None else self.member.facts(completed)),
+        }
 
 
-# This file shows the process's own network namespace; /sys/class/net shows the one in which it was mounted.
-COUNTERS = Path("/proc/self/net/dev")
-RECEIVED, SENT = 0, 8  # columns of bytes
-
-
-class InterfaceCounter:
-    """Counts the bytes through an interface, such as ``eth0``, since this object was created.
-
-    All processes of the machine or container count together. Frame headers are included; a large segment that the kernel hands
-    over in one piece has one. Nothing is counted without a name, for an unknown one, or on a system without :data:`COUNTERS`.
-    """
-
-    def __init__(self, name: str | None) -> None:
-        self._name = name
-        self._before = self._read()
-
-    def counts(self) -> dict[str, int]:
-        """``interface_sent_bytes`` and ``interface_received_bytes``; empty if nothing is counted."""
-        return {key: now - self._before.get(key, now) for key, now in self._read().items()}
-
-    def restore(self, counts: dict[str, int]) -> None:
-        self._before = {key: before - counts.get(key, 0) for key, before in self._before.items()}
-
-    def _read(self) -> dict[str, int]:
-        if self._name is None or not COUNTERS.exists():
-            return {}
-        lines = (line.partition(":") for line in COUNTERS.read_text().splitlines())
-        values = next((columns.split() for name, _, columns in lines if name.strip() == self._name), None)
-        return {} if values is None else {
-            "interface_sent_bytes": int(values[SENT]), "interface_received_bytes": int(values[RECEIVED])
-        }  # fmt: skip
+def ddp_step_bytes(module: nn.Module, num_workers: int) -> int:
+    """Returns what a worker of torch's DDP sends in a step. Gradients are as wide as their parameters."""
+    return all_reduce_wire_bytes(sum(each.nbytes for each in module.parameters() if each.requires_grad), num_workers)

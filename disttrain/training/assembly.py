@@ -5,6 +5,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim import Optimizer
 
+from disttrain.balance.settings import BatchRules
 from disttrain.config import RunConfig
 from disttrain.config.schema import TrainingConfig
 from disttrain.driver.attachment import Attachment, attach, use_scaler
@@ -91,6 +92,24 @@ def refuse_to_shard(config: RunConfig, optimizer: Optimizer | None) -> None:
         raise ValueError("strategy.inner=fsdp works inside the model, which launch.emulated_step_time does not run")
 
 
+def batch_rules(config: RunConfig, module: nn.Module, strategy: Strategy) -> BatchRules:
+    """Returns how the batches may be divided. BatchNorm may need 2 samples in a pass, unless equal shares have fewer."""
+    slot = config.training.batch_size // strategy.world.size
+    has_norm = any(isinstance(layer, _BatchNorm) for layer in module.modules())
+    least = min(1 + has_norm, slot // config.training.gradient_accumulation)
+    return BatchRules(config.training.shares, slot, least, _why_equal(config, module, strategy))
+
+
+def _why_equal(config: RunConfig, module: nn.Module, strategy: Strategy) -> str:
+    if config.partition.name != "none":
+        return f"partition.name={config.partition.name} gives each worker samples of its own"
+    if strategy.sharded:
+        return "strategy.inner=fsdp needs all workers of a group in every pass"
+    if any(isinstance(layer, nn.SyncBatchNorm) for layer in module.modules()):
+        return "SyncBatchNorm needs all workers in every pass"
+    return ""
+
+
 def expect_samples(module: nn.Module, training: TrainingConfig, num_workers: int) -> None:
     """Makes BatchNorm refuse the first batch if a worker has one sample with one value per channel, which has no variance.
 
@@ -105,5 +124,5 @@ def expect_samples(module: nn.Module, training: TrainingConfig, num_workers: int
 
 def _refuse_single_values(layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
     if layer.training and inputs[0].numel() == inputs[0].shape[1]:
-        raise UserError(f"{type(layer).__name__} needs several values per channel, and a worker passes one sample at a time: "
+        raise UserError(f"{type(layer).__name__} needs several values per channel, and a worker has one sample in a pass: "
                         "raise training.batch_size, or lower training.gradient_accumulation")  # fmt: skip

@@ -8,9 +8,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from disttrain.balance.allocation import divide
 from disttrain.data import Corpus, Dataset, Order, make_order
 from disttrain.data.order import describe_passes
-from disttrain.data.shares import divide
 from disttrain.errors import users_mistakes
 from disttrain.frozen import leave_out_frozen
 from disttrain.models.base import num_trainable
@@ -51,7 +51,7 @@ def fit(session: Session) -> dict[str, Any]:
     if config.training.compile:
         session.attached.module.compile()  # in place: unlike torch.compile(module), this leaves the parameters' names alone
     _announce(session, corpus, order, objective)
-    session.dealer.take_over(fills_gaps=True)  # before a newcomer follows the decisions that the others have made
+    session.attached.balancer.divide_batches(fills_gaps=True)  # before a newcomer follows the decisions that the others have made
     session.begin()
     try:
         for _ in steps(session, corpus, objective, order):
@@ -68,9 +68,8 @@ def steps(session: Session, corpus: Corpus, objective: Objective, order: Order) 
     training = session.config.training
     validate_every = 0 if session.emulated else training.validate_every
     reader, loss_of = Reader(session, corpus.train, order, objective), _loss(session, objective)
-    backward = Backward(session.attached, loss_of, objective.weight, session.dealer.pass_size)
-    session.dealer.sizes = reader.sizes
-    session.dealer.take_over(fills_gaps=True)
+    backward = Backward(session.attached, loss_of, objective.weight, session.pass_size)
+    session.attached.balancer.divide_batches(fills_gaps=True)
     while not session.should_stop:
         loss = _step(session, reader, backward, loss_of)
         # The last step's validation comes after the merge.
@@ -81,11 +80,12 @@ def steps(session: Session, corpus: Corpus, objective: Objective, order: Order) 
 
 
 def _step(session: Session, reader: Reader, backward: Backward, loss_of: Loss) -> Tensor | None:
-    """Makes a step; returns this worker's mean loss, or None if it passes the step."""
+    """Makes a step; returns this worker's mean loss, or None if it skips the step."""
     optimizer: Any = session.attached.optimizer  # torch declares that a closure returns a float
-    if not session.attached.pace.trains():
-        session.pass_step()
+    if not session.attached.balancer.trains():
+        session.skip_step()
         return None
+    session.attached.balancer.weigh(reader.size_of)
     with _at_emulated_speed(session):
         if session.strategy.forward_only:
             return optimizer.step(_probe(session, reader, loss_of))
@@ -106,14 +106,14 @@ def validate(session: Session, dataset: Dataset, objective: Objective) -> dict[s
     batch_size = min(training.batch_size, len(dataset) - len(dataset) % world.size) or len(dataset)
     batches = min(training.validation_batches, len(dataset) // batch_size)
     own = torch.arange(batches * batch_size).split(batch_size)
-    members, deal = world.members, session.dealer.shares.at(session.step)
-    divides = batch_size % len(members) == 0 if deal.is_even else batch_size >= len(members)
+    members, shares = world.members, session.attached.balancer.table.usual(session.step)
+    divides = batch_size % len(members) == 0 if shares.is_even else batch_size >= len(members)
     if divides and (session.strategy.replicated or session.strategy.one_result):
-        shares = divide(batch_size, [1 / deal.of(member) for member in members])
-        own = [indices.split(shares)[members.index(world.rank)] for indices in own]
-    size = min(-(-len(own[0]) // training.gradient_accumulation), session.dealer.pass_size.most or batch_size)
-    if not deal.is_even:
-        size = min(size, deal.slot // training.gradient_accumulation)
+        sizes = divide(batch_size, [1 / shares.of(member) for member in members])
+        own = [indices.split(sizes)[members.index(world.rank)] for indices in own]
+    size = min(-(-len(own[0]) // training.gradient_accumulation), session.pass_size.most or batch_size)
+    if not shares.is_even:
+        size = min(size, shares.slot // training.gradient_accumulation)
     weights = []
 
     def read(indices: Tensor) -> tuple[Tensor, Tensor]:
@@ -183,7 +183,7 @@ def _forward_backward(session: Session, reader: Reader, backward: Backward) -> T
 
 def _probe(session: Session, reader: Reader, loss: Loss) -> Callable[[], Tensor]:
     """Returns a function that computes the loss of this worker's present batch, with the parameters of the moment."""
-    inputs, targets = reader.take(reader.indices(session.step, session.dealer.deal))
+    inputs, targets = reader.take(reader.indices(session.step, session.attached.balancer.row))
 
     def probe() -> Tensor:
         with session.world.traffic.during("compute", "forward"):
@@ -196,4 +196,5 @@ def _at_emulated_speed(session: Session) -> AbstractContextManager[None]:
     launch, world = session.config.launch, session.world
     if launch.emulated_sample_time is None:
         return nullcontext()
-    return lasting(launch.emulated_sample_time * session.dealer.deal.of(world.rank) / launch.speed_of(world.rank), world.traffic)
+    samples = session.attached.balancer.row.of(world.rank)
+    return lasting(launch.emulated_sample_time * samples / launch.speed_of(world.rank), world.traffic)

@@ -91,7 +91,7 @@ class Backward:
     def __init__(self, attached: Attachment, loss: Loss, weight: Callable[[Tensor], float], size: PassSize) -> None:
         self._attached, self._loss, self._weight, self._size = attached, loss, weight, size
         self._world = attached.strategy.world
-        self._may_repeat = not getattr(attached.strategy, "sharded", False)  # shards are gathered in every pass
+        self._may_repeat = not attached.strategy.sharded  # shards are gathered in every pass
         self._parameters = [p for p in attached.module.parameters() if p.requires_grad and self._may_repeat]
 
     def __call__(self, inputs: Tensor, targets: Tensor, divisor: float, is_last: bool) -> Tensor:

@@ -6,9 +6,9 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from disttrain.balance.allocation import Row
 from disttrain.data import Dataset, Order
 from disttrain.data.base import Task
-from disttrain.data.shares import Deal
 from disttrain.objectives.base import Objective
 from disttrain.objectives.logits import units_in
 from disttrain.training.passes import Pass, passes_of, weigher
@@ -20,26 +20,28 @@ class Reader:
 
     def __init__(self, session: Session, dataset: Dataset, order: Order, objective: Objective) -> None:
         self._session, self._dataset, self._order = session, dataset, order
+        self._balancer = session.attached.balancer
         self._weigh = weigher(objective, dataset)
         self._targets: list[Tensor] = []
         self._ahead: tuple[Tensor, tuple[Tensor, Tensor]] | None = None
 
-    def indices(self, steps_made: int, deal: Deal, worker: int | None = None) -> Tensor:
+    def indices(self, steps_made: int, row: Row, worker: int | None = None) -> Tensor:
         """Returns the samples of a worker, by default this one, in the step after so many."""
         worker = self._session.world.rank if worker is None else worker
-        return deal.indices(worker, partial(slot_of, self._session, self._order, steps_made))
+        return row.indices(worker, partial(slot_of, self._session, self._order, steps_made))
 
-    def sizes(self, step: int, deal: Deal) -> list[float]:
-        return [self._weigh(self.indices(step - 1, deal, worker)) for worker in range(self._session.world.size)]
+    def size_of(self, worker: int) -> float:
+        """Returns the number over which a worker's loss of the next step is the mean."""
+        return self._weigh(self.indices(self._session.step, self._balancer.row, worker))
 
     def passes(self) -> list[Pass]:
         """Returns the passes of the next step."""
-        deal = self._session.dealer.deal
-        return self._passes(self._session.step, deal, weighs=not deal.is_even)
+        row = self._balancer.row
+        return self._passes(self._session.step, row, weighs=not row.is_even)
 
-    def _passes(self, steps_made: int, deal: Deal, weighs: bool) -> list[Pass]:
-        size = deal.slot // self._session.config.training.gradient_accumulation
-        return passes_of(self.indices(steps_made, deal), size, self._weigh if weighs else None, self._session.dealer.least)
+    def _passes(self, steps_made: int, row: Row, weighs: bool) -> list[Pass]:
+        size = row.slot // self._session.config.training.gradient_accumulation
+        return passes_of(self.indices(steps_made, row), size, self._weigh if weighs else None, self._balancer.rules.least)
 
     def take(self, indices: Tensor) -> tuple[Tensor, Tensor]:
         ahead, self._ahead = self._ahead, None  # it is in vain if steps were skipped, or shares have changed
@@ -51,7 +53,7 @@ class Reader:
         """Reads the first of the passes ``left``, or of the next step, into memory from which a GPU copies without waiting."""
         session = self._session
         if session.device.type == "cuda":
-            following = (left or self._passes(session.step + 1, session.dealer.shares.at(session.step + 2), weighs=False))[0]
+            following = (left or self._passes(session.step + 1, self._balancer.table.usual(session.step + 2), weighs=False))[0]
             inputs, targets = self._dataset.batch(following.indices)
             self._ahead = following.indices, (inputs.pin_memory(), targets.pin_memory())
 

@@ -10,7 +10,7 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
-from disttrain.driver.member import Member
+from disttrain.driver.riding_status import RidingStatus
 from disttrain.parameters import sha256_of
 from disttrain.strategies.local_updates.engine import LocalUpdates
 
@@ -30,7 +30,7 @@ launch: {{threads: 1}}
 """
 """A run that needs almost no processor, and goes on until it is enough."""
 
-count, after_step = Member.count, LocalUpdates.after_step
+count, after_step = RidingStatus.count, LocalUpdates.after_step
 
 
 def read_diaries(folder: Path) -> dict[int, list[dict[str, Any]]]:
@@ -53,12 +53,12 @@ def _note(worker: int, **entry: Any) -> None:
         file.write(json.dumps(entry) + "\n")
 
 
-def _count_slowly(member: Member, *arguments: Any, **named: Any) -> None:
+def _count_slowly(status: RidingStatus, *arguments: Any, **named: Any) -> None:
     time.sleep(STEP_SECONDS)
-    count(member, *arguments, **named)
-    _note(member.log.worker, trained=time.time(), step=member.step)
+    count(status, *arguments, **named)
+    _note(status._log.worker, trained=time.time(), step=status._balancer.step)
     if Path(os.environ[VARIABLE], "enough").exists():
-        member.wish = "finish"
+        status.wish = "finish"
 
 
 def _after_step_with_diary(strategy: LocalUpdates) -> None:
@@ -68,5 +68,5 @@ def _after_step_with_diary(strategy: LocalUpdates) -> None:
 
 
 if VARIABLE in os.environ:
-    Member.count = _count_slowly
+    RidingStatus.count = _count_slowly
     LocalUpdates.after_step = _after_step_with_diary

@@ -6,7 +6,7 @@
 
 speed: the samples per second in a run's last third, over the sum of the workers' own. Nothing but the speeds is set.
 loss: a tiny language model under thin_link in 8 fragments, as auto has it, against equal workers with the same tokens, and
-against the fastest worker alone. That one makes the same steps with its own share, and so takes the same time. With passed steps,
+against the fastest worker alone. That one makes the same steps with its own share, and so takes the same time. With skips,
 as under a Trainer, every worker has that batch, and slower ones train in fewer steps. All have the best rate of a worker alone.
 weights: deltas that count by samples, by their square root, or equally, on a seed that the other tables do not use.
 Settings on the command line go to all runs with several workers.
@@ -25,14 +25,14 @@ from pathlib import Path
 from statistics import mean
 from unittest.mock import patch
 
+from disttrain.balance.allocation import divide
+from disttrain.balance.balancer import Balancer
 from disttrain.config import load_config
 from disttrain.config.schema import TrainingConfig
-from disttrain.data.shares import Deal, divide
 from disttrain.process.shutdown import StopRequest
 from disttrain.recording.output import RunFolder, read_metrics, read_object
 from disttrain.simulation.replicas import measure
 from disttrain.simulation.run import Simulation
-from disttrain.simulation.uneven import UnevenRows
 from simulations.shared.tables import markdown
 
 SLEEPING = """
@@ -123,18 +123,17 @@ def shares_of(speeds: Speeds) -> Speeds:
 @cache
 def loss_of(shares: Speeds, optimizer: str, seed: int, settings: tuple[str, ...] = (), power: float = 1.0) -> float:
     """Returns the validation loss of workers with these samples in a step, whose deltas count by a ``power`` of them."""
-    prepare = UnevenRows.prepare
+    prepare = Balancer.prepare
     own = [f"training.batch_size={sum(shares)}", f"training.seed={seed}", f"optimizer.name={optimizer}"]
     own.append(f"optimizer.lr={RATES[optimizer]}")
     own += ["strategy.name=thin_link", f"training.shares={list(shares)}"] if len(shares) > 1 else []
 
-    def weighed(rows: UnevenRows, steps_made: int) -> Deal:
-        deal = prepare(rows, steps_made)
-        if (work := rows.strategy.work) is not None:
+    def weighed(balancer: Balancer) -> None:
+        prepare(balancer)
+        if (work := balancer._strategy.work) is not None:
             work **= power
-        return deal
 
-    with tempfile.TemporaryDirectory() as name, patch.object(UnevenRows, "prepare", weighed):
+    with tempfile.TemporaryDirectory() as name, patch.object(Balancer, "prepare", weighed):
         config, folder = Path(name) / "config.yaml", RunFolder(Path(name) / "run")
         config.write_text(LEARNING)
         folder.claim(resume=False)
@@ -147,7 +146,7 @@ def loss_of(shares: Speeds, optimizer: str, seed: int, settings: tuple[str, ...]
 
 
 def loss_table(cases: Sequence[Speeds], optimizers: Sequence[str], seeds: Sequence[int], settings: tuple[str, ...]) -> str:
-    heads = ["speeds", "optimizer", "shares − equal workers", "shares − alone", "passed steps − alone", "one fragment − alone"]
+    heads = ["speeds", "optimizer", "shares − equal workers", "shares − alone", "skipped steps − alone", "one fragment − alone"]
     return markdown(heads, [loss_row(speeds, optimizer, seeds, settings) for speeds in cases for optimizer in optimizers])
 
 
@@ -158,9 +157,9 @@ def loss_row(speeds: Speeds, optimizer: str, seeds: Sequence[int], settings: tup
     shares = shares_of(speeds)
     alone, ours = losses((max(shares),)), losses(shares, FRAGMENTS, *settings)
     equal = losses(shares_of((1,) * len(speeds)), FRAGMENTS, *settings)
-    passing = losses((max(shares),) * len(speeds), FRAGMENTS, f"training.pace={list(speeds)}", *settings)
+    skipping = losses((max(shares),) * len(speeds), FRAGMENTS, f"training.pace={list(speeds)}", *settings)
     whole = losses(shares, *settings)
-    return [named(speeds), optimizer, gap(ours, equal), *(gap(each, alone) for each in (ours, passing, whole))]
+    return [named(speeds), optimizer, gap(ours, equal), *(gap(each, alone) for each in (ours, skipping, whole))]
 
 
 def gap(ours: Sequence[float], theirs: Sequence[float]) -> str:

@@ -81,7 +81,8 @@ def measure(session: Session, cores: list[int]) -> Times:
     session.prepare(config.model.build(corpus.task))
     session.begin()
     # The last checkpoint would weigh more on short runs than on long ones.
-    session._saving.save = session._saving.wait_for_the_others = lambda step: None  # type: ignore[method-assign]
+    saving = session._checkpoints.saving
+    saving.save = saving.wait_for_the_others = lambda step: None  # type: ignore[method-assign]
     training = steps(session, corpus, config.objective.begin(session.attached.module), order)
     for _ in range(WARM_UP_STEPS):
         next(training)

@@ -143,7 +143,7 @@ def cannot_pass(folder):
     return plain(asks=False, **uneven), plain(strategy="ddp", **uneven)
 
 
-def test_a_loop_that_cannot_pass_steps_is_told_the_cure_once(pair):
+def test_a_loop_that_cannot_skip_steps_is_told_the_cure_once(pair):
     for never_asks, ddp in outcome(pair, cannot_pass):
         assert len(never_asks["trained"]) == len(ddp["trained"]) == 40
         assert never_asks["said"].count("under `if exchange.trains():`") == 1
@@ -379,7 +379,7 @@ def site(folder, line, kind):
         optimizer.step()
         optimizer.zero_grad()
         own_steps += 1
-        if exchange.pace.plan.record:
+        if "pace" in exchange.summary():
             (folder / "uneven").touch()
     return digest(exchange.finish()), exchange.summary(), own_steps, words()
 
@@ -408,7 +408,7 @@ def site_that_asks(folder, line):
     return digest(exchange.finish()), own_steps
 
 
-def test_the_processes_of_a_site_pass_steps_together(launched, tmp_path):
+def test_the_processes_of_a_site_skip_steps_together(launched, tmp_path):
     (tmp_path / "store").mkdir()
     first, beside, other = launched(3, site_that_asks, tmp_path, new_line(str(tmp_path / "store")).text(), timeout=400)
     assert first == beside

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from disttrain.training.accounts import InterfaceCounter
+from disttrain.training.counters import InterfaceCounter
 
 PAYLOAD = b"x" * 50_000
 

@@ -12,7 +12,6 @@ from torch.nn.parallel import DistributedDataParallel
 
 from disttrain.driver.attachment import attach
 from disttrain.strategies import strategies
-from disttrain.training.agreement import Agreement
 from disttrain.worlds import TorchWorld, torch_world
 
 OURS = [name for name in strategies.names() if strategies[name].__module__.startswith("disttrain.")]
@@ -54,13 +53,15 @@ def train(world, steps, runs):
     attached = attach(ddp, runs, world)
     optimizer = torch.optim.SGD(module.parameters(), lr=1e-3)
     attached.follow(optimizer)
-    agreement = Agreement(runs, 10, steps)
+    attached.balancer.begin("equal")
+    attached.status.keep_records(10, steps, 0)
     for step in range(1, steps + 1):
         loss = attached.model(torch.randn(8, 16)).square().mean()
         loss.backward()
         optimizer.step()
         optimizer.zero_grad()
-        agreement.step(step, float(loss.detach()), stop_requested=False)
+        attached.status.count(float(loss.detach()))
+        attached.status.end_step(step)
     attached.finish()
 
 

@@ -11,11 +11,11 @@ import pytest
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from disttrain.config import load_config
+from disttrain.driver.riding_status import RidingStatus
 from disttrain.parameters import sha256_of
 from disttrain.process.rank_info import RankInfo
 from disttrain.process.shutdown import StopRequest
 from disttrain.recording.output import RunFolder
-from disttrain.training.elastic import RidingAgreement
 from disttrain.training.loop import fit
 from disttrain.training.session import Session
 from tests.training.small_run import train
@@ -140,12 +140,10 @@ def test_eight_workers_train_in_fragments_through_one_hub(elastic, config, tmp_p
 
 
 def test_a_worker_that_has_only_followed_the_others_logs_their_loss():
-    member = Mock(**{"log.last.loss": 2.5})
-    agreement = RidingAgreement(member)
-    agreement.step(1, None, False)
-    assert agreement.loss.take() == 2.5
-    agreement.step(2, 1.0, False)
-    assert agreement.loss.take() == 1.0
+    status = RidingStatus(Mock(), Mock(), Mock(**{"log.last.loss": 2.5, "log.last.number": 0}))
+    assert status.take_loss() == 2.5
+    status.count(1.0)
+    assert status.take_loss() == 1.0
 
 
 @pytest.mark.slow

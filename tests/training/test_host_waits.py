@@ -10,10 +10,11 @@ import torch
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
+from disttrain.balance.allocation import Allocation, Row
+from disttrain.balance.settings import BatchRules
 from disttrain.checkpoint.state import OptimizerState
 from disttrain.config import load_config
 from disttrain.config.schema import TrainingConfig
-from disttrain.data.shares import Shares
 from disttrain.driver.attachment import attach
 from disttrain.objectives.base import Classification
 from disttrain.optim import optimizers
@@ -21,7 +22,6 @@ from disttrain.process.rank_info import RankInfo
 from disttrain.process.shutdown import StopRequest
 from disttrain.strategies import LocalConfig, strategies
 from disttrain.training import loop, meeting
-from disttrain.training.agreement import Agreement
 from disttrain.training.reading import Reader
 from disttrain.training.session import Session
 from disttrain.worlds import StackedWorld
@@ -46,17 +46,19 @@ def test_a_step_waits_once(gpu, name):
     optimizer = optimizers[name]().build(module)
     attached = attach(module, strategy, StackedWorld(1))
     attached.follow(optimizer, clip_norm=1.0)
-    agreement = Agreement(strategy, log_every=1000, last_step=1000)
+    status = attached.status
+    status.keep_records(log_every=1000, last_step=1000, step=0)
     for step in range(1, 13):  # soap renews its bases in every tenth update
         for parameter in module.parameters():
             parameter.grad = parameter.detach() + 0.1 if parameter.requires_grad else None
         gpu.waits.clear()
         optimizer.step()
-        agreement.step(step, torch.ones((), device="cuda").double(), stop_requested=False)
-        agreement.next = 1000  # the workers exchange facts about once a second, not in these steps
+        status.count(torch.ones((), device="cuda").double())
+        status.end_step(step)
+        status._next = 1000  # the workers exchange facts about once a second, not in these steps
         if step > 2:  # matrix optimizers begin with decompositions that wait
             assert len(gpu.waits) == 1, gpu.waits  # for the norm, which decides about the step
-    assert agreement.own.state() == [11.0, 11]
+    assert status.own.state() == [11.0, 11]
 
 
 def test_the_next_samples_are_read_while_the_gpu_computes(gpu):
@@ -69,8 +71,8 @@ def test_the_next_samples_are_read_while_the_gpu_computes(gpu):
         return indices, -indices
 
     order = SimpleNamespace(batch=lambda step, size, ids: torch.arange(size)[None] + 100 * step)
-    dealer = SimpleNamespace(shares=Shares(4), deal=Shares(4).at(1), least=1)
-    session = SimpleNamespace(device=torch.device("cuda:0"), world=world, config=config, dealer=dealer)
+    attached = SimpleNamespace(balancer=SimpleNamespace(table=Allocation(4), row=Row(4), rules=BatchRules()))
+    session = SimpleNamespace(device=torch.device("cuda:0"), world=world, config=config, attached=attached)
     reader = Reader(session, SimpleNamespace(batch=batch), order, Classification())
     for session.step, number in ((0, 0), (0, 1), (1, 0), (5, 0)):  # after step 1, some were skipped
         passes = reader.passes()
@@ -109,10 +111,10 @@ OTHERS = [(f"strategy.name={name}", *([ROUNDS] if "period" in strategies[name].m
           for name in strategies.names() if name != "auto" and strategies[name].__module__.startswith("disttrain.")]  # fmt: skip
 ALLOWED = {
     r"strategies/one_byte.py:\d+ .*\.cpu\(\)": "the other workers get a byte of each step's losses",
-    r"driver/stepping.py:\d+ .*return float\(norm\)": "a step is skipped if its gradients are not finite",
+    r"driver/stepping.py:\d+ .*return float\(norm\)": "a step changes nothing if its gradients are not finite",
     r"local_updates/engine.py:\d+ .*if not finite": "once a round: a worker that has diverged ends the run",
     r"gossip/engine.py:\d+ .*_peer_distance.isfinite\(\)": "the same, after an exchange",
-    r"training/agreement.py:\d+ .*float\(self.total\)": "about once a second, workers exchange their losses",
+    r"driver/status.py:\d+ .*float\(self.total\)": "workers exchange their status about once a second, or in a window",
     r"optim/matrices.py:\d+ .*moving = ": "a matrix moves only if its owner says so",
 }
 """The places where a step may wait, each once, and the reason."""

@@ -250,10 +250,10 @@ def site(config, directory, *overrides):
 
     with patch.object(Reader, "take", noting):
         digest, _ = train(config, directory, *overrides, before_fit=sessions.append)
-    return digest, sessions[0].dealer.shares.changes, seen
+    return digest, sessions[0].attached.balancer.table.shares, seen
 
 
-def test_sites_that_join_get_shares_by_their_speed_and_a_lost_ones_is_dealt_again(elastic, config, tmp_path):
+def test_sites_that_join_get_shares_by_their_speed_and_a_lost_ones_is_divided_again(elastic, config, tmp_path):
     folder = tmp_path / "run"
     endless = ("training.steps=100000", "training.validate_every=0", "training.batch_size=7", "checkpoint.every=0")
     speeds = ("launch.emulated_sample_time=80ms", "launch.emulated_speeds=[1, 2, 4]")

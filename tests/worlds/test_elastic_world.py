@@ -14,10 +14,13 @@ from disttrain.elastic.protocol.run_state import new_spec
 from disttrain.parameters import ParameterVector
 from disttrain.strategies import ThinLinkConfig
 from disttrain.worlds import ElasticWorld
+from disttrain.worlds.gathering_world import Participant
 from disttrain.worlds.rules import LaneError
 from tests.store.memory import FaultyStore, MemoryObjects, MemoryStore
 
 TIMEOUT_SECONDS = 1.5  # a worker is silent after a third of this
+ASSIGNS_CALLBACKS = pytest.mark.filterwarnings("ignore:ElasticWorld:DeprecationWarning")
+"""These tests tell the world their steps as programs for earlier releases do."""
 
 
 @pytest.fixture
@@ -35,11 +38,20 @@ def on_all(function, workers):
         return list(threads.map(function, workers))
 
 
+class Stepping(Participant):
+    def __init__(self, strategy):
+        self._strategy = strategy
+
+    @property
+    def step(self):
+        return self._strategy.steps
+
+
 def thin_link(world, period=2, entries=256, **settings):
     vector = ParameterVector({"weight": nn.Parameter(torch.zeros(entries))})
     strategy = ThinLinkConfig(period=period, **settings).build()
     strategy.begin(vector.x, vector.layout, world)
-    world.step = lambda: strategy.steps
+    world.participant = Stepping(strategy)
     return strategy
 
 
@@ -139,6 +151,7 @@ def test_a_job_beside_others_may_not_gather_twice(worlds):
 
 
 @pytest.mark.parametrize(("error", "is_noticed"), [(1e-6, False), (0.05, True)])
+@ASSIGNS_CALLBACKS
 def test_a_worker_whose_anchor_has_strayed_beyond_rounding_needs_a_snapshot(worlds, caplog, error, is_noticed):
     anchor = torch.randn(1, 10_000, generator=torch.Generator().manual_seed(0))
     worlds[0].anchor = lambda: anchor
@@ -148,6 +161,7 @@ def test_a_worker_whose_anchor_has_strayed_beyond_rounding_needs_a_snapshot(worl
     assert ("drifted away from that of worker 0" in caplog.text) == is_noticed
 
 
+@ASSIGNS_CALLBACKS
 def test_a_number_that_only_one_worker_asks_for_holds_up_nobody_for_good(worlds):
     """The first waits for a mean that the second never calls for, while that one waits for it in a round."""
     steps = [0, 0]

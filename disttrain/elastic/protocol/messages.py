@@ -100,7 +100,7 @@ class Progress(WireMessage):
     anchor: tuple[float, float] | None = None
     """The norm and the sum of some entries of its anchor, which are the same entries for all."""
     effort: Annotated[tuple[NonNegativeInt, ...], Field(max_length=6)] | None = None
-    """A measurement of its speed, in some rounds: see ``driver/speeds.py``."""
+    """A measurement of its speed, in some rounds: see ``worlds/timer.py``."""
 
 
 class Contribution(WireMessage):

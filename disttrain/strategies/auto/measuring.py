@@ -3,24 +3,19 @@
 Times are in microseconds.
 """
 
-import time
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from disttrain.strategies.auto.fitting import SECOND
-from disttrain.worlds.traffic import Traffic
+from disttrain.worlds.timer import StepTimer
 from disttrain.worlds.world import CPU, World
 
 FIRST_PROBE, LARGEST_PROBE = 2**12, 2**24
 LONG_ENOUGH = SECOND // 5
 """Probes grow until one takes this long, besides its latency. So the thinnest link is measured in about a second, too."""
 MOST_GROWTH = 4
-
-
-def now() -> int:
-    return time.perf_counter_ns() // 1_000
 
 
 class Report(NamedTuple):
@@ -71,35 +66,31 @@ def summed_up(rows: Tensor) -> Measures:
     )
 
 
-class Stopwatch:
-    """Times this worker's steps, and one exchange after each report.
+class Reporter:
+    """Collects this worker's report: its steps, as the timer has them, and the time of one exchange after each report.
 
     An exchange also waits for workers that come later. But all leave the exchange of reports together, so the one after it takes
-    only what the link and the compression take.
+    only what the link and the compression take. For that reason, reports travel on the lane of the exchanges.
     """
 
-    def __init__(self, traffic: Traffic) -> None:
-        self._traffic = traffic
+    def __init__(self, timer: StepTimer) -> None:
+        self._timer = timer
         self._began: tuple[int, int] | None = None
         self._steps: list[tuple[int, int, int]] = []  # as in a report: step, waiting, work
         self._met_at: int | None = None
         self._exchange = self._latency = 0
 
     def begin_step(self) -> None:
-        self._began = now(), self._waited()
+        self._began = self._timer.read()
 
     def end_step(self, work: float) -> None:
         if self._began is not None:
-            waiting = max(0, self._waited() - self._began[1])
-            self._steps.append((max(1, now() - self._began[0] - waiting), waiting, round(1000 * work)))
+            busy, waiting = (end - start for start, end in zip(self._began, self._timer.read(), strict=True))
+            self._steps.append((max(1, busy), max(0, waiting), round(1000 * work)))
         self._began = None
 
-    def _waited(self) -> int:
-        self._traffic.count_stalls()
-        return round(self._traffic.exposed_seconds * SECOND)
-
     def take_report(self) -> Report:
-        """Returns what was measured since the last call. The longest steps are left out: they may have had a validation."""
+        """Returns what was measured since the last call. The longest steps are left out: a loop may evaluate unannounced."""
         steps, exchange = sorted(self._steps) or [(0, 0, 0)], self._exchange
         self._steps, self._exchange = [], 0
         kept = steps[: len(steps) - (len(steps) + 7) // 10]
@@ -108,9 +99,9 @@ class Stopwatch:
 
     def meet(self, lane: World, reports: Tensor) -> Tensor:
         """Runs on the lane: returns all workers' reports ``[workers, k]``."""
-        start = now()
+        start = self._timer.now()
         everybodys = lane.gather(reports)[0]
-        self._met_at = now()
+        self._met_at = self._timer.now()
         self._latency = self._met_at - start
         return everybodys
 
@@ -118,7 +109,7 @@ class Stopwatch:
         """Runs on the lane, after every exchange of a fragment."""
         met_at, self._met_at = self._met_at, None
         if met_at is not None:
-            self._exchange = now() - met_at
+            self._exchange = self._timer.now() - met_at
 
     def forget_exchange(self) -> None:
         self._met_at, self._exchange = None, 0
@@ -129,27 +120,27 @@ class LinkSpeed(NamedTuple):
     latency: int
 
 
-def probe(world: World, enough_bytes: int, device: torch.device = CPU) -> LinkSpeed:
+def probe(world: World, timer: StepTimer, enough_bytes: int, device: torch.device = CPU) -> LinkSpeed:
     """Measures the slowest link by growing messages, of which none is larger than needed. All workers get the same result."""
     rows = len(world.ids)
     byte = torch.zeros(rows, 1, dtype=torch.uint8, device=CPU)
-    _timed(world, byte)  # all begin together
-    latency = min(_timed(world, byte) for _ in range(2))
+    _timed(world, timer, byte)  # all begin together
+    latency = min(_timed(world, timer, byte) for _ in range(2))
     copies = 1 if world.elastic else max(1, world.size - 1)  # through a hub, a payload is sent once
     most = max(1, min(enough_bytes, LARGEST_PROBE) // copies)
     size = first = min(most, max(1, FIRST_PROBE // copies))
     noise = torch.Generator().manual_seed(0)
     while True:
         message = torch.randint(256, (rows, size), dtype=torch.uint8, generator=noise, device=CPU)  # a tunnel may compress zeros
-        taken = max(1, _timed(world, message.to(device)) - latency)
+        taken = max(1, _timed(world, timer, message.to(device)) - latency)
         is_telling = size > first and taken >= max(LONG_ENOUGH, 2 * latency)  # an idle link lets the first bytes pass at once
         if is_telling or size == most:
             return LinkSpeed(size * copies * SECOND // max(taken, latency // 4), latency)  # less is lost in the latency's noise
         size = min(most, size * max(2, min(MOST_GROWTH, 3 * LONG_ENOUGH // (2 * taken))))
 
 
-def _timed(world: World, message: Tensor) -> int:
+def _timed(world: World, timer: StepTimer, message: Tensor) -> int:
     """Returns the longest time that a worker needs to gather ``message``. Workers leave together, too."""
-    start = now()
+    start = timer.now()
     world.gather(message)[0, :, -1].tolist()  # a GPU has the message only when it is read
-    return int(world.gather(torch.full((len(message), 1), now() - start, device=CPU)).max())
+    return int(world.gather(torch.full((len(message), 1), timer.now() - start, device=CPU)).max())

@@ -9,6 +9,7 @@ lane of the exchanges. The median of the last three decides, so one slow round c
 Workers that change from rounds to gradients take the mean of their models, and worker 0's optimizer state.
 """
 
+from collections.abc import Sequence
 from enum import IntEnum
 from typing import Annotated, ClassVar, Literal, NamedTuple
 
@@ -24,9 +25,9 @@ from disttrain.strategies.auto import messages, optimizers
 from disttrain.strategies.auto.decision import Load, decide
 from disttrain.strategies.auto.estimates import Estimates
 from disttrain.strategies.auto.fitting import FRAGMENTS, SECOND, SHORTEST_ROUND, RoundSettings, Timing, adapted, suits_gradients
-from disttrain.strategies.auto.measuring import LinkSpeed, Measures, Stopwatch, probe, summed_up
+from disttrain.strategies.auto.measuring import LinkSpeed, Measures, Reporter, probe, summed_up
 from disttrain.strategies.auto.speedup import Speedup, speedup_of_gradients, speedup_of_rounds
-from disttrain.strategies.base import StrategyConfig, strategies
+from disttrain.strategies.base import Cadence, StrategyConfig, strategies
 from disttrain.strategies.local_updates.fragments import Fragment
 from disttrain.strategies.local_updates.thin_link import ThinLink, ThinLinkConfig
 from disttrain.strategies.rounds import Pending
@@ -35,6 +36,8 @@ from disttrain.worlds.world import CPU, InFlight, World
 
 FIRST_STEPS = 4
 LEAST_PROBE = 2**18
+MOST_REACH = 12
+"""The delay grows to make room for a slow worker's step, if that spans at most so many common steps."""
 LOCAL_NETWORK = 125_000_000
 """Bytes per second from which GPUs may have a faster way between them than the hosts' one."""
 
@@ -65,12 +68,6 @@ class Choice(NamedTuple):
 
 class Auto(ThinLink):
     may_retime = True
-    may_average_gradients = True
-    """A driver that cannot average them clears this, alike on all workers."""
-    longest_step = 1
-    """The common steps that one step of the slowest worker spans. The driver sets it between steps, alike on all workers."""
-    most_reach = 12
-    """The most that it may span."""
 
     def __init__(self, config: "AutoConfig") -> None:
         super().__init__(ThinLinkConfig(period=SHORTEST_ROUND, fragments=FRAGMENTS, buffers=config.buffers))
@@ -79,13 +76,14 @@ class Auto(ThinLink):
         self._known = Estimates(config.given_link, None if config.step_time is None else max(1, round(config.step_time * SECOND)))
         self._reports = Pending([len(Measures._fields)], self._choice, _summary)
         self._optimizers: list[Optimizer] = []
-        self._has_told = False
+        self._has_told = self._has_skips = False
+        self._longest_step = 1  # in common steps
         self._last_verdict: tuple[int, bool] | None = None
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         self.averages_gradients = self.may_average_gradients and not world.elastic and world.size > 1
         super().begin(x, layout, world, seed)
-        self._watch = Stopwatch(world.traffic)
+        self._reporter = Reporter(self.step_timer)
         self._known.load = Load.of(layout, x.element_size(), world.size, world.elastic)
         if world.size == 1 and not world.elastic:
             self._note(way=Way.GRADIENTS, probe_at=0, workers=1)
@@ -94,6 +92,15 @@ class Auto(ThinLink):
         super().follow(optimizer)
         if optimizer not in self._optimizers:
             self._optimizers.append(optimizer)
+
+    @property
+    def cadence(self) -> Cadence:
+        cadence = super().cadence
+        return cadence._replace(reach=max(cadence.reach, MOST_REACH))
+
+    def allow_for_skips(self, spans: Sequence[int]) -> None:
+        self._has_skips = max(spans, default=1) > 1
+        self._longest_step = max((span for span in spans if span <= self.cadence.reach), default=1)
 
     @property
     def choice(self) -> Choice:
@@ -122,10 +129,10 @@ class Auto(ThinLink):
         return super().before_step()
 
     def after_step(self) -> None:
-        self._watch.end_step(1.0 if self.work is None else float(self.work[0]))
+        self._reporter.end_step(1.0 if self.work is None else float(self.work[0]))
         choice, step = self.choice, self.steps + 1
         if choice.reports_in(step) and self.exchange_due:
-            self._reports.post(0, self.lane.start(self._watch.meet, self.lane, self._own_reports()))
+            self._reports.post(0, self.lane.start(self._reporter.meet, self.lane, self._own_reports()))
             pause = min(self.period, max(SHORTEST_ROUND, step - choice.since))  # early reports soon correct a probe's error
             self._note(report_from=step + pause, read_at=step + self.delay)
         if choice.way == Way.ROUNDS:
@@ -138,18 +145,18 @@ class Auto(ThinLink):
             self._adapt(Measures(*report[0].tolist()))
         if self.choice.way != Way.UNDECIDED and not self._has_told:
             self._tell("goes on with")
-        self._watch.begin_step()
+        self._reporter.begin_step()
 
     def average(self, lane: World, fragment: Fragment, delta: Tensor) -> tuple[Tensor, Tensor, int]:
         averaged = super().average(lane, fragment, delta)
-        self._watch.end_exchange()
+        self._reporter.end_exchange()
         return averaged
 
     # --- measurements ------------------------------------------------------------------------------------------------
 
     def _own_reports(self) -> Tensor:
         """Returns ``[L, k]``. Gradients need equal weights, and a change to gradients needs optimizers of one kind."""
-        report = self._watch.take_report()
+        report = self._reporter.take_report()
         if self.gradients_due:
             hashes = self.x.view(torch.int32).sum(1, dtype=torch.int32).tolist()
         else:
@@ -163,7 +170,7 @@ class Auto(ThinLink):
     def _decide(self, link: LinkSpeed) -> RoundSettings | None:
         """Workers that average gradients ask only when they have to give that up."""
         measures, choice = self._known.measures, self.choice
-        is_possible = self.averages_gradients and self.may_average_gradients and measures.fingerprints == 1
+        is_possible = self.averages_gradients and not self._has_skips and measures.fingerprints == 1
         may_begin = is_possible and choice.way != Way.GRADIENTS
         return decide(self._known.load, link, measures.step, measures.fastest_step, may_begin, choice.late)
 
@@ -174,7 +181,7 @@ class Auto(ThinLink):
         before = self.choice.way
         self._reports.discard()
         if before == Way.UNDECIDED:
-            first = _summary(self.lane.start(self._watch.meet, self.lane, self._own_reports()))
+            first = _summary(self.lane.start(self._reporter.meet, self.lane, self._own_reports()))
             self._known.assume(**Measures(*first[0].tolist())._asdict())
             if not self._known.measures.step:  # the run was resumed just now
                 self._note(probe_at=self.steps + FIRST_STEPS)
@@ -182,7 +189,7 @@ class Auto(ThinLink):
         if self.settings.link is None:
             self._known.note_probe(self._probe())
         self._note(since=self.steps, report_from=self.steps + 1, workers=self._known.measures.workers)
-        self._watch.forget_exchange()
+        self._reporter.forget_exchange()
         rounds = self._decide(self._known.link)
         if rounds is None:
             self._begin_gradients()
@@ -194,10 +201,10 @@ class Auto(ThinLink):
     def _probe(self) -> LinkSpeed:
         load = self._known.load
         enough = max(LEAST_PROBE, load.gradient_bytes if self.averages_gradients else 2 * load.fragment_bytes)
-        link: LinkSpeed = self.lane.start(probe, self.lane, enough).take()
+        link: LinkSpeed = self.lane.start(probe, self.lane, self.step_timer, enough).take()
         may_be_faster = self.x.is_cuda and link.bytes_per_second >= LOCAL_NETWORK and self.choice.way != Way.GRADIENTS
         if may_be_faster and self.averages_gradients and self._decide(link) is not None:
-            return probe(self.world, enough, self.x.device)  # the way that gradients would take
+            return probe(self.world, self.step_timer, enough, self.x.device)  # the way that gradients would take
         return link
 
     def _begin_gradients(self) -> None:
@@ -228,12 +235,12 @@ class Auto(ThinLink):
                 self._undo_drift()
             now = self._known.measures
             suits = not self.settings.adapts or suits_gradients(now.waiting, now.step, now.fastest_step, has_them=True)
-            if not (suits and self.may_average_gradients):
+            if self._has_skips or not suits:
                 self._note(probe_at=self.steps + 1)
 
     def _adapt_rounds(self) -> None:
         choice, measures, rounds = self.choice, self._known.measures, RoundSettings(self.period, self.delay)
-        self._note(late=self.longest_step // 2)
+        self._note(late=self._longest_step // 2)
         better = rounds._replace(delay=max(1, min(rounds.period, rounds.delay + self.choice.late - choice.late)))
         if self.settings.adapts:
             better = adapted(better, self._timing(measures), self._timing(self._known.worst))

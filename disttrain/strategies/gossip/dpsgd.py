@@ -36,7 +36,7 @@ from pydantic import Field
 from torch import Tensor
 
 from disttrain.parameters import Layout
-from disttrain.strategies.base import strategies
+from disttrain.strategies.base import Cadence, strategies
 from disttrain.strategies.gossip.communication import WindowConfig
 from disttrain.strategies.gossip.engine import Gossip, GossipConfig
 from disttrain.strategies.groups import check_division
@@ -56,6 +56,10 @@ class DPSGD(Gossip):
         super().begin(x, layout, world, seed)
         self._slots = self.config.delay + 1
         self._pending = Pending([layout.d] * self._slots, x, self.land)
+
+    @property
+    def cadence(self) -> Cadence:
+        return super().cadence._replace(in_flight=self.period * self._slots)
 
     def mixing_after(self, steps: int, topology: Topology) -> Mixing | None:
         """Moves workers only a part of the way, by the round I − γ (I − W)."""

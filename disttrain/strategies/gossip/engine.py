@@ -32,7 +32,7 @@ from disttrain.strategies.groups import Groups
 from disttrain.strategies.rounds import InRounds
 from disttrain.topology import BaseGraphConfig, CompleteConfig, Mixing, Topology, TopologyConfig, check_keeps_mean, in_sites
 from disttrain.worlds.traffic import all_reduce_wire_bytes
-from disttrain.worlds.world import InFlight, World
+from disttrain.worlds.world import InFlight, Lane, World
 
 
 @lru_cache(maxsize=2)
@@ -173,6 +173,14 @@ class Gossip(InRounds):
         return x if self.groups is None else self.groups.own_part(x)
 
     # --- what leaves the strategy ------------------------------------------------------------------------------------
+
+    @property
+    def ends_merged(self) -> bool:
+        return self.config.merge
+
+    @property
+    def merge_lane(self) -> Lane | None:
+        return self.lane if self.config.merge else None
 
     def finish(self) -> Tensor:
         if not self.config.merge:

@@ -24,7 +24,7 @@ from disttrain.compression.mean import CompressedMean, CompressedMeanConfig
 from disttrain.compression.reducers import AllReduce, Gather
 from disttrain.compression.sweeps import fresh_zeros, in_pieces
 from disttrain.parameters import Layout
-from disttrain.strategies.base import StrategyConfig
+from disttrain.strategies.base import Cadence, StrategyConfig
 from disttrain.strategies.groups import Groups, check_division
 from disttrain.strategies.local_updates.fragments import (
     Fragment as Fragment,
@@ -32,7 +32,7 @@ from disttrain.strategies.local_updates.fragments import (
     layers_of as layers_of,
 )
 from disttrain.strategies.local_updates.outer import OuterStep
-from disttrain.strategies.local_updates.timetable import Timetable
+from disttrain.strategies.local_updates.timetable import SINCE, Timetable
 from disttrain.strategies.rounds import InRounds, Pending
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 from disttrain.worlds.weighing import EQUAL, Weighing
@@ -107,6 +107,18 @@ class LocalUpdates(InRounds):
     @delay.setter
     def delay(self, steps: int) -> None:
         self.timetable.delay = steps
+
+    @property
+    def cadence(self) -> Cadence:
+        gap, delay = max(1, self.period // len(self.fragments)), self.delay
+        return Cadence(gap, delay, reach=gap + delay, in_flight=delay)
+
+    @property
+    def steps_to_landing(self) -> int:
+        return self.delay if self.steps > 0 and 0 in self.timetable.ages(self.steps) else 0
+
+    def steps_in_rounds(self, steps: int) -> int:
+        return self.steps - int(self.timetable.state[0, SINCE])
 
     @property
     def gradients_due(self) -> bool:
@@ -262,6 +274,10 @@ class LocalUpdates(InRounds):
             for fragment, age in zip(self.fragments, self.timetable.ages(self.steps), strict=True):
                 self.drain(fragment, age)
         return self.evaluation()
+
+    @property
+    def merge_lane(self) -> Lane | None:
+        return None if self.sharded else self.lane
 
     @property
     def metrics(self) -> dict[str, float]:

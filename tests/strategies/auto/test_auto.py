@@ -16,6 +16,7 @@ from disttrain.strategies.auto import measuring
 from disttrain.strategies.auto.strategy import FIRST_STEPS, Way
 from disttrain.versions import ATTACH_STATE
 from disttrain.worlds import StackedWorld
+from disttrain.worlds.timer import StepTimer
 from disttrain.worlds.traffic import Traffic
 from tests.fake_cuda import FakeCuda
 from tests.strategies.test_on_a_gpu import drive
@@ -35,15 +36,16 @@ class Pair:
     burst_bytes = 0
     """So much of each message passes at once, as through a shaper that has been idle."""
 
-    def __init__(self, monkeypatch, budget, config=None, optimizer=adamw, steps=2_000):
+    def __init__(self, budget, config=None, optimizer=adamw, steps=2_000, gradients=True):
         self.budget, self.step_seconds, self.seconds, self.told = budget, STEP_SECONDS, 0.0, []
         self.world = StackedWorld(2)
         self.world.traffic.add = self._send
-        self._monkeypatch = monkeypatch
         torch.manual_seed(0)
         self.replicas = Replicas(nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(4))), 2)
         self.strategy = (config or AutoConfig()).build()
         self.strategy.total_steps, self.strategy.tell = steps, self.told.append
+        self.strategy.step_timer = StepTimer(self.world.traffic, lambda: self.seconds)
+        self.strategy.may_average_gradients = gradients
         self.engine = Engine(self.replicas, self.strategy, self.world, optimizer)
 
     def _send(self, payload_bytes, wire_bytes):
@@ -54,7 +56,6 @@ class Pair:
 
     def train(self, steps):
         """Each worker's loss is a bowl around a point that changes in every step."""
-        self._monkeypatch.setattr(measuring, "now", lambda: round(self.seconds * 1e6))
         for _ in range(steps):
             self.seconds += self.step_seconds
             noise = torch.rand(self.replicas.x.shape, generator=torch.Generator().manual_seed(self.engine.steps))
@@ -62,19 +63,19 @@ class Pair:
         return self
 
     @property
-    def pace(self):
+    def rounds(self):
         return self.strategy.metrics["period"], self.strategy.metrics["delay"]
 
 
 @pytest.fixture
-def pair(monkeypatch):
-    return lambda *arguments, **named: Pair(monkeypatch, *arguments, **named)
+def pair():
+    return Pair
 
 
 @pytest.mark.parametrize("budget", [0.005, 0.015, 0.03, 0.13, 1, 32])
 def test_rounds_fit_any_budget_and_choosing_takes_about_a_second(pair, budget):
     run = pair(budget).train(FIRST_STEPS)
-    period, delay = run.pace
+    period, delay = run.rounds
     sent_bits = 8 * run.strategy._round_bytes / PARAMETERS
     assert sent_bits <= budget * period
     assert period == 8 or budget * period < 1.3 * sent_bits
@@ -115,30 +116,30 @@ def test_replicas_that_have_drifted_apart_are_made_equal(pair):
 
 def test_a_lasting_change_is_followed_and_a_short_one_is_not(pair):
     run = pair(0.1).train(30)
-    first = run.pace
+    first = run.rounds
     run.budget = 0.02
     run.train(first[0])
     run.budget = 0.1
-    assert run.train(4 * first[0]).pace == first
+    assert run.train(4 * first[0]).rounds == first
     run.budget = 0.05
-    assert run.train(4 * first[0]).pace[0] == pytest.approx(2 * first[0], abs=2)
+    assert run.train(4 * first[0]).rounds[0] == pytest.approx(2 * first[0], abs=2)
     run.step_seconds *= 2
-    assert run.train(10 * first[0]).pace[0] == first[0]
+    assert run.train(10 * first[0]).rounds[0] == first[0]
     assert sum("auto changes to thin_link" in line for line in run.told) == 2
 
 
 def test_rounds_follow_a_faster_link_but_not_one_that_only_passes_short_messages_sooner(pair):
     run = pair(0.08).train(FIRST_STEPS)
-    first, run.burst_bytes = run.pace, 700
-    assert run.train(5 * first[0]).pace == first
+    first, run.burst_bytes = run.rounds, 700
+    assert run.train(5 * first[0]).rounds == first
     run.budget = 0.3
-    assert run.train(5 * first[0]).pace[0] == 8
+    assert run.train(5 * first[0]).rounds[0] == 8
 
 
 def test_it_gives_up_gradients_when_the_link_becomes_slow_and_takes_them_again(pair):
     run = pair(1_000).train(20)
     run.budget = 1
-    assert run.train(24).pace == (8, 1)
+    assert run.train(24).rounds == (8, 1)
     assert not torch.equal(run.replicas.x[0], run.replicas.x[1])
     run.budget = 1_000
     assert run.train(90).strategy.choice.way == Way.GRADIENTS
@@ -148,20 +149,20 @@ def test_it_gives_up_gradients_when_the_link_becomes_slow_and_takes_them_again(p
 
 def test_a_choice_can_be_kept(pair):
     run = pair(0.13, AutoConfig(adapts=False)).train(FIRST_STEPS)
-    first, run.budget = run.pace, 0.02
-    assert run.train(50).pace == first
+    first, run.budget = run.rounds, 0.02
+    assert run.train(50).rounds == first
 
 
 def test_a_link_that_is_set_may_turn_out_slower_but_not_faster(pair):
     config = AutoConfig(link=100_000)
-    assert pair(1_000, config).train(40).pace[0] == 9
-    assert pair(0.05, config).train(40).pace[0] > 20
+    assert pair(1_000, config).train(40).rounds[0] == 9
+    assert pair(0.05, config).train(40).rounds[0] > 20
 
 
 def test_with_a_link_and_a_step_time_no_clock_matters(pair):
     config = AutoConfig(link=20_000, step_time=STEP_SECONDS)
     one, other = (pair(budget, config).train(50) for budget in (0.005, 1_000))
-    assert one.pace == other.pace == (41, 6)
+    assert one.rounds == other.rounds == (41, 6)
     assert torch.equal(one.strategy.finish(), other.strategy.finish())
 
 
@@ -169,14 +170,18 @@ def test_with_a_link_and_a_step_time_no_clock_matters(pair):
 def test_the_delay_makes_room_for_a_slow_workers_step(pair, adapts):
     run = pair(10, AutoConfig(adapts=adapts)).train(FIRST_STEPS)
     for longest_step, delay in ((6, 4), (1, 1)):
-        run.strategy.longest_step = longest_step
-        assert run.train(13).pace == (8, delay)
+        run.strategy.allow_for_skips([1, longest_step])
+        assert run.train(13).rounds == (8, delay)
 
 
 def test_a_driver_can_rule_gradients_out(pair):
-    run = pair(1_000)
-    run.strategy.may_average_gradients = False
-    assert run.train(50).pace == (8, 1)
+    assert pair(1_000, gradients=False).train(50).rounds == (8, 1)
+
+
+def test_workers_that_skip_steps_keep_to_rounds():
+    run = Pair(1_000)
+    run.strategy.allow_for_skips([1, 30])
+    assert run.train(50).rounds == (8, 1)
 
 
 @pytest.mark.parametrize(("budget", "stop"), [(0.05, 1), (0.05, 4), (0.05, 7), (0.05, 33), (1_000, 4), (1_000, 12)])
@@ -191,7 +196,7 @@ def test_a_resumed_run_keeps_its_choice_and_ends_bitwise_equal(pair, budget, sto
     resumed.replicas.x.copy_(whole.replicas.x)
     resumed.engine.steps = stop
     resumed.engine.optimizer.instances[0].load_state_dict(copy.deepcopy(whole.engine.optimizer.instances[0].state_dict()))
-    assert whole.train(30).pace == resumed.train(30).pace
+    assert whole.train(30).rounds == resumed.train(30).rounds
     assert torch.equal(whole.strategy.finish(), resumed.strategy.finish())
     assert f"step {max(stop + 1, FIRST_STEPS)}: auto" in resumed.told[0]
 

@@ -4,12 +4,15 @@ import pytest
 import torch
 from hypothesis import given, settings, strategies as st
 
-from disttrain.driver.pace import Pace
-from disttrain.driver.speeds import Effort
-from disttrain.driver.step_counts import FULL, Plan, counts_for, trains_at
+from disttrain.balance.allocation import Allocation, trains_at
+from disttrain.balance.balancer import Balancer
+from disttrain.balance.decisions import FULL, counts_for
+from disttrain.balance.settings import given_pace
+from disttrain.driver.stepping import StepCounts
 from disttrain.parameters import lay_out
 from disttrain.strategies import strategies
 from disttrain.worlds import StackedWorld
+from disttrain.worlds.timer import Effort
 
 
 @settings(max_examples=50, deadline=None)
@@ -50,61 +53,60 @@ def test_a_worker_whose_step_outlasts_a_round_costs_the_others_little(slower):
 
 
 def test_a_record_is_read_from_json():
-    plan = Plan({"40": [1, 1], "9": [3, 1]})
-    assert [plan.is_uneven(step) for step in (8, 9, 39, 40)] == [False, True, True, False]
-    assert (plan.rate(1, 9), plan.rate(2, 9)) == (1 / 3, 1)
-    assert [plan.trained_share(step) for step in (8, 11, 62)] == pytest.approx([1, 10 / 11, 5 / 6])
+    table = Allocation(pace=given_pace({"40": [1, 1], "9": [3, 1]}))
+    assert [table.has_skips(step) for step in (8, 9, 39, 40)] == [False, True, True, False]
+    assert (table.rate(1, 9), table.rate(2, 9)) == (1 / 3, 1)
+    assert [table.trained_ratio(step) for step in (8, 11, 62)] == pytest.approx([1, 10 / 11, 5 / 6])
 
 
 @pytest.mark.parametrize("setting", ["fast", False, None, 3, [], [3, 0], [1.5, 1], {"first": [1, 1]}, {1: 2}])
 def test_other_settings_are_refused(setting):
     with pytest.raises(ValueError, match='pace must be "auto", "equal"'):
-        Plan(setting)
+        given_pace(setting)
 
 
-def paced(**settings):
+def balanced(**settings):
     """The first of two workers, which is told what both have measured."""
     strategy = strategies["thin_link"](**settings).build()
     layout = lay_out([("weight", torch.zeros(64))])
     strategy.begin(torch.zeros(2, layout.d), layout, StackedWorld(2))
-    pace, words = Pace(strategy, lambda: 0), []
-    pace.begin()
-    pace.say = words.append
-    return pace, strategy, words
+    balancer, words = Balancer(strategy, StepCounts()), []
+    balancer.begin(say=words.append)
+    return balancer, strategy, words
 
 
-def hear(pace, *step_seconds, steps=(8, 8), may_pass=1):
-    pace.hear({worker: Effort(round(1e6 * steps[worker] * each), 0, steps[worker], steps[worker], may_pass)
+def hear(balancer, *step_seconds, steps=(8, 8), may_skip=1):
+    balancer.hear({worker: Effort(round(1e6 * steps[worker] * each), 0, steps[worker], steps[worker], may_skip)
                for worker, each in enumerate(step_seconds)})  # fmt: skip
 
 
 def test_a_slower_worker_counts_by_its_steps_and_is_told_why():
-    pace, strategy, words = paced()
-    hear(pace, 0.4, 0.1)
+    balancer, strategy, words = balanced()
+    hear(balancer, 0.4, 0.1)
     assert (strategy.work, words) == (None, [])
-    hear(pace, 0.4, 0.1)
-    assert pace.plan.record == {1: [240, FULL]}
-    assert strategy.work.tolist() == [0.24]
+    hear(balancer, 0.4, 0.1)
+    assert balancer.table.pace == [(1, (240, FULL))]
+    assert strategy.work.tolist() == [0.24, 1]
     assert "this worker (0) takes 0.4 s for a step, 4.0 times as long" in words[0]
     for _ in range(2):
-        hear(pace, 0.4, 0.4, steps=(2, 8))
-    assert (strategy.work, pace.plan.is_uneven(1)) == (None, False)
+        hear(balancer, 0.4, 0.4, steps=(2, 8))
+    assert (strategy.work, balancer.table.has_skips(1)) == (None, False)
     assert "keeps up again" in words[-1]
 
 
-def test_nobody_passes_steps_if_one_loop_cannot():
-    pace, strategy, words = paced()
+def test_nobody_skips_steps_if_one_loop_cannot():
+    balancer, strategy, words = balanced()
     for _ in range(4):
-        hear(pace, 0.4, 0.1, may_pass=0)
-    assert (pace.plan.record, strategy.work, len(words)) == ({}, None, 1)
+        hear(balancer, 0.4, 0.1, may_skip=0)
+    assert (balancer.table.pace, strategy.work, len(words)) == ([], None, 1)
     assert "the loop does not ask" in words[0]
 
 
 def test_a_lead_within_the_delay_is_no_waiting_for_a_slower_worker():
-    pace, strategy, _ = paced(period=8, delay=2)
+    balancer, strategy, _ = balanced(period=8, delay=2)
     strategy.world.traffic.exposed_seconds = 100.0
     for own_steps in (3, 2) * 5:
-        hear(pace, 0.1, 0.32, steps=(8, own_steps))
-    assert pace.facts()["waiting_for_slower_seconds"] == 0
-    hear(pace, 0.1, 0.2)
-    assert pace.facts()["waiting_for_slower_seconds"] == pytest.approx(0.8 - 0.2)
+        hear(balancer, 0.1, 0.32, steps=(8, own_steps))
+    assert balancer.facts()["waiting_for_slower_seconds"] == 0
+    hear(balancer, 0.1, 0.2)
+    assert balancer.facts()["waiting_for_slower_seconds"] == pytest.approx(0.8 - 0.2)

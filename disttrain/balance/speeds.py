@@ -1,40 +1,15 @@
-"""Measures how fast each worker computes, and decides when their speeds have changed for good.
+"""Decides when the workers' speeds have changed for good.
 
 A worker times windows of a few steps, without its waiting. All workers hear all measurements, as integers, and reach the same
 verdict in the same step. Equal workers must stay equal on a busy machine, so evidence has to be large, or to last long.
 Only a worker that joins is judged at first sight: such a run depends on the clock anyway.
 """
 
-import time
-from collections.abc import Callable, Mapping
-from pathlib import Path
+from collections.abc import Mapping
 from statistics import median_high
 from typing import Any, NamedTuple
 
-SCHEDULER = Path("/proc/thread-self/schedstat")
-"""Linux's account of this thread. Its second number is the nanoseconds for which it has waited for a processor."""
-COLD_STEPS = 2
-"""A process's first steps are not timed, because they compile and warm caches up."""
-
-
-class Effort(NamedTuple):
-    """One worker's measurement of a window."""
-
-    busy: int = 0
-    """Microseconds without waiting for other workers, evaluations and checkpoints."""
-    queued: int = 0
-    """The part of ``busy`` in which other programs had the processor."""
-    steps: int = 0
-    """The steps in which it has trained."""
-    work: int = 0
-    """The samples of these steps."""
-    may_pass: int = 0
-    """1 if its loop can pass steps."""
-    most: int = 0
-    """The most samples of a step that fit into its memory; 0 if no limit is known."""
-
-    def plus(self, other: "Effort") -> "Effort":
-        return Effort(self.busy + other.busy, self.queued + other.queued, self.steps + other.steps, self.work + other.work)
+from disttrain.worlds.timer import Effort
 
 
 class Speed(NamedTuple):
@@ -43,50 +18,6 @@ class Speed(NamedTuple):
     work: int
     """Samples in a step, lately."""
     most: int = 0
-
-
-class Stopwatch:
-    """Times this worker's windows. ``idle`` returns the seconds so far that do not count."""
-
-    def __init__(self, idle: Callable[[], float]) -> None:
-        self._idle = idle
-        self._start: tuple[float, float, float] | None = None
-        self._steps = self._work = 0
-        self._cold_steps = COLD_STEPS
-
-    def count(self, work: int) -> None:
-        """Counts a step in which this worker trains."""
-        if self._cold_steps:
-            self._cold_steps -= 1
-            self._start = self._read()
-        else:
-            self._steps += 1
-            self._work += work
-
-    @property
-    def steps(self) -> int:
-        """The steps that it has timed since the last lap."""
-        return self._steps
-
-    def lap(self) -> Effort:
-        if self._start is None:
-            return Effort()
-        now = self._read()
-        busy, queued, computed = (max(0, round(1e6 * (end - start))) for start, end in zip(self._start, now, strict=True))
-        effort = Effort(busy, max(0, min(queued, busy - computed)), self._steps, self._work)  # it also queues after a wait
-        self._start = now
-        self._steps = self._work = 0
-        return effort
-
-    def _read(self) -> tuple[float, float, float]:
-        return time.perf_counter() - self._idle(), _queued_seconds(), time.thread_time()
-
-
-def _queued_seconds() -> float:
-    try:
-        return int(SCHEDULER.read_text().split()[1]) / 1e9
-    except (OSError, IndexError, ValueError):
-        return 0.0
 
 
 class Rule(NamedTuple):

@@ -1,4 +1,4 @@
-"""From speeds to shares, on one worker that is told the speeds. `test_uneven_runs.py` has whole runs."""
+"""From speeds to shares, on one worker that is told the speeds. `tests/training/test_uneven_runs.py` has whole runs."""
 
 import json
 from types import SimpleNamespace
@@ -7,11 +7,12 @@ import pytest
 import torch
 from torch import nn
 
+from disttrain.balance.balancer import Balancer
+from disttrain.balance.speeds import Speed
 from disttrain.cli import main
 from disttrain.config import ConfigError, dump, load_config
 from disttrain.driver.attachment import StepCounts, attach
-from disttrain.driver.pace import Pace
-from disttrain.driver.speeds import Speed
+from disttrain.driver.status import StatusExchange
 from disttrain.errors import UserError
 from disttrain.parameters import ParameterVector
 from disttrain.process import memory
@@ -20,8 +21,10 @@ from disttrain.recording.report.page import render
 from disttrain.recording.report.reading import RunRecord
 from disttrain.recording.summary import summary_lines
 from disttrain.strategies import LocalConfig
-from disttrain.training.dealer import Dealer
+from disttrain.training.accounts import Account
+from disttrain.training.assembly import batch_rules
 from disttrain.training.passes import Backward, PassSize, passes_of
+from disttrain.training.results import Results
 from disttrain.worlds import StackedWorld
 from tests.training.test_uneven_runs import DIGITS, assert_same_run
 
@@ -35,100 +38,109 @@ def config_of(tmp_path):
 
 
 @pytest.fixture
-def dealer_of(config_of, tmp_path):
-    """Returns worker 0's dealer, of two. ``said`` has its messages."""
+def balancer_of(config_of):
+    """Returns worker 0's balancer, of two. ``said`` has its messages."""
 
     def build(*overrides, module=None, unit=1):
         config, module, said = config_of(*overrides), module or nn.Linear(2, 2), []
         strategy, vector, counts = config.build_strategy(), ParameterVector(dict(module.named_parameters())), StepCounts()
         strategy.begin(vector.x.repeat(2, 1), vector.layout, StackedWorld(2))
-        attached = SimpleNamespace(module=module, strategy=strategy, counts=counts, pace=Pace(strategy, lambda: counts.steps))
-        dealer = Dealer(config, attached, RunFolder(tmp_path), said.append)
-        dealer.take_over(unit, fills_gaps=True)
-        dealer.said, dealer.attached = said, attached
-        return dealer
+        balancer = Balancer(strategy, counts)
+        balancer.begin(config.training.pace, batch_rules(config, module, strategy), said.append)
+        balancer.divide_batches(unit, fills_gaps=True)
+        balancer.said, balancer.strategy, balancer.counts = said, strategy, counts
+        return balancer
 
     return build
 
 
-def decide(dealer, step, *milliseconds, most=(0, 0)):
-    dealer.attached.counts.steps = step
+def decide(balancer, step, *milliseconds, most=(0, 0)):
+    balancer.counts.steps = step
     speeds = {worker: Speed(round(1e6 * each), 16, most[worker]) for worker, each in enumerate(milliseconds)}
-    dealer.decide(step, speeds or None)
-    dealer.prepare()
-    return [dealer.deal.of(worker) for worker in range(2)]
+    balancer.decide(speeds or None)
+    return [balancer.row.of(worker) for worker in range(2)]
 
 
-def test_shares_follow_the_speeds_and_are_told_and_recorded(dealer_of, config_of, tmp_path):
-    dealer = dealer_of()
-    assert (dealer.attached.strategy.work, dealer.attached.strategy.gradient_weights) == (None, None)
+def test_shares_follow_the_speeds_and_are_told_and_recorded(balancer_of, config_of, tmp_path):
+    balancer = balancer_of()
+    status = StatusExchange(balancer.strategy, balancer)
+    account = Account(
+        SimpleNamespace(strategy=balancer.strategy, balancer=balancer, counts=balancer.counts, status=status), "ddp"
+    )
+    results = Results(config_of(), RunFolder(tmp_path), account.world)
+    results.note_table(account)
+    assert (balancer.strategy.work, balancer.strategy.gradient_weights) == (None, None)
     assert not (tmp_path / "shares.json").exists()
-    assert decide(dealer, 8, 30, 10) == [8, 24]
-    assert dealer.attached.strategy.gradient_weights.tolist() == [0.5, 1.5]
-    assert (dealer.weight, dealer.tokens_of_all(80)) == (0.5, 320)
-    assert decide(dealer, 16, 30.2, 10) == [8, 24]
-    assert decide(dealer, 24) == [16, 16]
-    assert dealer.attached.strategy.gradient_weights is None
-    assert dealer.said == [
+    assert decide(balancer, 8, 30, 10) == [8, 24]
+    assert balancer.strategy.gradient_weights.tolist() == [0.5, 1.5]
+    balancer.measures = False  # rows send no status
+    balancer.open_step(has_gradients=True)
+    account.end_step(2.0, tokens=80)
+    assert (status.own.state(), account.clock.tokens) == ([1.0, 0.5], 320)
+    assert decide(balancer, 16, 30.2, 10) == [8, 24]
+    assert decide(balancer, 24) == [16, 16]
+    assert balancer.strategy.gradient_weights is None
+    assert balancer.said == [
         "step 8: this worker (0) takes 30 ms for a sample, 3.0 times as long as the fastest, so its share goes from 16 to 8 "
         "samples; the shares are 8 : 24 now",
         "step 24: workers are about equally fast again, and get 16 samples each",
     ]
+    results.note_table(account)
     again = config_of(f"training.shares={tmp_path}")
     assert (again.training.shares, again.training.pace) == (((9, (8, 24)), (25, ())), "equal")
     (tmp_path / "stored.yaml").write_text(dump(again))
     assert load_config(tmp_path / "stored.yaml").config == again
 
 
-def test_a_share_grows_only_as_far_as_memory_allows_and_shrinks_to_it(dealer_of):
-    dealer = dealer_of()
-    assert decide(dealer, 8, 10, 30, most=(20, 0)) == [20, 12]
-    assert decide(dealer, 16, 10, 30, most=(12, 0)) == [12, 20]
-    assert "has memory for 12 samples" in dealer.said[-1]
+def test_a_share_grows_only_as_far_as_memory_allows_and_shrinks_to_it(balancer_of):
+    balancer = balancer_of()
+    assert decide(balancer, 8, 10, 30, most=(20, 0)) == [20, 12]
+    assert decide(balancer, 16, 10, 30, most=(12, 0)) == [12, 20]
+    assert "has memory for 12 samples" in balancer.said[-1]
 
 
-def test_batch_norm_keeps_two_samples_and_a_script_its_passes(dealer_of):
-    assert decide(dealer_of(module=nn.BatchNorm1d(2)), 8, 1, 100) == [30, 2]
-    assert decide(dealer_of("training.gradient_accumulation=4", unit=4), 8, 1, 100) == [28, 4]
+def test_batch_norm_keeps_two_samples_and_a_script_its_passes(balancer_of):
+    assert decide(balancer_of(module=nn.BatchNorm1d(2)), 8, 1, 100) == [30, 2]
+    assert decide(balancer_of("training.gradient_accumulation=4", unit=4), 8, 1, 100) == [28, 4]
 
 
-def test_a_worker_too_slow_for_one_sample_passes_steps_and_the_batch_stays_whole(dealer_of):
-    dealer = dealer_of(*ROUNDS)
-    decide(dealer, 0, 1, 124)
-    deals = []
+def test_a_worker_too_slow_for_one_sample_skips_steps_and_the_batch_stays_whole(balancer_of):
+    balancer = balancer_of(*ROUNDS)
+    decide(balancer, 0, 1, 124)
+    rows = []
     for step in range(7):
-        dealer.attached.counts.steps = step
-        dealer.prepare()
-        deals.append((dealer.deal.of(0), dealer.deal.of(1)))
-        dealer.attached.strategy.after_step()
-    assert sorted(deals) == [(31, 1)] * 2 + [(32, 0)] * 5
-    assert decide(dealer, 7, 1, 30) == [31, 1]
-    assert not dealer.attached.pace.plan.is_uneven(8)
+        balancer.counts.steps = step
+        balancer.prepare()
+        rows.append((balancer.row.of(0), balancer.row.of(1)))
+        balancer.strategy.after_step()
+    assert sorted(rows) == [(31, 1)] * 2 + [(32, 0)] * 5
+    assert decide(balancer, 7, 1, 30) == [31, 1]
+    assert not balancer.table.has_skips(8)
 
 
-def test_batches_that_a_script_has_taken_ahead_keep_their_shares(dealer_of):
-    dealer = dealer_of()
-    dealer.dealt = lambda: 10
-    assert decide(dealer, 8, 10, 30) == [16, 16]
-    assert dealer.shares.changes == [(11, (24, 8))]
+def test_batches_that_a_script_has_taken_ahead_keep_their_shares(balancer_of):
+    balancer = balancer_of()
+    balancer.steps_taken = 10
+    assert decide(balancer, 8, 10, 30) == [16, 16]
+    assert balancer.table.shares == [(11, (24, 8))]
 
 
 @pytest.mark.parametrize(
     ("setting", "reason"),
     [("training.shares=equal", "training.shares is not auto"), ("partition.name=iid", "partition.name=iid")],
 )
-def test_shares_that_cannot_change_are_explained_once(dealer_of, setting, reason):
-    dealer = dealer_of(setting)
-    assert decide(dealer, 8, 10, 30) == decide(dealer, 16, 10, 40) == [16, 16]
-    (said,) = dealer.said
-    assert "worker 1 takes 3.0 times as long" in said
+def test_shares_that_cannot_change_are_explained_once(balancer_of, setting, reason):
+    balancer = balancer_of(setting)
+    assert decide(balancer, 8, 10, 30) == decide(balancer, 16, 10, 40) == [16, 16]
+    (said,) = balancer.said
+    assert "worker 1 takes 0.48 s for a step, 3.0 times as long" in said
     assert reason in said
 
 
-def test_long_times_are_told_in_seconds(dealer_of):
-    dealer = dealer_of()
-    decide(dealer, 8, 1280, 400)
-    assert "takes 1.3 s for a sample" in dealer.said[0]
+def test_long_times_are_told_in_seconds(balancer_of):
+    balancer = balancer_of()
+    decide(balancer, 8, 1280, 400)
+    assert "takes 1.3 s for a sample" in balancer.said[0]
 
 
 def test_emulated_speeds_are_refused_unless_each_worker_has_one(config_of):
@@ -149,9 +161,9 @@ def test_emulated_speeds_are_refused_unless_each_worker_has_one(config_of):
         (["training.pace=[3, 1]"], r"^training\.pace=.* needs every worker in every step"),
     ],
 )
-def test_shares_that_do_not_fit_the_run_are_refused(dealer_of, settings, message):
+def test_shares_that_do_not_fit_the_run_are_refused(balancer_of, settings, message):
     with pytest.raises(UserError, match=message):
-        dealer_of(*settings)
+        balancer_of(*settings)
 
 
 @pytest.mark.parametrize(

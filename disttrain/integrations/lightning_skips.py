@@ -1,4 +1,4 @@
-"""Lets Lightning's Trainer pass steps on a slower worker: see ``pacing.py``."""
+"""Lets Lightning's Trainer skip steps on a slower worker: see ``pacing.py``."""
 
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -10,7 +10,7 @@ from disttrain.integrations.hosted import HostedTraining
 from disttrain.integrations.wrapping import wrapped
 
 
-class LightningPasses:
+class LightningSkips:
     """Wraps the strategy's ``training_step`` until ``training`` is closed.
 
     Every worker trains in its first step of a ``fit()``, and in the first of each epoch. Otherwise it might lack a metric that
@@ -19,16 +19,16 @@ class LightningPasses:
 
     def __init__(self, trainer: Any, training: HostedTraining) -> None:
         self._trainer = trainer
-        self._passing = training.passing
+        self._skipping = training.skipping
         self._outputs: Any = None
         self._applies = training.has_others or training.site is not None
         sampler = getattr(trainer.train_dataloader, "sampler", None)
         self._is_shuffled = isinstance(sampler, RandomSampler) or bool(getattr(sampler, "shuffle", False))
         if not trainer.lightning_module.automatic_optimization:
             self._applies = False
-            training.attached.pace.hindrance = "the module steps its optimizer itself: set automatic_optimization=True"
+            training.attached.balancer.hindrance = "the module steps its optimizer itself: set automatic_optimization=True"
         if self._applies:
-            training.attached.pace.asks = True
+            training.attached.balancer.asks = True
             training.undo.enter_context(wrapped(trainer.strategy, "training_step", self._training_step))
 
     def begin_batch(self, batch_idx: int) -> None:
@@ -36,20 +36,20 @@ class LightningPasses:
         if not self._applies or batch_idx % trainer.accumulate_grad_batches:
             return
         if batch_idx == 0 or self._outputs is None:
-            self._passing.passes = False
+            self._skipping.skips = False
         else:
-            self._passing.ask(trainer.current_epoch, self._is_shuffled)
+            self._skipping.ask(trainer.current_epoch, self._is_shuffled)
 
     def _training_step(self, training_step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """A passed step returns the last outputs again, with a loss that depends on no weight."""
-        if not self._passing.passes:
-            with self._passing.training():
+        """A skipped step returns the last outputs again, with a loss that depends on no weight."""
+        if not self._skipping.skips:
+            with self._skipping.training():
                 outputs = training_step(*args, **kwargs)
             self._outputs = _detached(outputs)
             return outputs
         outputs = self._outputs
         loss = (outputs["loss"] if isinstance(outputs, Mapping) else outputs).clone().requires_grad_()
-        loss.register_hook(lambda _: self._passing.give_zero_gradients())  # Lightning drops gradients just before backward
+        loss.register_hook(lambda _: self._skipping.give_zero_gradients())  # Lightning drops gradients just before backward
         return {**outputs, "loss": loss} if isinstance(outputs, Mapping) else loss
 
 

@@ -6,8 +6,11 @@ import pytest
 import torch
 from hypothesis import given, strategies as st
 
+from disttrain.balance.allocation import Allocation, Row, divide, gradient_weights
+from disttrain.balance.settings import BatchRules
 from disttrain.data import EpochOrder, order
-from disttrain.data.shares import Deal, Shares, check_changes, divide, gradient_weights
+from disttrain.errors import UserError
+from disttrain.worlds import StackedWorld
 
 COSTS = st.lists(st.integers(1, 50), min_size=1, max_size=3)
 
@@ -30,42 +33,42 @@ def test_shares_follow_speed_within_their_limits():
 
 
 @given(st.data(), st.integers(1, 4), st.integers(1, 5))
-def test_each_sample_comes_once_in_an_epoch_while_shares_change_and_workers_pass(data, workers, slot):
-    batch, steps, shares = workers * slot, 6, Shares(slot)
+def test_each_sample_comes_once_in_an_epoch_while_shares_change_and_workers_skip(data, workers, slot):
+    batch, steps, table = workers * slot, 6, Allocation(slot)
     epochs, seen = EpochOrder(batch * steps, seed=0), []
     for step in range(1, steps + 1):
         costs = data.draw(st.lists(st.integers(1, 20), min_size=workers, max_size=workers))
-        shares.change(step, dict(enumerate(divide(batch, costs))))
-        dealt = shares.at(step).samples
-        idle = data.draw(st.frozensets(st.integers(1, workers - 1))) if len(dealt) > 1 else frozenset()
-        deal = Deal(slot, dealt, idle).without_gaps()
+        table.change_shares(step, dict(enumerate(divide(batch, costs))))
+        divided = table.usual(step).samples
+        idle = data.draw(st.frozensets(st.integers(1, workers - 1))) if len(divided) > 1 else frozenset()
+        row = Row(slot, divided, idle).without_gaps()
         slots = epochs.line((step - 1) * batch, step * batch).view(workers, slot)
-        own = [deal.indices(worker, slots.__getitem__) for worker in range(workers)]
-        assert [len(each) for each in own] == [deal.of(worker) for worker in range(workers)]
+        own = [row.indices(worker, slots.__getitem__) for worker in range(workers)]
+        assert [len(each) for each in own] == [row.of(worker) for worker in range(workers)]
         assert torch.equal(torch.cat(own), slots.flatten())
         seen += torch.cat(own).tolist()
     assert sorted(seen) == list(range(batch * steps))
 
 
-def test_a_worker_outside_the_deal_keeps_its_own_slot():
-    deal, slots = Shares(2, [(1, (3, 0, 1))]).at(1), torch.arange(8).view(4, 2)
-    assert [deal.indices(worker, slots.__getitem__).tolist() for worker in range(4)] == [[0, 1, 4], [2, 3], [5], [6, 7]]
+def test_a_worker_outside_the_row_keeps_its_own_slot():
+    row, slots = Allocation(2, [(1, (3, 0, 1))]).usual(1), torch.arange(8).view(4, 2)
+    assert [row.indices(worker, slots.__getitem__).tolist() for worker in range(4)] == [[0, 1, 4], [2, 3], [5], [6, 7]]
 
 
 def test_only_real_changes_are_recorded():
-    shares = Shares(4)
+    table = Allocation(4)
     for step, samples in ((2, {0: 4, 1: 4}), (3, {0: 6, 1: 2}), (5, {0: 6, 1: 2}), (7, {}), (9, {0: 4, 1: 4})):
-        shares.change(step, samples)
-    assert shares.changes == [(3, (6, 2)), (7, ())]
-    assert [shares.at(step).of(0) for step in (2, 3, 6, 7)] == [4, 6, 6, 4]
-    shares.follow(Shares(4, [(1, (1, 7)), (8, (2, 6))]), 5)
-    assert shares.changes == [(3, (6, 2)), (5, (1, 7)), (8, (2, 6))]
-    assert Shares.from_setting((2.0, 2.0), 4).changes == []
+        table.change_shares(step, samples)
+    assert table.shares == [(3, (6, 2)), (7, ())]
+    assert [table.usual(step).of(0) for step in (2, 3, 6, 7)] == [4, 6, 6, 4]
+    table.follow_shares([(1, (1, 7)), (8, (2, 6))], 5)
+    assert table.shares == [(3, (6, 2)), (5, (1, 7)), (8, (2, 6))]
+    assert BatchRules((2.0, 2.0), 4).given_shares(StackedWorld(2)) == []
 
 
 def test_a_record_of_another_batch_is_refused():
-    with pytest.raises(ValueError, match="must add up to 8 samples"):
-        check_changes([(3, (24, 8))], slot=4)
+    with pytest.raises(UserError, match="must add up to 8 samples"):
+        BatchRules(((3, (24, 8)),), slot=4).given_shares(StackedWorld(2))
 
 
 def test_gradients_count_by_their_part_of_their_groups_batch():

@@ -6,8 +6,8 @@ import random
 import pytest
 from hypothesis import given, settings, strategies as st
 
-from disttrain.driver import speeds
-from disttrain.driver.speeds import Effort, Evidence, Stopwatch
+from disttrain.balance.speeds import Evidence
+from disttrain.worlds.timer import Effort
 
 
 def window(*step_seconds, queued=0.0, samples=(16, 16, 16)):
@@ -101,15 +101,3 @@ def test_a_restored_state_reaches_the_same_verdicts(seconds):
         restored = Evidence()
         restored.restore(state)
         assert (whole.hear(window(0.1, each)), whole.speeds) == (restored.hear(window(0.1, each)), restored.speeds)
-
-
-def test_the_stopwatch_leaves_out_waiting_and_the_first_steps(monkeypatch):
-    clock = {"now": 0.0, "waited": 0.0}
-    monkeypatch.setattr(speeds.time, "perf_counter", lambda: clock["now"])
-    watch = Stopwatch(lambda: clock["waited"])
-    for computed, waited in [(60, 0), (9, 0), (0.25, 2), (0.25, 0), (0.25, 1)]:
-        clock["now"] += computed + waited
-        clock["waited"] += waited
-        watch.count(4)
-    effort = watch.lap()
-    assert (effort.busy, effort.steps, effort.work) == (750_000, 3, 12)

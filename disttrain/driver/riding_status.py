@@ -1,0 +1,115 @@
+"""The status of a worker in an elastic run. It rides with the rounds, as their ``Progress``, so nothing more is exchanged."""
+
+import math
+from collections import deque
+from collections.abc import Mapping, Sequence
+from typing import Literal
+
+from torch import Tensor
+
+from disttrain.balance.balancer import Balancer
+from disttrain.driver.status import StatusExchange
+from disttrain.elastic.protocol.messages import Progress, Record
+from disttrain.strategies.base import Strategy
+from disttrain.worlds.elastic_world import ElasticWorld
+from disttrain.worlds.timer import Effort
+
+FIRST_WINDOW = 2
+
+
+class RidingStatus(StatusExchange):
+    """The loss is this worker's own, and ``mean_loss`` the last round's.
+
+    Attributes:
+        wish: that the run stops or is finished, at a step that all agree on.
+        efforts: those that are not heard yet, with the step at which they are due.
+    """
+
+    def __init__(self, strategy: Strategy, balancer: Balancer, world: ElasticWorld) -> None:
+        super().__init__(strategy, balancer)
+        self._world, self._log = world, world.log
+        self.wish: Literal["stop", "finish"] | None = None
+        self.efforts: deque[tuple[int, dict[int, Effort]]] = deque()
+        self._steps = self._tokens = 0  # since the last round
+        self._tokens_under_way: dict[int, int] = {}  # by the step of their round
+        self._has_reported = False
+        self._is_late = True
+
+    def count(self, loss: float | Tensor | None, weight: float = 1.0, tokens: int = 0) -> None:
+        """Losses count equally here, for a record weighs them by their tokens."""
+        super().count(loss)
+        self._steps += 1
+        self._tokens += tokens
+
+    def forget(self) -> None:
+        self._steps = self._tokens = 0
+        self.own.take()
+
+    def meets_after(self, step: int) -> bool:
+        return False
+
+    def end_step(self, step: int, stop: bool = False, finished: bool = False, at_once: bool = False) -> None:
+        """Hears the rounds that are due. A stop request is the member's business, since it may come while this worker waits."""
+        self._log.note_progress()
+        if finished:
+            self.wish = "finish"
+        if self._world.rounds is not None:
+            self._world.rounds.wait_for_due_rounds(step)  # they may have named this step as the last
+        while self.efforts and self.efforts[0][0] <= step:  # all have these by now, and perhaps no later one
+            self._balancer.hear(self.efforts.popleft()[1])
+
+    @property
+    def stop(self) -> bool:
+        """Whether all have agreed to stop after this step, or this worker is cut off for good."""
+        stop_at = self._log.last.stop_at
+        return bool(self._log.connection.given_up) or (stop_at is not None and self._balancer.step >= stop_at)
+
+    @property
+    def finished(self) -> bool:
+        return self._log.last.finished and not self._log.is_cut_off
+
+    @property
+    def metrics(self) -> dict[str, float]:
+        last = self._log.last
+        self._metrics |= {} if last.loss is None else {"mean_loss": last.loss}
+        return self._metrics | ({"contributors": len(last.contributors)} if last.number else {})
+
+    @property
+    def tokens(self) -> int:
+        """The tokens of all workers since the run was last started. For rounds that are still open, it is an estimate."""
+        last = self._log.last
+        self._tokens_under_way = {step: tokens for step, tokens in self._tokens_under_way.items() if step > last.step}
+        return last.tokens + (self._tokens + sum(self._tokens_under_way.values())) * len(self._world.members)
+
+    def take_progress(self, step: int) -> Progress:
+        loss = self.own.take()
+        progress = Progress(
+            steps=self._steps,
+            tokens=self._tokens,
+            loss=loss if math.isfinite(loss) else None,
+            wish=self.wish,
+            lag=self._strategy.cadence.in_flight,
+            effort=self._take_effort(step),
+        )
+        if self._tokens:
+            self._tokens_under_way[step] = self._tokens
+        self.forget()
+        return progress
+
+    def _take_effort(self, step: int) -> Effort | None:
+        """The first goes with the first round that waits for this worker, so that a slow newcomer holds nobody up for long."""
+        if self._has_reported:
+            return super()._take_effort(step)
+        is_member = self._log.worker in self._log.last.members
+        self._has_reported = self._balancer.measures and is_member and self._strategy.step_timer.steps >= FIRST_WINDOW
+        return self._balancer.take_effort() if self._has_reported else None
+
+    def restore_efforts(self, saved: Sequence[tuple[int, Mapping[int, Sequence[int]]]]) -> None:
+        self.efforts = deque((step, {worker: Effort(*each) for worker, each in heard.items()}) for step, heard in saved)
+
+    def note_record(self, record: Record) -> None:
+        """Runs on the lane, for every record that this worker goes through."""
+        efforts = {each.worker: each.progress.effort for each in record.contributions}
+        if any(efforts.values()):
+            due = record.step + max(each.progress.lag for each in record.contributions)
+            self.efforts.append((due, {worker: Effort(*each or ()) for worker, each in efforts.items()}))

@@ -1,0 +1,213 @@
+"""The one message in which workers tell each other their loss, their speed, and whether they want to stop.
+
+It is sent at the end of each window of the balancer. A loop that keeps records also sends it about once a second. All workers
+must choose the same steps for that. So they compute the next one from numbers that they have exchanged before. Workers that used
+their own clocks would drift apart and hang.
+
+Some strategies do not wait for all workers in every step. Their workers do not wait for a status either: they hear it some steps
+later, so a stop request takes up to two intervals. The logged loss is then each worker's own, and ``mean_loss`` the last mean
+over workers. In an elastic run, the status rides with the rounds: see `riding_status.py`.
+"""
+
+import sys
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from disttrain.balance.balancer import Balancer
+from disttrain.strategies.base import Strategy
+from disttrain.worlds.timer import Effort
+from disttrain.worlds.world import InFlight
+
+SECONDS_BETWEEN = 1.0  # a stop request waits up to this long
+SECONDS_BETWEEN_LATE = 3.0  # a stop request waits twice this; a worker that is further behind is waited for
+
+
+class Status(NamedTuple):
+    """The first 40 bytes of the message, of which workers hear the means. At the end of a window, a table of efforts follows."""
+
+    loss: float
+    """The sum of the weighted losses since the last message."""
+    weight: float
+    stop: float
+    finished: float
+    until_next: float
+    """The steps that this worker would make until the next message."""
+
+
+@dataclass
+class LossMean:
+    """A running mean. Losses on a GPU are added there, and read only when the mean is: reading one waits for the GPU."""
+
+    total: float | Tensor = 0.0
+    count: float = 0.0
+
+    def state(self) -> list[float]:
+        return [float(self.total), self.count]
+
+    def add(self, total: float | Tensor, count: float) -> None:
+        self.total, self.count = self.total + total, self.count + count
+
+    def take(self) -> float:
+        mean = float(self.total) / self.count if self.count else float("nan")
+        self.total = self.count = 0.0
+        return mean
+
+
+@dataclass(eq=False)
+class _Sent:
+    step: int
+    due: int
+    """The step after which it is heard."""
+    has_efforts: bool
+    means: InFlight | Tensor
+
+    def wait(self) -> Tensor:
+        if isinstance(self.means, InFlight):
+            self.means = self.means.take()
+        assert isinstance(self.means, Tensor)
+        return self.means
+
+
+class StatusExchange:
+    """Sends and hears the status through the strategy. :meth:`end_step` runs after every step, but exchanges only in a few.
+
+    Attributes:
+        own: this worker's mean loss since the last message.
+        loss: the mean loss since it was last taken: the workers' mean, or this worker's own if messages arrive late.
+        log_every: 0, or the steps between the records of a loop that calls :meth:`end_step` itself.
+    """
+
+    def __init__(self, strategy: Strategy, balancer: Balancer) -> None:
+        self._strategy, self._balancer = strategy, balancer
+        self.own, self.loss = LossMean(), LossMean()
+        self._metrics: dict[str, float] = {}
+        self._stop = self._finished = self._is_late = False
+        self.log_every = 0
+        self._last_step = self._next = sys.maxsize
+        self._until_next = 1
+        self._since = self._heard_of = 0  # the steps of the last message that was sent, and of the newest that was heard
+        self._started = strategy.step_timer.clock()
+        self._sent: list[_Sent] = []
+
+    def keep_records(self, log_every: int, last_step: int, step: int) -> None:
+        """Serves a loop with losses from ``step`` on.
+
+        Workers that wait for each other do so in every multiple of ``log_every``, so that the logged loss covers these steps.
+        """
+        self.log_every, self._last_step = log_every, last_step
+        self._since, self._next, self._started = step, step + 1, self._strategy.step_timer.clock()
+
+    @property
+    def stop(self) -> bool:
+        """Whether all workers know by now that one wants to stop."""
+        return self._stop
+
+    @property
+    def finished(self) -> bool:
+        """Whether that one has called the run finished."""
+        return self._finished
+
+    @property
+    def metrics(self) -> dict[str, float]:
+        return self._metrics
+
+    def count(self, loss: float | Tensor | None, weight: float = 1.0, tokens: int = 0) -> None:
+        """Counts a step in which this worker has trained."""
+        if loss is not None:
+            self.own.add(loss * weight, weight)
+            if self._is_late:
+                self.loss.add(loss * weight, weight)
+
+    def take_loss(self) -> float:
+        """Returns the loss for a record. If this worker has skipped all steps since the last, it is the others'."""
+        return self.loss.take() if self.loss.count else self.metrics.get("mean_loss", float("nan"))
+
+    def meets_after(self, step: int) -> bool:
+        """Returns whether workers send a message after this step, or may hear that it is the last."""
+        return self._sends_after(step) or (self.log_every > 0 and any(step >= sent.due for sent in self._sent))
+
+    def _sends_after(self, step: int) -> bool:
+        return step >= self._next or self._balancer.ends_window(step)
+
+    def end_step(self, step: int, stop: bool = False, finished: bool = False, at_once: bool = False) -> None:
+        """Takes this worker's wishes. With ``at_once``, the same on all, workers that wait for each other exchange now."""
+        if self._strategy.agrees_late:
+            self._end_step_late(step, stop, finished)
+        elif at_once or self._sends_after(step):
+            since_record = step % (self.log_every or 1)
+            is_recorded = at_once or not since_record  # which step is the last must not depend on the time
+            message = self._message(step, stop, finished and is_recorded, SECONDS_BETWEEN, self._take_effort(step))
+            status = self._hear(self._strategy.agree(message))
+            self.loss.add(status.loss, status.weight)
+            self._until_next = int(status.until_next)
+            self._schedule(step, min(self._until_next, self.log_every - since_record))
+
+    def _end_step_late(self, step: int, stop: bool, finished: bool) -> None:
+        if not self._is_late:  # keep losses from the end of a warm-up that were not exchanged yet
+            self._is_late = True
+            self.loss.add(*self.own.state())
+        self._hear_late(step)
+        if not self._sends_after(step):
+            return
+        self._schedule(step, self._until_next)
+        effort = self._take_effort(step)
+        due = step + (self._strategy.steps_to_landing or self._balancer.window)  # when workers wait for each other anyway
+        if effort is None or due > (self._strategy.total_steps or due):
+            effort, due = None, self._next
+        if due < sys.maxsize and step < self._last_step and not self.stop:  # after the last step, nothing may be sent
+            flight = self._strategy.agree_later(self._message(step, stop, finished, SECONDS_BETWEEN_LATE, effort))
+            self._sent.append(_Sent(step, min(due, self._last_step), effort is not None, flight))
+
+    def _hear_late(self, step: int) -> None:
+        """Hears the messages that are due. One with efforts is at the end of the next window, at the latest."""
+        ends_window = self._balancer.ends_window(step)
+        for sent in list(self._sent):
+            if isinstance(sent.means, InFlight):
+                sent.means.raise_if_failed()
+            if step >= sent.due or (sent.has_efforts and ends_window):
+                self._sent.remove(sent)
+                status = self._hear(sent.wait())
+                if sent.step > self._heard_of:
+                    self._heard_of, self._until_next = sent.step, int(status.until_next)
+                    self._metrics |= {"mean_loss": status.loss / status.weight} if status.weight else {}
+
+    def _schedule(self, step: int, until_next: int) -> None:
+        if self.log_every:
+            self._next = min(step + until_next, max(self._last_step, step + 1))
+
+    def settle(self) -> None:
+        """Waits for the messages in flight, so that none is when the process ends."""
+        for sent in self._sent:
+            sent.wait()
+
+    def forget(self) -> None:
+        """Drops the messages in flight, because the run goes on from a saved state."""
+        self.settle()
+        self._sent, self._heard_of = [], 0
+
+    def _take_effort(self, step: int) -> Effort | None:
+        return self._balancer.take_effort() if self._balancer.ends_window(step) else None
+
+    def _message(self, step: int, stop: bool, finished: bool, seconds_between: float, effort: Effort | None) -> Tensor:
+        """Returns float64 ``[1, k]``. In the table of efforts, a worker fills only its own row."""
+        now = self._strategy.step_timer.clock()
+        until_next = seconds_between * max(1, step - self._since) / max(1e-9, now - self._started)
+        total, weight = self.own.state()
+        numbers = [*Status(total, weight, float(stop), float(finished), min(max(1.0, until_next), 1e6))]
+        self.own, self._since, self._started = LossMean(), step, now
+        if effort is not None:
+            world = self._strategy.world
+            numbers += [number for worker in range(world.size) for number in (effort if worker == world.rank else Effort())]
+        return torch.tensor([numbers], dtype=torch.float64, device="cpu")
+
+    def _hear(self, means: Tensor) -> Status:
+        numbers, head, width = means[0].tolist(), len(Status._fields), len(Effort._fields)
+        status = Status(*numbers[:head])
+        self._stop |= status.stop + status.finished > 0
+        self._finished |= status.finished > 0
+        if table := [round(mean * self._strategy.world.size) for mean in numbers[head:]]:
+            self._balancer.hear({at // width: Effort(*table[at : at + width]) for at in range(0, len(table), width)})
+        return status

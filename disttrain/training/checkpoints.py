@@ -1,0 +1,129 @@
+"""A session's part of checkpoints and of snapshots, beyond model, optimizer and strategy."""
+
+from typing import Any
+
+import torch
+
+from disttrain.checkpoint.resume import keeps_its_own, newest_agreed, refuse_other_number, refuse_other_run
+from disttrain.checkpoint.saving import Saving
+from disttrain.checkpoint.state import KeptObjects, TrainingState
+from disttrain.checkpoint.stopping import Stopping
+from disttrain.checkpoint.store import CheckpointError, CheckpointStore, Snapshot
+from disttrain.errors import UserError
+from disttrain.training.accounts import Account
+from disttrain.training.passes import PassSize
+from disttrain.training.results import Results
+
+
+class Checkpoints:
+    """Captures and restores the state of one worker's run. ``saving`` decides when, and writes it."""
+
+    def __init__(
+        self,
+        store: CheckpointStore,
+        account: Account,
+        results: Results,
+        stopping: Stopping,
+        kept: KeptObjects,
+        pass_size: PassSize,
+    ) -> None:
+        self._store, self._account, self._results, self._stopping = store, account, results, stopping
+        self._kept, self._pass_size = kept, pass_size
+        self._config, self._attached, self._world = results.config, account.attached, account.world
+        self.state = TrainingState(self._attached, self._world.rank, kept)
+        every, timeout = self._config.checkpoint.every, self._config.launch.timeout
+        self.saving = Saving(store, stopping, every, timeout, self._capture, results.warn)
+
+    def has_a_part(self) -> bool:
+        """Returns whether this worker has a part in a checkpoint now. In an elastic run, its neighbours may not count on it."""
+        if self._account.member is None:
+            return True
+        self._attached.strategy.settle()  # so that all have been through the same rounds
+        return self._world.rank in self._store.members()
+
+    def _capture(self) -> Snapshot:
+        account, attached, world = self._account, self._attached, self._world
+        shared = {
+            "workers": world.size,
+            "members": self._store.members() if world.elastic else world.members,
+            "config": self._results.settings,
+            "tokens": account.clock.tokens,
+            "seconds": account.clock.seconds,
+            "early": self._stopping.early,
+            "best": self._results.best.found,
+            "shares": attached.balancer.table.shares,
+        }
+        own = {
+            "clock": account.clock.state(),
+            "interface": account.interface.counts(),
+            "optimizer_seconds": attached.seconds,
+            "own_loss": attached.status.own.state(),
+            "unlogged_loss": attached.status.loss.state(),
+            "pass_size": self._pass_size.most,
+        }
+        return self.state.capture(shared, own)
+
+    def resume(self) -> None:
+        """Restores the newest checkpoint that is complete, if there is one."""
+        step = newest_agreed(self._store, self._world, self._results.warn)
+        if step is None:
+            self._results.say(f"nothing to continue in {self._results.folder.path}: a new run begins")
+            return
+        snapshot = self._store.load(step, fresh=self._capture)
+        self._restore_training(snapshot, step)
+        self._restore_account(snapshot.shared, snapshot.own)
+        self.saving.last = self._account.step
+        # Workers without lockstep may have stopped at different steps.
+        self.saving.not_until = int(self._world.gather(torch.tensor([[self._account.step]])).max())
+        self._results.say(f"continuing from step {step} of {self._store.directory}")
+
+    def _restore_training(self, snapshot: Snapshot, step: int) -> None:
+        config, settings, strategy, world = self._config, self._results.settings, self._attached.strategy, self._world
+        shared = snapshot.shared
+        for key, old, new in refuse_other_run(shared["config"], settings, config.strategy, world.elastic):
+            self._results.say(f"note: {key} is {new} now, was {old}")
+        if shared["workers"] != world.size and not world.elastic:
+            refuse_other_number(config, strategy, shared["workers"], world.size)
+        try:
+            adopts = not keeps_its_own(snapshot, settings, strategy, world.size)
+            dealt_anew = strategy.replicated and self.state.optimizer_state.has_other_owners(shared["optimizer"])
+            everybody = self._store.load_everybody(step) if adopts or dealt_anew else ()
+            self.state.restore(snapshot, everybody, adopts)
+            for adjust in snapshot.own.get("adjustments", ()):  # left by the migration of an earlier release's checkpoint
+                adjust(self._attached)
+        except (CheckpointError, ValueError) as error:
+            raise UserError(str(error)) from error
+        if self._account.step > config.training.steps:
+            raise UserError(f"the checkpoint is of step {self._account.step}, beyond training.steps={config.training.steps}")
+
+    def _restore_account(self, shared: dict[str, Any], own: dict[str, Any]) -> None:
+        account, attached, world = self._account, self._attached, self._world
+        account.clock.go_on_from(shared["tokens"], shared["seconds"])
+        account.clock.restore(own["clock"])
+        account.interface.restore(own["interface"])
+        attached.seconds = own["optimizer_seconds"]
+        self._results.best.found = shared["best"]
+        same_batch = shared["config"]["training"]["batch_size"] == self._config.training.batch_size
+        keeps_shares = same_batch and shared["workers"] == world.size
+        self._pass_size.most = own.get("pass_size", 0) if keeps_shares else 0
+        attached.balancer.restore_shares(shared.get("shares", ()) if keeps_shares else ())
+        if shared["early"]:
+            self._stopping.wish = shared["early"]
+            self._stopping.interrupt(account.step, finished=True)
+        if own["worker"] == world.rank:
+            attached.status.own.add(*own["own_loss"])
+            attached.status.loss.add(*own["unlogged_loss"])
+        elif world.elastic:
+            attached.strategy.join()
+
+    # --- what a newcomer to an elastic run gets, together with a snapshot ---------------------------------------------
+
+    def capture_extras(self) -> Any:
+        account, shares = self._account, self._attached.balancer.table.shares
+        return account.earlier_tokens, account.clock.seconds, self._results.best.found, self._kept.capture(), shares
+
+    def restore_extras(self, extras: Any) -> None:
+        self._account.earlier_tokens, seconds, self._results.best.found, kept, shares = extras
+        self._attached.balancer.restore_shares(shares, of_this_run=True)
+        self._kept.restore(kept, self._attached.optimizer)
+        self._account.clock.jump_to(seconds)

@@ -1,0 +1,104 @@
+"""Counts a run's time, tokens, and the bytes that the network interface has counted."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Literal
+
+from disttrain.worlds.timer import StepTimer
+
+
+class Clock:
+    """Measures training time from :meth:`start` on, and adds what earlier starts of the run have counted.
+
+    Attributes:
+        tokens: the tokens on which all workers together have trained.
+        aside: the seconds spent on evaluation and checkpoints, without the time that the worker waited for others.
+    """
+
+    def __init__(self, timer: StepTimer) -> None:
+        self._timer, self._traffic = timer, timer.traffic
+        self.tokens = 0
+        self.aside = {"evaluation_seconds": 0.0, "checkpoint_seconds": 0.0}
+        self._seconds_before, self._exposed_before = 0.0, 0.0
+        self.start(0)
+
+    def start(self, step: int) -> None:
+        """Starts the clock after ``step``. Earlier waiting for other workers does not count."""
+        self._traffic.exposed_seconds = self._exposed_before
+        self._started = self._logged_at = self._timer.clock()
+        self._logged_step, self._logged_tokens = step, self.tokens
+
+    @property
+    def seconds(self) -> float:
+        """The training time, including validation and checkpoints."""
+        return self._seconds_before + self._timer.clock() - self._started
+
+    def lap(self, step: int) -> tuple[float, float]:
+        """Tokens per second and seconds per step since the last call, without validation."""
+        now = self._timer.clock()
+        seconds, tokens, steps = now - self._logged_at, self.tokens - self._logged_tokens, step - self._logged_step
+        self._logged_at, self._logged_step, self._logged_tokens = now, step, self.tokens
+        return tokens / seconds, seconds / max(1, steps)
+
+    @contextmanager
+    def during(self, what: Literal["evaluation", "checkpoint"]) -> Iterator[None]:
+        """Counts the time inside the context as time spent aside."""
+        start, waited = self._timer.clock(), self._traffic.exposed_seconds
+        try:
+            with self._traffic.during("validation and checkpoints", what):
+                yield
+        finally:
+            seconds = self._timer.clock() - start
+            aside = seconds - (self._traffic.exposed_seconds - waited)
+            self.aside[f"{what}_seconds"] += aside
+            self._timer.set_aside(aside)
+            if what == "evaluation":
+                self._logged_at += seconds
+
+    def state(self) -> dict[str, Any]:
+        return {"traffic": self._traffic.state(), "aside": self.aside}
+
+    def jump_to(self, seconds: float) -> None:
+        """Sets the time while the clock runs."""
+        self._seconds_before += seconds - self.seconds
+
+    def go_on_from(self, tokens: int, seconds: float) -> None:
+        self.tokens, self._seconds_before = tokens, seconds
+
+    def restore(self, state: dict[str, Any]) -> None:
+        self._traffic.restore(state["traffic"])
+        self._exposed_before, self.aside = state["traffic"]["exposed_seconds"], state["aside"]
+
+
+# This file shows the process's own network namespace; /sys/class/net shows the one in which it was mounted.
+COUNTERS = Path("/proc/self/net/dev")
+RECEIVED, SENT = 0, 8  # columns of bytes
+
+
+class InterfaceCounter:
+    """Counts the bytes through an interface, such as ``eth0``, since this object was created.
+
+    All processes of the machine or container count together. Frame headers are included; a large segment that the kernel hands
+    over in one piece has one. Nothing is counted without a name, for an unknown one, or on a system without :data:`COUNTERS`.
+    """
+
+    def __init__(self, name: str | None) -> None:
+        self._name = name
+        self._before = self._read()
+
+    def counts(self) -> dict[str, int]:
+        """``interface_sent_bytes`` and ``interface_received_bytes``; empty if nothing is counted."""
+        return {key: now - self._before.get(key, now) for key, now in self._read().items()}
+
+    def restore(self, counts: dict[str, int]) -> None:
+        self._before = {key: before - counts.get(key, 0) for key, before in self._before.items()}
+
+    def _read(self) -> dict[str, int]:
+        if self._name is None or not COUNTERS.exists():
+            return {}
+        lines = (line.partition(":") for line in COUNTERS.read_text().splitlines())
+        values = next((columns.split() for name, _, columns in lines if name.strip() == self._name), None)
+        return {} if values is None else {
+            "interface_sent_bytes": int(values[SENT]), "interface_received_bytes": int(values[RECEIVED])
+        }  # fmt: skip

@@ -1,0 +1,102 @@
+"""The common part of an elastic world and of its lane: primitives that follow from the gather."""
+
+import threading
+from collections.abc import Callable
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from disttrain.elastic.protocol.log import Log, Outcome
+from disttrain.elastic.protocol.messages import Progress, Record
+from disttrain.worlds.side_stream import PinnedCopy
+from disttrain.worlds.stacked_world import rank_ordered_mean
+from disttrain.worlds.torch_world import TorchWorld, raw
+from disttrain.worlds.traffic import Traffic
+
+
+class Participant:
+    """The training's side of an elastic run, as its world sees it. This one stands for a program that says nothing of itself."""
+
+    @property
+    def step(self) -> int:
+        """The run's step, as far as this worker has come."""
+        return 0
+
+    @property
+    def anchor(self) -> Tensor | None:
+        """The model ``[1, d]`` that all workers have in common at this step, if there is one."""
+        return None
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether this worker's host has been asked to leave the run, while others go on."""
+        return False
+
+    def take_progress(self) -> Progress:
+        """Returns what rides with the next round."""
+        return Progress()
+
+    def note_record(self, record: Record) -> None:
+        """Runs for every record that this worker goes through."""
+
+
+class GatheringWorld(TorchWorld):
+    """The primitives of a world that can only gather.
+
+    Attributes:
+        participant: whoever trains in it.
+    """
+
+    elastic = True
+
+    def __init__(self, log: Log, traffic: Traffic, device: torch.device, debug: bool) -> None:
+        self.log, self.traffic, self.device, self.debug = log, traffic, device, debug
+        self.size, self.rank = log.run_state.spec.founders, log.worker
+        self.ids = self.positions = torch.tensor([log.worker])
+        self.timeout = None
+        self._pinned = PinnedCopy()
+        self.participant = Participant()
+        self._counted_bytes, self._counting = 0, threading.Lock()
+
+    @property
+    def has_nccl(self) -> bool:
+        return False
+
+    def count_sent_bytes(self) -> None:
+        with self._counting:
+            sent = self.log.connection.store.traffic.sent_bytes
+            self.traffic.wire_bytes += sent - self._counted_bytes
+            self._counted_bytes = sent
+
+    def _meet(self, payload: memoryview) -> Outcome | None:
+        raise NotImplementedError
+
+    def _gather(self, x: Tensor) -> Tensor:
+        if self.device.type == "cuda":
+            x = x.clone()  # the buffer through which a GPU sends, which the next job may need meanwhile
+        outcome = self._meet(raw(x.contiguous()).numpy().data)
+        if outcome is None:
+            return x[None].clone()
+        everybody = torch.empty(len(outcome.payloads), *x.shape[1:], dtype=x.dtype)
+        for row, payload in zip(everybody, outcome.payloads, strict=True):
+            raw(row).numpy()[:] = np.frombuffer(payload, dtype=np.uint8)
+        return everybody[None]
+
+    def _mean(self, x: Tensor) -> Tensor:
+        return rank_ordered_mean(self._gather(x)[0])[None]
+
+    def _broadcast(self, x: Tensor) -> Tensor:
+        return self._gather(x)[0, :1].clone()
+
+    def _transpose(self, x: Tensor) -> Tensor:
+        raise ValueError("an elastic run cannot divide work among its workers, for it learns only afterwards who they were")
+
+    def _exchange(self, x: Tensor, senders: Tensor, receivers: list[int]) -> Tensor:
+        raise ValueError("an elastic run has no exchanges between pairs: gather, and choose among the contributors")
+
+    def _call(self, name: str, x: Tensor, wire_bytes: int | None, primitive: Callable[[Tensor], Tensor]) -> Tensor:
+        return super()._call(name, x, 0, primitive)  # the store counts what it sends
+
+    def _check_order(self, call: str, x: Tensor) -> None:
+        """Does nothing, because every round compares steps and sizes anyway."""

@@ -1,0 +1,91 @@
+"""Times a worker's steps. Its clock stands still while the worker waits for others, evaluates or saves.
+
+Results are in microseconds. They are integers, so that workers which have told them to each other decide alike.
+"""
+
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple
+
+from disttrain.worlds.traffic import Traffic
+
+SCHEDULER = Path("/proc/thread-self/schedstat")
+"""Linux's account of this thread. Its second number is the nanoseconds for which it has waited for a processor."""
+COLD_STEPS = 2
+"""A process's first steps are in no window, because they compile and warm caches up."""
+
+
+class Effort(NamedTuple):
+    """One worker's measurement of a window of steps."""
+
+    busy: int = 0
+    queued: int = 0
+    """The part of ``busy`` in which other programs had the processor."""
+    steps: int = 0
+    """The steps in which it has trained."""
+    work: int = 0
+    """The samples of these steps."""
+    may_skip: int = 0
+    """1 if its loop can skip steps."""
+    most: int = 0
+    """The most samples of a step that fit into its memory; 0 if no limit is known."""
+
+    def plus(self, other: "Effort") -> "Effort":
+        return Effort(self.busy + other.busy, self.queued + other.queued, self.steps + other.steps, self.work + other.work)
+
+
+class StepTimer:
+    """One worker's timer, for single steps and for windows of them. ``clock`` returns seconds."""
+
+    def __init__(self, traffic: Traffic, clock: Callable[[], float] = time.perf_counter) -> None:
+        self.traffic = traffic
+        self.clock = clock
+        self._aside_seconds = 0.0
+        self.reset()
+
+    def reset(self) -> None:
+        """Forgets the open window, and takes the next steps for cold ones."""
+        self._start: tuple[int, int, int] | None = None
+        self._cold_steps = COLD_STEPS
+        self.steps = self._samples = 0
+
+    def set_aside(self, seconds: float) -> None:
+        """Takes the time of an evaluation or a checkpoint off the clock."""
+        self._aside_seconds += seconds
+
+    def now(self) -> int:
+        return round(1e6 * self.clock())
+
+    def read(self) -> tuple[int, int]:
+        """Returns the time for which this worker has been busy, and has waited. Only differences mean something."""
+        self.traffic.count_stalls()
+        waited = self.traffic.exposed_seconds
+        return round(1e6 * (self.clock() - waited - self._aside_seconds)), round(1e6 * waited)
+
+    def count(self, samples: int) -> None:
+        """Counts a step in which this worker trains."""
+        if self._cold_steps:
+            self._cold_steps -= 1
+            self._start = self._read_with_the_scheduler()
+        else:
+            self.steps += 1
+            self._samples += samples
+
+    def lap(self) -> Effort:
+        """Ends a window, and begins the next."""
+        if self._start is None:
+            return Effort()
+        now = self._read_with_the_scheduler()
+        busy, queued, computed = (max(0, end - start) for start, end in zip(self._start, now, strict=True))
+        effort = Effort(busy, max(0, min(queued, busy - computed)), self.steps, self._samples)  # it also queues after a wait
+        self._start = now
+        self.steps = self._samples = 0
+        return effort
+
+    def _read_with_the_scheduler(self) -> tuple[int, int, int]:
+        try:
+            queued = int(SCHEDULER.read_text().split()[1]) // 1000
+        except (OSError, IndexError, ValueError):
+            queued = 0
+        return self.read()[0], queued, time.thread_time_ns() // 1000
