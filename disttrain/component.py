@@ -36,24 +36,8 @@ from pydantic import (
 from pydantic.fields import FieldInfo
 from pydantic_core import CoreSchema, PydanticCustomError, core_schema
 
-from disttrain.errors import (
-    AlreadyReported as AlreadyReported,
-    UserError as UserError,
-    did_you_mean as did_you_mean,
-    users_mistakes as users_mistakes,
-)
-from disttrain.import_path import preload as preload, resolve as resolve
-from disttrain.quantities import (
-    BitRate as BitRate,
-    Duration as Duration,
-    Size as Size,
-    format_bit_rate as format_bit_rate,
-    format_duration as format_duration,
-    format_size as format_size,
-    parse_bit_rate as parse_bit_rate,
-    parse_duration as parse_duration,
-    parse_size as parse_size,
-)
+from disttrain.errors import did_you_mean
+from disttrain.import_path import resolve
 
 
 def _as_path(text: str) -> str:
@@ -120,9 +104,8 @@ C = TypeVar("C", bound=ComponentConfig)
 class Registry(Generic[C]):
     """The classes with a common ``base`` that a config can choose by name; ``kind`` is the word for one of them in messages."""
 
-    def __init__(self, base: type[C], kind: str, removed: Mapping[str, str] | None = None) -> None:
+    def __init__(self, base: type[C], kind: str) -> None:
         self.kind = kind
-        self._removed = removed or {}  # the names of earlier versions, and what to do instead
         self._classes: dict[str, type[C]] = {}
         base.registry = self
 
@@ -144,8 +127,6 @@ class Registry(Generic[C]):
         if name in self.names():
             return self._classes[str(name)]
         message = f'unknown {self.kind} "{name}"; {did_you_mean(str(name), self.names())}registered: {", ".join(self.names())}'
-        if instead := self._removed.get(str(name)):
-            message = f"{name} no longer exists; {instead}"
         problem = "missing" if name is None else PydanticCustomError("unknown_name", "{message}", {"message": message})
         raise ValidationError.from_exception_data(self.kind, [{"type": problem, "loc": ("name",), "input": name}])
 

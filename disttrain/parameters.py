@@ -6,7 +6,7 @@ spans two parameters. The entries between parameters are always zero.
 """
 
 import hashlib
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
@@ -150,8 +150,8 @@ class FlatParameters(ParameterVector):
     Tied parameters appear once, under their first name. Frozen parameters stay where they are, because they are never exchanged.
     """
 
-    def __init__(self, module: nn.Module, alignment: int | None = None, ignored: Collection[str] = ()) -> None:
-        named = [(name, p) for name, p in module.named_parameters() if p.requires_grad and name not in ignored]
+    def __init__(self, module: nn.Module, alignment: int | None = None) -> None:
+        named = [(name, p) for name, p in module.named_parameters() if p.requires_grad]
         check_alike(named)
         super().__init__(dict(named), alignment)
 

@@ -127,7 +127,6 @@ def sync(directory: Path) -> None:
 Patience = Callable[[float], bool]
 """Tells whether to keep waiting, given the seconds waited so far."""
 
-FORMAT = CHECKPOINT.version
 UNRELEASED = (2, 3, 4)
 """Formats that only commits between two releases have written."""
 MANIFEST, SHARED = "manifest.json", "shared.pt"

@@ -1,26 +1,10 @@
 """Compression of gradients and deltas: compressors, error feedback, and exchanges that average the workers' payloads."""
 
-from disttrain.compression.base import (
-    Bound as Bound,
-    Cast as Cast,
-    Compressor as Compressor,
-    Contraction as Contraction,
-    Identity as Identity,
-    Variance as Variance,
-    compressors as compressors,
-)
-from disttrain.compression.feedback import (
-    EF14 as EF14,
-    EF21 as EF21,
-    EF21SGDM as EF21SGDM,
-    EControl as EControl,
-    Feedback as Feedback,
-    NoFeedback as NoFeedback,
-    feedbacks as feedbacks,
-)
-from disttrain.compression.power_sgd import PowerSGD as PowerSGD
-from disttrain.compression.quantize import QSGD as QSGD, Int8 as Int8, LowBit as LowBit, ScaledSign as ScaledSign
-from disttrain.compression.sparse import BlockTopK as BlockTopK, RandK as RandK, TopK as TopK
+from disttrain.compression.base import Bound, Cast, Compressor, Contraction, Identity, Variance, compressors
+from disttrain.compression.feedback import EF14, EF21, EF21SGDM, EControl, Feedback, NoFeedback, feedbacks
+from disttrain.compression.power_sgd import PowerSGD
+from disttrain.compression.quantize import QSGD, Int8, LowBit, ScaledSign
+from disttrain.compression.sparse import BlockTopK, RandK, TopK
 
 __all__ = [
     "EF14",

@@ -16,7 +16,6 @@ import torch
 from torch import Tensor
 
 from disttrain.component import ComponentConfig, Registry
-from disttrain.compression.sweeps import pieces as pieces
 
 
 @dataclass(frozen=True)

@@ -19,7 +19,6 @@ from disttrain.data.encoders import Encoder
 from disttrain.data.finding import Document
 from disttrain.data.notes import Notes
 from disttrain.data.pieces import Piece, read_pieces
-from disttrain.data.tokenizer_files import export_tokenizer as export_tokenizer
 
 BATCH_BYTES = 2**20
 """Bytes of text encoded at a time: the tokenizer encodes them in parallel, and needs about 150 bytes of memory for each."""

@@ -42,7 +42,7 @@ from disttrain.launch.supervision import Ending, Processes, all_or_none, start_u
 from disttrain.planning.command import option
 from disttrain.process.shutdown import FAILED, USERS_MISTAKE, StopRequest
 from disttrain.process.start import available_cores
-from disttrain.quantities import PAYLOAD_SHARE as PAYLOAD_SHARE, Duration, format_duration, parse_duration
+from disttrain.quantities import PAYLOAD_SHARE, Duration, format_duration, parse_duration
 from disttrain.recording.display import readable_bytes
 from disttrain.recording.output import RunFolder, read_metrics, write_atomically
 from disttrain.training.counters import InterfaceCounter

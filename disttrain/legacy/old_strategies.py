@@ -11,7 +11,8 @@ from torch import Tensor
 from disttrain.parameters import Layout
 from disttrain.strategies.gossip.communication import Affordable
 from disttrain.strategies.local_updates.co2 import CO2
-from disttrain.strategies.local_updates.engine import Fragment, LocalUpdates, LocalUpdatesConfig
+from disttrain.strategies.local_updates.engine import LocalUpdates, LocalUpdatesConfig
+from disttrain.strategies.local_updates.fragments import Fragment
 from disttrain.strategies.local_updates.outer import OuterStep
 from disttrain.topology import EdgesConfig, Topology
 from disttrain.worlds.world import World

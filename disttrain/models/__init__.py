@@ -1,11 +1,11 @@
 """Models."""
 
-from disttrain.models.base import ImportedConfig as ImportedConfig, ModelConfig as ModelConfig, models as models
-from disttrain.models.classifiers import CnnConfig as CnnConfig, MlpConfig as MlpConfig
-from disttrain.models.gpt import Gpt as Gpt, GptConfig as GptConfig
-from disttrain.models.huggingface import HuggingFaceConfig as HuggingFaceConfig
-from disttrain.models.lora import Lora as Lora
-from disttrain.models.plm import Plm as Plm, PlmConfig as PlmConfig
+from disttrain.models.base import ImportedConfig, ModelConfig, models
+from disttrain.models.classifiers import CnnConfig, MlpConfig
+from disttrain.models.gpt import Gpt, GptConfig
+from disttrain.models.huggingface import HuggingFaceConfig
+from disttrain.models.lora import Lora
+from disttrain.models.plm import Plm, PlmConfig
 
 __all__ = [
     "CnnConfig",

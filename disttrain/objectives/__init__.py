@@ -1,12 +1,6 @@
 """Objectives: the losses to minimise."""
 
-from disttrain.objectives.base import (
-    Classification as Classification,
-    Model as Model,
-    NextToken as NextToken,
-    Objective as Objective,
-    objectives as objectives,
-)
-from disttrain.objectives.preference import Preference as Preference
+from disttrain.objectives.base import Classification, Model, NextToken, Objective, objectives
+from disttrain.objectives.preference import Preference
 
 __all__ = ["Classification", "Model", "NextToken", "Objective", "Preference", "objectives"]

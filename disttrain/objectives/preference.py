@@ -19,7 +19,7 @@ from disttrain.errors import UserError, users_mistakes
 from disttrain.forwarding import legacy
 from disttrain.frozen import base_of, copy_sharing_base, left_out
 from disttrain.objectives.base import LogitsObjective, Model, objectives, token_losses
-from disttrain.objectives.logits import LOGITS_AT_ONCE, Savings, hidden_states as hidden_states, in_parts as in_parts
+from disttrain.objectives.logits import LOGITS_AT_ONCE, Savings, hidden_states
 from disttrain.objectives.preference_losses import DPO, INPO, Answers, PreferenceLoss
 from disttrain.parameters import is_sharded, sha256_of
 from disttrain.recording.weights import load_weights

@@ -8,26 +8,19 @@
 docs/explanations/gossip.md says which one to take.
 """
 
-from disttrain.topology.base import (
-    Mixing as Mixing,
-    Topology as Topology,
-    TopologyConfig as TopologyConfig,
-    check_keeps_mean as check_keeps_mean,
-    in_sites as in_sites,
-    topologies as topologies,
-)
+from disttrain.topology.base import Mixing, Topology, TopologyConfig, check_keeps_mean, in_sites, topologies
 from disttrain.topology.kinds import (
-    BaseGraphConfig as BaseGraphConfig,
-    CompleteConfig as CompleteConfig,
-    EdgesConfig as EdgesConfig,
-    ExponentialConfig as ExponentialConfig,
-    HypercubeConfig as HypercubeConfig,
-    OnePeerExponentialConfig as OnePeerExponentialConfig,
-    RandomMatchingConfig as RandomMatchingConfig,
-    RandomPushConfig as RandomPushConfig,
-    RingConfig as RingConfig,
-    StarConfig as StarConfig,
-    TorusConfig as TorusConfig,
+    BaseGraphConfig,
+    CompleteConfig,
+    EdgesConfig,
+    ExponentialConfig,
+    HypercubeConfig,
+    OnePeerExponentialConfig,
+    RandomMatchingConfig,
+    RandomPushConfig,
+    RingConfig,
+    StarConfig,
+    TorusConfig,
 )
 
 __all__ = [

@@ -12,9 +12,9 @@ from itertools import pairwise
 import pytest
 
 from disttrain.cli import main
-from disttrain.emulation.command import PAYLOAD_SHARE
 from disttrain.emulation.network import check_machine
 from disttrain.errors import UserError
+from disttrain.quantities import PAYLOAD_SHARE
 from tests.emulation.emulated import CONFIG, Emulation, needs_root
 
 EMULATED = ("--step-time", "50ms")

@@ -2,7 +2,8 @@
 
 import pytest
 
-from disttrain.emulation.command import PAYLOAD_SHARE, lines, steps
+from disttrain.emulation.command import lines, steps
+from disttrain.quantities import PAYLOAD_SHARE
 
 
 def record(step, seconds, exposed):

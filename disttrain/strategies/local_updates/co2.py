@@ -13,7 +13,8 @@ from torch import Tensor
 from disttrain.parameters import Layout
 from disttrain.strategies.base import strategies
 from disttrain.strategies.local_updates.diloco import SlowMoConfig
-from disttrain.strategies.local_updates.engine import Fragment, Landing, LocalUpdates
+from disttrain.strategies.local_updates.engine import Landing, LocalUpdates
+from disttrain.strategies.local_updates.fragments import Fragment
 from disttrain.strategies.local_updates.outer import OuterStep
 from disttrain.worlds.world import World
 

@@ -6,7 +6,8 @@ from pydantic import Field
 from torch import Tensor
 
 from disttrain.strategies.base import strategies
-from disttrain.strategies.local_updates.engine import Fragment, Landing, LocalUpdates, LocalUpdatesConfig
+from disttrain.strategies.local_updates.engine import Landing, LocalUpdates, LocalUpdatesConfig
+from disttrain.strategies.local_updates.fragments import Fragment
 from disttrain.strategies.local_updates.outer import OuterStep
 
 

@@ -26,11 +26,7 @@ from disttrain.compression.sweeps import fresh_zeros, in_pieces
 from disttrain.parameters import Layout
 from disttrain.strategies.base import Cadence, StrategyConfig
 from disttrain.strategies.groups import Groups, check_division
-from disttrain.strategies.local_updates.fragments import (
-    Fragment as Fragment,
-    fragments_of as fragments_of,
-    layers_of as layers_of,
-)
+from disttrain.strategies.local_updates.fragments import Fragment, fragments_of
 from disttrain.strategies.local_updates.outer import OuterStep
 from disttrain.strategies.local_updates.timetable import SINCE, Timetable
 from disttrain.strategies.rounds import InRounds, Pending

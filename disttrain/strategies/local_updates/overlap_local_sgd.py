@@ -10,7 +10,8 @@ import torch
 from pydantic import Field
 
 from disttrain.strategies.base import strategies
-from disttrain.strategies.local_updates.engine import Fragment, Landing, LocalUpdates, LocalUpdatesConfig
+from disttrain.strategies.local_updates.engine import Landing, LocalUpdates, LocalUpdatesConfig
+from disttrain.strategies.local_updates.fragments import Fragment
 from disttrain.strategies.local_updates.outer import OuterStep
 
 

@@ -32,12 +32,11 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from disttrain.compression import EF14, Compressor, Feedback, LowBit, ScaledSign
-from disttrain.compression.base import pieces
+from disttrain.compression.sweeps import pieces
 from disttrain.optim import Muon
 from disttrain.parameters import Layout, Unit
 from disttrain.strategies.base import strategies
 from disttrain.strategies.local_updates import defaults
-from disttrain.strategies.local_updates.defaults import DECAYING as DECAYING
 from disttrain.strategies.local_updates.engine import Landing, LocalUpdates, LocalUpdatesConfig
 from disttrain.strategies.local_updates.fragments import Fragment, equal_fragments
 from disttrain.strategies.local_updates.offload import is_short_of_memory
@@ -276,7 +275,7 @@ class ThinLinkConfig(LocalUpdatesConfig):
     """Parts of about equal size that are exchanged in turn. The link is then busy all the time, and each part lands soon. Take 8
     if an exchange needs more than a few steps."""
     compressor: Compressor = ScaledSign()
-    feedback: Feedback = DECAYING
+    feedback: Feedback = defaults.DECAYING
     """What happens to the part of a delta that compression leaves out. The default's decay is 0.5 for signs in fragments, and 1
     with weights in 16 bits."""
     delay: int = Field(2, ge=0)
@@ -321,7 +320,7 @@ class ThinLinkConfig(LocalUpdatesConfig):
 
     @property
     def has_usual_feedback(self) -> bool:
-        return self.feedback == DECAYING or (self.fragments > 1 and self.feedback == defaults.DECAYING_IN_FRAGMENTS)
+        return self.feedback == defaults.DECAYING or (self.fragments > 1 and self.feedback == defaults.DECAYING_IN_FRAGMENTS)
 
     @property
     def outer(self) -> OuterStep:
