@@ -1,4 +1,7 @@
-"""disttrain: data-parallel PyTorch training over slow, uneven or unreliable networks."""
+"""disttrain: data-parallel PyTorch training over slow, uneven or unreliable networks.
+
+``docs/api.md`` lists the stable names of this package and of those below it. All others are inner or experimental.
+"""
 
 import sys
 from importlib import import_module
@@ -9,13 +12,23 @@ from disttrain import forwarding
 if TYPE_CHECKING:
     from disttrain.config import load_config as load_config
     from disttrain.integrations.attach import attach as attach
+    from disttrain.integrations.first_broadcast import without_broadcast as without_broadcast
+    from disttrain.integrations.handle import Handle as Handle
+    from disttrain.process.rendezvous import prepare_gloo as prepare_gloo
     from disttrain.run import Run as Run
 
 __version__ = "0.2.0"
 
-__all__ = ["Run", "attach", "load_config"]
+__all__ = ["Handle", "Run", "attach", "load_config", "prepare_gloo", "without_broadcast"]
 
-_HOMES = {"Run": "disttrain.run", "attach": "disttrain.integrations.attach", "load_config": "disttrain.config"}
+_HOMES = {
+    "Handle": "disttrain.integrations.handle",
+    "Run": "disttrain.run",
+    "attach": "disttrain.integrations.attach",
+    "load_config": "disttrain.config",
+    "prepare_gloo": "disttrain.process.rendezvous",
+    "without_broadcast": "disttrain.integrations.first_broadcast",
+}
 
 
 def __getattr__(name: str) -> Any:

@@ -138,6 +138,8 @@ class TokenDataset(Dataset):
 
 @dataclass(frozen=True, eq=False)
 class Corpus:
+    """The data of a run: its samples, and what is to be learned from them."""
+
     train: Dataset
     validation: Dataset
     """Samples that are never trained on."""

@@ -43,6 +43,7 @@ app = App("ray_cluster.py", version_flags=(), default_parameter=Parameter(negati
 
 
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
+    """Trains on the workers of a Ray cluster, and exits. ``arguments`` are options, a config and overrides."""
     leave(exit_code_of(app, arguments))
 
 

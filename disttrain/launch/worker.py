@@ -24,6 +24,7 @@ from disttrain.process.shutdown import (
 
 
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
+    """Trains as one of torchrun's workers, and exits. ``arguments`` are a config and overrides."""
     stop_request = StopRequest().listen()
     # An elastic run goes on without this host. Otherwise, the workers save and stop.
     stop_with_parent(signal.SIGKILL if os.environ.get(MEETING_POINT) else signal.SIGTERM)

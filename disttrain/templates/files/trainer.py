@@ -1,6 +1,6 @@
 """Fine-tunes a pretrained model with TRL and LoRA over a thin link:  torchrun --nproc-per-node 2 trainer.py
 
-The calls of prepare_gloo and disttrain.attach are all that differs from a plain TRL script.
+The calls of disttrain.prepare_gloo and disttrain.attach are all that differs from a plain TRL script.
 """
 
 import os
@@ -11,9 +11,8 @@ from peft import LoraConfig
 from trl import SFTConfig, SFTTrainer
 
 import disttrain
-from disttrain.process.rendezvous import prepare_gloo
 
-prepare_gloo()  # finds the way to the other hosts; it comes first, because on CPUs SFTConfig connects them already
+disttrain.prepare_gloo()  # finds the way to the other hosts; it comes first, because on CPUs SFTConfig connects them already
 on_gpu = torch.cuda.device_count() >= int(os.environ.get("LOCAL_WORLD_SIZE", "1"))  # workers cannot share a GPU
 arguments = SFTConfig(
     output_dir="runs/trainer",
