@@ -28,7 +28,6 @@ lint: .venv/ready-dev
 reference: .venv/ready
 	$(BIN)/python docs/write_reference.py
 	$(BIN)/python docs/write_commands.py
-	$(BIN)/python docs/write_api.py
 	$(BIN)/python docs/write_compatibility.py
 
 bench: .venv/ready

@@ -1,8 +1,10 @@
 import shutil
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from tests.releases import instances
 from tests.releases.record import set_times
 
 HERE = Path(__file__).parent
@@ -22,3 +24,13 @@ def copy_of(tmp_path):
         return tmp_path
 
     return copy
+
+
+def having(folder):
+    return [release for release in RELEASES if (HERE / release / folder).exists()]
+
+
+@pytest.fixture
+def look_up(server):
+    """``look_up(names)`` returns the parameters of those that exist today."""
+    return partial(instances.look_up, server)

@@ -1,22 +1,26 @@
-"""Adds a release to the guard: its surface, and small things that it has stored.
+"""Adds a release to the guard: its config keys, its commands, the names in docs/api.md, and small things that it has stored.
 
     python -m tests.releases.record
 
-records the present code under its version. `--name` and `--source` record another checkout, which needs the same packages.
+records the present code under its version, or under `--name`.
 """
 
 import argparse
-import importlib
 import json
 import multiprocessing
 import os
+import re
 import shutil
+import socket
 import sys
 import tempfile
 from pathlib import Path
 
-from tests.releases import runs, surface
+import disttrain
+from tests.releases import instances, runs, surface
 from tests.releases.processes import python, succeed
+from tests.releases.record_hub import record_hub
+from tests.releases.stable import stable_names
 
 HERE = Path(__file__).resolve().parent
 PROGRAMS = {"attach": "attach_loop.py", "trainer": "trainer_run.py", "lightning_trainer": "lightning_run.py"}
@@ -30,16 +34,15 @@ def set_times(folder):
         os.utime(file, ns=(CHANGED_AT, CHANGED_AT))
 
 
-def draw_nothing():
-    """The first release has no setting that turns its pictures off."""
-    importlib.import_module("disttrain.recording.recorder").draw_pictures = lambda *_: None
+def hide_the_host():
+    socket.gethostname = lambda: "localhost"
 
 
-def record_run(server, folder, name, config, first):
+def record_run(server, folder, name, config):
     """Stores a run that has stopped, and the weights with which it ends without a stop. Returns how to resume it."""
-    config = config if first else config | {"recording": {"report": False}}
+    config = config | {"recording": {"report": False}}
     (folder / "configs" / f"{name}.yaml").write_text("".join(f"{key}: {json.dumps(value)}\n" for key, value in config.items()))
-    program, workers = ["-m", "disttrain.worker" if first else "disttrain.launch.worker"], 2
+    program, workers = ["-m", "disttrain.launch.worker"], 2
     if name == "own_script":
         program = ["programs/own_script.py"]
     if "federated" in config:
@@ -47,8 +50,7 @@ def record_run(server, folder, name, config, first):
     run = {"command": [*program, f"configs/{name}.yaml"], "workers": workers}
     made_by = elastic(run) if name == "elastic" else run
     for place, *more in (("whole",), ("stopped", f"training.stop_after={runs.STOP}")):
-        arguments = [*made_by["command"], f"run.directory={place}/{name}", *more]
-        succeed(server, folder, arguments, made_by["workers"], draw_nothing if first else None)
+        succeed(server, folder, [*made_by["command"], f"run.directory={place}/{name}", *more], made_by["workers"], hide_the_host)
     shutil.copyfile(folder / "whole" / name / "model.safetensors", folder / "expected" / f"{name}.safetensors")
     shutil.rmtree(folder / "whole")
     shutil.rmtree(folder / "stopped" / name / "logs", ignore_errors=True)
@@ -69,7 +71,7 @@ def record_tokens(server, folder):
         assert code == expected, said
 
 
-def record(server, folder, first):
+def record_stored(server, folder):
     for name in ("text", "configs", "expected"):
         (folder / name).mkdir(parents=True)
     for number in range(3):
@@ -77,10 +79,10 @@ def record(server, folder, first):
             " ".join(f"{n} times {number + 2} is {n * (number + 2)}." for n in range(20))
         )
     shutil.copytree(HERE / "programs", folder / "programs", ignore=shutil.ignore_patterns("__pycache__"))
-    configs = runs.RUNS | (runs.RETIRED_RUNS if first else runs.NEWER_RUNS)
-    stored = {name: record_run(server, folder, name, config, first) for name, config in configs.items()}
-    for name, program in {} if first else PROGRAMS.items():
-        succeed(server, folder, [f"programs/{program}", name, str(runs.STOP)], 2)
+    record_hub(server, folder / "hub", hide_the_host)
+    stored = {name: record_run(server, folder, name, config) for name, config in runs.RUNS.items()}
+    for name, program in PROGRAMS.items():
+        succeed(server, folder, [f"programs/{program}", name, str(runs.STOP)], 2, hide_the_host)
         (folder / name / "model.safetensors").rename(folder / "expected" / f"{name}.safetensors")
         shutil.rmtree(folder / name / "disttrain_logs", ignore_errors=True)
     record_tokens(server, folder)
@@ -88,32 +90,38 @@ def record(server, folder, first):
     (folder / "runs.json").write_text(json.dumps({"step": runs.STOP, "runs": stored}, indent=1) + "\n")
 
 
+def python_names(server):
+    """Returns the parameters of each stable name; None where the page shows none, as for a constructor that is not offered."""
+    stable = stable_names()
+    found = instances.look_up(server, stable)
+    return {name: None if shown is None else found[name] for name, shown in sorted(stable.items())}
+
+
+def refuse_traces_of_this_machine(folder):
+    paths = [folder.parent, Path(disttrain.__file__).parent, sys.prefix]
+    host = re.compile(rb"(?<![\w-])" + re.escape(socket.gethostname().encode()) + rb"(?![\w-])")
+    for file in filter(Path.is_file, folder.rglob("*")):
+        content = file.read_bytes()
+        is_text = file.suffix in (".json", ".jsonl", ".yaml")  # a short name would be found in tensors by chance
+        if any(os.fsencode(path) in content for path in paths) or (is_text and host.search(content)):
+            sys.exit(f"{file.relative_to(folder)} holds a path or the name of this machine")
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--name", help="of the release; default: disttrain.__version__")
-    parser.add_argument("--source", type=Path, default=HERE.parents[1], help="a checkout; default: this one")
-    given = parser.parse_args()
-    source = given.source.resolve()
+    parser.add_argument("--name", default=disttrain.__version__, help="of the release; default: disttrain.__version__")
+    target = HERE / parser.parse_args().name
+    if target.exists():
+        sys.exit(f"{target} exists: a release is recorded once")
+    server = multiprocessing.get_context("forkserver")
+    server.set_forkserver_preload(["torch._dynamo", "sklearn.datasets", "disttrain.run", "tests.releases.processes"])
     with tempfile.TemporaryDirectory() as scratch:
-        Path(scratch, "disttrain").symlink_to(source / "disttrain")  # the package alone: the checkout has a `tests` too
-        sys.path.insert(0, scratch)
-        os.environ["PYTHONPATH"] = os.pathsep.join([scratch, str(HERE.parents[1])])
-        os.chdir(scratch)
-        package = importlib.import_module("disttrain")
-        target = HERE / (given.name or package.__version__)
-        if target.exists():
-            sys.exit(f"{target} exists: a release is recorded once")
-        server = multiprocessing.get_context("forkserver")
-        server.set_forkserver_preload(["torch._dynamo", "sklearn.datasets", "disttrain.run", "tests.releases.processes"])
         folder = Path(scratch, "release")
-        first = "attach" not in package.__all__
-        record(server, folder, first)
-        (folder / "surface.json").write_text(surface.dumped(surface.describe(source, with_modules=not first)), encoding="utf-8")
+        offered = {"config": surface.config(), "commands": surface.commands(), "python": python_names(server)}
+        record_stored(server, folder)
+        (folder / "surface.json").write_text(surface.dumped(offered), encoding="utf-8")
+        refuse_traces_of_this_machine(folder)
         files = [file for file in folder.rglob("*") if file.is_file()]
-        if leaks := [
-            file for file in files for place in (scratch, source, sys.prefix) if os.fsencode(place) in file.read_bytes()
-        ]:
-            sys.exit(f"{leaks[0].relative_to(folder)} holds a path of this machine")
         print(f"{target}: {len(files)} files, {sum(file.stat().st_size for file in files) / 1e6:.2f} MB")
         shutil.move(folder, target)
 

@@ -1,4 +1,4 @@
-"""Describes what the imported disttrain offers: config, command line and Python. It works with every release."""
+"""Describes what the imported disttrain offers: config, command line and Python."""
 
 import ast
 import contextlib
@@ -9,17 +9,13 @@ import json
 import os
 import re
 import sys
+from functools import cache
 from pathlib import Path
 from typing import Literal, get_args, get_origin
 from unittest import mock
 
 from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
-
-
-def describe(checkout, with_modules):
-    modules = definitions(checkout / "disttrain") if with_modules else {}
-    return {"config": config(), "commands": commands(), "python": python(checkout), "modules": modules}
 
 
 def dumped(surface):
@@ -93,6 +89,7 @@ def _choices_in(annotation):
 # --- the command line --------------------------------------------------------------------------------------------------------
 
 
+@cache
 def commands():
     """The choices of each option, by command, as the help shows them."""
     found, waiting = {}, [[]]
@@ -102,8 +99,7 @@ def commands():
         found[" ".join(words)] = _options(text)
         listing = re.search(r"(?ims)^\W*(?:commands|positional arguments)\b(.*?)(?:^╰|^options|\Z)", text)
         waiting += [[*words, each] for each in re.findall(r"(?m)^(?:│ | {4})([a-z]+)(?: {2}|$)", listing[1] if listing else "")]
-    is_first = "attach" not in importlib.import_module("disttrain").__all__
-    ray = _help("disttrain.launchers.ray_cluster" if is_first else "disttrain.launch.ray_cluster", [])
+    ray = _help("disttrain.launch.ray_cluster", [])
     return dict(sorted(found.items())) | {"ray_cluster": _options(ray)}
 
 
@@ -130,42 +126,6 @@ def _options(text):
 
 
 # --- Python ------------------------------------------------------------------------------------------------------------------
-
-
-def python(checkout):
-    """The parameters of what packages export and pages name, and of the classes' methods, by ``module:name``."""
-    found = {}
-    for name in sorted({*_exported(checkout / "disttrain"), *_documented(checkout)}):
-        try:
-            thing = resolve(name)
-        except (ImportError, AttributeError):
-            continue  # a page's example
-        if inspect.ismodule(thing):
-            continue
-        found[name] = parameters(thing)
-        ours = [each for each in getattr(thing, "__mro__", ()) if each.__module__.startswith("disttrain.")]
-        for member in sorted({key for each in ours for key in vars(each) if not key.startswith(("_", "model_"))}):
-            static = inspect.getattr_static(thing, member)
-            if inspect.isfunction(static) or isinstance(static, property | classmethod | staticmethod):
-                found[f"{name}.{member}"] = parameters(getattr(thing, member))
-    return found
-
-
-def _exported(package):
-    for file in package.rglob("__init__.py"):
-        module = ".".join(file.parent.relative_to(package.parent).parts)
-        if module != "disttrain.legacy":
-            imports = [node for node in ast.parse(file.read_text()).body if isinstance(node, ast.ImportFrom)]
-            imported = [alias.asname or alias.name for node in imports if "disttrain" in node.module for alias in node.names]
-            yield from (f"{module}:{name}" for name in getattr(importlib.import_module(module), "__all__", imported))
-
-
-def _documented(checkout):
-    pages = [checkout / "README.md", *checkout.glob("docs/**/*.md"), *checkout.glob("launchers/*.py")]
-    text = "\n".join(page.read_text() for page in pages if page.name not in ("lab_notebook.md", "upgrading.md"))
-    for module, names in re.findall(r"from (disttrain[\w.]*) import ([\w, ]+)", text):
-        yield from (f"{module}:{name.split()[0]}" for name in names.split(",") if name.strip())
-    yield from (f"{module}:{name}" for module, name in re.findall(r"`(disttrain(?:\.[a-z_]+)*)\.(\w+)", text))
 
 
 def resolve(name):

@@ -1,21 +1,109 @@
-"""docs/api.md lists what the packages export."""
+"""docs/api.md is true: its names exist with the parameters that it shows, and its examples run."""
 
 import ast
+import importlib
+import inspect
+import json
+import re
 from pathlib import Path
 
-from docs.write_api import PAGE, api, public_packages
+import pytest
+import torch
+
+import disttrain
+from tests.releases import surface
+from tests.releases.processes import succeed
+from tests.releases.stable import PAGE, stable_names
+
+STABLE = stable_names()
 
 
-def test_the_page_is_current():
-    page = api()
-    assert "**`prepare`**`(module, optimizer=None" in page
-    assert PAGE.read_text(encoding="utf-8") == page, "write it again: make reference"
+def example(title, language="python"):
+    section = PAGE.read_text(encoding="utf-8").partition(f"\n## {title}\n")[2].partition("\n## ")[0]
+    return re.search(f"```{language}\n(.*?)```", section, re.DOTALL)[1]
 
 
-def test_all_lists_what_a_public_package_offers():
-    packages = public_packages()
-    assert len(packages) >= 12
-    for package in packages:
-        imports = [node for node in ast.walk(ast.parse(Path(package.__file__).read_text())) if isinstance(node, ast.ImportFrom)]
+def fits(shown, parameters):
+    """Whether a page's parameters are the code's. The code's default `…` is one that is not a plain value."""
+    shown = shown.split(", ") if shown else []
+    if shown[-1:] == ["…"]:
+        shown = shown[:-1]
+        parameters = parameters[: len(shown)]
+    return len(shown) == len(parameters) and all(
+        one == other or (other.endswith("=…") and one.startswith(other[:-1]))
+        for one, other in zip(shown, parameters, strict=True)
+    )
+
+
+def test_every_item_of_the_page_is_read():
+    assert STABLE["disttrain:Run.prepare"] == "module, optimizer=None, scaler=None"
+    assert STABLE["disttrain:Handle.traffic.wire_bytes"] is None
+    assert {"disttrain.launch.mpi:main", "disttrain.strategies:Strategy.metrics"} <= STABLE.keys()
+    last_parts = {re.split(r"[:.]", name)[-1] for name in STABLE}
+    for item in re.findall(r"(?m)^ *- (.*)", PAGE.read_text(encoding="utf-8")):
+        assert re.match(r"`(?:\w+\.)*(\w+)", item)[1] in last_parts, item
+
+
+def test_every_name_exists_with_the_parameters_that_the_page_shows(look_up):
+    found = look_up(STABLE)
+    assert not STABLE.keys() - found.keys()
+    assert not {name: found[name] for name, shown in STABLE.items() if shown is not None and not fits(shown, found[name])}
+
+
+@pytest.mark.parametrize("shown", ["a", "a, b=2", "b=1, a", "a, b=1, c", "b, …", ""])
+def test_other_parameters_are_noticed(shown):
+    assert fits("a, b=1", ["a", "b=1"])
+    assert not fits(shown, ["a", "b=1"])
+
+
+def test_stable_classes_and_functions_have_docstrings():
+    things = {name: surface.resolve(name) for name in STABLE if "." not in name.partition(":")[2]}
+    things = {name: each for name, each in things.items() if inspect.isclass(each) or inspect.isfunction(each)}
+    docstrings = {name: inspect.getdoc(each) or "" for name, each in things.items()}
+    made_up = {name for name, text in docstrings.items() if text.startswith(f"{things[name].__name__}(")}  # by a dataclass
+    assert not made_up | {name for name, text in docstrings.items() if not text}
+
+
+def test_the_package_offers_its_stable_names_and_no_others():
+    assert {name for name in STABLE if re.fullmatch(r"disttrain:[^_.]\w*", name)} == {f"disttrain:{x}" for x in disttrain.__all__}
+
+
+def test_all_lists_what_a_package_offers():
+    root = Path(disttrain.__file__).parent
+    files = [file for file in root.rglob("__init__.py") if "\n__all__ = " in file.read_text(encoding="utf-8")]
+    assert len(files) >= 12
+    for file in files:
+        package = importlib.import_module(".".join(file.parent.relative_to(root.parent).parts))
+        imports = [node for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))) if isinstance(node, ast.ImportFrom)]
         offered = {alias.name for node in imports for alias in node.names if alias.asname == alias.name}
         assert offered <= set(package.__all__), package.__name__
+
+
+@pytest.mark.multiprocess
+def test_the_examples_of_attach_and_its_handle_end_with_one_trained_model(server, tmp_path):
+    saving = "torch.save(trained.weight.data, f'{torch.distributed.get_rank()}.pt')\ntorch.distributed.barrier()\n"
+    (tmp_path / "example.py").write_text(example("`attach`") + example("The handle") + saving)
+    output = succeed(server, tmp_path, ["example.py"], 2)
+    assert output.count("step 40: the shared weights are") == len(re.findall(r"sent [1-9]\d* bytes in", output)) == 2
+    first, second = (torch.load(tmp_path / f"{rank}.pt") for rank in (0, 1))
+    assert torch.equal(first, second)
+    assert (first - 1).abs().max() < 0.45  # they begin below 0.5
+    assert (tmp_path / "exchange-1.pt").exists()
+
+
+@pytest.mark.multiprocess
+def test_the_example_of_run_trains_and_writes_its_folder(server, tmp_path):
+    (tmp_path / "run.yaml").write_text(example("`Run`", "yaml"))
+    (tmp_path / "example.py").write_text(example("`Run`"))
+    output = succeed(server, tmp_path, ["example.py", "run.directory=done", "recording.report=false"], 2)
+    assert re.findall(r"worker (\d) of 2 has written \S*done", output) == ["0"]
+    losses = [json.loads(line)["loss"] for line in (tmp_path / "done/metrics.jsonl").read_text().splitlines()]
+    assert losses[-1] < losses[0] / 2
+
+
+def test_the_example_of_the_optimizers_learns():
+    names = {}
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(0)
+        exec(example("Optimizers"), names)
+    assert names["loss"] < 1  # it begins near 4

@@ -19,11 +19,12 @@ from disttrain.legacy.settings import translate_section
 from tests.releases import surface
 from tests.releases.conftest import HERE, RELEASES
 
-pytestmark = [pytest.mark.parametrize("release", RELEASES), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+each_release = pytest.mark.parametrize("release", RELEASES)
 
 
 def recorded(release, part):
-    return json.loads((HERE / release / "surface.json").read_text(encoding="utf-8"))[part]
+    return json.loads((HERE / release / "surface.json").read_text(encoding="utf-8")).get(part)
 
 
 def assert_known(release, faults):
@@ -77,12 +78,14 @@ def config_faults(path, entry):
         yield f"{path} has the default {json.dumps(now)}, and had {json.dumps(default)}"
 
 
+@each_release
 def test_every_name_key_and_value_of_a_config_is_accepted_and_keeps_its_default(release):
     entries = recorded(release, "config")
     assert len(entries) > 500
     assert_known(release, [fault for path, entry in entries.items() for fault in config_faults(path, entry)])
 
 
+@each_release
 def test_every_command_and_option_is_accepted(release):
     today, faults = surface.commands(), []
     old = {(flag.command, f"--{flag.option}", flag.value) for flag in FLAGS}
@@ -119,31 +122,32 @@ def argument_faults(was, now):
             yield f"{name}={default}, was {old[name]}"
 
 
-def python_faults(name, was):
-    try:
-        now = surface.parameters(surface.resolve(name))
-    except (ImportError, AttributeError):
+def python_faults(name, was, found):
+    if name not in found:
         yield f"{name} is gone"
-        return
-    if was is not None and now is not None and (faults := ", ".join(argument_faults(was, now))):
+    elif was is not None and found[name] is not None and (faults := ", ".join(argument_faults(was, found[name]))):
         yield f"{name}: {faults}"
 
 
-def test_every_public_name_imports_and_takes_its_arguments(release):
+@each_release
+def test_every_public_name_imports_and_takes_its_arguments(release, look_up):
     names = recorded(release, "python")
     assert "disttrain:Run.prepare" in names
-    assert_known(release, [fault for name, was in names.items() for fault in python_faults(name, was)])
+    found = look_up(names)
+    assert_known(release, [fault for name, was in names.items() for fault in python_faults(name, was, found)])
 
 
-def test_what_has_moved_is_found_at_its_old_place(release):
-    """An inner name may be deleted. But while it exists, programs that import it go on working."""
+@pytest.mark.parametrize("release", [release for release in RELEASES if recorded(release, "modules")])
+def test_what_has_moved_is_found_at_its_old_place(release, look_up):
+    """A release was recorded with its inner names. One may be deleted; while it exists, programs that import it work."""
     before, now = recorded(release, "modules"), surface.definitions(Path(disttrain.__file__).parent)
     today = {name: module for module, names in now.items() for name in names if name not in before.get(module, ())}
     faults = []
     for module, names in before.items():
         moved = [module] * (module not in now)
         moved += [f"{module}:{name}" for name in names if name in today and name not in now.get(module, ())]
+        found = look_up(moved)
         for name in moved:
             home = today.get(name.partition(":")[2])
-            faults += [f"{fault}{f', and {home} has that name' if home else ''}" for fault in python_faults(name, None)]
+            faults += [f"{fault}{f', and {home} has that name' if home else ''}" for fault in python_faults(name, None, found)]
     assert_known(release, faults)

@@ -7,7 +7,7 @@ import torch
 
 import disttrain
 from disttrain import versions
-from disttrain.checkpoint.saving import newest_agreed, refuse_other_run
+from disttrain.checkpoint.resume import newest_agreed, refuse_other_run
 from disttrain.checkpoint.store import CheckpointStore, Snapshot
 from disttrain.config import RunConfig, dump, load_config
 from disttrain.data.prepared import read_manifest

@@ -1,0 +1,171 @@
+"""Today's hub takes over a release's folder, and answers that release's requests. Its workers train with today's."""
+
+import hashlib
+import http.client
+import json
+import os
+import shutil
+import signal
+import socket
+import ssl
+import subprocess
+import sys
+import time
+from contextlib import ExitStack, closing, suppress
+
+import pytest
+from safetensors.torch import load_file
+
+import disttrain
+from disttrain.elastic.protocol.run_state import RunState
+from disttrain.elastic.protocol.status import status
+from disttrain.elastic.store.joining import JoinLine, OwnHub, new_line, open_store
+from tests.releases.conftest import HERE, having
+from tests.releases.record_hub import SITE, digests
+from tests.releases.test_stored import assert_ends_as_stored
+
+pytestmark = pytest.mark.parametrize("release", having("hub"))
+
+ROOT = HERE.parents[1]
+SECONDS = 240
+
+
+def recorded(release):
+    return json.loads((HERE / release / "hub/hub.json").read_text())
+
+
+@pytest.fixture
+def hub(release, tmp_path):
+    """Today's hub, in a copy of the release's folder."""
+    with OwnHub("127.0.0.1", shutil.copytree(HERE / release / "hub/folder", tmp_path / "hub")) as hub:
+        yield hub
+
+
+def port_of(release):
+    return int((HERE / release / "hub/folder/port").read_text())
+
+
+def at(hub, release, text):
+    """Returns a recorded address or line with the hub's port, which is another one only if the old one is in use."""
+    return text.replace(f":{port_of(release)},", f":{hub.port},")
+
+
+def test_the_folder_gives_the_same_address(release, hub):
+    assert hub.address == at(hub, release, recorded(release)["address"])
+    if hub.port != port_of(release):
+        with pytest.raises(OSError, match="in use"):
+            socket.create_server(("127.0.0.1", port_of(release))).close()
+
+
+def test_the_line_opens_every_object_and_the_run_is_understood(release, hub):
+    text = at(hub, release, recorded(release)["line"])
+    line = JoinLine.parse(text)
+    assert line.text() == text
+    assert len(recorded(release)["objects"]) > 3
+    assert digests(line) == recorded(release)["objects"]
+    assert status(open_store(line)).startswith("The run has finished.\nRound ")
+
+
+def ask(hub, request):
+    """Sends a recorded request without today's client. Returns the answer as it is recorded."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE  # the address pins the certificate
+    with closing(http.client.HTTPSConnection("127.0.0.1", hub.port, timeout=30, context=context)) as connection:
+        connection.connect()
+        assert hashlib.sha256(connection.sock.getpeercert(binary_form=True)).digest() == hub.place.pin
+        body = None if request["body"] is None else bytes.fromhex(request["body"])
+        connection.request(request["method"], request["path"], body, request["headers"])
+        answer = connection.getresponse()
+        headers = {name: answer.getheader(name) for name in request["answer"][1]}
+        return [answer.status, headers, None if answer.status >= 400 else answer.read().hex()]
+
+
+def test_every_request_gets_the_answer_that_it_got(release, hub):
+    requests = [json.loads(line) for line in (HERE / release / "hub/requests.jsonl").read_text().splitlines()]
+    assert {each["method"] for each in requests} == {"POST", "PUT", "GET", "DELETE"}
+    assert {each["answer"][0] for each in requests} == {200, 201, 204, 401, 404, 412}
+    assert [ask(hub, each) for each in requests] == [each["answer"] for each in requests]
+
+
+# --- the release's own code ----------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def old_code(release, tmp_path):
+    """A folder with the release's package, from the history."""
+    if not shutil.which("git"):
+        pytest.skip("git is not installed")
+    archive = subprocess.run(["git", "archive", release, "disttrain"], cwd=ROOT, capture_output=True)
+    if archive.returncode:
+        pytest.skip(f"this checkout's history has no commit or tag {release}")
+    (tmp_path / "code").mkdir()
+    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=tmp_path / "code", check=True)
+    return tmp_path / "code"
+
+
+def run_together(folder, *commands):
+    """Runs ``python ARGUMENTS`` for each pair of a code's folder and arguments. Fails as soon as one of them does."""
+    with ExitStack() as stack:
+        output = stack.enter_context((folder / "output.txt").open("a"))
+        processes = []
+        for code, arguments in commands:
+            variables = os.environ | {"PYTHONPATH": str(code), "OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""}
+            how = {"cwd": folder, "env": variables, "stdout": output, "stderr": output, "start_new_session": True}
+            processes.append(subprocess.Popen([sys.executable, *arguments], **how))
+            stack.callback(kill, processes[-1])
+        deadline = time.monotonic() + SECONDS
+        while None in (codes := [each.poll() for each in processes]) and not any(codes) and time.monotonic() < deadline:
+            time.sleep(0.1)
+    said = (folder / "output.txt").read_text()
+    assert codes == [0] * len(commands), said
+    return said
+
+
+def kill(process):
+    with suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGKILL)
+    process.wait()
+
+
+def version_in(code, folder):
+    """Returns the version of the code that a command with this folder on its path gets."""
+    said = run_together(folder, (code, ["-c", "import disttrain; print(disttrain.__file__, disttrain.__version__)"]))
+    file, version = said.split()
+    assert file == str(code / "disttrain/__init__.py")
+    return version
+
+
+def contributors(line):
+    """Returns the workers of each round of a run."""
+    with closing(RunState.open(open_store(line))) as state:
+        return [set(state.record(number).contributors) for number in range(1, state.newest.number + 1)]
+
+
+@pytest.mark.slow
+def test_its_workers_train_through_todays_hub(release, hub, old_code, copy_of):
+    folder = copy_of(release)
+    version_in(old_code, folder)
+    options = ["--elastic", "--workers", "2", "--hub", at(hub, release, recorded(release)["address"]), "run.directory=run"]
+    said = run_together(folder, (old_code, ["-m", "disttrain", "train", "configs/elastic.yaml", *options]))
+    line = JoinLine.parse(said.partition("disttrain join ")[2].split()[0])
+    assert line.place == hub.place
+    assert contributors(line).count({0, 1}) >= 6
+    assert_ends_as_stored(folder / "run/model.safetensors", release, "elastic", "stopped/elastic/model.safetensors")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("door", ["Run", "attach"])
+@pytest.mark.parametrize("later", ["today's", "the release's"])
+def test_its_worker_and_todays_share_a_run_that_one_joins_by_a_snapshot(release, hub, old_code, tmp_path, door, later):
+    if (version := version_in(old_code, tmp_path)) != disttrain.__version__:
+        pytest.skip(f"a run refuses workers of two versions, such as {version} and {disttrain.__version__}")
+    line = new_line(hub.address)
+    codes = {"first": old_code, "later": ROOT} if later == "today's" else {"first": ROOT, "later": old_code}
+    run_together(tmp_path, *((code, [str(SITE), door, line.text(), "200", role]) for role, code in codes.items()))
+    assert 12 <= int((tmp_path / "joined").read_text()) < 200
+    rounds = contributors(line)
+    assert rounds[0] == {0}
+    assert rounds.count({0, 1}) >= 2
+    first, second = (load_file(tmp_path / f"{role}.safetensors") for role in codes)
+    assert {name: each.tolist() for name, each in first.items()} == {name: each.tolist() for name, each in second.items()}
