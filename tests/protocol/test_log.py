@@ -1,7 +1,5 @@
 import random
-import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import Mock
 
 import pytest
@@ -15,8 +13,10 @@ from disttrain.elastic.protocol.messages import Notice, Progress
 from disttrain.elastic.protocol.run_state import RunState, new_spec
 from disttrain.elastic.store.base import Damaged, NobodyListens, Refused, Unreachable
 from disttrain.errors import UserError
-from tests.protocol.workers import QUICK, Run, Worker, payload_of
+from tests.protocol.simulated_clock import SimulatedClock
+from tests.protocol.workers import QUICK, RealClock, Run, Worker, payload_of
 from tests.store.memory import Faults, FaultyStore, MemoryStore
+from tests.waiting import wait_until
 
 CALM = Patience(silence=20)
 
@@ -24,8 +24,7 @@ CALM = Patience(silence=20)
 def with_faults(seed):
     """Every call may be lost, repeated, slow or the last. Worker 0 never crashes, and links go down for longer than the grace."""
     draw = random.Random(seed)
-    run = Run(draw.randint(1, 4), rounds=25, size=draw.choice([8, 1000]), patience=Patience(0.04, 30, 30))
-
+    run = Run(draw.randint(1, 4), rounds=25, size=draw.choice([8, 1000]), patience=Patience(0.04, 30, 30), clock=RealClock())
     run.ahead = seed % 4
 
     def faults(crash):
@@ -50,7 +49,13 @@ def test_whatever_fails_all_apply_the_same_records_and_no_payload_twice(seed):
     run = with_faults(seed)
     records = run.end()
     assert records[-1].tokens == sum(len(record.contributors) for record in records)
-    assert any(worker.finished for worker in run.workers) or any(worker.store.crashed for worker in run.workers)
+    first, *others = run.workers
+    if not first.finished:  # it never crashes, so it must have needed a snapshot when nobody was left to write one
+        assert isinstance(first.ending, snapshots.NobodyLeft)
+        assert 0 not in records[-1].contributors
+        assert any(each.finished for each in others) or all(
+            each.store.crashed or isinstance(each.ending, snapshots.NobodyLeft) for each in others
+        )
 
 
 def test_without_faults_all_are_in_every_round_upload_once_and_space_stays_bounded():
@@ -67,7 +72,15 @@ def test_without_faults_all_are_in_every_round_upload_once_and_space_stays_bound
 
 def test_a_slow_worker_is_waited_for_and_one_that_is_stuck_is_not():
     run = Run(2, rounds=4, patience=Patience(silence=0.3, stuck=1.2))
-    run.workers[1].before_round = lambda round: time.sleep({2: 0.8}.get(round, 0)) or (round == 4 and run.workers[0].join())
+    first, second = run.workers
+
+    def dawdle_and_get_stuck(round):
+        if round == 2:
+            run.clock.sleep(0.8)
+        if round == 4:
+            run.wait_until(lambda: not first.is_alive)
+
+    second.before_round = dawdle_and_get_stuck
     assert [record.contributors for record in run.start().end()] == [[0, 1], [0, 1], [0, 1], [0]]
 
 
@@ -82,11 +95,11 @@ def test_an_outage_of_the_store_loses_nobody():
 
     def fail_for_a_while(round):
         if round == 3:
-            time.sleep(0.25)  # so that the other one is looking for beats
+            run.clock.sleep(0.25)  # so that the other one is looking for beats
             for is_down in (True, False):
                 for worker in run.workers:
                     worker.store.down = is_down
-                time.sleep(1.0 * is_down)
+                run.clock.sleep(1.0 * is_down)
 
     run.workers[1].before_round = fail_for_a_while
     assert [record.contributors for record in run.start().end()] == [[0, 1]] * 4
@@ -100,7 +113,7 @@ def test_a_worker_that_was_cut_off_comes_back_by_replay_or_from_a_snapshot(away,
 
     def let_it_back(round):
         second.store.down &= round < 3 + away
-        time.sleep(0.05 * (round >= 3 + away and 1 not in first.log.last.members))
+        run.clock.sleep(0.05 * (round >= 3 + away and 1 not in first.log.last.members))
 
     first.before_round = let_it_back
     records = run.start().end()
@@ -112,9 +125,9 @@ def test_a_worker_that_was_cut_off_comes_back_by_replay_or_from_a_snapshot(away,
 
 def test_no_round_closes_with_too_few_and_a_newcomer_ends_the_wait():
     run = Run(1, rounds=10, least=2).start()
-    time.sleep(0.4)
+    run.clock.sleep(0.4)
     assert run.records() == []
-    run.workers[0].before_round = lambda _: time.sleep(0.02)
+    run.workers[0].before_round = lambda _: run.clock.sleep(0.02)
     newcomer = run.join()
     assert run.end()[-1].contributors == [0, 1]
     assert newcomer.finished
@@ -130,7 +143,7 @@ def test_a_newcomer_asks_again_if_the_writer_of_its_snapshot_dies():
         return create(name, data)
 
     first.store.create = die_in_a_snapshot
-    second.before_round = lambda _: time.sleep(0.02)
+    second.before_round = lambda _: run.clock.sleep(0.02)
     second.progress = lambda _: Progress(wish="stop" if 2 in second.log.last.contributors else None, lag=2)
     run.start().join()
     records = run.end()
@@ -141,7 +154,7 @@ def test_a_newcomer_asks_again_if_the_writer_of_its_snapshot_dies():
 def test_a_worker_that_is_reported_dead_is_not_waited_for():
     run = Run(2, rounds=3, patience=CALM)
     run.workers.pop()
-    launcher = RunState.open(MemoryStore(run.shared))
+    launcher = run.open(CALM)
     run.start()
     launcher.post("gone", 1, "it was killed")
     launcher.close()
@@ -153,6 +166,8 @@ def test_a_newcomer_hears_that_the_run_has_ended():
     run.end()
     newcomer = run.join()
     run.end()
+    assert isinstance(newcomer.ending, snapshots.NobodyLeft)
+    assert str(newcomer.ending) == "the run has ended"
     assert newcomer.states.keys() == {0}
 
 
@@ -165,13 +180,12 @@ def test_workers_that_enrol_at_once_get_different_numbers_although_answers_are_l
 
 def test_of_two_that_do_not_fit_together_the_senior_goes_on():
     run = Run(2, rounds=1)
-    logs = [Log(RunState.open(MemoryStore(run.shared), QUICK), number) for number in range(2)]
+    logs = [Log(run.open(QUICK), number) for number in range(2)]
     outcomes = []
-    senior = threading.Thread(target=lambda: outcomes.append(logs[0].exchange(8, bytes(4))))
-    senior.start()
+    run.clock.start_thread(lambda: outcomes.append(logs[0].exchange(8, bytes(4))), "the senior")
     with pytest.raises(OutOfStep, match="worker 0 sends 4 bytes at step 8, and this one 6 bytes"):
         logs[1].exchange(8, bytes(6))
-    senior.join()
+    run.wait_until(lambda: outcomes)
     assert outcomes[0].contributors == [0]
     for log in logs:
         log.run_state.close()
@@ -226,7 +240,7 @@ def test_payloads_are_kept_for_a_newcomer_until_it_has_contributed():
 def test_refused_connections_end_a_worker_in_time_but_never_prove_that_the_first_host_is_gone():
     run = Run(1, rounds=0, serves_hub=True)
     store = MemoryStore(run.shared)
-    run_state = RunState.open(store, Patience(silence=0.1, stuck=0.2))
+    run_state = run.open(Patience(silence=0.1, stuck=0.2), store)
     store.get = Mock(side_effect=NobodyListens("nobody listens"))
     run.wait_until(lambda: run_state.connection.given_up)
     assert "has refused connections" in run_state.connection.given_up
@@ -245,7 +259,7 @@ def test_a_damaged_piece_leaves_its_sender_out_or_brings_its_reader_a_snapshot()
 
     second.store.get = damaged
     for each in run.workers:
-        each.before_round = lambda round, each=each: time.sleep(0.05 * (round > 3 and len(each.log.last.contributors) < 2))
+        each.before_round = lambda round, each=each: run.clock.sleep(0.05 * (round > 3 and len(each.log.last.contributors) < 2))
     records = run.start().end()
     assert (0 in records[2].contributors) == (second.loads == 1)
     assert first.finished
@@ -253,48 +267,43 @@ def test_a_damaged_piece_leaves_its_sender_out_or_brings_its_reader_a_snapshot()
 
 
 def test_an_outage_is_told_once_with_its_end_and_a_single_failure_is_not(caplog):
-    store = FaultyStore(MemoryStore())
-    connection = Connection(store, Patience(silence=0.4))
+    store, clock, answers = FaultyStore(MemoryStore()), SimulatedClock(), []
+    connection = Connection(store, Patience(silence=0.4), clock)
     store.down = True
-    with ThreadPoolExecutor(3) as threads:
-        calls = [threads.submit(connection.get, "run") for _ in range(3)]
-        while not caplog.messages:
-            time.sleep(0.01)
-        store.down = False
-    assert [call.result() for call in calls] == [None] * 3
-    connection.patience = Patience(silence=4)
+    for _ in range(3):
+        clock.start_thread(lambda: answers.append(connection.get("run")), "a call")
+    wait_until(lambda: caplog.messages, clock=clock)
+    store.down = False
+    wait_until(lambda: len(answers) == 3, clock=clock)
+    assert answers == [None] * 3
     store.get = Mock(side_effect=[Unreachable("a stale connection"), None])
     connection.get("run")
     assert caplog.messages == ["the request was lost; this worker waits, and tries again", "the connection is back"]
 
 
 def test_the_end_of_an_outage_is_told_at_the_first_answer_and_a_call_that_fails_later_says_nothing(caplog):
-    store = MemoryStore()
-    connection = Connection(store, Patience(silence=0.4))
-    time.sleep(0.31)
-    answered = threading.Event()
+    store, clock, answers = MemoryStore(), SimulatedClock(), []
+    connection = Connection(store, Patience(silence=0.4), clock)
+    clock.sleep(0.31)
 
     def attempts():
         yield Unreachable("no route")
-        answered.wait()
+        clock.sleep(0.2)  # meanwhile another call is answered
         yield Unreachable("a connection from the outage has stalled")
         yield None
 
     store.get = Mock(side_effect=attempts())
-    with ThreadPoolExecutor(1) as threads:
-        call = threads.submit(connection.get, "run")
-        while not caplog.messages:
-            time.sleep(0.01)
-        connection.create("piece", b"")
-        assert caplog.messages == ["no route; this worker waits, and tries again", "the connection is back"]
-        answered.set()
-    assert call.result() is None
+    clock.start_thread(lambda: answers.append(connection.get("run")), "a call")
+    clock.sleep(0.1)
+    connection.create("piece", b"")
+    assert caplog.messages == ["no route; this worker waits, and tries again", "the connection is back"]
+    assert wait_until(lambda: answers, clock=clock) == [None]
     assert len(caplog.messages) == 2
 
 
 def test_payloads_of_later_rounds_travel_while_an_earlier_round_is_open():
     run = Run(2, rounds=0)
-    first, second = logs = [Log(RunState.open(MemoryStore(run.shared, piece_bytes=400), CALM), number) for number in range(2)]
+    first, second = logs = [Log(run.open(CALM, MemoryStore(run.shared, piece_bytes=400)), number) for number in range(2)]
     sent = {log: [log.send(step, payload_of(log.worker, step, 1000)) for step in (1, 2, 3)] for log in logs}
     run.wait_until(lambda: all(log.connection.store.traffic.received_bytes > 3000 for log in logs))
     assert run.records() == []

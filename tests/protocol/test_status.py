@@ -6,7 +6,7 @@ from disttrain.elastic.protocol.connection import Patience
 from disttrain.elastic.protocol.messages import PROTOCOL, Contribution, Notice, Progress, Record, RunSpec
 from disttrain.elastic.protocol.status import status
 from disttrain.errors import UserError
-from tests.protocol.workers import QUICK, Run
+from tests.protocol.workers import QUICK, RealClock, Run
 from tests.store.memory import FaultyStore, MemoryStore
 
 
@@ -57,13 +57,13 @@ def test_an_end_is_told_from_a_stop(kind, newest, words):
 def test_workers_that_wait_are_told_from_workers_that_train():
     run = Run(1, rounds=10**9, least=2).start()
     try:
-        assert status(MemoryStore(run.shared), Patience(silence=4)).splitlines()[:2] == [
+        assert status(MemoryStore(run.shared), Patience(silence=4), run.clock).splitlines()[:2] == [
             "The run waits until 2 workers are there.",
             "No round has closed yet.",
         ]
     finally:
         run.workers[0].store.close()
-    run = Run(2, rounds=10**9).start()
+    run = Run(2, rounds=10**9, clock=RealClock()).start()
     try:
         lines = status(MemoryStore(run.shared)).splitlines()
     finally:

@@ -1,17 +1,19 @@
 """Workers in threads, whose whole model is a hash of the payloads that they have applied."""
 
 import hashlib
-import threading
 import time
 from collections import deque
 
 from disttrain.elastic.protocol import snapshots
+from disttrain.elastic.protocol.clock import Clock
 from disttrain.elastic.protocol.connection import Cancelled, Patience
 from disttrain.elastic.protocol.log import Log
 from disttrain.elastic.protocol.messages import Progress, Record
 from disttrain.elastic.protocol.run_state import RunState, new_spec
 from disttrain.errors import UserError
+from tests.protocol.simulated_clock import SimulatedClock
 from tests.store.memory import FaultyStore, MemoryObjects, MemoryStore
+from tests.waiting import wait_until
 
 QUICK = Patience(silence=0.2, stuck=30, unreachable=30)
 
@@ -21,28 +23,42 @@ def payload_of(worker, round, size, loads=0):
     return hashlib.shake_128(f"{worker} {round} {loads}".encode()).digest(size)
 
 
-class Worker(threading.Thread):
+class RealClock(Clock):
+    """Lets timeouts race with the work, for tests whose outcome must not depend on who wins."""
+
+    sleep = staticmethod(time.sleep)
+
+
+class Worker:
+    """``ending`` is what has ended it early in a way that the protocol foresees; ``error`` is any other exception."""
+
     def __init__(self, run, number, faults=None, seed=0):
-        super().__init__(daemon=True)
         self.the_run, self.number = run, number
         self.store = FaultyStore(MemoryStore(run.shared, piece_bytes=400), faults, seed)
         self.states, self.loads, self.error, self.log = {0: bytes(32)}, 0, None, None
+        self.ending = None
+        self.is_alive = False
         self.before_round = lambda round: None
         self.progress = lambda round: Progress(steps=self.loads, tokens=1)
 
+    def start(self):
+        self.is_alive = True
+        self.the_run.clock.start_thread(self.run, f"worker {self.number}")
+
     def run(self):
         try:
-            run_state = RunState.open(self.store, self.the_run.patience)
+            run_state = RunState.open(self.store, self.the_run.patience, clock=self.the_run.clock)
             try:
                 self.number = run_state.enrol("elsewhere") if self.number is None else self.number
                 self.log = Log(run_state, self.number)
                 self.train(self.log)
             finally:
                 run_state.close()
-        except (Cancelled, UserError, snapshots.NobodyLeft):
-            pass
+        except (Cancelled, UserError, snapshots.NobodyLeft) as ending:
+            self.ending = ending
         except Exception as error:
             self.error = error
+        self.is_alive = False
 
     def train(self, log):
         """Keeps ``ahead`` rounds open beyond the one that it waits for."""
@@ -72,8 +88,10 @@ class Worker(threading.Thread):
 class Run:
     ahead = 0
 
-    def __init__(self, founders, rounds, size=1000, patience=QUICK, **terms):
+    def __init__(self, founders, rounds, size=1000, patience=QUICK, clock=None, **terms):
         self.shared, self.rounds, self.size, self.patience = MemoryObjects(), rounds, size, patience
+        self.clock = clock or SimulatedClock()
+        self.shared.changed = self.clock.condition()
         MemoryStore(self.shared).create("run", new_spec(founders, **terms).encode())
         self.workers = [Worker(self, number) for number in range(founders)]
 
@@ -94,14 +112,15 @@ class Run:
         return records
 
     def wait_until(self, condition):
-        deadline = time.monotonic() + 60
-        while not condition():
-            assert time.monotonic() < deadline
-            time.sleep(0.002)
+        wait_until(condition, clock=self.clock)
+
+    def open(self, patience, store=None):
+        """Returns the run's state, as one more process would follow it."""
+        return RunState.open(store or MemoryStore(self.shared), patience, clock=self.clock)
 
     def end(self):
         """Waits for all workers, and checks their states against those that follow from the records alone."""
-        self.wait_until(lambda: not any(worker.is_alive() for worker in self.workers))
+        self.wait_until(lambda: not any(worker.is_alive for worker in self.workers))
         states = [bytes(32)]
         for record in self.records():
             assert len(set(record.contributors)) == len(record.contributors) > 0

@@ -2,13 +2,12 @@
 
 import math
 import random
-import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Self, TypeVar
 
+from disttrain.elastic.protocol.clock import Clock
 from disttrain.elastic.store.base import Damaged, NobodyListens, Refused, Store, Unreachable
 from disttrain.log import logger
 
@@ -68,16 +67,17 @@ class Connection:
         speaks: whether the user is told about long waits.
     """
 
-    def __init__(self, store: Store, patience: Patience | None = None) -> None:
+    def __init__(self, store: Store, patience: Patience | None = None, clock: Clock | None = None) -> None:
         self.store = store
         self.patience = patience or Patience()
-        self.changed = threading.Condition()
+        self.clock = clock or Clock()
+        self.changed = self.clock.condition()
         self.given_up = ""
         self.failures = self.lasting_failures = 0
         self.speaks = True
         self._is_out = False  # whether the user has been told of an outage that still lasts
         self._stuck_calls = self._answers = 0
-        self._answered_at = time.time()  # unlike the monotonic clock, this one goes on while a laptop sleeps
+        self._answered_at = self.clock.wall()
         self._refused_at: float | None = None
 
     def create(self, name: str, data: bytes, unless: Condition = never) -> bool:
@@ -122,7 +122,7 @@ class Connection:
                 self.give_up(str(error) if isinstance(error, Refused) else f"{type(error).__name__}: {error}")
             self.wake()
 
-        threading.Thread(target=run, name=f"log: {work.__name__}", daemon=True).start()
+        self.clock.start_thread(run, f"log: {work.__name__}")
 
     def wake(self) -> None:
         with self.changed:
@@ -160,8 +160,8 @@ class Connection:
                         raise
                     self.failures += 1
                     if failing_since is None:
-                        failing_since, answers_before = time.monotonic(), self._answers
-                    self._give_up_in_time(error, time.monotonic() - failing_since)
+                        failing_since, answers_before = self.clock.monotonic(), self._answers
+                    self._give_up_in_time(error, self.clock.monotonic() - failing_since)
                     if not self._is_in_touch:
                         self._tell_outage(error)
                     elif self._answers > answers_before:
@@ -180,7 +180,7 @@ class Connection:
                 self._tell_stuck_call(None, -1)
 
     def _give_up_in_time(self, error: Unreachable, seconds: float) -> None:
-        now = time.monotonic()
+        now = self.clock.monotonic()
         self._refused_at = (self._refused_at or now) if isinstance(error, NobodyListens) else None
         if (refused_seconds := now - (self._refused_at or now)) > self.patience.refused:
             self.give_up(f"the first host has refused connections for {refused_seconds:.0f} s: the run may have ended there")
@@ -189,10 +189,10 @@ class Connection:
 
     @property
     def _is_in_touch(self) -> bool:
-        return time.time() - self._answered_at < self.patience.poll + self.patience.beat
+        return self.clock.wall() - self._answered_at < self.patience.poll + self.patience.beat
 
     def _note_answer(self) -> None:
-        self._answered_at, self._refused_at = time.time(), None
+        self._answered_at, self._refused_at = self.clock.wall(), None
         self._answers += 1
         if self._is_out:
             self._tell_outage(None)

@@ -1,6 +1,5 @@
 """One worker's way through the log: round after round, also through those that have closed without it."""
 
-import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -53,7 +52,7 @@ class Log:
         self.orders: deque[int] = deque()
         self.state_bytes = 0
         self.on_record: Callable[[Record], None] = lambda _: None
-        self._progress_at = time.monotonic()
+        self._progress_at = self.connection.clock.monotonic()
         self._ready_notice: float = -1  # the number of this worker's last "ready"; infinite while that is under way
         self._lags: deque[int] = deque(maxlen=ROUNDS_TO_GAIN)
         self._was_in = self.is_founder
@@ -72,7 +71,7 @@ class Log:
         return self.has_lost_track or bool(self.connection.given_up)
 
     def note_progress(self) -> None:
-        self._progress_at = time.monotonic()
+        self._progress_at = self.connection.clock.monotonic()
 
     def _stop_if_abandoned(self) -> None:
         if self.run_state.is_abandoned:
@@ -266,6 +265,6 @@ class Log:
         while not connection.wait_for(never, patience.beat / 2 if beats == 0 else patience.beat):
             if round != self.run_state.newest.number + 1:
                 round, beats = self.run_state.newest.number + 1, 0
-            elif not self.has_lost_track and time.monotonic() - self._progress_at < patience.stuck:
+            elif not self.has_lost_track and connection.clock.monotonic() - self._progress_at < patience.stuck:
                 connection.create(f"round/{round}/alive/{self.worker}/{beats}", b"")
                 beats += 1

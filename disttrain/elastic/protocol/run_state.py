@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any, Self
 
 from disttrain.elastic.protocol import rules
+from disttrain.elastic.protocol.clock import Clock
 from disttrain.elastic.protocol.connection import LOOKS, Cancelled, Condition, Connection, Patience
 from disttrain.elastic.protocol.messages import PROTOCOL, Notice, Record, RunSpec
 from disttrain.elastic.store.base import Store, StoreError
@@ -18,9 +19,9 @@ def new_spec(founders: int, **terms: Any) -> RunSpec:
     return RunSpec(protocol=PROTOCOL, founders=founders, place=secrets.token_hex(8), host=socket.gethostname(), **terms)
 
 
-def read_spec(store: Store, patience: Patience, proposal: RunSpec | None = None) -> RunSpec:
+def read_spec(store: Store, patience: Patience, proposal: RunSpec | None = None, clock: Clock | None = None) -> RunSpec:
     """Returns the run's spec, which is ``proposal`` if it has had none. Raises a UserError soon if that fails."""
-    connection = Connection(store, Patience(patience.silence, patience.stuck, unreachable=patience.silence))
+    connection = Connection(store, Patience(patience.silence, patience.stuck, unreachable=patience.silence), clock)
     try:
         if proposal is not None:
             connection.create("run", proposal.encode())
@@ -52,10 +53,12 @@ class RunState:
         self.on_notice: Callable[[], None] = lambda: None
 
     @classmethod
-    def open(cls, store: Store, patience: Patience | None = None, proposal: RunSpec | None = None) -> Self:
+    def open(
+        cls, store: Store, patience: Patience | None = None, proposal: RunSpec | None = None, clock: Clock | None = None
+    ) -> Self:
         """Reads all that there is, and goes on reading. With a ``proposal``, starts the run unless somebody else has."""
-        connection = Connection(store, patience)
-        run_state = cls(connection, read_spec(store, connection.patience, proposal))
+        connection = Connection(store, patience, clock)
+        run_state = cls(connection, read_spec(store, connection.patience, proposal, clock))
         if run_state.spec.serves_hub:
             connection.patience = replace(connection.patience, refused=connection.patience.stuck)
         try:

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 from disttrain.elastic.protocol import rules
+from disttrain.elastic.protocol.clock import Clock
 from disttrain.elastic.protocol.connection import LOOKS, Cancelled, Patience
 from disttrain.elastic.protocol.messages import Record
 from disttrain.elastic.protocol.pieces import STREAMS
@@ -15,11 +16,11 @@ RECENT_ROUNDS = 50
 """Each worker's share is counted over so many rounds."""
 
 
-def status(store: Store, patience: Patience | None = None) -> str:
+def status(store: Store, patience: Patience | None = None, clock: Clock | None = None) -> str:
     """Returns some lines about the run, and closes ``store``. Waits for a sign of life, at most ``patience.silence``."""
     patience = patience or Patience(unreachable=Patience.silence)
     with store:
-        run_state = RunState.open(store, patience)
+        run_state = RunState.open(store, patience, clock=clock)
         try:
             is_alive = _shows_life(run_state)
             newest = run_state.newest.number
