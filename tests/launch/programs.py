@@ -71,6 +71,9 @@ class Program:
     def kill(self):
         self._process.kill()
 
+    def errors_so_far(self):
+        return (self._folder / "err").read_text() if (self._folder / "err").exists() else ""
+
     def communicate(self, timeout=None):
         """Standard output and error, when the process has ended and nobody writes to them any more."""
         self._process.join(timeout)
@@ -80,10 +83,14 @@ class Program:
 
 
 def train_by_forks(folder, *arguments):
-    """`disttrain train` in ``folder``, whose workers are forks of this process instead of fresh interpreters."""
+    command_by_forks(folder, "train", *arguments)
+
+
+def command_by_forks(folder, *arguments):
+    """A command of `disttrain` in ``folder``, whose workers are forks of this process instead of fresh interpreters."""
     os.chdir(folder)
     supervision.subprocess = SimpleNamespace(Popen=_ForkedPython, DEVNULL=subprocess.DEVNULL)
-    main(["train", *map(str, arguments)])
+    main(list(map(str, arguments)))
 
 
 class _ForkedPython:
