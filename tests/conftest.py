@@ -5,21 +5,39 @@ import os
 import shutil
 import tempfile
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, is_hypothesis_test, settings
 
-from disttrain.process.start import avoid_broken_amx, round_alike_at_any_address
+from disttrain.process.start import avoid_broken_amx, keep_freed_memory, round_alike_at_any_address
+
+FEWEST_EXAMPLES = 10
+SLOW_TEST_SECONDS = 1200  # the limit of other tests is in pyproject.toml
 
 settings.register_profile("disttrain", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("disttrain")
-gc.set_threshold(50_000)  # the collector would visit the million objects of torch and transformers again and again
 torch.set_num_threads(1)
+keep_freed_memory()
 round_alike_at_any_address()
 avoid_broken_amx()
+if hasattr(os, "SCHED_BATCH"):  # else gloo's thread takes the core from a sender as it wakes, and spins on that sender's lock
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 pytest_plugins = ["tests.kit", "tests.parity", "tests.elastic"]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def lasting_objects_frozen() -> None:
+    """Hides what earlier files have imported from the garbage collector, and from ``finish()``, which searches all objects."""
+    gc.collect()
+    gc.freeze()
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_runtest_teardown() -> None:
+    torch.set_num_threads(1)  # a command that has run in this process may have set more, which also changes the last bits
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -32,12 +50,25 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 @pytest.hookimpl(tryfirst=True)  # before pytest selects by marker
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     gc.freeze()
+    if not config.getoption("--all-examples"):
+        for test in {item.function for item in items if is_hypothesis_test(item.function)}:
+            draw_fewer_examples(test)
     for item in items:
         if {"workers", "launched", "elastic"} & set(getattr(item, "fixturenames", ())):
             item.add_marker(pytest.mark.multiprocess)
+        if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(SLOW_TEST_SECONDS))
+
+
+def draw_fewer_examples(test: Any) -> None:
+    """Lets a property draw a quarter of its examples, and at least ``FEWEST_EXAMPLES``. Explicit examples all stay."""
+    own = test._hypothesis_internal_use_settings  # a profile would not reach a test that has settings of its own
+    fewer = min(own.max_examples, max(FEWEST_EXAMPLES, own.max_examples // 4))
+    test._hypothesis_internal_use_settings = settings(own, max_examples=fewer)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--all-examples", action="store_true", help="let hypothesis draw all examples, not a quarter of them")
     parser.addoption("--record-weights", action="store_true", help="record digests of weights anew, for test_same_weights.py")

@@ -162,7 +162,6 @@ class FakeCuda(TorchDispatchMode):
             yield
         finally:
             self._measures = False
-            gc.unfreeze()
 
     def hold(self, tensor: CudaTensor) -> None:
         """Counts a tensor's memory until the last view of it is gone."""

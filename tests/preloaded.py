@@ -1,23 +1,28 @@
 """The modules that the kit's server imports once, so that no worker has to."""
 
-import gc
-
 from disttrain.import_path import preload
 
 preload(
     "tests.kit",
+    "tests.parity",
+    "tests.elastic",
+    "tests.training.small_run",
     "hypothesis.strategies",
     "torch._dynamo",
     "torch.distributed.tensor",
     "torch.testing",
+    "torch.utils.serialization",
     "disttrain.cli",
+    "disttrain.run",
+    "disttrain.integrations.attach",
+    "disttrain.recording.report",
     "disttrain.driver.fsdp",
     "disttrain.driver.zero",
     "disttrain.launch.worker",
     "disttrain.elastic.store.joining",
     "disttrain.planning.at_start",
     "sklearn.datasets",
+    "jinja2",
     "matplotlib.figure",
     "matplotlib.backends.backend_agg",
 )
-gc.set_threshold(50_000)  # as in conftest.py

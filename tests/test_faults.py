@@ -14,6 +14,7 @@ from tests.kit import WorkerFailed
 from tests.test_kit import failure, nothing_left
 
 __all__ = ["nothing_left"]  # a fixture, at work in this file too
+pytestmark = pytest.mark.new_processes
 STEPS = 5
 
 

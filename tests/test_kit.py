@@ -7,8 +7,11 @@ import threading
 import time
 
 import pytest
+from hypothesis import HealthCheck, given, settings, strategies as st
 
 from tests.kit import GRACE_SECONDS, STACKS_SECONDS, WorkerFailed
+
+pytestmark = pytest.mark.new_processes
 
 
 def living():
@@ -184,3 +187,9 @@ def test_a_test_with_workers_is_marked(request, workers):
 
 def test_a_test_without_workers_is_not_marked(request):
     assert not request.node.get_closest_marker("multiprocess")
+
+
+@settings(max_examples=80, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@given(st.none())
+def test_a_property_draws_all_its_examples_only_when_asked(pytestconfig, nothing):
+    assert settings().max_examples == (80 if pytestconfig.getoption("--all-examples") else 20)

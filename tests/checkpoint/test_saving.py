@@ -13,6 +13,7 @@ from disttrain.checkpoint.saving import Saving
 from disttrain.checkpoint.stopping import Stopping
 from disttrain.checkpoint.store import CheckpointStore, Snapshot
 from disttrain.process.shutdown import StopRequest
+from tests.waiting import wait_until
 
 
 def a_worker(folder, x, rank=0, members=(0,), last=1000, said=None):
@@ -79,9 +80,12 @@ def save_for_ever(folder):
 def test_a_kill_in_the_middle_of_writing_leaves_the_older_ones_whole(server, tmp_path, part):
     worker = server.Process(target=save_for_ever, args=(tmp_path,))
     worker.start()
-    while not (list(tmp_path.glob("step_*[0-9]")) and list(tmp_path.glob(f"*.partial-t/{part}"))):
+
+    def writes_a_later_one():
         assert worker.is_alive()
-        time.sleep(0.001)
+        return list(tmp_path.glob("step_*[0-9]")) and list(tmp_path.glob(f"*.partial-t/{part}"))
+
+    wait_until(writes_a_later_one, pause=0.001)
     os.kill(worker.pid, signal.SIGKILL)
     worker.join()
     store, _ = a_worker(tmp_path, torch.zeros(0))

@@ -112,6 +112,7 @@ def test_interrupted_and_continued_leads_to_the_same_bytes(corpus, small, tokeni
     run(corpus, output="straight", tokenizer=tokenizer)
     code, starts = 143, 0
     while code == 143:
+        assert starts < 10_000, "it makes no progress"
         left = iter([False] * (after + 1))
         code, starts = run(corpus, tokenizer=tokenizer, stop=lambda left=left: next(left, True)), starts + 1
     assert code == 0
@@ -205,6 +206,7 @@ def test_every_format_is_continued_where_it_was_and_counts_what_it_drops(small, 
     Path(name).write_bytes(written)
     code, starts = 143, 0
     while code == 143:
+        assert starts < 10_000, "it makes no progress"
         left = iter([False])
         code = run(name, stop=lambda left=left: next(left, True))
         starts += 1

@@ -76,12 +76,11 @@ def results_of(size):
     """A fixture: ``results(function, *arguments)`` is what each of ``size`` workers returns. Each case runs once."""
 
     @pytest.fixture(scope="module")
-    def results(server, tmp_path_factory):
+    def results(server, idle, tmp_path_factory):
         @functools.cache
         def run(function, *arguments):
-            return run_workers(
-                server, tmp_path_factory.mktemp("case"), size, _in_world, _call, (function, arguments), timeout=120
-            )
+            folder = tmp_path_factory.mktemp("case")
+            return run_workers(server, folder, size, _in_world, _call, (function, arguments), timeout=120, kept=idle)
 
         return run
 

@@ -36,6 +36,7 @@ def assert_links_explain_the_steps(emulation, nominal):
 
 @needs_root
 @pytest.mark.slow  # it measures, and one run of two failed on a busy machine
+@pytest.mark.timed
 def test_links_are_as_fast_as_they_should_be_and_nothing_is_left(tmp_path):
     emulation = Emulation(tmp_path, *EMULATED, events="- {at: 0s, bandwidth: 100mbit}\n- {at: 1h, kill: 0}\n")
     emulation.wait_for_event()
@@ -111,6 +112,7 @@ def test_missing_tools_are_named_with_their_packages(monkeypatch):
 
 @needs_root
 @pytest.mark.slow
+@pytest.mark.timed
 def test_a_slow_link_is_as_slow_as_it_should_be(tmp_path):
     emulation = Emulation(tmp_path, *EMULATED, bandwidth="10mbit")
     assert emulation.end()[0] == 0
@@ -119,6 +121,7 @@ def test_a_slow_link_is_as_slow_as_it_should_be(tmp_path):
 
 @needs_root
 @pytest.mark.slow
+@pytest.mark.timed
 def test_of_unequal_links_the_slowest_direction_governs(tmp_path):
     emulation = Emulation(
         tmp_path, *EMULATED, "training.batch_size=9", bandwidth="100mbit,100mbit,100mbit/20mbit", workers=3
@@ -131,6 +134,7 @@ def test_of_unequal_links_the_slowest_direction_governs(tmp_path):
 
 @needs_root
 @pytest.mark.slow
+@pytest.mark.timed
 def test_a_change_of_bandwidth_changes_the_steps(tmp_path):
     emulation = Emulation(tmp_path, *EMULATED, "training.steps=80", events="- {at: 3s, bandwidth: 20mbit}")
     assert emulation.end()[0] == 0
@@ -200,6 +204,7 @@ def test_a_second_interrupt_ends_a_run_that_cannot_save(tmp_path):
 
 @needs_root
 @pytest.mark.slow
+@pytest.mark.timed
 def test_a_run_goes_on_after_its_link_was_cut_for_5_seconds(tmp_path):
     emulation = Emulation(
         tmp_path, *EMULATED, "training.steps=100", "launch.timeout=30s", events="- {at: 1s, cut: 1}\n- {at: 6s, restore: 1}\n"
@@ -222,6 +227,7 @@ def test_a_run_goes_on_after_its_link_was_cut_for_5_seconds(tmp_path):
         ("kill: 0", "rank 0 failed: it was killed by SIGKILL"),
     ],
 )
+@pytest.mark.timed
 def test_what_stays_broken_ends_with_one_clear_message_within_the_timeout(tmp_path, event, words):
     emulation = Emulation(tmp_path, *LONG, "launch.timeout=5s", events=f"- {{at: 1s, {event}}}")
     emulation.wait_for_event()

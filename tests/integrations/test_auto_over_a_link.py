@@ -42,6 +42,7 @@ with open(f"{{folder}}/found-{{os.environ['RANK']}}.json", "w") as file:
 
 @needs_root
 @pytest.mark.slow
+@pytest.mark.timed
 def test_trl_chooses_trains_and_resumes_bitwise_over_10_mbit(tmp_path):
     emulation = Emulation(tmp_path, bandwidth="10mbit", script=SCRIPT.format(hosts=str(Path(__file__).parent)))
     code, output, error = emulation.end(timeout=400)
@@ -50,7 +51,8 @@ def test_trl_chooses_trains_and_resumes_bitwise_over_10_mbit(tmp_path):
     rate = re.search(r"step 4: auto has chosen thin_link period=8 .* the link carries ([\d.]+)mbit", said)
     assert rate, said
     assert 5 < float(rate[1]) < 12
-    assert "beat one machine alone" in said
+    assert "this should beat one machine alone" in said
+    assert "not beat one machine alone" not in said
     assert "step 15: auto goes on with thin_link period=8" in said
     one, other = (json.loads((emulation.run / f"found-{rank}.json").read_text()) for rank in (0, 1))
     assert len({digest for digest, _ in one + other}) == 1

@@ -20,6 +20,7 @@ from disttrain.integrations.site import CutOff
 from disttrain.optim import MuonConfig
 from tests.driver.loops import flat
 from tests.driver.test_copies import Lookahead
+from tests.waiting import wait_until
 
 STEPS, JOINS_AT = 160, 30
 
@@ -40,8 +41,7 @@ def as_a_site():
 
 
 def wait_for_the_first(folder):
-    while not (folder / "join now").exists():
-        time.sleep(0.02)
+    wait_until((folder / "join now").exists, seconds=300)
 
 
 def pace(folder, step, world):

@@ -125,6 +125,7 @@ def test_under_a_launcher_one_report_has_the_links(launcher):
 @pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("tc"), reason="shaping a link needs root and tc")
 @pytest.mark.parametrize(("megabits", "burst"), [(100, "64kb"), (1, "4kb")])
+@pytest.mark.timed
 def test_a_shaped_link_measures_as_it_is_shaped(megabits, burst):
     inside = [*map(str, TORCHRUN[:-1]), "-m", "disttrain.cli", "doctor", "--json"]
     environment = os.environ | {"PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1", "RATE": f"{megabits}mbit", "BURST": burst}

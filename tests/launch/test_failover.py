@@ -1,7 +1,6 @@
 """The hub of a launcher that has died is opened once more, to say so."""
 
 import threading
-import time
 from contextlib import closing
 
 import pytest
@@ -11,6 +10,7 @@ from disttrain.elastic.protocol.log import Log
 from disttrain.elastic.protocol.run_state import RunState, new_spec
 from disttrain.elastic.store.joining import OwnHub, new_line, open_store
 from disttrain.launch.failover import fail_over, own_hub
+from tests.waiting import wait_until
 
 
 @pytest.fixture
@@ -32,8 +32,7 @@ def in_a_thread(arguments):
 
 def test_only_the_failovers_word_ends_the_run_and_it_leaves_nothing_behind(dead_hub):
     arguments, run_state = dead_hub
-    while run_state.connection.failures < 5:
-        time.sleep(0.01)
+    wait_until(lambda: run_state.connection.failures >= 5)
     assert not run_state.is_abandoned
     failover = in_a_thread(arguments)
     assert run_state.connection.wait_for(lambda: run_state.is_abandoned, 60)

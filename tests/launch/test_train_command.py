@@ -204,6 +204,7 @@ def test_torchrun_and_disttrain_train_lead_to_the_same_weights(start, config, tm
 
 
 @pytest.mark.slow
+@pytest.mark.timed
 def test_the_quickstart_learns_in_time(disttrain, tmp_path):
     quickstart = Path(__file__).parents[2] / "configs" / "quickstart.yaml"
     done = disttrain("train", quickstart, "--workers", 2, f"run.directory={tmp_path / 'run'}", timeout=280)

@@ -22,21 +22,22 @@ from disttrain.compression import (
 from tests.compression import drive
 from tests.strategies.trained import every_size
 
-REDUCERS = ("gather", "two_phase")
+every_reducer = pytest.mark.parametrize("reducer", [pytest.param("gather", marks=pytest.mark.slow), "two_phase"])
 compressed = partial(partial, drive.compressed)
 
 
 @every_size
-@pytest.mark.parametrize("reducer", [pytest.param("gather", marks=pytest.mark.slow), "two_phase"])
+@every_reducer
 def test_every_feedback(parity, reducer, size):
     feedbacks = (NoFeedback(), EF14(), EF21(), EF21SGDM(eta=0.3), EControl())
     parity(*(compressed(BlockTopK(ratio=8 / 64, block=64), feedback, reducer) for feedback in feedbacks), sizes=(size,))
 
 
-def test_every_compressor(parity):
+@every_reducer
+def test_every_compressor(parity, reducer):
     biased = (Int8(), ScaledSign(), TopK(ratio=0.1), RandK(ratio=0.2))
     pairs = [*((each, EF14()) for each in biased), (QSGD(), NoFeedback())]
-    parity(*(compressed(*pair, reducer) for pair in pairs for reducer in REDUCERS), sizes=(3,))
+    parity(*(compressed(*pair, reducer) for pair in pairs), sizes=(3,))
 
 
 @every_size

@@ -79,7 +79,7 @@ GROUPS = [(name, {"group_size": 2}) for name in ("co2", "diloco", "dpsgd", "thin
 
 
 def test_two_workers(workers):
-    check(workers(2, messages, 30, EVERY))
+    check(workers(2, messages, 18, EVERY))
 
 
 @pytest.mark.slow

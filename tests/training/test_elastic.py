@@ -109,17 +109,18 @@ def summary_of(folder):
     return json.loads((folder / "summary.json").read_text())
 
 
-def one_quick(but):
-    others = [name for name in STRATEGIES if name not in (*but, "thin_link, muon")]
-    return ["thin_link, muon", *(pytest.param(name, marks=pytest.mark.slow) for name in others)]
+def one_quick(quick, but):
+    others = [name for name in STRATEGIES if name not in (*but, quick)]
+    return [quick, *(pytest.param(name, marks=pytest.mark.slow) for name in others)]
 
 
 @pytest.mark.parametrize(
-    "strategy", one_quick(but=["local_sgd", "power_sgd", "thin_link, retimed"])
+    "strategy", one_quick("thin_link, muon", but=["local_sgd", "power_sgd", "thin_link, retimed"])
 )  # gloo sums in another order
 def test_without_a_loss_the_weights_are_those_of_an_ordinary_run(elastic, launched, config, tmp_path, strategy):
-    launched(3, train, config, tmp_path / "ordinary", *STRATEGIES[strategy])
-    run = elastic(3, with_a_diary, config, tmp_path / "elastic", 0.0, *STRATEGIES[strategy])
+    settings = [*STRATEGIES[strategy], "training.steps=60"]  # several rounds, a checkpoint, and an end inside a round of 8
+    launched(3, train, config, tmp_path / "ordinary", *settings)
+    run = elastic(3, with_a_diary, config, tmp_path / "elastic", 0.0, *settings)
     assert run.results().keys() == {0, 1, 2}, run.accounts()
     ordinary, summary = summary_of(tmp_path / "ordinary"), summary_of(tmp_path / "elastic")
     assert summary["weights_sha256"] == ordinary["weights_sha256"]
@@ -156,7 +157,7 @@ def test_each_payload_is_uploaded_once_whoever_listens_and_its_bytes_are_counted
     assert [(each["step"], each["contributors"]) for each in rounds] == [(step, [0, 1, 2]) for step in (4, 8, 12, 16)]
 
 
-@pytest.mark.parametrize("strategy", one_quick(but=["dpsgd", "quasi_global_momentum"]))
+@pytest.mark.parametrize("strategy", one_quick("thin_link", but=["dpsgd", "quasi_global_momentum"]))
 def test_one_dies_one_joins_one_freezes_and_thaws_and_all_agree_after_every_step(elastic, config, tmp_path, strategy):
     settings = [*STRATEGIES[strategy], "training.steps=100000", "schedule={name: constant, warmup_ratio: 0}", "launch.timeout=6s"]
     run = elastic(3, until_told, config, tmp_path / "run", *settings)

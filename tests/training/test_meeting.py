@@ -22,6 +22,7 @@ from disttrain.process.rank_info import RankInfo
 from disttrain.process.rendezvous import Rendezvous, _meetings, own_address
 from disttrain.training.meeting import meet, shared_settings
 from tests.training.small_run import train, write_config
+from tests.waiting import wait_until
 
 
 def refusal(function, *arguments, **options):
@@ -159,8 +160,7 @@ def test_restarted_workers_hear_nothing_of_their_earlier_start():
         for thread in threads:
             _meetings.clear()  # as in a new process
             thread.start()
-            while not _meetings:
-                time.sleep(0.001)
+            wait_until(lambda: _meetings, pause=0.001)
             time.sleep(0.05)
         for thread in threads:
             thread.join()

@@ -1,6 +1,5 @@
 """The world over a log in memory, with workers in threads."""
 
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -17,6 +16,7 @@ from disttrain.worlds import ElasticWorld
 from disttrain.worlds.gathering_world import Participant
 from disttrain.worlds.rules import LaneError
 from tests.store.memory import FaultyStore, MemoryObjects, MemoryStore
+from tests.waiting import wait_until
 
 TIMEOUT_SECONDS = 1.5  # a worker is silent after a third of this
 ASSIGNS_CALLBACKS = pytest.mark.filterwarnings("ignore:ElasticWorld:DeprecationWarning")
@@ -70,10 +70,8 @@ def miss_rounds(first, second, rounds, changes):
     second.world.log.connection.store.down = False
     train(second, 2, changes[1])
     train(second, 2 * rounds - 2, 0.0)
-    while first.world.log.run_state.newest.notices == len(
-        first.world.log.run_state.notices
-    ):  # until it has said that it is ready
-        time.sleep(0.01)
+    run_state = first.world.log.run_state
+    wait_until(lambda: run_state.newest.notices != len(run_state.notices))  # it has said that it is ready
 
 
 @pytest.mark.parametrize("delay", [0, 1])

@@ -44,6 +44,7 @@ def test_resumed_equals_uninterrupted(launched, tmp_path, given):
     assert "step 14: auto goes on with" in console
 
 
+@pytest.mark.timed
 def test_a_fast_link_is_measured_and_gets_gradients(launched, tmp_path):
     launched(2, train, write_config(tmp_path), tmp_path / "run", *AUTO, "launch.emulated_step_time=400ms", "training.steps=10")
     assert periods(tmp_path / "run") == [1, 1]
