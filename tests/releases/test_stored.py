@@ -5,8 +5,6 @@ import multiprocessing
 import os
 import signal
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import closing
-from functools import partial
 
 import pytest
 import torch
@@ -18,34 +16,21 @@ from disttrain.import_path import preload
 from disttrain.launch.claimed import exit_code_of
 from disttrain.legacy import format_1
 from tests.releases.conftest import HERE, RELEASES, having
-from tests.releases.processes import Pair, python
+from tests.releases.processes import python, succeed
 from tests.releases.record import elastic
 
 pytestmark = pytest.mark.multiprocess
 
 STORED = {release: json.loads((HERE / release / "runs.json").read_text()) for release in RELEASES}
-RUNS = [(release, name) for release in RELEASES for name in STORED[release]["runs"]]
+SLOW = {"2eaf9c9": ("text", "sharded_optimizer", "compressed", "co2", "streaming_diloco", "dpsgd", "federated")}
+"""The quick tests resume these runs from an earlier release, and the format of this one in its other runs."""
+RUNS = [
+    pytest.param(release, name, marks=[pytest.mark.slow] if name in SLOW.get(release, ()) else [])
+    for release in RELEASES
+    for name in STORED[release]["runs"]
+]
 NEAR = 0.02
 """The distance to the stored result, as a share of the way since the checkpoint. Other processors round differently."""
-
-
-@pytest.fixture(scope="module")
-def shared(server):
-    """Runs commands as ``python`` does, in two processes that all tests of this file share."""
-    with closing(Pair(server)) as pair:
-        yield pair.python
-
-
-@pytest.fixture
-def fresh(server):
-    """Runs commands in processes that have read nothing old before."""
-    return partial(python, server)
-
-
-def succeed(start, *command):
-    code, output = start(*command)
-    assert code == 0, f"exit code {code}:\n{output}"
-    return output
 
 
 def distance(one, other):
@@ -61,13 +46,13 @@ def assert_ends_as_stored(result, release, name, begun):
     assert off <= NEAR
 
 
-def resume(start, folder, run, name, *more):
+def resume(server, folder, run, name, *more, before=None):
     settings = [f"run.directory=stopped/{name}", "training.resume=auto", "recording.report=false", *more]
-    return start(folder, [*run["command"], *settings], run["workers"])
+    return python(server, folder, [*run["command"], *settings], run["workers"], before)
 
 
-def assert_resumes(start, folder, release, name, run=None, step=None):
-    code, output = resume(start, folder, run or STORED[release]["runs"][name], name)
+def assert_resumes(server, folder, release, name, run=None, step=None):
+    code, output = resume(server, folder, run or STORED[release]["runs"][name], name)
     assert code == 0, output
     assert f" {step or STORED[release]['step']} of stopped/{name}/checkpoints" in output
     assert_ends_as_stored(folder / f"stopped/{name}/model.safetensors", release, name, f"stopped/{name}/model.safetensors")
@@ -78,10 +63,9 @@ def contents(folder):
 
 
 @pytest.mark.parametrize(("release", "name"), RUNS)
-@pytest.mark.parametrize("processes", ["shared", pytest.param("fresh", marks=pytest.mark.slow)])
-def test_a_stopped_run_resumes_and_its_checkpoint_is_not_changed(request, copy_of, processes, release, name):
+def test_a_stopped_run_resumes_and_its_checkpoint_is_not_changed(server, copy_of, release, name):
     folder = copy_of(release, f"stopped/{name}")
-    assert_resumes(request.getfixturevalue(processes), folder, release, name)
+    assert_resumes(server, folder, release, name)
     assert (
         contents(HERE / release / f"stopped/{name}/checkpoints").items()
         < contents(folder / f"stopped/{name}/checkpoints").items()
@@ -90,33 +74,33 @@ def test_a_stopped_run_resumes_and_its_checkpoint_is_not_changed(request, copy_o
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", having("stopped/elastic"))
-def test_an_elastic_run_resumes_as_one(fresh, copy_of, release):
+def test_an_elastic_run_resumes_as_one(server, copy_of, release):
     run = elastic(STORED[release]["runs"]["elastic"])
-    assert_resumes(fresh, copy_of(release, "stopped/elastic"), release, "elastic", run)
+    assert_resumes(server, copy_of(release, "stopped/elastic"), release, "elastic", run)
 
 
 def die_in_the_migration():
     format_1._own = lambda **_: os.kill(os.getpid(), signal.SIGKILL)
 
 
-def test_a_kill_in_a_migration_loses_nothing_and_an_old_default_outlasts_a_second_stop(fresh, shared, copy_of):
+def test_a_kill_in_a_migration_loses_nothing_and_an_old_default_outlasts_a_second_stop(server, copy_of):
     folder, run = copy_of("93ea49e", "stopped/co2"), STORED["93ea49e"]["runs"]["co2"]
-    assert resume(partial(fresh, before=die_in_the_migration), folder, run, "co2")[0] == -signal.SIGKILL
+    assert resume(server, folder, run, "co2", before=die_in_the_migration)[0] == -signal.SIGKILL
     assert contents(HERE / "93ea49e/stopped/co2").items() <= contents(folder / "stopped/co2").items()
-    code, output = resume(shared, folder, run, "co2", "training.stop_after=17")
+    code, output = resume(server, folder, run, "co2", "training.stop_after=17")
     assert code == 0, output
     assert "strategy.warmup_rounds stays 0" in output
-    assert_resumes(shared, folder, "93ea49e", "co2", step=17)
+    assert_resumes(server, folder, "93ea49e", "co2", step=17)
 
 
-def assert_program_resumes(start, folder, release, name, program):
-    succeed(start, folder, [f"programs/{program}", name, str(STORED[release]["step"])], 2)
+def assert_program_resumes(server, folder, release, name, program):
+    succeed(server, folder, [f"programs/{program}", name, str(STORED[release]["step"])], 2)
     assert_ends_as_stored(folder / name / "model.safetensors", release, name, f"{name}/middle.safetensors")
 
 
 @pytest.mark.parametrize("release", having("attach"))
-def test_the_state_of_attach_resumes(shared, copy_of, release):
-    assert_program_resumes(shared, copy_of(release, "attach"), release, "attach", "attach_loop.py")
+def test_the_state_of_attach_resumes(server, copy_of, release):
+    assert_program_resumes(server, copy_of(release, "attach"), release, "attach", "attach_loop.py")
 
 
 @pytest.fixture(scope="module")
@@ -127,7 +111,7 @@ def parent_of_trainers(server):
 
 def resume_a_trainer(folder, release):
     preload("transformers.trainer")  # once, for all workers and releases
-    assert_program_resumes(partial(python, multiprocessing.get_context("fork")), folder, release, "trainer", "trainer_run.py")
+    assert_program_resumes(multiprocessing.get_context("fork"), folder, release, "trainer", "trainer_run.py")
 
 
 @pytest.mark.parametrize("release", having("trainer"))
@@ -137,18 +121,9 @@ def test_the_checkpoint_of_a_trainer_resumes(parent_of_trainers, copy_of, releas
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", having("lightning_trainer"))
-def test_the_checkpoint_of_lightning_resumes(fresh, copy_of, release):
+def test_the_checkpoint_of_lightning_resumes(server, copy_of, release):
     pytest.importorskip("lightning")
-    assert_program_resumes(fresh, copy_of(release, "lightning_trainer"), release, "lightning_trainer", "lightning_run.py")
-
-
-@pytest.mark.parametrize("ending", ["raise SystemExit(3)", "os._exit(3)", "1 / 0", "os.kill(os.getpid(), 9)"])
-def test_shared_processes_report_a_failure(server, tmp_path, ending):
-    (tmp_path / "fails.py").write_text(f"import os\nprint('so far', flush=True)\n{ending}\n")
-    with closing(Pair(server)) as pair:
-        code, output = pair.python(tmp_path, ["fails.py"])
-    assert code == (3 if "3" in ending else 1)
-    assert output.startswith("so far")
+    assert_program_resumes(server, copy_of(release, "lightning_trainer"), release, "lightning_trainer", "lightning_run.py")
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -173,11 +148,11 @@ def test_old_runs_are_exported_and_merged_without_a_change_to_them(copy_of, rele
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_tokens_open_and_an_unfinished_preparation_goes_on(shared, copy_of, release):
+def test_tokens_open_and_an_unfinished_preparation_goes_on(server, copy_of, release):
     folder = copy_of(release, "tokens")
     prepare = ["-m", "disttrain.cli", "data", "prepare", "text", "rows.jsonl", "--output"]
-    assert "finished already" in succeed(shared, folder, [*prepare, "tokens/finished"])
-    assert "continuing after" in succeed(shared, folder, [*prepare, "tokens/unfinished"])
+    assert "finished already" in succeed(server, folder, [*prepare, "tokens/finished"])
+    assert "continuing after" in succeed(server, folder, [*prepare, "tokens/unfinished"])
     assert contents(folder / "tokens/finished") == contents(HERE / release / "tokens/finished")
     for name in ("tokens.bin", "ends.bin"):
         assert (folder / "tokens/unfinished" / name).read_bytes() == (folder / "tokens/finished" / name).read_bytes()
