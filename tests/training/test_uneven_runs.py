@@ -210,10 +210,10 @@ def with_a_loader(folder):
     return str(caught.value)
 
 
-def test_shares_by_hand_are_refused_for_batches_that_cannot_be_dealt(launched, tmp_path):
+def test_shares_by_hand_are_refused_for_batches_that_cannot_be_divided(launched, tmp_path):
     (tmp_path / "own.yaml").write_text("training: {steps: 2, batch_size: 12, shares: [3, 1]}")
     for message in launched(2, with_a_loader, tmp_path, timeout=TIMEOUT):
-        assert message.startswith("training.shares: must be auto or equal, because run.shard() cannot deal")
+        assert message.startswith("training.shares: must be auto or equal, because run.shard() cannot divide")
 
 
 def tenfold_from_step_24(rank, step):
