@@ -4,7 +4,7 @@ One import finder installs all of them. Each does nothing until something is mis
 
 - a module that does not exist, and a name that a module lacks, are looked up in ``legacy/names.py``;
 - a call in ``OLD_CALLS`` that fails gets a second try in ``legacy/calls.py``, which knows the old arguments;
-- a method or property in ``OLD_MEMBERS`` stands in ``legacy/members.py``;
+- a method or property in ``OLD_MEMBERS``, or an attribute to assign in ``OLD_CALLBACKS``, stands in ``legacy/members.py``;
 - a user's subclass of a class in ``OLD_PLUGINS`` that defines ``build`` is completed by ``legacy/calls.py``;
 - a user's config of local updates that does not say what its settings do is completed by ``legacy/by_name.py``.
 
@@ -32,6 +32,7 @@ OLD_CALLS = {
 OLD_MEMBERS = {
     "Run": ("resume", "let_newcomers_in", "is_behind", "pass_step"),
     "Attachment": ("pace",),
+    "ElasticWorld": ("connect", "membership", "start", "begin_order", "meet_newcomers", "take_over", "wait_for_the_summary"),
     "LoadedConfig": ("sets",),
     "EpochOrder": ("batch_indices",),
     "Topology": ("matrix", "degree", "links", "is_connected", "spectral_gap", "exact_after", "is_finite_time"),
@@ -43,6 +44,7 @@ OLD_MEMBERS = {
     "Feedback": ("build",),
     "Objective": ("build",),
 }
+OLD_CALLBACKS = {"ElasticWorld": ("step", "anchor", "is_leaving", "take_progress", "on_record")}
 OLD_PLUGINS = ("AlgorithmConfig", "Compressor", "Feedback", "Objective")
 
 
@@ -104,6 +106,8 @@ def _equip(cls: type) -> None:
     for name in OLD_MEMBERS.get(cls.__name__, ()):
         if name not in vars(cls):
             setattr(cls, name, _OldMember(cls.__name__, name))
+    for name in OLD_CALLBACKS.get(cls.__name__, ()):
+        setattr(cls, name, _OldCallback(cls.__name__, name))
     if cls.__name__ in OLD_PLUGINS:
         cls.__pydantic_init_subclass__ = classmethod(_complete_plugin)  # type: ignore[attr-defined]
     if cls.__name__ == "LocalUpdatesConfig":
@@ -131,6 +135,11 @@ class _OldMember:
 
     def __get__(self, instance: Any, cls: type | None = None) -> Any:
         return legacy("members").member(self._owner, self._name).__get__(instance, cls)
+
+
+class _OldCallback(_OldMember):
+    def __set__(self, instance: Any, value: Any) -> None:
+        legacy("members").member(self._owner, self._name).__set__(instance, value)
 
 
 def _complete_plugin(cls: type, /, **_: Any) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import cache
 from io import BytesIO
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 from torch import Tensor
@@ -246,77 +246,92 @@ def _assigned(world: ElasticWorld) -> _Assigned:
     return world.participant if isinstance(world.participant, _Assigned) else _Assigned(world.participant)
 
 
-def callback(world: ElasticWorld, name: str) -> Callable[..., Any]:
-    return _assigned(world).functions[name]
-
-
-def assign_callback(world: ElasticWorld, name: str, function: Callable[..., Any]) -> None:
-    deprecated(f"ElasticWorld.{name}", "train through disttrain.Run or attach")
-    assigned = world.participant = _assigned(world)
-    assigned.functions[name] = function
-
-
-def membership(world: ElasticWorld) -> Membership:
+def membership(self: ElasticWorld) -> Membership:
     deprecated("ElasticWorld.membership", "read the world's rank, size, members and lost")
-    return world._membership if isinstance(world, _OwnLane) else Membership.of(world)
+    return self._membership if isinstance(self, _OwnLane) else Membership.of(self)
 
 
-def start(world: ElasticWorld, job: Callable[..., Any], *arguments: Any) -> InFlight:
+def start(self: ElasticWorld, job: Callable[..., Any], *arguments: Any) -> InFlight:
     deprecated("ElasticWorld.start", "start the job on a lane() of a world from ElasticWorld.enter")
-    own: _WithJobs = _equipped(world, _WithJobs)
+    own: _WithJobs = _equipped(self, _WithJobs)
     if own._job.members is not None:
         raise LaneError(f"{name_of(job)} was started by a job of a lane, and would wait for it for ever")
     return own._start(job, arguments)
 
 
-def begin_order(world: ElasticWorld) -> None:
+def begin_order(self: ElasticWorld) -> None:
     """Has nothing to reset: the log numbers the rounds, and compares their sizes, for newcomers too."""
     deprecated("ElasticWorld.begin_order", "leave it out, since the log numbers the exchanges")
 
 
-def meet_newcomers(world: ElasticWorld, steps: int, state: Callable[[], Any], news: Callable[[], Any]) -> None:
+def meet_newcomers(self: ElasticWorld, steps: int, state: Callable[[], Any], news: Callable[[], Any]) -> None:
     """Writes ``state()`` and ``news()`` as a snapshot, if a round has ordered one from this worker."""
     deprecated("ElasticWorld.meet_newcomers", "train through disttrain.Run or attach, which let newcomers in")
-    if _has_member(world) or not world.log.orders:
+    if _has_member(self) or not self.log.orders:
         return
-    if world.rounds is not None:
-        world.rounds.wait_for_rounds(sys.maxsize)
+    if self.rounds is not None:
+        self.rounds.wait_for_rounds(sys.maxsize)
     data = BytesIO()
     torch.save({"steps": steps, "state": state(), "news": news()}, data)
-    if world.rounds is not None:
-        world.rounds.wait_for_rounds(sys.maxsize)  # state() may have started some
-    world.log.state_bytes = data.tell()
-    snapshots.write(world.log, data.getvalue())
+    if self.rounds is not None:
+        self.rounds.wait_for_rounds(sys.maxsize)  # state() may have started some
+    self.log.state_bytes = data.tell()
+    snapshots.write(self.log, data.getvalue())
 
 
-def take_over(world: ElasticWorld, at_once: bool) -> Iterator[tuple[int, dict[str, Any]]]:
+def take_over(self: ElasticWorld, at_once: bool) -> Iterator[tuple[int, dict[str, Any]]]:
     """Yields a member's state and then its news, each with its steps; nothing if the run has ended.
 
     Nobody waits for the newcomer, whatever ``at_once`` is. Its next exchanges replay the others', until it has caught up.
     """
     deprecated("ElasticWorld.take_over", "train through disttrain.Run or attach, which load the run's state")
-    if _has_member(world):
+    if _has_member(self):
         return
-    if world.rounds is not None:
-        world.rounds.wait_for_rounds(sys.maxsize)
+    if self.rounds is not None:
+        self.rounds.wait_for_rounds(sys.maxsize)
     try:
-        data = snapshots.load(world.log)
+        data = snapshots.load(self.log)
     except (snapshots.NobodyLeft, Cancelled) as error:
-        if world.log.run_state.is_over:
+        if self.log.run_state.is_over:
             return
         raise RuntimeError(f"this worker could not join: {error}") from None
-    world.log.state_bytes = len(data)
-    world.note_members(world.log.last)
+    self.log.state_bytes = len(data)
+    self.note_members(self.log.last)
     told = torch.load(BytesIO(data), weights_only=True)
     yield told["steps"], {"state": told["state"]}
-    yield told["steps"], {"news": told["news"], "members": world.members}
+    yield told["steps"], {"news": told["news"], "members": self.members}
 
 
-def wait_for_the_summary(world: ElasticWorld) -> None:
+def wait_for_the_summary(self: ElasticWorld) -> None:
     deprecated("ElasticWorld.wait_for_the_summary", "call Run.finish(), which waits for it")
-    if not isinstance(world, _OwnLane):
-        wait_for_the_leader(world)
+    if not isinstance(self, _OwnLane):
+        wait_for_the_leader(self)
         return
-    connection = world.log.connection
+    connection = self.log.connection
     with suppress(Cancelled):
-        connection.wait_for(lambda: world.leads or world.log.run_state.is_over, connection.patience.stuck)
+        connection.wait_for(lambda: self.leads or self.log.run_state.is_over, connection.patience.stuck)
+
+
+class _NoConnections:
+    def __get__(self, instance: object, cls: type | None = None) -> NoReturn:
+        raise AttributeError(
+            "ElasticWorld.connect is gone, because workers reach only their hub, and no process group joins them: "
+            "call the world's gather, mean or broadcast in place of the group's"
+        )
+
+
+def _callback(name: str) -> property:
+    def assign(world: ElasticWorld, function: Callable[..., Any]) -> None:
+        deprecated(f"ElasticWorld.{name}", "train through disttrain.Run or attach")
+        assigned = world.participant = _assigned(world)
+        assigned.functions[name] = function
+
+    return property(lambda world: _assigned(world).functions[name], assign)
+
+
+MEMBERS: dict[str, Any] = {
+    "connect": _NoConnections(),
+    "membership": property(membership),
+    **{each.__name__: each for each in (start, begin_order, meet_newcomers, take_over, wait_for_the_summary)},
+    **{name: _callback(name) for name in ("step", "anchor", "is_leaving", "take_progress", "on_record")},
+}

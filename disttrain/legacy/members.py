@@ -8,14 +8,14 @@ import numpy as np
 from scipy.sparse import coo_array
 from scipy.sparse.csgraph import connected_components
 
-from disttrain.legacy import deprecated
+from disttrain.legacy import api_elastic, deprecated
 from disttrain.topology.base import together
 
 _MEMBERS: dict[tuple[str, str], Any] = {}
 
 
 def member(owner: str, name: str) -> Any:
-    return _MEMBERS[owner, name]
+    return api_elastic.MEMBERS[name] if owner == "ElasticWorld" else _MEMBERS[owner, name]
 
 
 def _of(owners: str, instead: str, name: str = "", is_property: bool = False) -> Callable[[Any], Any]:

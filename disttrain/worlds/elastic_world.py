@@ -11,10 +11,10 @@ A worker that is cut off hears only itself. So it always reaches the end of its 
 """
 
 import hashlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from datetime import timedelta
-from typing import Any, NoReturn, Self
+from typing import Any, Self
 
 import torch
 
@@ -30,26 +30,11 @@ from disttrain.log import logger
 from disttrain.worlds.gathering_world import GatheringWorld
 from disttrain.worlds.round_lane import RoundLane
 from disttrain.worlds.traffic import Traffic
-from disttrain.worlds.world import CPU, InFlight, Lane
+from disttrain.worlds.world import CPU, Lane
 
 SILENCES_TO_START = 6
 LEFT = "it has left the run"
 """The reason of a worker that goes of its own accord."""
-
-
-class _NoConnections:
-    def __get__(self, instance: object, cls: type | None = None) -> NoReturn:
-        raise AttributeError(
-            "ElasticWorld.connect is gone, because workers reach only their hub, and no process group joins them: "
-            "call the world's gather, mean or broadcast in place of the group's"
-        )
-
-
-def _old_callback(name: str) -> property:
-    return property(
-        lambda world: legacy("api_elastic").callback(world, name),
-        lambda world, function: legacy("api_elastic").assign_callback(world, name, function),
-    )
 
 
 class ElasticWorld(GatheringWorld):
@@ -200,28 +185,3 @@ class ElasticWorld(GatheringWorld):
             data = connection.get(name)
             self._has_waited_in_vain = data is None
         return [] if data is None else Facts.decode(data).everybody
-
-    # --- deprecated: see legacy/api_elastic.py -----------------------------------------------------------------------
-
-    connect = _NoConnections()
-    step, anchor, is_leaving = map(_old_callback, ("step", "anchor", "is_leaving"))
-    take_progress, on_record = map(_old_callback, ("take_progress", "on_record"))
-
-    @property
-    def membership(self) -> Any:
-        return legacy("api_elastic").membership(self)
-
-    def start(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
-        return legacy("api_elastic").start(self, job, *arguments)
-
-    def begin_order(self) -> None:
-        legacy("api_elastic").begin_order(self)
-
-    def meet_newcomers(self, steps: int, state: Callable[[], Any], news: Callable[[], Any]) -> None:
-        legacy("api_elastic").meet_newcomers(self, steps, state, news)
-
-    def take_over(self, at_once: bool) -> Iterator[tuple[int, dict[str, Any]]]:
-        return legacy("api_elastic").take_over(self, at_once)
-
-    def wait_for_the_summary(self) -> None:
-        legacy("api_elastic").wait_for_the_summary(self)
