@@ -18,6 +18,7 @@ from disttrain.config import RunConfig, difference, dump, load_config
 from disttrain.consensus import Mergeability, consensus_distance, is_averaged, merge
 from disttrain.data import Corpus, EpochOrder
 from disttrain.data.base import Task
+from disttrain.driver.buffers import Policy, choice_of, settle_buffers
 from disttrain.errors import UserError, users_mistakes
 from disttrain.frozen import before_loading, leave_out_frozen, left_out, stands_for
 from disttrain.parameters import first_difference, sha256_of, train_only
@@ -27,7 +28,6 @@ from disttrain.recording.display import Display
 from disttrain.recording.output import RunFolder, new_output, refuse_used, to_json, write_atomically
 from disttrain.recording.weights import BASE, export_weights, read_base_hash, read_weights
 from disttrain.simulation.replicas import Evaluate, measure
-from disttrain.training.assembly import Policy, choice_of, settle_buffers
 from disttrain.worlds import StackedWorld
 
 

@@ -48,7 +48,7 @@ class Extras(Protocol):
     def restore_extras(self, extras: Any) -> None: ...
 
 
-class Member(Participant):
+class ElasticMember(Participant):
     """Keeps ``attached``, whose strategy has begun in ``world``, in step with the run."""
 
     def __init__(self, attached: Attachment, world: ElasticWorld) -> None:

@@ -19,11 +19,10 @@ from disttrain.config.load import Settings, validate
 from disttrain.config.yaml import Origin
 from disttrain.driver.attachment import Attachment, followed
 from disttrain.errors import UserError
-from disttrain.integrations.beginning import begin_alone, begin_among
+from disttrain.integrations.beginning import Request, begin_alone, begin_among
 from disttrain.integrations.first_broadcast import tell_the_cost
 from disttrain.integrations.handle import Handle, Training
-from disttrain.integrations.pacing import AUTOMATIC, Pacing
-from disttrain.integrations.site import Site, between_sites
+from disttrain.integrations.site import Site, check_for_sites
 from disttrain.log import logger
 from disttrain.optim import OptimizerConfig
 from disttrain.process.rendezvous import prepare_gloo
@@ -58,7 +57,7 @@ def attach(
     ::
 
         model, optimizer = DDP(model), torch.optim.AdamW(model.parameters())
-        exchange = disttrain.attach(model, optimizer, "thin_link")
+        exchange = disttrain.attach(model, optimizer, "auto")
         ...  # the loop, unchanged
         exchange.finish()  # every worker's model is the result
 
@@ -84,10 +83,9 @@ def attach(
     Raises:
         UserError: if these do not fit together.
     """
-    config = chosen(strategy, settings)
-    pacing = Pacing(pace, batch_size)
+    request = Request(chosen(strategy, settings), steps, seed, scaler, join, pace, batch_size)
     if join is not None:
-        config = between_sites(config)
+        check_for_sites(request.strategy)
     elif scheduler is not None:
         raise UserError("attach(scheduler=...) is for runs that sites join: remove it, or add join=LINE")
     if home := next((TRAINERS[module] for module in map(_home, type(model).__mro__) if module in TRAINERS), None):
@@ -95,30 +93,20 @@ def attach(
             logger.warning("attach(steps=%s) has no effect, because a Trainer knows its steps: set its max_steps", steps)
         if scaler is not None:
             logger.warning("attach(scaler=...) has no effect, because a Trainer makes its own: set its precision")
-        handle: Handle = import_module(home).attach(model, optimizer, config, seed, join, pacing)
+        handle: Handle = import_module(home).attach(model, optimizer, request)
         return handle
     if join is not None:
-        return _as_site(Site(join), model, optimizer, config, steps, seed, scaler, scheduler, pacing)
+        return _as_site(Site(join), model, optimizer, request, scheduler)
     inner = _innermost(model)
     if isinstance(inner, DistributedDataParallel) and dist.get_rank() == 0 and dist.get_world_size() > 1:
         tell_the_cost(model, inner)
-    return Handle(Training(begin(model, optimizer, config, steps, seed, scaler, pacing=pacing)))
+    return Handle(Training(begin(model, optimizer, request)))
 
 
-def _as_site(
-    site: Site,
-    model: nn.Module,
-    optimizer: Any,
-    config: StrategyConfig,
-    steps: int | None,
-    seed: int,
-    scaler: torch.amp.GradScaler | None,
-    scheduler: Any,
-    pacing: Pacing,
-) -> Handle:
-    account = begin(model, optimizer, config, steps, seed, scaler, site=site, pacing=pacing)
+def _as_site(site: Site, model: nn.Module, optimizer: Any, request: Request, scheduler: Any) -> Handle:
+    account = begin(model, optimizer, request, site=site)
     if scheduler is not None:
-        site.schedulers = [getattr(scheduler, "scheduler", scheduler)]  # Accelerate's wrapper would skip or repeat steps
+        site.schedulers = [getattr(scheduler, "scheduler", scheduler)]  # Accelerate's wrapper would miss or repeat steps
     elif "initial_lr" in account.attached.optimizer.param_groups[0]:
         logger.warning("the optimizer has a scheduler, which falls behind when the run is ahead: pass it, as scheduler=...")
     site.reseed()
@@ -151,15 +139,7 @@ def connect(model: nn.Module) -> TorchWorld | StackedWorld:
 
 
 def begin(
-    model: nn.Module,
-    optimizer: Any,
-    config: StrategyConfig,
-    steps: int | None = None,
-    seed: int = 0,
-    scaler: torch.amp.GradScaler | None = None,
-    world: TorchWorld | StackedWorld | None = None,
-    site: Site | None = None,
-    pacing: Pacing = AUTOMATIC,
+    model: nn.Module, optimizer: Any, request: Request, world: TorchWorld | StackedWorld | None = None, site: Site | None = None
 ) -> Account:
     """Begins a strategy on a model and an optimizer, as the loop's library has wrapped them."""
     model = _innermost(model)
@@ -175,13 +155,13 @@ def begin(
             raise UserError("the processes of a site average their gradients themselves: put the model into torch's DDP")
         if isinstance(model, DistributedDataParallel):  # it may have skipped its broadcast, and a run hands on only what trains
             start_alike(module, world or connect(model), model.parameters_to_ignore)
-        return site.attach(module, optimizers, config, steps, seed, scaler, pacing)
-    world = world or connect(model)
+        return site.attach(module, optimizers, request)
+    world, config = world or connect(model), request.strategy
     if isinstance(world, StackedWorld):
         alone = config if isinstance(config, OneByteConfig) else LocalConfig()  # without gradients, a plain step does nothing
         logger.info("one process: it trains without a strategy")
-        return begin_alone(module, [optimizer], alone, config.name, seed)
-    account = begin_among(world, model, optimizers, config, steps, seed, scaler, pacing)
+        return begin_alone(module, [optimizer], alone, config.name, request.seed)
+    account = begin_among(world, model, optimizers, request)
     atexit.register(_miss_the_end, ref(account.attached))
     if speaks(world):
         strategy = account.attached.strategy

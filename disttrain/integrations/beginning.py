@@ -1,34 +1,49 @@
 """Begins a strategy in somebody else's loop, among the workers of a process group or of an elastic run."""
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from disttrain.balance.allocation import Row
+from disttrain.balance.settings import PaceSetting, given_pace
 from disttrain.driver.attachment import attach
-from disttrain.errors import users_mistakes
-from disttrain.integrations.pacing import Pacing
+from disttrain.errors import UserError, users_mistakes
 from disttrain.strategies import StrategyConfig
 from disttrain.training.accounts import Account
 from disttrain.training.meeting import meet_attached
 from disttrain.worlds import StackedWorld, TorchWorld
 
 
-def begin_among(
-    world: TorchWorld,
-    model: nn.Module,
-    optimizers: Sequence[Optimizer],
-    config: StrategyConfig,
-    steps: int | None,
-    seed: int,
-    scaler: torch.amp.GradScaler | None,
-    pacing: Pacing,
-) -> Account:
+@dataclass(frozen=True)
+class Request:
+    """The arguments of ``attach``, which a Trainer completes when it begins. Raises a UserError if they make no sense."""
+
+    strategy: StrategyConfig
+    steps: int | None = None
+    seed: int = 0
+    scaler: torch.amp.GradScaler | None = None
+    line: str | None = None
+    pace: PaceSetting = "auto"
+    batch_size: int | None = None
+    loop_weighs_gradients: bool = False
+    """Whether the loop itself scales its loss by its part of all workers' tokens."""
+
+    def __post_init__(self) -> None:
+        with users_mistakes("attach(): "):
+            given_pace(self.pace)
+            if self.batch_size is not None and (type(self.batch_size) is not int or self.batch_size < 1):
+                raise ValueError(f"batch_size must be the number of this worker's samples in a step, got {self.batch_size!r}")
+
+
+def begin_among(world: TorchWorld, model: nn.Module, optimizers: Sequence[Optimizer], request: Request) -> Account:
     """The last of ``optimizers`` steps, and the others wrap it. Raises a UserError if the strategy does not fit the loop."""
+    config, steps = request.strategy, request.steps
     *wrappers, optimizer = optimizers
-    seed = meet_attached(world, optimizer, config, steps, seed)
+    seed = meet_attached(world, optimizer, config, steps, request.seed)
     with users_mistakes(f"strategy {config.name}: "):
         if not world.elastic:
             config.check_world(world.size)
@@ -42,10 +57,26 @@ def begin_among(
         if config.buffers == "recalibrate":
             raise ValueError("buffers=recalibrate needs training data, which disttrain.Run has: take average")
         strategy.total_steps = steps
-        attached = attach(model, strategy, world, seed, scaler, uneven=not world.elastic)
+        attached = attach(model, strategy, world, seed, request.scaler, uneven=not world.elastic)
         attached.follow(optimizer, sees_overflow=False, wrappers=wrappers)
-    pacing.begin(attached)
+    batches = _batches(world, request)
+    attached.balancer.begin(request.pace, batches, weighs_gradients=not request.loop_weighs_gradients)
     return Account(attached, config.name)
+
+
+def _batches(world: TorchWorld, request: Request) -> Row | None:
+    """Compares the workers' settings, and returns the sizes of their batches; None if they are unknown."""
+    pace = str({step: list(counts) for step, counts in given_pace(request.pace)} or request.pace)
+    everybody = world.exchange_facts({"pace": pace, "batch": request.batch_size})
+    if others := {each["pace"] for each in everybody} - {pace}:
+        raise UserError(f"this worker has pace={pace}, and another pace={others.pop()}: give every worker the same")
+    sizes = [each["batch"] for each in everybody]
+    if not world.elastic and None in sizes and any(sizes):
+        raise UserError(f"worker {sizes.index(None)} has no batch_size: give attach() one on every worker, or on none")
+    if not sizes[0]:
+        return None
+    own = request.batch_size or sizes[0]  # a site that does not know its batch counts as the first one does
+    return Row(own, {} if world.elastic else dict(enumerate(sizes)))
 
 
 def begin_alone(module: nn.Module, optimizers: Sequence[Optimizer], config: StrategyConfig, name: str, seed: int = 0) -> Account:

@@ -88,7 +88,7 @@ class Handle:
 
     ::
 
-        exchange = disttrain.attach(trainer, strategy="thin_link")
+        exchange = disttrain.attach(trainer, strategy="auto")
         trainer.train()
         print(exchange.traffic.wire_bytes, exchange.summary()["exposed_seconds"])
 

@@ -13,9 +13,9 @@ from disttrain.errors import UserError
 from disttrain.integrations import worker_files
 from disttrain.integrations.collectives import counting
 from disttrain.integrations.handle import Training
-from disttrain.integrations.pacing import Skipping
 from disttrain.integrations.records import Records
 from disttrain.integrations.site import Site
+from disttrain.integrations.skipping import Skipping
 from disttrain.integrations.worker_files import Saved
 from disttrain.log import logger
 from disttrain.recording.output import TRAINERS_RECORDS, RunFolder
@@ -32,9 +32,8 @@ class HostedTraining(Training):
         skipping: knows the steps that this worker skips.
     """
 
-    def __init__(self, account: Account, config: StrategyConfig, step: Callable[[], int], site: Site | None = None) -> None:
+    def __init__(self, account: Account, step: Callable[[], int], site: Site | None = None) -> None:
         super().__init__(account, site)
-        self._config = config
         self._step = step
         self.account.first_step = step()
         self._records: Records | None = None
@@ -127,7 +126,7 @@ class HostedTraining(Training):
     def merge_statistics(self, module: nn.Module) -> None:
         """Gives all workers the same running statistics, as the strategy's setting ``buffers`` says."""
         if self.site is None:  # sites evaluate when they like, and merge theirs at the end
-            make_equal(running_statistics(module), self.world, self._config.buffers == "average")
+            make_equal(running_statistics(module), self.world, self.attached.strategy.buffer_policy == "average")
 
     @property
     def weights_step(self) -> int:
@@ -188,9 +187,9 @@ class HostedTraining(Training):
 
     # --- logs and records ------------------------------------------------------------------------------------------------
 
-    def open_records(self, output: Path, settings: dict[str, Any]) -> None:
+    def open_records(self, output: Path, strategy: StrategyConfig, settings: dict[str, Any]) -> None:
         """Makes this worker write records into a trainer's output folder. The report shows ``settings``."""
-        self._records = Records(output, {"strategy": self._config.model_dump(mode="json")} | settings, self.step)
+        self._records = Records(output, {"strategy": strategy.model_dump(mode="json")} | settings, self.step)
         if self.account.member is not None:
             self.account.member.write_rounds_to(RunFolder(output / TRAINERS_RECORDS))
 

@@ -5,6 +5,7 @@ A checkpoint has the model that all workers share, and so the one that was valid
 
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import cache
 from importlib import import_module
 from os.path import basename, dirname, join
@@ -18,39 +19,32 @@ from torch.nn.parallel import DistributedDataParallel
 from disttrain.errors import UserError
 from disttrain.integrations import worker_files
 from disttrain.integrations.attach import begin, connect
+from disttrain.integrations.beginning import Request
 from disttrain.integrations.handle import Handle
 from disttrain.integrations.hosted import HostedTraining
 from disttrain.integrations.lightning_averages import Averages
 from disttrain.integrations.lightning_skips import LightningSkips, batch_size_of
-from disttrain.integrations.pacing import AUTOMATIC, Pacing
 from disttrain.integrations.site import Site
 from disttrain.integrations.worker_files import Saved
 from disttrain.integrations.wrapping import wrapped
 from disttrain.log import logger
 from disttrain.process.rendezvous import prepare_gloo
-from disttrain.strategies import StrategyConfig
 from disttrain.worlds.same_start import start_alike
 
 IGNORED = "_ddp_params_and_buffers_to_ignore"
 """The attribute of a module that names the tensors which DDP and Lightning do not broadcast."""
 
 
-class Exchange:
+class LightningHooks:
     """The hooks of a callback. :func:`_callback` adds the base class, which must be of the trainer's own package."""
 
     _training: HostedTraining
     _averages: Averages
 
-    def __init__(
-        self, package: str, strategy: StrategyConfig, seed: int, line: str | None = None, pacing: Pacing = AUTOMATIC
-    ) -> None:
+    def __init__(self, package: str, request: Request) -> None:
         self.handle = Handle()
-        self._made_from = package, strategy, seed, line, pacing
-        self._pacing = pacing
-        self._line = line
+        self._package, self._request = package, request
         self._site: Site | None = None
-        self._config = strategy
-        self._seed = seed
         self._loaded: dict[str, Any] = {}
         self._saving = ""
         self._trains = False
@@ -62,15 +56,15 @@ class Exchange:
 
     def __reduce__(self) -> Any:
         """Lets ``ddp_spawn`` pickle the trainer, although this object's class has no name in a module."""
-        return _callback, self._made_from
+        return _callback, (self._package, self._request)
 
     # --- nothing is broadcast that the workers have already --------------------------------------------------------------
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         self._loaded = {}
         self._before_testing.close()
-        if stage == "fit" and self._line is not None:
-            self._site = Site(self._line)
+        if stage == "fit" and self._request.line is not None:
+            self._site = Site(self._request.line)
             self._site.reseed()
         if stage != "fit" and trainer.world_size > 1 and hasattr(trainer.strategy, "_ddp_kwargs"):
             ignored = list(getattr(pl_module, IGNORED, ()))
@@ -101,10 +95,10 @@ class Exchange:
         output = trainer.log_dir if trainer.loggers else None  # a broadcast, so all workers ask
         world = connect(trainer.strategy.model)
         saved = worker_files.agree(self._saved(trainer), trainer.global_step, world)
-        pacing = self._pacing.or_batch_size(batch_size_of(trainer, 1 if self._site is None else trainer.world_size))
-        model, optimizer = trainer.strategy.model, trainer.optimizers[0]
-        account = begin(model, optimizer, self._config, steps, self._seed, scaler, world, self._site, pacing)
-        training = HostedTraining(account, self._config, lambda: trainer.global_step, self._site)
+        batch_size = self._request.batch_size or batch_size_of(trainer, 1 if self._site is None else trainer.world_size)
+        request = replace(self._request, steps=steps, scaler=scaler, batch_size=batch_size)
+        account = begin(trainer.strategy.model, trainer.optimizers[0], request, world, self._site)
+        training = HostedTraining(account, lambda: trainer.global_step, self._site)
         self._training = self.handle.training = training
         self._undo.callback(training.close)
         self._undo.callback(self._validation.close)
@@ -119,7 +113,7 @@ class Exchange:
         self._skips = LightningSkips(trainer, training)
         self._averages = Averages(trainer.callbacks, training)
         if output is not None and "://" not in str(output) and trainer.is_global_zero:
-            training.open_records(Path(output), {"model": {"name": type(pl_module).__name__}})
+            training.open_records(Path(output), request.strategy, {"model": {"name": type(pl_module).__name__}})
         if self._site is not None:
             self._site.schedulers = [each.scheduler for each in trainer.lr_scheduler_configs if _follows_steps(each)]
             self._site.start(trainer.global_step)
@@ -239,21 +233,19 @@ class Exchange:
         return Saved(states[trainer.global_rank]) if trainer.global_rank < len(states) else Saved()
 
 
-def attach(
-    trainer: Any, optimizer: None, strategy: StrategyConfig, seed: int = 0, line: str | None = None, pacing: Pacing = AUTOMATIC
-) -> Handle:
+def attach(trainer: Any, optimizer: None, request: Request) -> Handle:
     """Gives a trainer a strategy. Its optimizer comes from the module's ``configure_optimizers``, as always."""
     if optimizer is not None:
         raise UserError("return the optimizer from configure_optimizers(), such as MuonConfig().build(self)")
     if trainer.state.status == "running":
         raise UserError("attach() comes before fit()")
-    if any(isinstance(each, Exchange) for each in trainer.callbacks):
+    if any(isinstance(each, LightningHooks) for each in trainer.callbacks):
         raise UserError("this trainer has a strategy already")
     if not dist.is_initialized():
         prepare_gloo()  # for Lightning's own process group, too
     getattr(trainer.strategy, "_ddp_kwargs", {})["init_sync"] = False
     legacy = any(kind.__module__.startswith("pytorch_lightning.") for kind in type(trainer).__mro__)
-    exchange = _callback("pytorch_lightning" if legacy else "lightning.pytorch", strategy, seed, line, pacing)
+    exchange = _callback("pytorch_lightning" if legacy else "lightning.pytorch", request)
     trainer.callbacks.append(exchange)
     return exchange.handle
 
@@ -275,13 +267,13 @@ def _follow_the_run(site: Site, trainer: Any) -> None:
     trainer.should_stop |= site.should_stop
 
 
-def _callback(package: str, strategy: StrategyConfig, seed: int, line: str | None = None, pacing: Pacing = AUTOMATIC) -> Exchange:
-    return _callback_class(package)(package, strategy, seed, line, pacing)
+def _callback(package: str, request: Request) -> LightningHooks:
+    return _callback_class(package)(package, request)
 
 
 @cache
-def _callback_class(package: str) -> type[Exchange]:
-    return type("Exchange", (Exchange, import_module(package).Callback), {})  # checkpoints know a callback by this name
+def _callback_class(package: str) -> type[LightningHooks]:
+    return type("Exchange", (LightningHooks, import_module(package).Callback), {})  # checkpoints know a callback by this name
 
 
 def _file(checkpoint: str, trainer: Any) -> str:

@@ -1,4 +1,4 @@
-"""Lets Lightning's Trainer skip steps on a slower worker: see ``pacing.py``."""
+"""Lets Lightning's Trainer skip steps on a slower worker: see ``skipping.py``."""
 
 from collections.abc import Callable, Mapping
 from typing import Any

@@ -18,11 +18,10 @@ from torch.optim import Optimizer
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.buffers import settle_buffers
 from disttrain.driver.copies import merge_average
-from disttrain.driver.member import Member
+from disttrain.driver.member import ElasticMember
 from disttrain.elastic.protocol.connection import Patience
 from disttrain.errors import UserError, users_mistakes
-from disttrain.integrations.beginning import begin_alone, begin_among
-from disttrain.integrations.pacing import Pacing
+from disttrain.integrations.beginning import Request, begin_alone, begin_among
 from disttrain.log import logger
 from disttrain.optim import Muon
 from disttrain.process.rendezvous import prepare_gloo
@@ -40,13 +39,12 @@ class CutOff(RuntimeError):
     """This site has lost the run for good before its end, so its model is not the run's result."""
 
 
-def between_sites(config: StrategyConfig) -> StrategyConfig:
-    """Returns the strategy for a run that sites join. Raises a UserError if they could not come and go under it."""
+def check_for_sites(config: StrategyConfig) -> None:
+    """Raises a UserError if sites could not come and go under a strategy."""
     with users_mistakes("join=...: strategy: "):
         config.check_elastic()
         if isinstance(config, OneByteConfig):
             raise ValueError("one_byte needs the same learning rate on all sites in every step: use disttrain.Run")
-    return config
 
 
 class Site:
@@ -109,34 +107,25 @@ class Site:
 
     # --- the start ---------------------------------------------------------------------------------------------------
 
-    def attach(
-        self,
-        module: nn.Module,
-        optimizers: Sequence[Optimizer],
-        config: StrategyConfig,
-        steps: int | None,
-        seed: int,
-        scaler: torch.amp.GradScaler | None,
-        pacing: Pacing,
-    ) -> Account:
+    def attach(self, module: nn.Module, optimizers: Sequence[Optimizer], request: Request) -> Account:
         """Begins the strategy on a module without its DDP. The last of ``optimizers`` steps, and the others wrap it."""
-        if steps is None:
+        if request.steps is None:
             self.leave()
             raise UserError("sites must agree on the length of the run: give attach() steps=..., or the Trainer max_steps")
-        self._steps = steps
+        self._steps = request.steps
         self._hooks.append(optimizers[-1].register_step_pre_hook(self._before_step))
 
         def begin() -> None:
             assert self.world is not None
             self.world.device = next(module.parameters()).device
-            self._account = begin_among(self.world, module, optimizers, config, steps, seed, scaler, pacing)
+            self._account = begin_among(self.world, module, optimizers, request)
             what = "has joined the run" if self.number else "has started the run"
             description = self.attached.strategy.description
-            logger.info("this site %s as worker %d, with %s: %s", what, self.number, config.name, description)
+            logger.info("this site %s as worker %d, with %s: %s", what, self.number, request.strategy.name, description)
 
         self._on_the_first(begin)
         if self.world is None:
-            self._account = begin_alone(module, optimizers, LocalConfig(), config.name)
+            self._account = begin_alone(module, optimizers, LocalConfig(), request.strategy.name)
         self._hooks.append(optimizers[-1].register_step_post_hook(self._after_step))
         return self._account
 
@@ -145,7 +134,7 @@ class Site:
         return self._account.attached
 
     @property
-    def _member(self) -> Member | None:
+    def _member(self) -> ElasticMember | None:
         """None in a site's further processes."""
         return self._account.member
 
@@ -248,7 +237,7 @@ class Site:
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
-    def _merge(self, member: Member) -> None:
+    def _merge(self, member: ElasticMember) -> None:
         """Makes the last exchanges at once, because the others wait for them."""
         attached = self.attached
         attached.merge()

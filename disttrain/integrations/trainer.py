@@ -7,6 +7,7 @@ is saved on SIGTERM. So a few of the trainer's methods are wrapped while it trai
 import secrets
 from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -21,10 +22,10 @@ from transformers import TrainerCallback
 from disttrain.errors import UserError
 from disttrain.integrations import worker_files
 from disttrain.integrations.attach import SHARDED, begin, connect
+from disttrain.integrations.beginning import Request
 from disttrain.integrations.first_broadcast import without_broadcast
 from disttrain.integrations.handle import Handle
 from disttrain.integrations.hosted import HostedTraining
-from disttrain.integrations.pacing import AUTOMATIC, Pacing
 from disttrain.integrations.site import Site
 from disttrain.integrations.trainer_skips import TrainerSkips
 from disttrain.integrations.worker_files import Saved
@@ -32,7 +33,6 @@ from disttrain.integrations.wrapping import replaced, wrap, wrapped
 from disttrain.log import logger
 from disttrain.optim import OptimizerConfig
 from disttrain.process.differences import refuse_differences
-from disttrain.strategies import StrategyConfig
 from disttrain.worlds.same_start import speaks
 from disttrain.worlds.world import World
 
@@ -46,27 +46,16 @@ MEETINGS = ("logging_strategy", "logging_steps", "eval_strategy", "eval_steps", 
 REPORTED_ARGUMENTS = ("learning_rate", "per_device_train_batch_size", "gradient_accumulation_steps", "seed")
 
 
-class Exchange(TrainerCallback):  # type: ignore[misc]
+class TrainerHooks(TrainerCallback):  # type: ignore[misc]
     _training: HostedTraining
     _skips: TrainerSkips
 
-    def __init__(
-        self,
-        trainer: Any,
-        optimizer: OptimizerConfig | None,
-        strategy: StrategyConfig,
-        seed: int = 0,
-        line: str | None = None,
-        pacing: Pacing = AUTOMATIC,
-    ) -> None:
-        self._pacing = pacing
-        self._line = line
+    def __init__(self, trainer: Any, optimizer: OptimizerConfig | None, request: Request) -> None:
+        self._request = request
         self._site: Site | None = None
         self.handle = Handle()
         self._trainer = trainer
         self._optimizer = optimizer
-        self._config = strategy
-        self._seed = seed
         self._checkpoint: str | None = None
         self._trial: Any = None
         self._undo = ExitStack()
@@ -96,9 +85,9 @@ class Exchange(TrainerCallback):  # type: ignore[misc]
 
     def _enter_run(self) -> None:
         """Enters an elastic run before the data are loaded, because each site shuffles them by a seed of its own."""
-        if self._line is None:
+        if self._request.line is None:
             return
-        self._site = Site(self._line)
+        self._site = Site(self._request.line)
         args = self._trainer.args
         if self._site.number:
             args.data_seed = (args.seed if args.data_seed is None else args.data_seed) + 1_000_003 * self._site.number
@@ -112,7 +101,7 @@ class Exchange(TrainerCallback):  # type: ignore[misc]
         dispatches = loading.dispatch_batches
         if dispatches is None:
             dispatches = isinstance(trainer.train_dataset, IterableDataset)
-        if not dispatches or trainer.args.world_size == 1 or self._config.build().replicated:
+        if not dispatches or trainer.args.world_size == 1 or self._request.strategy.build().replicated:
             return get_loader()
         if loading.dispatch_batches:
             _tell(trainer, logger.warning, "with dispatch_batches=True, the workers wait for worker 0 in every step: remove it")
@@ -135,25 +124,31 @@ class Exchange(TrainerCallback):  # type: ignore[misc]
         meetings = {name: getattr(args, name) for name in MEETINGS}
         refuse_differences(world, "arguments", meetings, "Workers log, evaluate and save together: give every host the same")
         _save_on_every_host(args, output, world)
-        seed = self._seed or args.seed
-        scaler = trainer.accelerator.scaler
-        processes = 1 if self._site is None else args.world_size
-        batch_size = processes * trainer._train_batch_size * args.gradient_accumulation_steps
-        pacing = self._pacing.or_batch_size(batch_size, self._config.build().replicated and _counts_all_tokens(trainer))
-        model, optimizer = trainer.model_wrapped, trainer.optimizer
-        account = begin(model, optimizer, self._config, state.max_steps, seed, scaler, world, self._site, pacing)
-        self._training = self.handle.training = HostedTraining(account, self._config, lambda: state.global_step, self._site)
+        account = begin(trainer.model_wrapped, trainer.optimizer, self._completed(args, state), world, self._site)
+        self._training = self.handle.training = HostedTraining(account, lambda: state.global_step, self._site)
         self._undo.callback(self._training.close)
         self._between_steps = False
         self._training.resume(saved)
         self._wrap_methods()
         self._skips = TrainerSkips(trainer, self._training)
         if args.should_save:
-            self._training.open_records(output, _settings(trainer))
+            self._training.open_records(output, self._request.strategy, _settings(trainer))
         if self._site is not None:
             self._site.schedulers = [getattr(trainer.lr_scheduler, "scheduler", trainer.lr_scheduler)]
             self._site.start(state.global_step)
             self._follow_the_run(self._site, state, control)
+
+    def _completed(self, args: Any, state: Any) -> Request:
+        trainer, request = self._trainer, self._request
+        processes = 1 if self._site is None else args.world_size
+        return replace(
+            request,
+            steps=state.max_steps,
+            seed=request.seed or args.seed,
+            scaler=trainer.accelerator.scaler,
+            batch_size=request.batch_size or processes * trainer._train_batch_size * args.gradient_accumulation_steps,
+            loop_weighs_gradients=request.strategy.build().replicated and _counts_all_tokens(trainer),
+        )
 
     def _follow_the_run(self, site: Site, state: Any, control: Any) -> None:
         """Counts the steps that the other sites have made without this one, and ends with the run."""
@@ -251,20 +246,13 @@ class Exchange(TrainerCallback):  # type: ignore[misc]
             training.record(metrics)
 
 
-def attach(
-    trainer: Any,
-    optimizer: OptimizerConfig | None,
-    strategy: StrategyConfig,
-    seed: int = 0,
-    line: str | None = None,
-    pacing: Pacing = AUTOMATIC,
-) -> Handle:
+def attach(trainer: Any, optimizer: OptimizerConfig | None, request: Request) -> Handle:
     """Gives a trainer a strategy, and an optimizer if there is one; the trainer's own schedule drives its learning rates."""
     if trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:
         raise UserError(SHARDED)
     if trainer.model_wrapped is not trainer.model:
         raise UserError("attach() comes before train()")
-    if any(isinstance(each, Exchange) for each in trainer.callback_handler.callbacks):
+    if any(isinstance(each, TrainerHooks) for each in trainer.callback_handler.callbacks):
         raise UserError("this trainer has a strategy already")
     if optimizer is not None and not isinstance(optimizer, OptimizerConfig):
         raise UserError(f"a Trainer takes an optimizer's config, such as MuonConfig(), not {type(optimizer).__name__}")
@@ -278,7 +266,7 @@ def attach(
         _tell(
             trainer, logger.info, f"optimizer {optimizer.name}{rates}; the Trainer's schedule applies, its weight_decay does not"
         )
-    exchange = Exchange(trainer, optimizer, strategy, seed, line, pacing)
+    exchange = TrainerHooks(trainer, optimizer, request)
     trainer.add_callback(exchange)
     for name in ("remove_callback", "pop_callback"):  # these take what attach() has returned
         wrap(trainer, name, lambda method, callback: method(exchange if callback is exchange.handle else callback))

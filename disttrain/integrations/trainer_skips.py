@@ -1,4 +1,4 @@
-"""Lets the Trainer of transformers skip steps on a slower worker: see ``pacing.py``."""
+"""Lets the Trainer of transformers skip steps on a slower worker: see ``skipping.py``."""
 
 from collections.abc import Callable
 from typing import Any

@@ -2,7 +2,7 @@
 
 That world was a lane itself. Inside its jobs, ``size``, ``rank`` and ``positions`` were those among the present members.
 
-- A world that is made of a ``Membership`` becomes a :class:`_OwnLane`. Its program does all that ``Member`` does today.
+- A world that is made of a ``Membership`` becomes a :class:`_OwnLane`. Its program does all that ``ElasticMember`` does today.
 - A world that today's code has made, such as that of a ``Run``, gets :class:`_WithJobs` when it first starts a job.
 """
 
@@ -17,7 +17,7 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor
 
-from disttrain.driver.member import Member, wait_for_the_summary as wait_for_the_leader
+from disttrain.driver.member import ElasticMember, wait_for_the_summary as wait_for_the_leader
 from disttrain.elastic.protocol import snapshots
 from disttrain.elastic.protocol.connection import Cancelled
 from disttrain.elastic.protocol.log import Outcome
@@ -125,7 +125,7 @@ class _OwnLane(_WithJobs, Lane):
             self.log.exchange_aside("founders", 0, b"\0", needs_all=True)
 
     def _before_round(self) -> Progress:
-        """Frees the results of earlier rounds, which ``Member`` does after every step."""
+        """Frees the results of earlier rounds, which ``ElasticMember`` does after every step."""
         started = self._rounds()._started
         while started and started[0]._future.done():
             started.popleft()
@@ -133,7 +133,7 @@ class _OwnLane(_WithJobs, Lane):
         return Progress()
 
     def _check_contact(self) -> None:
-        """Raises if this worker is cut off. It would hear only itself from now on, and no ``Member`` brings it back."""
+        """Raises if this worker is cut off. It would hear only itself from now on, and no ``ElasticMember`` brings it back."""
         if self.log.is_cut_off and not self._is_alone:
             reason = self.log.connection.given_up or "this worker has missed too many exchanges"
             raise RuntimeError(f"{reason}, so the others go on without it")
@@ -210,8 +210,8 @@ def adopt(world: ElasticWorld, membership: Membership) -> None:
 
 
 def _has_member(world: ElasticWorld) -> bool:
-    """Whether a ``Member`` writes and loads this world's snapshots, as in a ``Run``."""
-    return isinstance(_assigned(world).before, Member)
+    """Whether an ``ElasticMember`` writes and loads this world's snapshots, as in a ``Run``."""
+    return isinstance(_assigned(world).before, ElasticMember)
 
 
 # --- the members that ``ElasticWorld`` forwards ------------------------------------------------------------------------------

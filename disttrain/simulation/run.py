@@ -16,6 +16,7 @@ from disttrain.balance.settings import check_pace, given_pace
 from disttrain.config import ConfigError, LoadedConfig
 from disttrain.consensus import consensus_distance
 from disttrain.data import make_order
+from disttrain.driver.buffers import choice_of, settle_buffers
 from disttrain.errors import UserError, users_mistakes
 from disttrain.models.base import num_trainable
 from disttrain.objectives.logits import units_in
@@ -32,7 +33,7 @@ from disttrain.simulation.memory import MemoryForecast, activation_bytes, availa
 from disttrain.simulation.replicas import Replicas, measure, validate
 from disttrain.simulation.uneven import UnevenRows
 from disttrain.training.accounts import ddp_step_bytes
-from disttrain.training.assembly import batch_rules, choice_of, expect_samples, settle_buffers
+from disttrain.training.assembly import batch_rules, expect_samples
 from disttrain.training.session import MOST_NON_FINITE
 from disttrain.worlds import StackedWorld
 

@@ -9,7 +9,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from disttrain.driver.attachment import Attachment
-from disttrain.driver.member import Extras, Member
+from disttrain.driver.member import ElasticMember, Extras
 from disttrain.recording.summary import summary_of
 from disttrain.training.counters import Clock, InterfaceCounter
 from disttrain.worlds import ElasticWorld
@@ -31,7 +31,7 @@ class Account:
         self.world = world = attached.strategy.world
         self.clock = Clock(attached.strategy.step_timer)
         self.interface = interface or InterfaceCounter(None)
-        self.member = Member(attached, world) if isinstance(world, ElasticWorld) else None
+        self.member = ElasticMember(attached, world) if isinstance(world, ElasticWorld) else None
         self.first_step = self.earlier_tokens = 0
         self.has_trained = False
         self._tokens_per_sample = 0.0

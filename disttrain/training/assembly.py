@@ -9,12 +9,6 @@ from disttrain.balance.settings import BatchRules
 from disttrain.config import RunConfig
 from disttrain.config.schema import TrainingConfig
 from disttrain.driver.attachment import Attachment, attach, use_scaler
-from disttrain.driver.buffers import (
-    RECALIBRATION_BATCHES as RECALIBRATION_BATCHES,
-    Policy as Policy,
-    choice_of as choice_of,
-    settle_buffers as settle_buffers,
-)
 from disttrain.errors import UserError, users_mistakes
 from disttrain.optim import MatrixOptimizer
 from disttrain.optim.matrices import MatrixOptimizerConfig

@@ -11,13 +11,14 @@ from torch import Tensor, nn
 from disttrain.balance.allocation import divide
 from disttrain.data import Corpus, Dataset, Order, make_order
 from disttrain.data.order import describe_passes
+from disttrain.driver.buffers import choice_of
 from disttrain.errors import users_mistakes
 from disttrain.frozen import leave_out_frozen
 from disttrain.models.base import num_trainable
 from disttrain.objectives.base import Objective
 from disttrain.optim import GroupRow, table
 from disttrain.quantities import format_duration
-from disttrain.training.assembly import choice_of, expect_samples
+from disttrain.training.assembly import expect_samples
 from disttrain.training.emulated_compute import EmulatedObjective, emulate_compute, lasting
 from disttrain.training.meeting import refuse_other_data
 from disttrain.training.passes import Backward, Loss

@@ -1,4 +1,4 @@
-"""Fixes the commit of a model on the hub when a run starts. Worker 0 chooses for all, and a resumed run keeps its own."""
+"""Fixes the commit of a model on Hugging Face when a run starts. Worker 0 chooses for all, and a resumed run keeps its own."""
 
 from pathlib import Path
 from typing import Any

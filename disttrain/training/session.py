@@ -16,6 +16,7 @@ from disttrain.checkpoint.state import KeptObjects
 from disttrain.checkpoint.stopping import Stopping
 from disttrain.checkpoint.store import CheckpointStore
 from disttrain.config import RunConfig
+from disttrain.driver.buffers import settle_buffers
 from disttrain.driver.member import TooLate, wait_for_the_summary
 from disttrain.errors import UserError
 from disttrain.parameters import sha256_of, training_mode
@@ -27,7 +28,7 @@ from disttrain.recording.display import Display
 from disttrain.recording.output import numbers
 from disttrain.recording.weights import export_weights
 from disttrain.training.accounts import Account
-from disttrain.training.assembly import assemble, batch_rules, settle_buffers
+from disttrain.training.assembly import assemble, batch_rules
 from disttrain.training.checkpoints import Checkpoints
 from disttrain.training.counters import InterfaceCounter
 from disttrain.training.meeting import Meeting, meet

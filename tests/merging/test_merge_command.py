@@ -10,7 +10,7 @@ import torch.nn.functional as F
 
 from disttrain.cli import main
 from disttrain.config import dump, load_config
-from disttrain.training.assembly import RECALIBRATION_BATCHES
+from disttrain.driver.buffers import RECALIBRATION_BATCHES
 from tests.merging.local_run import CONFIG, train_apart
 from tests.training.small_run import PREFERENCE, write_config
 

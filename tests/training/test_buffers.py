@@ -5,8 +5,9 @@ import torch
 from torch import nn
 
 from disttrain.config.schema import TrainingConfig
+from disttrain.driver.buffers import RECALIBRATION_BATCHES, settle_buffers
 from disttrain.errors import UserError
-from disttrain.training.assembly import RECALIBRATION_BATCHES, expect_samples, settle_buffers
+from disttrain.training.assembly import expect_samples
 from disttrain.worlds import StackedWorld
 
 WORKERS = 3
