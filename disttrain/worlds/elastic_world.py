@@ -70,10 +70,10 @@ class ElasticWorld(GatheringWorld):
             legacy("api_elastic").adopt(self, membership)
 
     @classmethod
-    def enter(cls, store: Store, timeout_seconds: float, worker: int | None = None, debug: bool = False) -> Self:
+    def enter(cls, medium: Store, timeout_seconds: float, worker: int | None = None, debug: bool = False) -> Self:
         """Enters a run as ``worker``. Without a number, it starts the run alone, or gets a number if somebody has started it."""
         proposal = new_spec(1) if worker is None else None
-        run_state = RunState.open(store, Patience.from_timeout(timeout_seconds), proposal)
+        run_state = RunState.open(medium, Patience.from_timeout(timeout_seconds), proposal)
         if proposal is not None:
             try:
                 worker = 0 if run_state.spec == proposal else run_state.enrol(proposal.place)
