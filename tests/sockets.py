@@ -32,7 +32,10 @@ def bytes_sent_by(connection):
 
 def listening(pids):
     """The addresses on which these processes accept TCP connections."""
-    sockets, found = {os.readlink(place) for pid in pids for place in Path(f"/proc/{pid}/fd").iterdir()}, set()
+    sockets, found = set(), set()
+    for place in [place for pid in pids for place in Path(f"/proc/{pid}/fd").iterdir()]:
+        with suppress(FileNotFoundError):  # it has been closed meanwhile
+            sockets.add(os.readlink(place))
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
         for line in Path(table).read_text().splitlines()[1:]:
             _, address, _, state, *_, inode = line.split()[:10]
