@@ -190,7 +190,7 @@ def with_accelerate(folder):
     return digest(exchange.finish()), passes
 
 
-def test_a_loop_of_accelerate_passes_whole_steps(pair):
+def test_a_loop_of_accelerate_skips_whole_steps(pair):
     slow, fast = outcome(pair, with_accelerate)
     assert (slow, fast) == ((fast[0], 16), (fast[0], 32))
 
@@ -210,7 +210,7 @@ def script(folder, *overrides):
     return digest(run.finish()), sum(means)
 
 
-def test_a_script_with_batches_of_its_own_passes_steps_and_resumes_bitwise(launched, tmp_path):
+def test_a_script_with_batches_of_its_own_skips_steps_and_resumes_bitwise(launched, tmp_path):
     for name in ("whole", "stopped"):
         (tmp_path / name).mkdir()
     first, second = launched(2, script, tmp_path / "whole")
@@ -265,7 +265,7 @@ def trainer_by_hand(folder):
     return whole, trained(own(folder), Regression(), [3, 1], str(own(folder) / "checkpoint-17"), **arguments)
 
 
-def test_a_trainer_passes_steps_and_keeps_its_schedule_logs_and_checkpoints(pair):
+def test_a_trainer_skips_steps_and_keeps_its_schedule_logs_and_checkpoints(pair):
     (fast, fast_resumed), (slow, slow_resumed) = outcome(pair, trainer_by_hand)
     assert (len(fast["seen"]), len(slow["seen"])) == (36 * 4, 13 * 4)
     assert fast["rates"] == slow["rates"]
@@ -342,7 +342,7 @@ def with_lightning(folder):
     return fitted(), fitted(str(folder / "epoch=0.ckpt"))
 
 
-def test_lightning_passes_steps_and_resumes_bitwise(pair):
+def test_lightning_skips_steps_and_resumes_bitwise(pair):
     (fast, fast_resumed), (slow, slow_resumed) = outcome(pair, with_lightning)
     assert (fast[1:], slow[1:]) == ((64, 32), (16, 32))
     assert fast[0] == slow[0] == fast_resumed[0] == slow_resumed[0]

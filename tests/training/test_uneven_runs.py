@@ -103,6 +103,7 @@ def test_inside_groups_gradients_count_by_their_share(launched, config, tmp_path
     torch.testing.assert_close([real, rows], [two, two], atol=2e-6, rtol=0)
 
 
+@pytest.mark.timed
 def test_measured_speeds_set_the_shares_and_the_record_repeats_the_run(launched, config, tmp_path):
     longer = ("training.steps=64", "training.validate_every=0")
     speeds = ("launch.emulated_sample_time=60ms", "launch.emulated_speeds=[3, 1]")
@@ -225,6 +226,7 @@ def slowing_down(*arguments):
 
 
 @pytest.mark.parametrize("strategy", [(), ("strategy.name=diloco", "strategy.period=8")], ids=["ddp", "diloco"])
+@pytest.mark.timed
 def test_a_worker_that_becomes_ten_times_slower_soon_gets_less_and_is_told(launched, tmp_path, strategy):
     _, (_, slow) = launched(2, slowing_down, tmp_path, "run", "training.steps=72", *strategy, timeout=TIMEOUT)
     sizes = [len(slow[step]) for step in range(72)]
