@@ -31,7 +31,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from disttrain.errors import UserError
 from disttrain.forwarding import legacy
 from disttrain.recording.output import step_folder, write_atomically
 from disttrain.versions import CHECKPOINT, Fresh, Stored
@@ -127,8 +126,6 @@ def sync(directory: Path) -> None:
 Patience = Callable[[float], bool]
 """Tells whether to keep waiting, given the seconds waited so far."""
 
-UNRELEASED = (2, 3, 4)
-"""Formats that only commits between two releases have written."""
 MANIFEST, SHARED = "manifest.json", "shared.pt"
 
 
@@ -258,11 +255,11 @@ class CheckpointStore:
         """
         try:
             manifest = Manifest.read(self._path(step))
-            mine = {manifest.name(SHARED), manifest.own_file(self.rank)}
+            mine = {SHARED, manifest.own_file(self.rank)}
             if self.leads:
-                mine |= manifest.files.keys() - {manifest.name(rank_file(member)) for member in self.members()}
+                mine |= manifest.files.keys() - {rank_file(member) for member in self.members()}
             for name in sorted(mine):
-                verify(self._path(step) / name, manifest.files[name])
+                verify(manifest.path(name), manifest.files[name])
         except CheckpointError as error:
             return str(error)
         return None
@@ -286,11 +283,11 @@ class CheckpointStore:
         shared = manifest.content(SHARED, lazily=True)
         everybody = []
         for rank in members_of(manifest.upgraded({"shared": shared})["shared"]):
-            path = self._path(step) / manifest.name(rank_file(rank))
-            if path.name not in manifest.files:
-                raise CheckpointError(f"{path} is not there: all workers' files must be in one folder")
-            verify(path, manifest.files[path.name])
-            everybody.append(manifest.upgraded({"shared": shared, "own": manifest.content(path.name, lazily=True)})["own"])
+            name = rank_file(rank)
+            if name not in manifest.files:
+                raise CheckpointError(f"{manifest.path(name)} is not there: all workers' files must be in one folder")
+            verify(manifest.path(name), manifest.files[name])
+            everybody.append(manifest.upgraded({"shared": shared, "own": manifest.content(name, lazily=True)})["own"])
         return everybody
 
     def _path(self, step: int) -> Path:
@@ -299,17 +296,11 @@ class CheckpointStore:
 
 @dataclass(frozen=True)
 class Manifest:
-    """The description of one checkpoint, of any release.
-
-    Attributes:
-        files: the size and SHA-256 of each file, by its name.
-        facts: the plain values that format 1 kept here.
-    """
+    """The description of one checkpoint, of any release. ``files`` has the size and SHA-256 of each file, by its name."""
 
     folder: Path
     format: int
     files: dict[str, Any]
-    facts: dict[str, Any]
 
     @classmethod
     def read(cls, folder: Path) -> "Manifest":
@@ -325,27 +316,20 @@ class Manifest:
         if not isinstance(stored, dict) or type(stored.get("format")) is not int or stored["format"] < 1:
             raise damaged
         version = CHECKPOINT.version_of(stored, folder)
-        if version in UNRELEASED:
-            raise UserError(f"{folder} has format {version}, which is of no release: continue with the commit that wrote it")
-        if version == 1:  # it has no digest
-            whole = legacy("format_1").is_manifest(stored)
-        else:
-            whole = stored.pop("sha256", None) == _digest(stored)
-        if not whole:
+        if version < 5:  # before it, files had other names, and manifests no digest
+            return legacy("format_1").manifest_of(folder, stored, damaged)
+        if stored.pop("sha256", None) != _digest(stored):
             raise damaged
-        return cls(folder, version, stored["files"], stored.get("facts", {}))
+        return cls(folder, version, stored["files"])
 
-    def name(self, file: str) -> str:
-        """Returns the name that one of today's files has in this checkpoint."""
-        return file.replace(".pt", ".safetensors") if self.format == 1 else file
+    def path(self, file: str) -> Path:
+        return self.folder / file
 
     def own_file(self, rank: int) -> str:
-        own = self.name(rank_file(rank))
-        return own if own in self.files else min(self.files.keys() - {self.name(SHARED)})
+        return rank_file(rank) if rank_file(rank) in self.files else min(self.files.keys() - {SHARED})
 
     def content(self, file: str, lazily: bool = False) -> dict[str, Any]:
-        path = self.folder / self.name(file)
-        return legacy("format_1").read(path, self.facts) if self.format == 1 else read(path, lazily)
+        return read(self.path(file), lazily)
 
     def upgraded(self, parts: Stored, fresh: Fresh = None) -> Stored:
         """Returns the contents of ``shared``, and of ``own`` if it is among the parts, in today's layout."""

@@ -67,7 +67,7 @@ def keep_old_defaults(settings: Settings, config: RunConfig) -> bool:
 def _false_heads(manifest: Manifest, stored: dict[str, Any]) -> set[str]:
     """Returns the matrices that the first release has taken for a GPT's head."""
     if manifest.format == 1:
-        files = [manifest.folder / name for name in (manifest.name(SHARED), manifest.own_file(0))]
+        files = [manifest.path(name) for name in (SHARED, manifest.own_file(0))]
         with suppress(SafetensorError, OSError):  # the resume reports it
             return {name for file in files for name in format_1.false_heads(file)}
     roles = stored["optimizer"]["roles"]
@@ -85,6 +85,6 @@ def _newest(run: Path) -> tuple[Manifest | None, dict[str, Any]]:
     for step in store.steps():
         with suppress(CheckpointError, UserError, KeyError):  # the resume reports it
             manifest = Manifest.read(store.directory / step_folder(step))
-            stored = (manifest.facts or manifest.content(SHARED, lazily=True))["config"]
-            return manifest, translated(config_in_checkpoint(stored, manifest.format, manifest.folder))
+            shared = manifest.facts if isinstance(manifest, format_1.FirstManifest) else manifest.content(SHARED, lazily=True)
+            return manifest, translated(config_in_checkpoint(shared["config"], manifest.format, manifest.folder))
     return None, {}

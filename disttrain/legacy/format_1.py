@@ -8,6 +8,7 @@ being restored, which has the order. What needs the running strategy or optimize
 import json
 import re
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -17,13 +18,39 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
-from disttrain.checkpoint.store import CheckpointError
+from disttrain.checkpoint.store import CheckpointError, Manifest
+from disttrain.errors import UserError
 from disttrain.legacy.settings import translated
 from disttrain.versions import Fresh, Stored
 
 SHARED = "shared.safetensors"
+UNRELEASED = (2, 3, 4)
+"""Formats that only commits between two releases have written."""
 ADAMW_ENTRIES = {"step", "exp_avg", "exp_avg_sq"}
 Adjust = Callable[[Any], None]
+
+
+@dataclass(frozen=True)
+class FirstManifest(Manifest):
+    """A manifest of format 1, whose files go by today's names. ``facts`` are the plain values that it holds."""
+
+    facts: Stored
+
+    def path(self, file: str) -> Path:
+        return self.folder / file.replace(".pt", ".safetensors")
+
+    def content(self, file: str, lazily: bool = False) -> Stored:
+        return read(self.path(file), self.facts)
+
+
+def manifest_of(folder: Path, stored: Stored, damaged: CheckpointError) -> Manifest:
+    """Returns the manifest of a format before 5. Raises ``damaged`` if it is not whole."""
+    if (version := stored["format"]) in UNRELEASED:
+        raise UserError(f"{folder} has format {version}, which is of no release: continue with the commit that wrote it")
+    if not is_manifest(stored):
+        raise damaged
+    files = {name.replace(".safetensors", ".pt"): entry for name, entry in stored["files"].items()}
+    return FirstManifest(folder, version, files, stored["facts"])
 
 
 def is_manifest(manifest: Stored) -> bool:
