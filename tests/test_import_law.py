@@ -33,7 +33,7 @@ ORDER = [  # from the top to the bottom; a room imports from its own and lower l
     {"versions"},
     {"component"},
     {"import_path", "quantities"},
-    {"errors", "log", "forwarding"},
+    {"errors", "log", "forwarding", "disk"},
 ]
 HEIGHT = {name: -level for level, names in enumerate(ORDER) for name in names}
 

@@ -31,6 +31,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from disttrain.disk import sync_folder
 from disttrain.forwarding import legacy
 from disttrain.recording.output import step_folder, write_atomically
 from disttrain.versions import CHECKPOINT, Fresh, Stored
@@ -114,15 +115,6 @@ def verify(path: Path, expected: dict[str, Any]) -> None:
         raise CheckpointError(f"{path} is damaged: its SHA-256 is not the manifest's")
 
 
-def sync(directory: Path) -> None:
-    """Makes renames inside ``directory`` survive a power cut."""
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
 Patience = Callable[[float], bool]
 """Tells whether to keep waiting, given the seconds waited so far."""
 
@@ -204,11 +196,11 @@ class CheckpointStore:
                 raise OSError(0, f"worker {rank} has not written its part", str(partial / rank_file(rank)))
         manifest = CHECKPOINT.stamp | {"files": files}
         write_atomically(partial / MANIFEST, json.dumps(manifest | {"sha256": _digest(manifest)}, indent=1))
-        sync(partial)
+        sync_folder(partial)
         if step in self.steps():  # the run resumed from before this step, whose checkpoint was damaged, or was repeated
             self._remove(step)
         partial.rename(self._path(step))
-        sync(self.directory)
+        sync_folder(self.directory)
         for old in self.steps()[self.keep :]:
             self._remove(old)
 

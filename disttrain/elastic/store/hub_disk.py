@@ -10,19 +10,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from disttrain.disk import sync_folder
 from disttrain.elastic.store.base import Refused
 from disttrain.elastic.store.sealing import MAX_SEALED_BYTES
 
 _BLOCK_BYTES = 4096
 _RECOUNT_SECONDS = 10.0
-
-
-def sync_folder(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def _on_disk(size: int) -> int:

@@ -10,7 +10,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from disttrain.elastic.store.hub_disk import sync_folder
+from disttrain.disk import sync_folder
 from disttrain.elastic.store.secret import Secret
 from disttrain.errors import UserError
 
