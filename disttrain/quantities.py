@@ -84,6 +84,20 @@ def parse_bit_rate(text: str) -> int:
     return int(rate)
 
 
+def parse_both_ways(text: str) -> tuple[int, int]:
+    """Parses a link's rates to a worker and from it: ``100mbit`` for both, or ``100mbit/10mbit``."""
+    parts = re.split("/(?![sS])", text, maxsplit=1)  # not the slash of Mbit/s
+    return parse_bit_rate(parts[0]), parse_bit_rate(parts[-1])
+
+
+def split_links(text: str, num_workers: int) -> list[str]:
+    """Returns the text of each worker's link, from one for all, or from one for each with commas between."""
+    links = text.split(",")
+    if len(links) not in (1, num_workers):
+        raise ValueError(f"must be one bandwidth for all, or one for each of the {num_workers} workers, not {len(links)}")
+    return links * (num_workers // len(links))
+
+
 def parse_speeds(text: str, num_workers: int) -> list[float]:
     """Parses the workers' relative speeds, such as ``3,1``."""
     speeds = [float(each) if re.fullmatch(r"\s*[0-9]{0,6}\.?[0-9]{1,6}\s*", each) else 0.0 for each in text.split(",")]

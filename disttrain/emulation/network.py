@@ -16,7 +16,6 @@ import contextlib
 import ctypes
 import functools
 import os
-import re
 import shutil
 import signal
 import subprocess
@@ -29,7 +28,7 @@ from typing import Any, NamedTuple, NoReturn
 from disttrain.errors import UserError
 from disttrain.launch.supervision import Processes, start_workers
 from disttrain.process.shutdown import FAILED, STOP_SIGNALS, StopRequest, leave, stop_with_parent
-from disttrain.quantities import format_bit_rate, parse_bit_rate
+from disttrain.quantities import format_bit_rate, parse_both_ways, split_links
 from disttrain.worlds.store import serve_store
 
 LEAST = 100_000
@@ -54,26 +53,22 @@ class ShapedLink(NamedTuple):
 
 def parse_link(text: str) -> ShapedLink:
     """Parses one link: ``100mbit``, or ``100mbit/10mbit`` (to the worker, from the worker)."""
-    down, *up = re.split("/(?![sS])", text, maxsplit=1)  # not the slash of Mbit/s
-    rates = [parse_bit_rate(part) for part in (down, *(up or [down]))]
-    if min(rates) < LEAST:
+    link = ShapedLink(*parse_both_ways(text))
+    if link.slowest < LEAST:
         raise ValueError(f"must be at least {format_bit_rate(LEAST)}")
-    return ShapedLink(down=rates[0], up=rates[1])
+    return link
 
 
 def parse_links(spec: str, workers: int) -> tuple[ShapedLink, ...]:
     """Every worker's link: ``100mbit`` for all, or ``100mbit,100mbit/10mbit,1gbit`` for one each."""
-    parts = spec.split(",")
-    if len(parts) not in (1, workers):
-        raise ValueError(f"must be one bandwidth for all, or one for each of the {workers} workers, not {len(parts)}")
     links = []
-    for part in parts:
+    for part in split_links(spec, workers):
         try:
             links.append(parse_link(part))
         except ValueError as error:
-            which = f"{part!r} " if len(parts) > 1 else ""
+            which = f"{part!r} " if "," in spec else ""
             raise ValueError(f"{which}{error}, or down/up such as 100mbit/10mbit") from None
-    return tuple(links if len(links) == workers else links * workers)
+    return tuple(links)
 
 
 def describe(links: tuple[ShapedLink, ...]) -> str:

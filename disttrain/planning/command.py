@@ -1,7 +1,6 @@
 """``disttrain plan``: predicts what strategies cost over a link. At most the time of a step is measured."""
 
 import json
-import re
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -19,7 +18,7 @@ from disttrain.planning.prediction import Link
 from disttrain.planning.trial import Trial
 from disttrain.process.rank_info import RankInfo
 from disttrain.process.start import own_gpu, start_cpu
-from disttrain.quantities import parse_bit_rate, parse_duration, parse_speeds
+from disttrain.quantities import parse_both_ways, parse_duration, parse_speeds, split_links
 from disttrain.random import seed_model
 from disttrain.recording.display import Display, readable_bytes
 from disttrain.simulation.memory import activation_bytes, state_bytes
@@ -125,19 +124,11 @@ def link_of(strategy: StrategyConfig, bandwidth: str | None, latency: str | None
     rates = [own.link or ASSUMED_LINK] * num_workers
     origin = "as given" if bandwidth or own.link else "assumed: set --link"
     if bandwidth is not None:
-        given = option("--link", bandwidth, partial(_rates, num_workers))
+        given = option("--link", bandwidth, lambda text: list(map(parse_both_ways, split_links(text, num_workers))))
         rates = [min(each) for each in given]
         origin = "the slowest of those given" if len({rate for each in given for rate in each}) > 1 else origin
     seconds = own.latency if latency is None else option("--latency", latency, parse_duration)
     return [Link(rate, seconds, measured=False) for rate in rates], origin
-
-
-def _rates(num_workers: int, text: str) -> list[list[int]]:
-    links = text.split(",")
-    if len(links) not in (1, num_workers):
-        raise ValueError(f"must be one bandwidth for all, or one for each of the {num_workers} workers, not {len(links)}")
-    directions = (re.split("/(?![sS])", each, maxsplit=1) for each in links)  # not the slash of Mbit/s
-    return [list(map(parse_bit_rate, each)) for each in directions] * (num_workers // len(links))
 
 
 def _step_seconds(text: str) -> float:
