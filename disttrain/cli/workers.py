@@ -10,10 +10,9 @@ from typing import TYPE_CHECKING, Annotated
 from cyclopts import Parameter
 
 from disttrain.cli.options import Config, Overrides, Restarts, Workers, speeds_of
-from disttrain.errors import AlreadyReported, UserError, users_mistakes
+from disttrain.errors import UserError, users_mistakes
 from disttrain.import_path import preload
-from disttrain.launch.claimed import claimed_folder, with_directory
-from disttrain.process.shutdown import USERS_MISTAKE
+from disttrain.launch.claimed import claimed_folder, unless_mistaken, with_directory
 
 if TYPE_CHECKING:
     from disttrain.config import LoadedConfig
@@ -71,10 +70,10 @@ def train(
         with users_mistakes("--elastic: strategy: "):
             loaded.config.strategy.check_elastic()
     with claimed_folder(loaded) as folder:
-        command = ["-m", "disttrain.launch.worker", path, *with_directory(overrides, loaded, folder)]
+        command = [*supervision.WORKER, path, *with_directory(overrides, loaded, folder)]
         if elastic:
-            return _reported(elastic_run.train(command, folder.path, loaded.config, workers, options, max_restarts))
-        return _reported(supervision.train(command, folder.path, workers, max_restarts))
+            return unless_mistaken(elastic_run.train(command, folder.path, loaded.config, workers, options, max_restarts))
+        return unless_mistaken(supervision.train(command, folder.path, workers, max_restarts))
 
 
 def join(
@@ -94,7 +93,7 @@ def join(
     """
     from disttrain.launch.joining import join
 
-    return _reported(join(line, workers, overrides, max_restarts, yes))
+    return join(line, workers, overrides, max_restarts, yes)
 
 
 def emulate(
@@ -141,7 +140,7 @@ def emulate(
     with claimed_folder(loaded) as folder:
         command = command_of(loaded, with_directory(overrides, loaded, folder))
         compute = "real" if loaded.config.launch.emulated_step_time is None else "emulated"
-        return _reported(isolated(Emulation(command, folder, links, timeline, max_restarts, compute).run))
+        return unless_mistaken(isolated(Emulation(command, folder, links, timeline, max_restarts, compute).run))
 
 
 def _scripts_folder(path: str, arguments: Sequence[str]) -> Path:
@@ -162,10 +161,3 @@ def _checked(path: str, overrides: Sequence[str], workers: int) -> LoadedConfig:
     loaded.config.check_world(workers)
     check_files(loaded.config)
     return loaded
-
-
-def _reported(code: int) -> int:
-    """Returns the workers' exit code, unless it is that of a user's mistake: then the run folder has to be removed."""
-    if code == USERS_MISTAKE:
-        raise AlreadyReported
-    return code

@@ -38,7 +38,7 @@ from disttrain.config.errors import ConfigError
 from disttrain.config.load import read_file, validate
 from disttrain.emulation.network import INTERFACE, Network, NetworkError, ShapedLink, describe, parse_link, parse_links
 from disttrain.errors import UserError
-from disttrain.launch.supervision import Ending, Processes, all_or_none, start_until_final, supervise
+from disttrain.launch.supervision import WORKER, Ending, Processes, all_or_none, start_until_final, supervise
 from disttrain.planning.command import option
 from disttrain.process.shutdown import FAILED, USERS_MISTAKE, StopRequest
 from disttrain.process.start import available_cores
@@ -190,7 +190,7 @@ def check_config(config: RunConfig) -> None:
 def command_of(loaded: LoadedConfig, overrides: Sequence[str]) -> list[str]:
     """The command line of a config's workers. ``run.directory`` and ``launch.interface`` are among the ``overrides``."""
     others = [each for each in overrides if not each.startswith("launch.backend=")]  # auto might become nccl
-    return ["-m", "disttrain.launch.worker", str(loaded.path), *others, "launch.backend=gloo"]
+    return [*WORKER, str(loaded.path), *others, "launch.backend=gloo"]
 
 
 @dataclass(frozen=True)

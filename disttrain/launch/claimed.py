@@ -7,13 +7,13 @@ import shutil
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from cyclopts import App, CycloptsError
 
 from disttrain.errors import AlreadyReported, UserError
+from disttrain.forwarding import legacy
 from disttrain.process.shutdown import DONE, FAILED, USERS_MISTAKE, describe
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ def _run(app: App, arguments: Sequence[str]) -> int:
     try:
         return int(app(arguments, exit_on_error=False, print_error=False, result_action="return_value") or DONE)
     except CycloptsError:
-        todays = import_module("disttrain.legacy.flags").translated(app.name[0], arguments)
+        todays = legacy("flags").translated(app.name[0], arguments)
         if todays is None:
             raise
     return _run(app, todays)
@@ -65,6 +65,13 @@ def claimed_folder(loaded: LoadedConfig) -> Iterator[RunFolder]:
         if new and not folder.holds_checkpoints():
             shutil.rmtree(folder.path, ignore_errors=True)
         raise
+
+
+def unless_mistaken(code: int) -> int:
+    """Returns the workers' exit code, unless it is that of a user's mistake: then the run folder has to be removed."""
+    if code == USERS_MISTAKE:
+        raise AlreadyReported
+    return code
 
 
 def with_directory(overrides: Sequence[str], loaded: LoadedConfig, folder: RunFolder) -> list[str]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -16,6 +16,7 @@ from disttrain.config import RunConfig, dump
 from disttrain.elastic.protocol.connection import Cancelled, Patience
 from disttrain.elastic.protocol.messages import RunSpec
 from disttrain.elastic.protocol.run_state import RunState, new_spec
+from disttrain.elastic.store.places import is_loopback
 from disttrain.launch.supervision import Ending, forget_reports, say_ending, supervise
 from disttrain.process.shutdown import DONE, FAILED, StopRequest
 
@@ -35,10 +36,6 @@ class ElasticOptions(NamedTuple):
     hub: str | None = None
 
 
-def is_loopback(line: JoinLine) -> bool:
-    return line.host is not None and (line.host.startswith("127.") or line.host in ("localhost", "::1"))
-
-
 def open_run_state(line: JoinLine, timeout_seconds: float, spec: RunSpec | None = None) -> RunState:
     """Opens a launcher's view of a run. It leaves it to the workers to speak of outages."""
     from disttrain.elastic.store.joining import open_store
@@ -54,9 +51,7 @@ def train(command: Sequence[str], folder: Path, config: RunConfig, workers: int,
     from disttrain.launch.failover import own_hub
 
     stop = StopRequest().listen()
-    if options.hub is not None:
-        return say_ending(lead(new_line(options.hub), command, folder, config, workers, options, restarts, stop), folder)
-    with own_hub(options.listen, folder) as line:
+    with own_hub(options.listen, folder) if options.hub is None else nullcontext(new_line(options.hub)) as line:
         return say_ending(lead(line, command, folder, config, workers, options, restarts, stop), folder)
 
 
@@ -85,7 +80,7 @@ def lead(
     with closing(open_run_state(line, config.launch.timeout, spec)) as run_state:
         print(f"run folder {folder}", flush=True)
         print(f"disttrain: workers can join by:  disttrain join {line.text()}", file=sys.stderr, flush=True)
-        if serves and is_loopback(line):
+        if serves and is_loopback(line.host):
             print(
                 "disttrain: only this host can join; for others, use --hub, or --listen with this host's address", file=sys.stderr
             )

@@ -35,7 +35,7 @@ def own_hub(listen: str, folder: Path) -> Iterator[JoinLine]:
     """Serves a hub for one new run, whose objects lie in the run folder meanwhile; yields the run's line."""
     objects = folder / ".hub"
     _clear(objects)
-    with closing(OwnHub(listen, objects)) as hub:
+    with OwnHub(listen, objects) as hub:
         line = new_line(hub.address)
         command = [sys.executable, "-m", __name__, join_host(split_host(listen)[0], hub.port), str(objects.absolute())]
         shell = subprocess.Popen(

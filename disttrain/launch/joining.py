@@ -22,16 +22,16 @@ from disttrain.elastic.protocol.connection import Cancelled, Patience
 from disttrain.elastic.protocol.run_state import RunState
 from disttrain.elastic.store.base import StoreError
 from disttrain.elastic.store.joining import JoinLine, open_store
+from disttrain.elastic.store.places import is_loopback
 from disttrain.errors import UserError
 from disttrain.launch.claimed import claimed_folder, with_directory
 from disttrain.launch.crew import Crew
-from disttrain.launch.elastic import ElasticOptions, is_loopback, lead, open_run_state
+from disttrain.launch.elastic import ElasticOptions, lead, open_run_state
 from disttrain.launch.failover import own_hub
-from disttrain.launch.supervision import Ending, forget_reports, say_ending, supervise
+from disttrain.launch.supervision import WORKER, Ending, forget_reports, say_ending, supervise
 from disttrain.process.shutdown import STOPPED, StopRequest
 from disttrain.recording.output import RunFolder
 
-WORKER = ("-m", "disttrain.launch.worker")
 IMPORT_PATH = re.compile(r"'[^\W\d][\w.]*:[^\W\d][\w.]*'")
 """Finds ``package.module:attribute`` in the ``repr`` of a value, however deep it stands there."""
 TURN_SECONDS = 15.0
@@ -117,7 +117,7 @@ class Guest:
         except Cancelled as error:
             raise UserError(str(error)) from None
         forget_reports(self._folder.path)
-        others_here = run_state.spec.founders if is_loopback(line) else 0
+        others_here = run_state.spec.founders if is_loopback(line.host) else 0
         command = [*WORKER, str(self._path), *self._overrides]
         crew = Crew(command, self._folder.path, run_state, line, numbers, self._restarts, others_here)
         ending = supervise(crew.processes, self._stop, self._folder.path, crew.watch)

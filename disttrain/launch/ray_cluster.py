@@ -21,8 +21,8 @@ from cyclopts import App, Parameter
 from cyclopts.validators import Number
 
 from disttrain.config import load_config
-from disttrain.errors import AlreadyReported, UserError
-from disttrain.launch.claimed import claimed_folder, exit_code_of, with_directory
+from disttrain.errors import UserError
+from disttrain.launch.claimed import claimed_folder, exit_code_of, unless_mistaken, with_directory
 from disttrain.launch.supervision import (
     GRACE_SECONDS,
     SAVE_SECONDS,
@@ -35,7 +35,8 @@ from disttrain.launch.supervision import (
 from disttrain.log import logger
 from disttrain.process.rank_info import RankInfo, others, refuse_torchrun
 from disttrain.process.ray_cluster import ActorLost, joined, missing, result_of
-from disttrain.process.shutdown import DONE, FAILED, STOPPED, USERS_MISTAKE, StopRequest, WorkerOutcome, leave
+from disttrain.process.shutdown import DONE, FAILED, STOPPED, StopRequest, WorkerOutcome, leave
+from disttrain.process.start import threads_asked_for
 
 DRIVER = "Ray's driver (ray_cluster.py of `disttrain init launchers`)"
 
@@ -74,7 +75,7 @@ def train(
         loaded.config.check_data()
     launch = loaded.config.launch
     stop = StopRequest().listen()  # a Ray that is interrupted while it starts would leave processes behind
-    cpus = reserved_cpus(launch.threads, os.environ)
+    cpus = reserved_cpus(launch.threads)
     if address is not None and not launch.threads:
         logger.info(f"every worker reserves and uses {cpus} of the cluster's CPUs; launch.threads sets that number")
     with claimed_folder(loaded) as folder:
@@ -85,15 +86,12 @@ def train(
             arguments = [str(Path(config).absolute()), *with_directory(overrides, loaded, folder)]
             job = RayJob(arguments, workers, resources, spread, launch.timeout, folder.path.absolute(), stop, address is not None)
             code = start_until_final(job.start, folder.path, max_restarts)
-        if code == USERS_MISTAKE:
-            raise AlreadyReported
-    return code
+        return unless_mistaken(code)
 
 
-def reserved_cpus(threads: int | None, environment: Mapping[str, str]) -> int:
+def reserved_cpus(threads: int | None) -> int:
     """The CPUs that Ray reserves for each worker: ``launch.threads``, else the user's OMP_NUM_THREADS, else one."""
-    asked = environment.get("OMP_NUM_THREADS", "").partition(",")[0]
-    return threads or (max(1, int(asked)) if asked.isdecimal() else 1)
+    return threads or threads_asked_for() or 1
 
 
 def check() -> None:

@@ -28,6 +28,8 @@ from disttrain.recording.commands import resuming_options
 from disttrain.recording.output import RunFolder, read_object
 from disttrain.worlds.store import serve_store
 
+WORKER = ("-m", "disttrain.launch.worker")
+
 
 class Processes:
     """The worker processes of a run, by rank. Creating this object starts ``size`` of them."""

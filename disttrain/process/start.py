@@ -72,9 +72,7 @@ def be_deterministic() -> None:
     torch.use_deterministic_algorithms(True)  # type: ignore[no-untyped-call]
 
 
-def start_world(
-    info: RankInfo, backend: str, may_use_gpus: bool, interface: str | None, timeout_seconds: float, debug: bool = False
-) -> TorchWorld:
+def start_world(info: RankInfo, backend: str, may_use_gpus: bool, interface: str | None, timeout_seconds: float) -> TorchWorld:
     """Connects to the other workers. A process group that exists already (Ray Train, a user's own script) is used as it is.
 
     With the backend ``auto``, tensors on GPUs travel by nccl where every step needs them, and by gloo otherwise.
@@ -82,13 +80,13 @@ def start_world(
     if info.meeting_point:
         if backend == "nccl":
             raise UserError("an elastic run exchanges through its store, not by launch.backend=nccl: remove that")
-        return enter_run(info.meeting_point, timeout_seconds, None if info.launcher == "none" else info.rank, debug)
+        return enter_run(info.meeting_point, timeout_seconds, None if info.launcher == "none" else info.rank)
     timeout = timedelta(seconds=timeout_seconds)
     if dist.is_initialized():
         if interface is not None:
             listen_on(interface, info.one_host)
         prepare_gloo()
-        return TorchWorld(timeout=timeout, debug=debug)
+        return TorchWorld(timeout=timeout)
     sees_gpus = may_use_gpus and has_nccl() and torch.cuda.is_available()
     if backend == "nccl" and not sees_gpus:
         raise UserError("launch.backend=nccl needs a GPU for every worker, and this one has none: use gloo or auto")
@@ -105,14 +103,14 @@ def start_world(
         by_nccl = all(each["nccl"] for each in rendezvous.gather({"nccl": by_nccl}))  # a host may have torch's build for CPUs
     os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")  # several groups then never wait for each other's kernels
     dist.init_process_group(BOTH if by_nccl else "gloo", timeout=timeout, store=store, rank=info.rank, world_size=info.world_size)
-    return TorchWorld(timeout=timeout, debug=debug)
+    return TorchWorld(timeout=timeout)
 
 
-def enter_run(line: str, timeout_seconds: float, worker: int | None = None, debug: bool = False) -> ElasticWorld:
+def enter_run(line: str, timeout_seconds: float, worker: int | None = None) -> ElasticWorld:
     """Enters the elastic run of a join line, as :meth:`ElasticWorld.enter` does."""
     from disttrain.elastic.store.joining import JoinLine, open_store  # its libraries take time to import
 
-    return ElasticWorld.enter(open_store(JoinLine.parse(line)), timeout_seconds, worker, debug)
+    return ElasticWorld.enter(open_store(JoinLine.parse(line)), timeout_seconds, worker)
 
 
 def has_nccl() -> bool:

@@ -203,7 +203,10 @@ def test_without_ray_the_command_that_installs_it_is_told(monkeypatch):
 def test_on_a_cluster_a_worker_has_as_many_threads_as_cpus_are_reserved(monkeypatch):
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     asked = [(None, {}), (None, {"OMP_NUM_THREADS": "3,1"}), (2, {"OMP_NUM_THREADS": "3"}), (None, {"OMP_NUM_THREADS": ""})]
-    assert [reserved_cpus(*each) for each in asked] == [1, 3, 2, 1]
+    for (threads, environment), cpus in zip(asked, [1, 3, 2, 1], strict=True):
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "environ", environment)
+            assert reserved_cpus(threads) == cpus
     places = [place("1")]
     assert variables(ranks(places)[0], places, 1, threads=1)["OMP_NUM_THREADS"] == "1"
     assert "OMP_NUM_THREADS" not in variables(ranks(places)[0], places, 1)  # a Ray of its own shares out the machine's cores

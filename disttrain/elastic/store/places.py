@@ -56,6 +56,10 @@ def join_host(host: str, port: int | None) -> str:
     return (f"[{host}]" if ":" in host else host) + ("" if port is None else f":{port}")
 
 
+def is_loopback(host: str | None) -> bool:
+    return host is not None and (host.startswith("127.") or host in ("localhost", "::1"))
+
+
 def _is_ipv6(text: str) -> bool:
     try:
         ipaddress.IPv6Address(text)

@@ -20,7 +20,7 @@ from disttrain.elastic.store.hub_identity import HubIdentity
 from disttrain.elastic.store.hub_server import HubServer, Limits
 from disttrain.elastic.store.lines import HubAddress
 from disttrain.elastic.store.metering import prefer_bbr
-from disttrain.elastic.store.places import HubPlace, join_host, parse_place, split_host
+from disttrain.elastic.store.places import HubPlace, is_loopback, join_host, parse_place, split_host
 from disttrain.errors import UserError, users_mistakes
 from disttrain.log import logger
 
@@ -125,7 +125,7 @@ def serve(listen: str, folder: Path, max_disk_bytes: int, behind: str | None = N
 
 
 def _who_reaches(host: str) -> str:
-    if host in ("localhost", "::1") or host.startswith("127."):
+    if is_loopback(host):
         return f"only this host can reach it; for others, give --listen 0.0.0.0:{DEFAULT_PORT}"
     return f"if other hosts know this one by another name or address than {host}, write that in its place below"
 
