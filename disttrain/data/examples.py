@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from disttrain.data.finding import Document
 from disttrain.data.notes import Notes
-from disttrain.data.rows import Row, read_rows
+from disttrain.data.rows import FileRow, read_rows
 
 Turns: TypeAlias = list[dict[str, Any]]
 Part: TypeAlias = str | Turns
@@ -68,7 +68,7 @@ def read_examples(file: Document, columns: tuple[str, ...], notes: Notes, as_tur
         notes.add("file", "without rows", str(file.path))
 
 
-def _example(row: Row, parts: Parts, source: str) -> Example:
+def _example(row: FileRow, parts: Parts, source: str) -> Example:
     named = row.get("source")
     source = source if _is_blank(named) else " ".join(str(named).split())
     prompt, *answers = parts
@@ -80,7 +80,7 @@ def _example(row: Row, parts: Parts, source: str) -> Example:
     return Example(row.place, group, prompt, tuple(answers), source, _preference(row), _options(row))
 
 
-def _single(row: Row, prompt: str, answer: str) -> Parts | None:
+def _single(row: FileRow, prompt: str, answer: str) -> Parts | None:
     """Returns the parts of a row to imitate; None if one is empty."""
     if answer == "chosen" and row.has("rejected") and not row.has(prompt):
         pair = _pair(row, (prompt, answer, "rejected"))
@@ -98,7 +98,7 @@ def _single(row: Row, prompt: str, answer: str) -> Parts | None:
     return ([], turns) if _is_answer(turns) else None
 
 
-def _form(row: Row, prompt: str, answer: str) -> tuple[str, ...]:
+def _form(row: FileRow, prompt: str, answer: str) -> tuple[str, ...]:
     """Returns the columns to read. Other forms count only if the user has named no column."""
     forms: list[tuple[str, ...]] = [(prompt, answer)]
     others = ""
@@ -112,7 +112,7 @@ def _form(row: Row, prompt: str, answer: str) -> tuple[str, ...]:
     return next((form for form in present if not all(_is_blank(row.get(column)) for column in form)), present[0])
 
 
-def _pair(row: Row, columns: tuple[str, ...]) -> Parts | None:
+def _pair(row: FileRow, columns: tuple[str, ...]) -> Parts | None:
     """Returns the prompt, the chosen and the rejected answer of a row; None if one is empty."""
     if not all(map(row.has, columns[1:])):
         raise _missing(row, columns)
@@ -127,7 +127,7 @@ def _pair(row: Row, columns: tuple[str, ...]) -> Parts | None:
     return _joined(row, chosen[:shared], chosen[shared:], rejected[shared:])
 
 
-def _missing(row: Row, columns: tuple[str, ...], others: str = "") -> ValueError:
+def _missing(row: FileRow, columns: tuple[str, ...], others: str = "") -> ValueError:
     absent = next((column for column in columns if not row.has(column)), columns[0])
     return ValueError(f"{row.place} has no {absent}: each line needs {', '.join(columns)}{others} ({row.contents})")
 
@@ -148,7 +148,7 @@ def _shared_length(chosen: Part, rejected: Part) -> int:
     return length - 1 if length and chosen[length - 1] == " " else length
 
 
-def _joined(row: Row, prompt: Part, *answers: Part) -> Parts | None:
+def _joined(row: FileRow, prompt: Part, *answers: Part) -> Parts | None:
     """Returns parts of one type: beside turns, a text is a turn. Turns that the answers repeat from the prompt are left out."""
     if not all(map(_has_content, (prompt, *answers))):
         return None
@@ -166,7 +166,7 @@ def _joined(row: Row, prompt: Part, *answers: Part) -> Parts | None:
     return _after_system(row, asked), *said
 
 
-def _alpaca(row: Row) -> Parts | None:
+def _alpaca(row: FileRow) -> Parts | None:
     instruction, given, output = (_text(row, column) for column in ("instruction", "input", "output"))
     history = _parsed(row, "history", row.get("history")) or []
     if not isinstance(history, list) or not all(
@@ -178,7 +178,7 @@ def _alpaca(row: Row) -> Parts | None:
     return _joined(row, [*turns, _turn("user", question)], output)
 
 
-def _after_system(row: Row, turns: Turns) -> Turns:
+def _after_system(row: FileRow, turns: Turns) -> Turns:
     """Puts the text of a column ``system`` before a conversation that has no such turn."""
     if not turns or turns[0]["role"] == "system" or not (system := _text(row, "system")).strip():
         return turns
@@ -205,11 +205,11 @@ def _is_answer(turns: Turns) -> bool:
     return _has_content(turns) and any(turn["role"] == "assistant" for turn in turns)
 
 
-def _wrong(row: Row, column: str, needed: str, value: Any) -> ValueError:
+def _wrong(row: FileRow, column: str, needed: str, value: Any) -> ValueError:
     return ValueError(f"{row.place}: {column} must be {needed} (got {json.dumps(value, default=str)[:50]})")
 
 
-def _text(row: Row, column: str, needed: str = "a text") -> str:
+def _text(row: FileRow, column: str, needed: str = "a text") -> str:
     """Returns the text in a column; empty for null. A whole number has one spelling, which other numbers do not."""
     value = row.get(column)
     if value is not None and type(value) not in (str, int):
@@ -217,14 +217,14 @@ def _text(row: Row, column: str, needed: str = "a text") -> str:
     return "" if value is None else str(value)
 
 
-def _part(row: Row, column: str) -> Part:
+def _part(row: FileRow, column: str) -> Part:
     value = row.get(column)
     if isinstance(value, list) or (not row.typed and value and WRITTEN_TURNS.match(value)):
         return _turns(row, column, value)
     return _text(row, column, "a text or a list of turns")
 
 
-def _parsed(row: Row, column: str, value: Any) -> Any:
+def _parsed(row: FileRow, column: str, value: Any) -> Any:
     """Returns a list or object, which a table may hold as a text of JSON."""
     if not isinstance(value, str):
         return value
@@ -234,14 +234,14 @@ def _parsed(row: Row, column: str, value: Any) -> Any:
         raise _wrong(row, column, "JSON, with double quotes, as json.dumps() writes it", value) from None
 
 
-def _turns(row: Row, column: str, value: Any) -> Turns:
+def _turns(row: FileRow, column: str, value: Any) -> Turns:
     turns = _parsed(row, column, value)
     if not isinstance(turns, list):
         raise _wrong(row, column, 'a list of turns such as {"role": "user", "content": "…"}', turns)
     return [_checked_turn(row, column, _parsed(row, column, turn)) for turn in turns]
 
 
-def _checked_turn(row: Row, column: str, written: Any) -> dict[str, Any]:
+def _checked_turn(row: FileRow, column: str, written: Any) -> dict[str, Any]:
     """Returns a turn with a known ``role``, a ``content`` that is text, and no null values."""
     items = written.items() if isinstance(written, dict) else ()
     turn = {str(TURN_KEYS.get(key.lower(), key)): value for key, value in items if value is not None}
@@ -255,7 +255,7 @@ def _checked_turn(row: Row, column: str, written: Any) -> dict[str, Any]:
     return turn | {"role": role}
 
 
-def _content(row: Row, column: str, content: Any) -> str:
+def _content(row: FileRow, column: str, content: Any) -> str:
     """Returns the text of a turn, which may be written as parts: ``[{"type": "text", "text": "…"}]``."""
     if isinstance(content, list) and all(isinstance(part, dict) and isinstance(part.get("text"), str) for part in content):
         return "".join(part["text"] for part in content)
@@ -264,7 +264,7 @@ def _content(row: Row, column: str, content: Any) -> str:
     return str(content)
 
 
-def _preference(row: Row) -> float:
+def _preference(row: FileRow) -> float:
     value = row.get("preference")
     if _is_blank(value):
         return 1.0
@@ -275,7 +275,7 @@ def _preference(row: Row) -> float:
     return float(value)
 
 
-def _options(row: Row) -> dict[str, Any]:
+def _options(row: FileRow) -> dict[str, Any]:
     tools, options = (_parsed(row, column, row.get(column)) for column in ("tools", "chat_template_kwargs"))
     if not isinstance(tools or [], list):
         raise _wrong(row, "tools", "a list of JSON schemas", tools)

@@ -232,7 +232,7 @@ def ranges(starts: Ints, sizes: Ints) -> Ints:
     return np.repeat(gaps, sizes) + np.arange(sizes.sum())
 
 
-def describe_passes(steps: int, batch_size: int, num_samples: int) -> str:
+def describe_epochs(steps: int, batch_size: int, num_samples: int) -> str:
     """Returns a line for the start of a run, which says how often it goes through its training samples."""
     epochs = steps * batch_size / num_samples
     if epochs < 0.99:

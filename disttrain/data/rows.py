@@ -34,7 +34,7 @@ UNDECODED = re.compile("[\udc80-\udcff]")
 NOT_BLANK = re.compile(r"[^ \t\r\n]")
 
 
-class Row(NamedTuple):
+class FileRow(NamedTuple):
     place: str
     """The file, and the line or row, for messages."""
     values: dict[str, Any]
@@ -93,7 +93,7 @@ def kind_of(path: Path) -> Kind | None:
         return "parquet" if content.stream.read(5) == b"PAR1\x15" else KINDS.get(suffix_of(path.name))
 
 
-def read_rows(path: Path, start: int = 0, only: str | None = None) -> Iterator[Row]:
+def read_rows(path: Path, start: int = 0, only: str | None = None) -> Iterator[FileRow]:
     """Yields the rows from ``start`` on, which is 0 or some row's ``next``. Columns other than ``only`` may be left out.
 
     A file whose name does not tell its format is JSON if it begins like JSON, else a table.
@@ -136,7 +136,7 @@ def _object(value: Any) -> dict[str, Any]:
     return value if isinstance(value, dict) else {}
 
 
-def _json_lines(path: Path, start: int) -> Iterator[Row]:
+def _json_lines(path: Path, start: int) -> Iterator[FileRow]:
     with opened(path) as content:
         end = content.start
         for number, line in enumerate(_lines(content, path, newline=""), 1):
@@ -149,7 +149,7 @@ def _json_lines(path: Path, start: int) -> Iterator[Row]:
             except (ValueError, RecursionError) as error:
                 fault = f"{error.msg}: column {error.colno}" if isinstance(error, json.JSONDecodeError) else error
                 raise ValueError(f"{path}, line {number} is not JSON: {fault}{_likely_cause(written)}") from None
-            yield Row(f"{path}, line {number}", _object(value), end, content.file.tell())
+            yield FileRow(f"{path}, line {number}", _object(value), end, content.file.tell())
 
 
 def _likely_cause(line: str) -> str:
@@ -165,11 +165,11 @@ def _likely_cause(line: str) -> str:
     return next((f" ({cause})" for pattern, cause in causes.items() if re.match(pattern, line)), "")
 
 
-def _json_values(path: Path) -> Iterator[Row]:
+def _json_values(path: Path) -> Iterator[FileRow]:
     """Yields the objects of an array, or objects that follow each other on several lines each."""
     with opened(path) as content:
         for number, (line, value) in enumerate(_JsonScanner(_text(content, None), path).values(), 1):
-            yield Row(f"{path}, line {line} (row {number})", _object(value), number, content.file.tell())
+            yield FileRow(f"{path}, line {line} (row {number})", _object(value), number, content.file.tell())
 
 
 class _JsonScanner:
@@ -239,13 +239,13 @@ class _JsonScanner:
         return bool(more)
 
 
-class Record(NamedTuple):
+class TableLine(NamedTuple):
     line: int
     cells: list[str]
     progress: int
 
 
-def read_records(path: Path) -> Iterator[Record]:
+def read_records(path: Path) -> Iterator[TableLine]:
     """Yields the lines of a CSV or TSV file that are not blank, the header first. The header tells the delimiter."""
     csv.field_size_limit(max(csv.field_size_limit(), LONGEST_ROW))
     with opened(path) as content:
@@ -262,7 +262,7 @@ def read_records(path: Path) -> Iterator[Record]:
         try:
             for cells in reader:
                 if any(cell.strip() for cell in cells):
-                    yield Record(line, cells, content.file.tell())
+                    yield TableLine(line, cells, content.file.tell())
                 line = before + reader.line_num + 1
         except csv.Error as error:
             cure = 'put a value that has a quote into quotes, and write its own quote as ""'
@@ -275,9 +275,9 @@ def _delimiter(header: str, path: Path) -> str:
     return max(usual + DELIMITERS, key=bare.count)
 
 
-def _table_rows(path: Path) -> Iterator[Row]:
+def _table_rows(path: Path) -> Iterator[FileRow]:
     records = read_records(path)
-    header = next(records, Record(1, [], 0))
+    header = next(records, TableLine(1, [], 0))
     names = [cell.strip() for cell in header.cells]
     if twice := [name for name in names if name and names.count(name) > 1]:
         raise ValueError(f"{path}, line {header.line} must name each column once, and has {twice[0][:40]!r} twice")
@@ -291,10 +291,10 @@ def _table_rows(path: Path) -> Iterator[Row]:
             raise ValueError(f"{path}, line {line} has {len(cells)} values, and the header in line {header.line} names "
                              f"{len(names)} ({', '.join(names)[:100]}): {cure}")  # fmt: skip
         values = {name: cell for name, cell in zip(names, cells, strict=False) if name}
-        yield Row(f"{path}, line {line}", values, number, progress, typed=False)
+        yield FileRow(f"{path}, line {line}", values, number, progress, typed=False)
 
 
-def _stored_rows(path: Path, kind: Kind, only: str | None) -> Iterator[Row]:
+def _stored_rows(path: Path, kind: Kind, only: str | None) -> Iterator[FileRow]:
     try:
         library = importlib.import_module("pyarrow.parquet" if kind == "parquet" else "datasets")
     except ImportError:
@@ -303,7 +303,7 @@ def _stored_rows(path: Path, kind: Kind, only: str | None) -> Iterator[Row]:
     try:
         num_rows, batches = (_parquet_batches if kind == "parquet" else _arrow_batches)(library, path, only)
         for number, values in enumerate(chain.from_iterable(batches), 1):
-            yield Row(f"{path}, row {number}", values, number, size * number // num_rows)
+            yield FileRow(f"{path}, row {number}", values, number, size * number // num_rows)
     except Exception as error:  # the libraries' errors have no common base class
         raise ValueError(f"{path} is damaged: {error}") from None
 

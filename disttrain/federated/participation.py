@@ -23,7 +23,7 @@ from torch import Tensor
 
 from disttrain import random
 from disttrain.component import ComponentConfig, Config, Registry
-from disttrain.data.rows import Record, column_named, read_records
+from disttrain.data.rows import TableLine, column_named, read_records
 from disttrain.quantities import Duration
 
 TRACE_COLUMNS = ("client", "from", "until")
@@ -99,7 +99,7 @@ class TraceConfig(UniformConfig):
     def stretches(self) -> Tensor:
         """Rounds in which clients are present: int64 ``[n, 3]`` of client, first round, and round after the last."""
         records = read_records(Path(self.path).expanduser())
-        header = next(records, Record(1, [], 0))
+        header = next(records, TableLine(1, [], 0))
         names = [column_named(name, header.cells) for name in TRACE_COLUMNS]
         if None in names:
             got = ",".join(header.cells)[:100] or "an empty file"

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from disttrain.balance.allocation import divide
 from disttrain.data import Corpus, Dataset, Order, make_order
-from disttrain.data.order import describe_passes
+from disttrain.data.order import describe_epochs
 from disttrain.driver.buffers import choice_of
 from disttrain.errors import users_mistakes
 from disttrain.frozen import leave_out_frozen
@@ -149,8 +149,8 @@ def _announce(session: Session, corpus: Corpus, order: Order, objective: Objecti
     total, trained = sum(p.numel() for p in module.parameters()), num_trainable(module)
     share = f", of which {trained:,} are trained" if trained < total else ""
     model = f"{config.model.description}, {total:,} parameters{share}"
-    passes = describe_passes(config.training.steps, config.training.batch_size, len(corpus.train))
-    lines = {"data": corpus.description, "steps": passes, "partition": order.report, "model": model}
+    epochs = describe_epochs(config.training.steps, config.training.batch_size, len(corpus.train))
+    lines = {"data": corpus.description, "steps": epochs, "partition": order.report, "model": model}
     lines |= config.model.choices_made(module) | strategy_lines(session)
     in_float32 = config.training.precision == "fp32" and all(p.dtype == torch.float32 for p in module.parameters())
     if session.device.type == "cuda" and in_float32:

@@ -6,7 +6,7 @@ import pytest
 import torch
 from hypothesis import given, strategies as st
 
-from disttrain.data.order import EpochOrder, GlobalOrder, describe_passes, permutation
+from disttrain.data.order import EpochOrder, GlobalOrder, describe_epochs, permutation
 
 sizes = st.integers(1, 40)
 seeds = st.integers(0, 2**63 - 1)
@@ -83,4 +83,4 @@ def test_a_data_set_without_sequences_has_no_order():
     ("samples", "amount"), [(380, "42 epochs"), (6400, "2.5 epochs"), (16_000, "1 epoch"), (200_000, "8 % of one epoch")]
 )
 def test_a_run_says_how_often_it_goes_through_its_data(samples, amount):
-    assert describe_passes(1000, 16, samples) == f"1,000 of 16 samples each: {amount} over the {samples:,} training samples"
+    assert describe_epochs(1000, 16, samples) == f"1,000 of 16 samples each: {amount} over the {samples:,} training samples"
