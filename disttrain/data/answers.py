@@ -18,6 +18,7 @@ from torch import Tensor
 from disttrain.component import Config
 from disttrain.data.base import CERTAIN, UNSCORED, Corpus, Dataset, PairTask, Tokens, TokenTask, Unit, fingerprint
 from disttrain.data.documents import hash_of, held_out_hashes
+from disttrain.data.encoders import in_batches
 from disttrain.data.example_tokens import ExampleEncoder, Scored
 from disttrain.data.examples import Example
 from disttrain.data.notes import Notes
@@ -120,7 +121,7 @@ def write_examples(
     sources: dict[str, tuple[int, str]] = {}
     forms: set[type] = set()
     num_rows = num_alike = 0
-    for batch in _batches(examples, encoder, notes):
+    for batch in in_batches(_encodable(examples, encoder, notes), _characters_in, BATCH_CHARACTERS):
         rows, kept = [], list[Scored]()
         for example, whole in zip(batch, encoder.encode(batch), strict=True):
             if (sequences := fitting.fitted(whole, example.place, notes)) is None:
@@ -160,22 +161,16 @@ def write_examples(
     )
 
 
-def _batches(examples: Iterable[Example], encoder: ExampleEncoder, notes: Notes) -> Iterator[list[Example]]:
-    batch: list[Example] = []
-    total = 0
+def _encodable(examples: Iterable[Example], encoder: ExampleEncoder, notes: Notes) -> Iterator[Example]:
     for example in examples:
-        size = sum(len(part) if isinstance(part, bytes) else len(str(part)) for part in (example.prompt, *example.answers))
-        if size > LONGEST_EXAMPLE and (encoder.unit == "token" or isinstance(example.prompt, list)):
+        if _characters_in(example) > LONGEST_EXAMPLE and (encoder.unit == "token" or isinstance(example.prompt, list)):
             notes.add("row", f"dropped for having more than {LONGEST_EXAMPLE:,} characters", example.place)
-            continue
-        batch.append(example)
-        total += size
-        if total >= BATCH_CHARACTERS:
-            yield batch
-            batch = []
-            total = 0
-    if batch:
-        yield batch
+        else:
+            yield example
+
+
+def _characters_in(example: Example) -> int:
+    return sum(len(part) if isinstance(part, bytes) else len(str(part)) for part in (example.prompt, *example.answers))
 
 
 def encode_in_memory(examples: Iterable[Example], encoder: ExampleEncoder, fitting: Fitting) -> Encoded:

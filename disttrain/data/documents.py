@@ -15,7 +15,7 @@ import torch
 from numpy.typing import NDArray
 
 from disttrain.data.base import Corpus, TokenDataset, Tokens, TokenTask, fingerprint
-from disttrain.data.encoders import Encoder
+from disttrain.data.encoders import Encoder, in_batches
 from disttrain.data.finding import Document
 from disttrain.data.notes import Notes
 from disttrain.data.pieces import Piece, read_pieces
@@ -80,7 +80,7 @@ def encode_documents(documents: list[Document], encoder: Encoder, field: str = "
     parts, sources = list[Tokens](), list[str]()
     for document in documents:
         tokens = []
-        for texts in _whole_texts(read_pieces(document.path, field, 0, notes, "data.field")):
+        for texts in in_batches(_whole_texts(read_pieces(document.path, field, 0, notes, "data.field")), len, BATCH_BYTES):
             try:
                 tokens.append(np.concatenate([part for each in encoder.encode(texts) for part in (each, encoder.separator)]))
             except ValueError as error:
@@ -95,23 +95,14 @@ def encode_documents(documents: list[Document], encoder: Encoder, field: str = "
     return EncodedText(np.concatenate(parts), np.cumsum([len(part) for part in parts], dtype=np.int64), tuple(sources))
 
 
-def _whole_texts(pieces: Iterator[Piece]) -> Iterator[list[bytes]]:
-    """Joins the pieces of each document; yields about :data:`BATCH_BYTES` of documents at a time."""
-    texts: list[bytes] = []
+def _whole_texts(pieces: Iterator[Piece]) -> Iterator[bytes]:
+    """Joins the pieces of each document."""
     begun: list[bytes] = []
-    size = 0
     for piece in pieces:
         begun.append(piece.text)
-        size += len(piece.text)
         if piece.ends:
-            texts.append(b"".join(begun))
+            yield b"".join(begun)
             begun = []
-            if size >= BATCH_BYTES:
-                yield texts
-                texts = []
-                size = 0
-    if texts:
-        yield texts
 
 
 def corpus_of(

@@ -7,7 +7,7 @@ identical to that of an uninterrupted run, because where pieces begin depends on
 import json
 import os
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from copy import deepcopy
 from pathlib import Path
@@ -23,7 +23,7 @@ from disttrain.component import Config
 from disttrain.data.base import Tokens
 from disttrain.data.cache import sha256_of_file
 from disttrain.data.documents import BATCH_BYTES
-from disttrain.data.encoders import Encoder, load_encoder
+from disttrain.data.encoders import Encoder, in_batches, load_encoder
 from disttrain.data.finding import ROW_SUFFIXES, Document, documents_at
 from disttrain.data.notes import Notes
 from disttrain.data.opening import opened
@@ -98,7 +98,8 @@ def _encode_all(inputs: list[Document], field: str, encoder: Encoder, writer: "W
         task = bar.add_task("", total=sum(sizes), completed=writer.progress.input_bytes)
         for number in range(writer.progress.file, len(inputs)):
             path = inputs[number].path
-            for batch in _batches(read_pieces(path, field, writer.progress.place, notes)):
+            pieces = read_pieces(path, field, writer.progress.place, notes)
+            for batch in in_batches(pieces, lambda piece: len(piece.text), BATCH_BYTES):
                 if stop():
                     return False
                 writer.write(_encode(encoder, batch, path), batch[-1].next, done + batch[-1].progress, notes)
@@ -106,18 +107,6 @@ def _encode_all(inputs: list[Document], field: str, encoder: Encoder, writer: "W
             done += sizes[number]
             writer.end_file(done)
     return True
-
-
-def _batches(pieces: Iterator[Piece]) -> Iterator[list[Piece]]:
-    batch, size = list[Piece](), 0
-    for piece in pieces:
-        batch.append(piece)
-        size += len(piece.text)
-        if size >= BATCH_BYTES:
-            yield batch
-            batch, size = [], 0
-    if batch:
-        yield batch
 
 
 def _encode(encoder: Encoder, batch: list[Piece], path: Path) -> list[Tokens]:
