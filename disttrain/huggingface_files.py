@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from fnmatch import fnmatchcase
+from importlib import import_module
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -67,6 +68,14 @@ def is_commit(revision: str | None) -> bool:
     return re.fullmatch("[0-9a-f]{40}", revision or "") is not None
 
 
+def import_extra(module: str, what: str) -> Any:
+    """Imports a module that comes with the extra ``hf``. Raises a UserError that says that ``what`` needs it, if it is absent."""
+    try:
+        return import_module(module)
+    except ImportError:
+        raise needs_extra("hf", what) from None
+
+
 def _files(source: str, revision: str | None, patterns: Sequence[str]) -> Files:
     if not is_name(source):
         return Files(_own_folder(source), None)
@@ -102,12 +111,10 @@ def _own_folder(source: str) -> Path:
 
 
 def _client(source: str) -> Any:
-    try:
-        import huggingface_hub.constants
-        import huggingface_hub.errors
-    except ImportError:
-        raise needs_extra("hf", f"{source} is no folder here, and a name on Hugging Face") from None
-    return huggingface_hub
+    what = f"{source} is no folder here, and a name on Hugging Face"
+    import_extra("huggingface_hub.constants", what)
+    import_extra("huggingface_hub.errors", what)
+    return import_extra("huggingface_hub", what)
 
 
 def _matching(names: Sequence[str], patterns: Sequence[str]) -> list[str]:

@@ -34,7 +34,7 @@ from disttrain.data.tokenizer_files import (
     named_end,
     usual_end,
 )
-from disttrain.errors import needs_extra
+from disttrain.huggingface_files import import_extra
 
 
 class Scored(NamedTuple):
@@ -240,10 +240,8 @@ class ExampleEncoder:
     @cached_property
     def _pretrained(self) -> Any:
         """The tokenizer, as ``transformers`` loads it."""
-        try:
-            import transformers
-        except ImportError:
-            raise needs_extra("hf", f"a chat template, or a tokenizer without a tokenizer.json, as in {self.name},") from None
+        what = f"a chat template, or a tokenizer without a tokenizer.json, as in {self.name},"
+        transformers = import_extra("transformers", what)
         if self._needs_transformers:
             assert self._place is not None
             tokenizer = load_pretrained(self._place)

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from disttrain.data.notes import Notes
 from disttrain.data.opening import suffix_of, without_compression
 from disttrain.data.rows import KINDS, is_saved
-from disttrain.errors import needs_extra
+from disttrain.huggingface_files import import_extra
 
 TEXT_SUFFIXES = (".md", ".rst", ".txt")
 ROW_SUFFIXES = tuple(KINDS)
@@ -140,10 +140,7 @@ def _from_huggingface(path: str) -> list[Document]:
     """Fetches ``owner/name``, ``owner/name:split`` or ``owner/name:subset:split``; returns its files in the cache."""
     match = DATA_SET_NAME.fullmatch(path)
     assert match is not None
-    try:
-        import datasets
-    except ImportError:
-        raise needs_extra("hf", f"{path} is no file or folder here, and a data set on Hugging Face") from None
+    datasets = import_extra("datasets", f"{path} is no file or folder here, and a data set on Hugging Face")
     try:
         table = datasets.load_dataset(match["name"], match["subset"], split=match["split"] or "train", keep_in_memory=False)
     except Exception as error:  # the library's errors have no common base class

@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path, PurePath
 from typing import Any, NamedTuple
 
-from disttrain.errors import needs_extra
+from disttrain.huggingface_files import import_extra
 
 COMPRESSED = (".gz", ".gzip", ".bz2", ".xz", ".zst", ".zstd")
 HEAD_BYTES = 512
@@ -90,10 +90,7 @@ def _unpacked(file: io.BufferedReader, path: Path) -> io.BufferedReader:
     elif head.startswith(b"\xfd7zXZ\x00"):
         stream = lzma.LZMAFile(file)  # noqa: SIM115
     elif re.match(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18", head):
-        try:
-            import pyarrow
-        except ImportError:
-            raise needs_extra("hf", f"{path}, which is compressed with zstd,") from None
+        pyarrow = import_extra("pyarrow", f"{path}, which is compressed with zstd,")
         stream = pyarrow.CompressedInputStream(file, "zstd")
     else:
         return file

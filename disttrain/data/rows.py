@@ -5,7 +5,6 @@ reads only its own formats: for the others it takes two to five times as long an
 """
 
 import csv
-import importlib
 import io
 import json
 import re
@@ -15,7 +14,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 from disttrain.data.opening import Content, opened, suffix_of
-from disttrain.errors import needs_extra
+from disttrain.huggingface_files import import_extra
 
 Kind: TypeAlias = Literal["json", "csv", "parquet", "arrow"]
 KINDS: Mapping[str, Kind] = {
@@ -295,10 +294,7 @@ def _table_rows(path: Path) -> Iterator[FileRow]:
 
 
 def _stored_rows(path: Path, kind: Kind, only: str | None) -> Iterator[FileRow]:
-    try:
-        library = importlib.import_module("pyarrow.parquet" if kind == "parquet" else "datasets")
-    except ImportError:
-        raise needs_extra("hf", f"reading {path}") from None
+    library = import_extra("pyarrow.parquet" if kind == "parquet" else "datasets", f"reading {path}")
     size = size_of(path)
     try:
         num_rows, batches = (_parquet_batches if kind == "parquet" else _arrow_batches)(library, path, only)

@@ -303,11 +303,7 @@ def _computes_in_bfloat16(device: torch.device) -> bool:
 
 
 def _transformers() -> Any:
-    try:
-        import transformers
-    except ImportError:
-        raise needs_extra("hf", "model.name=huggingface") from None
-    return transformers
+    return huggingface_files.import_extra("transformers", "model.name=huggingface")
 
 
 @contextmanager

@@ -14,7 +14,8 @@ from pydantic import Field
 from torch import Tensor, nn
 
 from disttrain.component import Config
-from disttrain.errors import UserError, did_you_mean, needs_extra
+from disttrain.errors import UserError, did_you_mean
+from disttrain.huggingface_files import import_extra
 from disttrain.models.pretrained import ADAPTER_SETTINGS, blamed_on, read_settings
 from disttrain.recording.weights import read_weights
 
@@ -42,11 +43,7 @@ class Lora(Config):
 
 
 def needs_peft() -> Any:
-    try:
-        import peft
-    except ImportError:
-        raise needs_extra("hf", "LoRA") from None
-    return peft
+    return import_extra("peft", "LoRA")
 
 
 def check_names(lora: Lora, module: Any) -> None:
