@@ -147,7 +147,7 @@ def _write(folder: RunFolder, module: nn.Module, config: RunConfig, facts: dict[
     """Writes the merged module and ``merge.json``; with a config beside them, the folder can be merged again."""
     export_weights(module, folder.weights)
     write_atomically(folder.config, dump(config))
-    digest = sha256_of({name: parameter.detach() for name, parameter in module.named_parameters()})
+    digest = sha256_of(dict(module.named_parameters()))
     write_atomically(folder.path / "merge.json", to_json(facts | report.facts() | {"weights_sha256": digest}, indent=2) + "\n")
 
 

@@ -184,8 +184,7 @@ class DataConfig(ComponentConfig):
         """Writes the tokenizer for ``AutoTokenizer``; returns the tokens that end a text. ValueError if there is no tokenizer."""
         if (tokenizer := getattr(self, "tokenizer", None)) is None:
             raise ValueError(f"data.name={self.name} has none")
-        end = export_tokenizer(tokenizer, folder)
-        return [] if end is None else [end]
+        return export_tokenizer(tokenizer, folder)
 
     def check(self) -> None:
         """Raises ValueError for mistakes that can be found before the workers start, such as a missing file."""

@@ -36,8 +36,7 @@ class FilesConfig(TokenDataConfig):
         return self.model_copy(update={"tokenizer": source, "tokenizer_revision": revision})
 
     def export_tokenizer(self, folder: Path) -> list[int]:
-        end = export_tokenizer(self.tokenizer or BYTES, folder, self.tokenizer_revision)
-        return [] if end is None else [end]
+        return export_tokenizer(self.tokenizer or BYTES, folder, self.tokenizer_revision)
 
     def documents(self, notes: Notes | None = None) -> list[Document]:
         return documents_at(self.paths, self.suffixes, ROW_SUFFIXES, notes)
@@ -55,5 +54,4 @@ class BytesConfig(TokenDataConfig):
         return self.model_copy(update={"tokenizer": BYTES})
 
     def export_tokenizer(self, folder: Path) -> list[int]:
-        export_tokenizer(BYTES, folder)
-        return [0]
+        return export_tokenizer(BYTES, folder)

@@ -116,8 +116,7 @@ class PreparedConfig(TokenDataConfig):
         return self
 
     def export_tokenizer(self, folder: Path) -> list[int]:
-        end = export_tokenizer(self.tokenizer or self._own_tokenizer, folder)
-        return [] if end is None else [end]
+        return export_tokenizer(self.tokenizer or self._own_tokenizer, folder)
 
     @property
     def _own_tokenizer(self) -> str:

@@ -149,14 +149,14 @@ def copy_tokenizer(tokenizer: str, folder: Path, revision: str | None = None) ->
             (folder / TOKENIZER_SETTINGS).write_text(json.dumps(settings, indent=2))
 
 
-def export_tokenizer(tokenizer: str, folder: Path, revision: str | None = None) -> int | None:
-    """Writes what ``AutoTokenizer`` loads; returns the token that ends a text, if there is one."""
+def export_tokenizer(tokenizer: str, folder: Path, revision: str | None = None) -> list[int]:
+    """Writes what ``AutoTokenizer`` loads; returns the token that ends a text, or none if there is no such token."""
     if tokenizer == BYTES:
         byte_tokenizer().save(str(folder / TOKENIZER_FILE))
     else:
         copy_tokenizer(tokenizer, folder, revision)
     if not (folder / TOKENIZER_FILE).is_file():
-        return None
+        return []
     loaded = load_json_tokenizer(folder / TOKENIZER_FILE)
     end = named_end(folder) or usual_end(loaded)
     if not (folder / TOKENIZER_SETTINGS).is_file():
@@ -168,4 +168,5 @@ def export_tokenizer(tokenizer: str, folder: Path, revision: str | None = None) 
             "model_input_names": ["input_ids", "attention_mask"],
         }
         (folder / TOKENIZER_SETTINGS).write_text(json.dumps(settings, indent=2))
-    return None if end is None else loaded.token_to_id(end)
+    token = None if end is None else loaded.token_to_id(end)
+    return [] if token is None else [token]

@@ -77,14 +77,13 @@ def _num_layers(weights: Weights) -> int:
     return sum(name.endswith(".attention_norm.weight") for name in weights)
 
 
-def deepseek_v2(weights: Weights, rope_base: float, norm_epsilon: float, heads: int | None = None) -> Layout:
-    """A PLM's layout. Its sizes follow from the weights; so does the number of ``heads`` if it has the usual ratios."""
+def deepseek_v2(weights: Weights, rope_base: float, norm_epsilon: float, heads: int) -> Layout:
+    """A PLM's layout. Its sizes follow from the weights and the number of ``heads``."""
     renamed = _renamed(weights, DEEPSEEK_V2)
     gates = {name.replace("up_proj", "gate_proj"): up.clone() for name, up in renamed.items() if "up_proj" in name}
     (vocabulary_size, width), layers = weights["embedding.weight"].shape, _num_layers(weights)
     rank = len(weights["blocks.0.attention.kv_norm.weight"])
     rope = len(weights["blocks.0.attention.kv_down.weight"]) - rank
-    heads = heads or width // (2 * rope)
     settings = {
         "model_type": "deepseek_v2",
         "architectures": ["DeepseekV2ForCausalLM"],

@@ -164,8 +164,3 @@ def _sha256_of(reference: nn.Module) -> str:
     """Leaves out the base under an adapter, whose dtype may differ between hosts. Checkpoints have a hash of its values."""
     base = left_out(reference) if base_of(reference).adapter else set()
     return sha256_of({name: parameter for name, parameter in reference.named_parameters() if name not in base})
-
-
-def tokens_at_once(module: nn.Module) -> float:
-    """Returns the number of tokens whose logits may exist at a time; infinite if all are made at once."""
-    return Savings.of(module, LOGITS_AT_ONCE).tokens_at_once

@@ -289,7 +289,7 @@ class FederatedRun(InProcessRun):
                 f"diverged: clients' numbers are not finite, up to round {self.steps_made}: "
                 "take a smaller federated.lr or server_lr, or set federated.clip_norm"
             )
-        return counts.evaluations
+        return counts.evaluations * self.corpus.task.units_per_sample
 
     def validate(self) -> dict[str, float]:
         dataset, module = self.corpus.validation, self.result()

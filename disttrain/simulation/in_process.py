@@ -63,7 +63,7 @@ class InProcessRun(ABC):
 
     @abstractmethod
     def step(self) -> int:
-        """Makes one step without recording it; returns the number of samples it trained on."""
+        """Makes one step without recording it; returns the number of tokens that it trained on."""
 
     @abstractmethod
     def validate(self) -> dict[str, float]:
@@ -78,10 +78,6 @@ class InProcessRun(ABC):
 
     @abstractmethod
     def summary(self) -> dict[str, Any]: ...
-
-    def tokens_in(self, samples: int) -> int:
-        """Returns the number of tokens in the samples of the last step."""
-        return samples * self.corpus.task.units_per_sample
 
     def resume(self) -> None: ...  # noqa: B027 - a simulation has no checkpoints
 
@@ -100,7 +96,7 @@ class InProcessRun(ABC):
         end = min(self.total_steps, self.config.training.stop_after or self.total_steps)
         try:
             while self.steps_made < end and not self._stop_request:
-                self.clock.tokens += self.tokens_in(self.step())
+                self.clock.tokens += self.step()
                 if self.steps_made < end:
                     self._between_steps()
         finally:
@@ -142,7 +138,7 @@ class InProcessRun(ABC):
             "tokens": self.clock.tokens,
             "seconds": self.clock.seconds,
             "exposed_seconds": None,
-            "weights_sha256": sha256_of({name: p.detach() for name, p in module.named_parameters()}),
+            "weights_sha256": sha256_of(dict(module.named_parameters())),
         }
         summary |= self.summary()
         self._recorder.finish(summary, self.display.unit)

@@ -104,7 +104,6 @@ class Simulation(InProcessRun):
         if self._strategy.warning:
             self.display.say(f"warning: {self._strategy.warning}")
         self._losses, self._weights = torch.zeros(2, workers)  # sums since the last record
-        self._tokens = 0
 
     # --- before training ---------------------------------------------------------------------------------------------
 
@@ -163,10 +162,11 @@ class Simulation(InProcessRun):
         """Makes one step of all workers. Raises :class:`Diverged` if a worker's gradients stay non-finite."""
         row = self._balancer.row
         if row.is_even and not row.skipping:
-            self._losses += self._even_losses()
+            losses, tokens = self._even_losses()
+            self._losses += losses
             self._weights += 1
         else:
-            losses, weights, self._tokens = self._uneven.compute(self._gradients)
+            losses, weights, tokens = self._uneven.compute(self._gradients)
             self._losses += losses * weights
             self._weights += weights
         self._engine.step(self._replicas.g, row.skipping)
@@ -176,19 +176,17 @@ class Simulation(InProcessRun):
             worker = int(stuck.nonzero()[0])
             since = f"for {MOST_NON_FINITE} steps, up to step {self.steps_made}"
             raise Diverged(f"diverged: worker {worker}'s gradients have not been finite {since}")
-        return self.config.training.batch_size
+        return tokens
 
-    def _even_losses(self) -> Tensor:
+    def _even_losses(self) -> tuple[Tensor, int]:
+        """Writes all gradients. Returns the workers' losses ``[N]``, and the step's tokens."""
         parts = self.microbatches(self.steps_made)
         # Worker 0's count stands for each worker's, as in a run of processes, which do not exchange theirs.
-        self._tokens = self._world.size * sum(units_in(self.corpus.task, targets[0]) for _, targets in parts)
+        tokens = self._world.size * sum(units_in(self.corpus.task, targets[0]) for _, targets in parts)
         if self._strategy.forward_only:
-            return self._strategy.probe(lambda: self._gradients.losses(*parts[0]))
+            return self._strategy.probe(lambda: self._gradients.losses(*parts[0])), tokens
         losses = (self._gradients(*part, len(parts), accumulate=number > 0) for number, part in enumerate(parts))
-        return sum(losses, torch.zeros(()))
-
-    def tokens_in(self, samples: int) -> int:
-        return self._tokens
+        return sum(losses, torch.zeros(())), tokens
 
     def microbatches(self, step: int) -> list[tuple[Tensor, Tensor]]:
         """Returns inputs and targets ``[N, b, ...]`` of each forward and backward pass of a step."""
