@@ -18,6 +18,7 @@ from typing import IO, Any, TypeAlias
 import numpy as np
 
 from disttrain.data.answers import FILES, Encoded, Summary
+from disttrain.data.opening import sha256_of_file
 from disttrain.log import logger
 from disttrain.versions import Format
 
@@ -31,11 +32,6 @@ def cache_folder() -> Path:
     """Returns the folder of all entries."""
     home = os.environ.get("XDG_CACHE_HOME", "")
     return Path(home if os.path.isabs(home) else os.path.expanduser("~/.cache"), "disttrain", "examples")
-
-
-def sha256_of_file(path: Path) -> str:
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def cached(facts: Mapping[str, Any], write: Write) -> Encoded:

@@ -1,6 +1,5 @@
 """Encoders turn documents into tokens: their bytes, or the ids of a trained tokenizer, which adds no tokens of its own."""
 
-import hashlib
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import TypeAlias, TypeVar
@@ -8,6 +7,7 @@ from typing import TypeAlias, TypeVar
 import numpy as np
 
 from disttrain.data.base import Tokens, Unit
+from disttrain.data.opening import sha256_of_file
 from disttrain.data.tokenizer_files import BYTES, END_OF_TEXT, json_file, load_json_tokenizer, locate, named_end
 
 PIECE = 2**20
@@ -69,7 +69,7 @@ class TokenizerEncoder:
 
     def __init__(self, path: Path, separator: str | None = None) -> None:
         self._tokenizer = load_json_tokenizer(path)
-        self.tokenizer = hashlib.sha256(path.read_bytes()).hexdigest()
+        self.tokenizer = sha256_of_file(path)
         vocabulary = self._tokenizer.get_vocab(with_added_tokens=True)
         self.vocabulary_size = max(vocabulary.values()) + 1  # the number of entries would be too small if the ids have gaps
         self.dtype = dtype_for(self.vocabulary_size)

@@ -14,13 +14,14 @@ from rich.filesize import decimal
 
 from disttrain.data.answers import Encoded, Fitting, Summary, corpus_of_answers, encode_in_memory, write_examples
 from disttrain.data.base import Corpus, data_sources
-from disttrain.data.cache import cache_folder, cached, sha256_of_file
+from disttrain.data.cache import cache_folder, cached
 from disttrain.data.chat import OWN, read_template
 from disttrain.data.configs import BytesConfig, FilesConfig
 from disttrain.data.example_tokens import ExampleEncoder
 from disttrain.data.examples import Example, read_examples
 from disttrain.data.finding import Document
 from disttrain.data.notes import Notes
+from disttrain.data.opening import sha256_of_file
 from disttrain.data.rows import files_of, size_of
 from disttrain.data.text import PythonSourceConfig
 from disttrain.data.tokenizer_files import BYTES, TEMPLATE_FILE

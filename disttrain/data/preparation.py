@@ -21,12 +21,11 @@ from rich.progress import BarColumn, DownloadColumn, Progress, TimeRemainingColu
 from disttrain import versions
 from disttrain.component import Config
 from disttrain.data.base import Tokens
-from disttrain.data.cache import sha256_of_file
 from disttrain.data.documents import BATCH_BYTES
 from disttrain.data.encoders import Encoder, in_batches, load_encoder
 from disttrain.data.finding import ROW_SUFFIXES, Document, documents_at
 from disttrain.data.notes import Notes
-from disttrain.data.opening import opened
+from disttrain.data.opening import opened, sha256_of_file
 from disttrain.data.pieces import Piece, read_pieces
 from disttrain.data.prepared import ENDS, MANIFEST, RECIPE, TOKENS, TokenManifest, read_manifest
 from disttrain.data.rows import kind_of, size_of

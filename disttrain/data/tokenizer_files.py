@@ -1,6 +1,5 @@
 """Finds, compares and exports the files of a tokenizer: "bytes", a ``tokenizer.json``, a folder, or a name on Hugging Face."""
 
-import hashlib
 import json
 import shutil
 from contextlib import suppress
@@ -8,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from disttrain import huggingface_files
+from disttrain.data.opening import sha256_of_file
 
 BYTES = "bytes"
 TOKENIZER_FILE = "tokenizer.json"
@@ -133,7 +133,7 @@ def _files(place: Path) -> dict[str, Path]:
 def digests(place: Path) -> dict[str, str]:
     """Returns the SHA-256 of each file that decides the tokens. A model's config may choose the tokenizer's class."""
     files = _files(place) | {"config.json": place / "config.json"}
-    return {name: hashlib.sha256(file.read_bytes()).hexdigest() for name, file in files.items() if file.is_file()}
+    return {name: sha256_of_file(file) for name, file in files.items() if file.is_file()}
 
 
 def copy_tokenizer(tokenizer: str, folder: Path, revision: str | None = None) -> None:

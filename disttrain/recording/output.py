@@ -68,6 +68,7 @@ class RunFolder:
         self.report, self.trace = path / "report.html", path / "trace.json"
         self.best_weights = path / "best.safetensors"
         self.shares = path / "shares.json"
+        self.rounds = path / "rounds.jsonl"
 
     def claim(self, resume: bool) -> None:
         try:

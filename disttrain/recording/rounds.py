@@ -10,7 +10,7 @@ from disttrain.recording.output import RunFolder
 
 class RoundsFile:
     def __init__(self, folder: RunFolder) -> None:
-        self._path = folder.path / "rounds.jsonl"
+        self._path = folder.rounds
         self._named: set[int] = set()
 
     def note(self, record: Record, hosts: Sequence[str]) -> None:

@@ -6,9 +6,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from disttrain.recording.output import read_metrics
+from disttrain.recording.output import RunFolder, read_metrics
 
-ROUNDS = "rounds.jsonl"
 _LARGEST = 2**53
 
 
@@ -40,7 +39,7 @@ class _Round(NamedTuple):
 def read_rounds(folder: Path) -> Rounds:
     """Returns the rounds that count: a resume replaces those after its checkpoint. Lines that make no sense are skipped."""
     rounds: list[_Round] = []
-    for each in _lines(folder / ROUNDS):
+    for each in _lines(RunFolder(folder).rounds):
         has_resumed = bool(rounds) and (each.number <= rounds[-1].number or each.step < rounds[-1].step)
         while has_resumed and rounds and rounds[-1].step >= each.step:
             rounds.pop()
