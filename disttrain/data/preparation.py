@@ -25,12 +25,13 @@ from disttrain.data.documents import BATCH_BYTES
 from disttrain.data.encoders import Encoder, in_batches, load_encoder
 from disttrain.data.finding import ROW_SUFFIXES, Document, documents_at
 from disttrain.data.notes import Notes
-from disttrain.data.opening import opened, sha256_of_file
+from disttrain.data.opening import sha256_of_file
 from disttrain.data.pieces import Piece, read_pieces
 from disttrain.data.prepared import ENDS, MANIFEST, RECIPE, TOKENS, TokenManifest, read_manifest
-from disttrain.data.rows import kind_of, size_of
+from disttrain.data.rows import size_of
 from disttrain.data.tokenizer_files import BYTES, copy_tokenizer
 from disttrain.errors import UserError, users_mistakes
+from disttrain.forwarding import legacy
 from disttrain.process.shutdown import DONE, STOPPED
 from disttrain.recording.output import write_atomically
 
@@ -218,20 +219,9 @@ def _progress_of_same_recipe(folder: Path, recipe: dict[str, Any]) -> Bookmark:
     _refuse_other_recipe(folder, versions.PREPARATION.upgraded(stored, path), recipe)
     progress = _read_progress(folder / PROGRESS)
     if versions.PREPARATION.version_of(stored, path) == 1:
-        for name in list(recipe["inputs"])[: progress.file + bool(progress.place)]:
-            if _was_misread(Path(name), recipe["field"]):
-                raise UserError(f"{folder} was begun by a release that took the bytes of {name} for its text: remove it and "
-                                "begin again")  # fmt: skip
+        legacy("preparation_1").refuse_misread(folder, recipe, progress)
         write_atomically(path, json.dumps(recipe | versions.PREPARATION.stamp))
     return progress
-
-
-def _was_misread(path: Path, field: str) -> bool:
-    """Whether version 1 made tokens of a file's compressed bytes, of its UTF-16, or of the source of its JSON or CSV."""
-    if path.is_dir() or path.suffix.lower() in (".jsonl", ".ndjson", ".parquet"):
-        return False
-    with opened(path) as content:
-        return content.stream is not content.file or bool(field and kind_of(path))
 
 
 def _read_progress(path: Path) -> Bookmark:

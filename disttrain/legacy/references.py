@@ -7,7 +7,19 @@ their base, though they were float32. A run that began with such a reference kee
 import torch
 from torch import nn
 
+from disttrain.frozen import base_of
 from disttrain.parameters import sha256_of
+
+HASH_LENGTH = 64
+"""The digits of the reference's hash. Those of an origin's follow them."""
+
+
+def was_rounded(reference: object, sha256: str, saved: str) -> bool:
+    """Whether the run that ``saved`` its hash began with this reference, but rounded. If so, it is rounded again."""
+    if not isinstance(reference, nn.Module) or base_of(reference).adapter:
+        return False
+    same_origin = saved[HASH_LENGTH:] == sha256[HASH_LENGTH:]
+    return same_origin and round_to_fit(reference, saved[:HASH_LENGTH])
 
 
 def round_to_fit(reference: nn.Module, sha256: str) -> bool:

@@ -24,9 +24,6 @@ from disttrain.objectives.preference_losses import DPO, INPO, Answers, Preferenc
 from disttrain.parameters import is_sharded, sha256_of
 from disttrain.recording.weights import load_weights
 
-HASH_LENGTH = 64
-"""The digits of the reference's hash. Those of an origin's follow them."""
-
 
 @objectives.register
 class Preference(LogitsObjective):
@@ -79,18 +76,11 @@ class Preference(LogitsObjective):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         saved = state_dict["reference"]
-        if saved != self._sha256 and not self._was_rounded(saved):
+        if saved != self._sha256 and not legacy("references").was_rounded(self._reference, self._sha256, saved):
             files = "training.initial_weights" + " or objective.loss.origin" * isinstance(self.loss, INPO)
             raise UserError(f"the reference is another one: model.path or {files} has changed since the run began. Restore it, "
                             "or set another run.directory")  # fmt: skip
         self._sha256 = saved
-
-    def _was_rounded(self, saved: str) -> bool:
-        """Whether the run began with the same reference, rounded by an earlier release. If so, it is rounded again."""
-        if not isinstance(self._reference, nn.Module) or base_of(self._reference).adapter:
-            return False
-        same_origin = saved[HASH_LENGTH:] == self._sha256[HASH_LENGTH:]
-        return same_origin and bool(legacy("references").round_to_fit(self._reference, saved[:HASH_LENGTH]))
 
     def unit(self, of_data: str) -> str | None:
         return "pair" if self.loss.in_nats else None
