@@ -6,7 +6,7 @@ To keep something working, add a line to one of the tables::
     settings.py     a config's name, key or value that is retired
     defaults.py     a default that has changed
     flags.py        an option of the command line that is retired
-    migrations.py   a stored format that has changed; format_1.py is the longest step
+    migrations.py   a stored format that has changed; format_1.py is the longest step; preparation_1.py: unfinished tokens
     references.py   the reference of a preference run, as version 0.1 loaded it
     calls.py        arguments that have changed; members.py: methods that are retired
 

@@ -179,7 +179,7 @@ class Simulation(InProcessRun):
         return tokens
 
     def _even_losses(self) -> tuple[Tensor, int]:
-        """Writes all gradients. Returns the workers' losses ``[N]``, and the step's tokens."""
+        """Returns the workers' losses ``[N]``, and the step's tokens."""
         parts = self.microbatches(self.steps_made)
         # Worker 0's count stands for each worker's, as in a run of processes, which do not exchange theirs.
         tokens = self._world.size * sum(units_in(self.corpus.task, targets[0]) for _, targets in parts)
