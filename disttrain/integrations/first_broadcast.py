@@ -32,7 +32,7 @@ def without_broadcast(accelerator: Any) -> AbstractContextManager[None]:
 
         with without_broadcast(accelerator):
             model, optimizer = accelerator.prepare(model, optimizer)
-        exchange = disttrain.attach(model, optimizer, "thin_link")
+        exchange = disttrain.attach(model, optimizer, "auto")
     """
     return wrapped(accelerator, "prepare_model", partial(_prepare_model, accelerator))
 
@@ -73,7 +73,7 @@ def _cure(given: Any, ddp: DistributedDataParallel) -> str:
     if fabrics_options is not None:
         return "give Fabric strategy=DDPStrategy(init_sync=False)" if fabrics_options.get("init_sync", True) else ""
     if getattr(given, "_is_accelerate_prepared", False):
-        cure = "call prepare() inside disttrain.integrations.first_broadcast.without_broadcast(accelerator)"
+        cure = "call prepare() inside disttrain.without_broadcast(accelerator)"
         return "" if ddp.module in _spared else cure
     collectives = getattr(ddp.process_group, "_get_sequence_number_for_group", lambda: FIRST_COLLECTIVES)()
     return "give DDP init_sync=False, if you have not already" if collectives >= FIRST_COLLECTIVES else ""

@@ -28,6 +28,7 @@ from disttrain.process.rendezvous import prepare_gloo
 from disttrain.process.start import enter_run
 from disttrain.strategies import LocalConfig, OneByteConfig, StrategyConfig
 from disttrain.training.accounts import Account
+from disttrain.training.meeting import told_alike
 from disttrain.worlds import ElasticWorld, StackedWorld, TorchWorld, World
 from disttrain.worlds.elastic_world import LEFT
 
@@ -87,18 +88,11 @@ class Site:
 
     def _on_the_first(self, act: Callable[[], Any]) -> Any:
         """Calls ``act`` in the first process, and returns its result in all. If it raises a UserError, all do."""
-        answer: dict[str, Any] = {"result": None, "complaint": ""}
         try:
-            answer["result"] = act() if self._news.rank == 0 else None
-        except UserError as error:
+            return act() if self._processes is None else told_alike(self._news, act, acts=self._news.rank == 0)
+        except UserError:
             self.leave()
-            if self._processes is None:
-                raise
-            answer["complaint"] = str(error)
-        first = answer if self._processes is None else self._news.exchange_facts(answer)[0]
-        if first["complaint"]:
-            raise UserError(first["complaint"])
-        return first["result"]
+            raise
 
     def reseed(self) -> None:
         """Gives every site but the first other random numbers, so that sites with the same data shuffle them differently."""

@@ -39,15 +39,15 @@ class Tracing:
             try:
                 write_part(self._directory, self._world.rank, self._trace)
             except OSError as error:
-                self._warn(f"the trace of rank {self._world.rank} is lost: {error}")
+                self._warn(f"the trace of worker {self._world.rank} is lost: {error}")
 
     def join(self, ranks: Sequence[int]) -> None:
         if self._trace is None or not self._trace.spans:
             return
         try:
             if missing := join_parts(self._directory, ranks, self._folder):
-                self._warn(f"trace.json lacks rank {', '.join(map(str, missing))}")
+                self._warn(f"trace.json lacks worker {', '.join(map(str, missing))}")
         except (OSError, ValueError) as error:
             self._warn(f"trace.json is not written: {error}")
         if self._trace.dropped:
-            self._warn(f"trace.json lacks the last {self._trace.dropped:,} spans of rank {self._world.rank}: trace fewer steps")
+            self._warn(f"trace.json lacks the last {self._trace.dropped:,} spans of worker {self._world.rank}: trace fewer steps")
