@@ -612,3 +612,57 @@ def test_the_lstm_takes_no_more_lines_than_with_accelerate(launched, tmp_path):
     assert lines("lstm.py", "lstm.yaml") <= lines("lstm_accelerate.py")
     launched(1, run_with_accelerate, tmp_path)
     assert (tmp_path / "runs" / "lstm_accelerate" / "average.pt").exists()
+
+
+def started(folder, *overrides):
+    (config := folder / f"{os.getpid()}.yaml").write_text("recording: {report: false}")
+    run = disttrain.Run.from_config(config, [f"run.directory={folder / 'run'}", *overrides])
+    return run, *run.prepare(nn.Linear(4, 4))
+
+
+def make_a_step(model, optimizer):
+    model(torch.ones(2, 4)).sum().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+
+
+def logs_its_steps_as_losses(folder, *overrides):
+    settings = "strategy.name=thin_link", "training.steps=20", "recording.log_every=10", "training.resume=auto"
+    run, model, optimizer = started(folder, *settings, *overrides)
+    while not run.should_stop:
+        make_a_step(model, optimizer)
+        run.record(run.step)
+    run.finish()
+
+
+@pytest.mark.parametrize("stop", [10, 14])
+def test_a_resumed_run_in_rounds_logs_each_loss_once(launched, tmp_path, stop):
+    launched(1, logs_its_steps_as_losses, tmp_path, f"training.stop_after={stop}")
+    launched(1, logs_its_steps_as_losses, tmp_path)
+    *_, last = read_metrics(tmp_path / "run" / "metrics.jsonl")
+    assert (last["step"], last["loss"]) == (20, (stop + 1 + 20) / 2)
+
+
+def joins_across_the_end_of_a_window(folder):
+    run, model, optimizer = started(folder, "strategy.name=ddp", "recording.log_every=50")
+    with patch("disttrain.driver.status.SECONDS_BETWEEN", 1000.0), model.join():
+        for _ in range(11 + 2 * run.rank):
+            make_a_step(model, optimizer)
+            run.record(1.0)
+    return model.module.weight.tolist()
+
+
+def test_ddps_join_holds_when_a_window_of_the_balancer_ends(launched, tmp_path):
+    one, other = launched(2, joins_across_the_end_of_a_window, tmp_path)
+    assert one == other
+
+
+def never_records(folder):
+    run, model, optimizer = started(folder, "strategy.name=ddp")
+    for _ in range(8):
+        make_a_step(model, optimizer)
+    return {worker: effort.steps for worker, effort in run.attached.balancer.totals.items()}
+
+
+def test_a_script_that_records_nothing_is_measured_all_the_same(launched, tmp_path):
+    assert launched(2, never_records, tmp_path) == [{0: 6, 1: 6}] * 2

@@ -33,7 +33,10 @@ class RidingStatus(StatusExchange):
         self._steps = self._tokens = 0  # since the last round
         self._tokens_under_way: dict[int, int] = {}  # by the step of their round
         self._has_reported = False
-        self._is_late = True
+        self._is_late = self._loop_ends_steps = True
+
+    def keep_records(self, log_every: int, last_step: int, step: int) -> None:
+        self.forget()  # a checkpoint's losses belong to no round of this start
 
     def count(self, loss: float | Tensor | None, weight: float = 1.0, tokens: int = 0) -> None:
         """Losses count equally here, for a record weighs them by their tokens."""
@@ -44,9 +47,6 @@ class RidingStatus(StatusExchange):
     def forget(self) -> None:
         self._steps = self._tokens = 0
         self.own.take()
-
-    def meets_after(self, step: int) -> bool:
-        return False
 
     def end_step(self, step: int, stop: bool = False, finished: bool = False, at_once: bool = False) -> None:
         """Hears the rounds that are due. A stop request is the member's business, since it may come while this worker waits."""

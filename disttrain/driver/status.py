@@ -72,12 +72,11 @@ class _Sent:
 
 
 class StatusExchange:
-    """Sends and hears the status through the strategy. :meth:`end_step` runs after every step, but exchanges only in a few.
+    """Sends and hears the status through the strategy. It is asked after every step, but exchanges only in a few.
 
     Attributes:
         own: this worker's mean loss since the last message.
         loss: the mean loss since it was last taken: the workers' mean, or this worker's own if messages arrive late.
-        log_every: 0, or the steps between the records of a loop that calls :meth:`end_step` itself.
     """
 
     def __init__(self, strategy: Strategy, balancer: Balancer) -> None:
@@ -85,7 +84,8 @@ class StatusExchange:
         self.own, self.loss = LossMean(), LossMean()
         self._metrics: dict[str, float] = {}
         self._stop = self._finished = self._is_late = False
-        self.log_every = 0
+        self._loop_ends_steps = False
+        self._log_every = 1
         self._last_step = self._next = sys.maxsize
         self._until_next = 1
         self._since = self._heard_of = 0  # the steps of the last message that was sent, and of the newest that was heard
@@ -97,7 +97,8 @@ class StatusExchange:
 
         Workers that wait for each other do so in every multiple of ``log_every``, so that the logged loss covers these steps.
         """
-        self.log_every, self._last_step = log_every, last_step
+        self._log_every, self._last_step = log_every, last_step
+        self._is_late = self._strategy.agrees_late
         self._since, self._next, self._started = step, step + 1, self._strategy.step_timer.clock()
 
     @property
@@ -126,43 +127,52 @@ class StatusExchange:
         return self.loss.take() if self.loss.count else self.metrics.get("mean_loss", float("nan"))
 
     def meets_after(self, step: int) -> bool:
-        """Returns whether workers send a message after this step, or may hear that it is the last."""
-        return self._sends_after(step) or (self.log_every > 0 and any(step >= sent.due for sent in self._sent))
+        """Returns whether workers may send a message after this step, or hear that it is the last."""
+        may_hear = self._loop_ends_steps and any(step >= sent.due for sent in self._sent)
+        return may_hear or step >= self._next or self._balancer.ends_window(step)
 
-    def _sends_after(self, step: int) -> bool:
-        return step >= self._next or self._balancer.ends_window(step)
+    def after_optimizer_step(self, step: int) -> None:
+        """Exchanges the efforts of a loop that does not call :meth:`end_step`."""
+        if self._balancer.measures and not self._loop_ends_steps:
+            self._exchange(step)
 
     def end_step(self, step: int, stop: bool = False, finished: bool = False, at_once: bool = False) -> None:
         """Takes this worker's wishes. With ``at_once``, the same on all, workers that wait for each other exchange now."""
+        self._loop_ends_steps = True
+        self._exchange(step, stop, finished, at_once)
+
+    def _exchange(self, step: int, stop: bool = False, finished: bool = False, at_once: bool = False) -> None:
+        is_due = (self._loop_ends_steps and step >= self._next) or self._balancer.ends_window(step)
         if self._strategy.agrees_late:
-            self._end_step_late(step, stop, finished)
-        elif at_once or self._sends_after(step):
-            since_record = step % (self.log_every or 1)
+            self._hear_late(step)
+            if is_due:
+                self._send_late(step, stop, finished)
+        elif is_due or at_once:
+            since_record = step % self._log_every
             is_recorded = at_once or not since_record  # which step is the last must not depend on the time
             message = self._message(step, stop, finished and is_recorded, SECONDS_BETWEEN, self._take_effort(step))
             status = self._hear(self._strategy.agree(message))
             self.loss.add(status.loss, status.weight)
-            self._until_next = int(status.until_next)
-            self._schedule(step, min(self._until_next, self.log_every - since_record))
+            self._schedule(step, min(int(status.until_next), self._log_every - since_record))
 
-    def _end_step_late(self, step: int, stop: bool, finished: bool) -> None:
-        if not self._is_late:  # keep losses from the end of a warm-up that were not exchanged yet
-            self._is_late = True
-            self.loss.add(*self.own.state())
-        self._hear_late(step)
-        if not self._sends_after(step):
-            return
+    def _send_late(self, step: int, stop: bool, finished: bool) -> None:
+        """Efforts are heard when workers wait for each other anyway, and a message without them when the next is sent."""
         self._schedule(step, self._until_next)
-        effort = self._take_effort(step)
-        due = step + (self._strategy.steps_to_landing or self._balancer.window)  # when workers wait for each other anyway
-        if effort is None or due > (self._strategy.total_steps or due):
-            effort, due = None, self._next
-        if due < sys.maxsize and step < self._last_step and not self.stop:  # after the last step, nothing may be sent
+        effort, total_steps = self._take_effort(step), self._strategy.total_steps
+        landing = step + (self._strategy.steps_to_landing or self._balancer.window)
+        if total_steps is not None and landing > total_steps:
+            effort = None
+        has_news = effort is not None or self._loop_ends_steps
+        if has_news and step < self._last_step and not self.stop:  # after the last step, nothing may be sent
             flight = self._strategy.agree_later(self._message(step, stop, finished, SECONDS_BETWEEN_LATE, effort))
-            self._sent.append(_Sent(step, min(due, self._last_step), effort is not None, flight))
+            due = self._next if effort is None else min(landing, self._last_step)
+            self._sent.append(_Sent(step, due, effort is not None, flight))
 
     def _hear_late(self, step: int) -> None:
         """Hears the messages that are due. One with efforts is at the end of the next window, at the latest."""
+        if not self._is_late:  # keep losses from the end of a warm-up that were not exchanged yet
+            self._is_late = True
+            self.loss.add(*self.own.state())
         ends_window = self._balancer.ends_window(step)
         for sent in list(self._sent):
             if isinstance(sent.means, InFlight):
@@ -175,7 +185,7 @@ class StatusExchange:
                     self._metrics |= {"mean_loss": status.loss / status.weight} if status.weight else {}
 
     def _schedule(self, step: int, until_next: int) -> None:
-        if self.log_every:
+        if self._loop_ends_steps:
             self._next = min(step + until_next, max(self._last_step, step + 1))
 
     def settle(self) -> None:

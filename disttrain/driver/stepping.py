@@ -260,9 +260,9 @@ class Stepping:
 
     def _end_step(self) -> None:
         self.balancer.prepare()
-        is_left_to_the_loop = self.status.log_every or self.strategy.world.elastic
-        if self.balancer.measures and not (is_left_to_the_loop or self._is_in_join()):
-            self.status.end_step(self.counts.steps)
+        if self._is_in_join():  # a worker that has ended stands in for DDP's exchanges only
+            self.balancer.measures = False
+        self.status.after_optimizer_step(self.counts.steps)
         self.listen()
 
     def _open_step(self) -> bool:

@@ -209,8 +209,8 @@ class Strategy:
 
     @property
     def counted_steps(self) -> int:
-        """The steps that this strategy's own state has been through; 0 if it counts none."""
-        return 0
+        """The steps that this strategy's own state has been through, if it counts them as ``steps``; else 0."""
+        return int(getattr(self, "steps", 0))
 
     @cached_property
     def step_timer(self) -> StepTimer:

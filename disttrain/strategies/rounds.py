@@ -81,10 +81,6 @@ class InRounds(Strategy):
     def steps(self) -> int:
         return int(self._steps)
 
-    @property
-    def counted_steps(self) -> int:
-        return self.steps
-
     def before_step(self) -> bool:
         if self.steps == 0:
             self.open()

@@ -103,16 +103,7 @@ class Account:
 
     def numbers(self) -> dict[str, Any]:
         """Returns a record of ``metrics.jsonl``. The loop adds its step, and what only it knows, such as its loss."""
-        attached = self.attached
-        return {
-            # On a GPU, the host's clock sees the kernels' launch and not their work.
-            "optimizer_seconds": None if attached.strategy.x.is_cuda else attached.seconds,
-            "skipped_steps": attached.counts.steps - attached.counts.updates,  # those whose gradients were not finite
-            **self.totals(),
-            **self.clock.aside,
-            **attached.status.metrics,
-            **attached.strategy.metrics,
-        }
+        return self.totals() | self.clock.aside | self.attached.status.metrics | self.attached.strategy.metrics
 
     def summary(self, completed: bool, step: int, last: Mapping[str, Any]) -> dict[str, Any]:
         """Returns ``summary.json`` after the loop's ``step``; ``last`` is its last record."""

@@ -88,6 +88,9 @@ class Results:
             "learning_rate": attached.learning_rate,
             "gradient_norm": attached.gradient_norm,
             "tokens_per_second": speed,
+            # On a GPU, the host's clock sees the kernels' launch and not their work.
+            "optimizer_seconds": None if attached.strategy.x.is_cuda else attached.seconds,
+            "skipped_steps": attached.counts.steps - attached.counts.updates,  # those whose gradients were not finite
             **account.numbers(),
             **({"compute": "emulated"} if self.is_emulated else {}),
         }
