@@ -122,7 +122,7 @@ NAMES = [
     ("models.transformer", "models.gpt", "GptConfig Attention FeedForward Gpt"),
     ("models.transformer", "models.plm", "NORM_EPSILON ROPE_BASE PlmConfig LatentAttention SquaredReLU Plm"),
     ("training.accounts", "driver.status", "SECONDS_BETWEEN SECONDS_BETWEEN_LATE LossMean"),
-    ("training.accounts", "training.counters", "COUNTERS RECEIVED SENT"),
+    ("training.accounts", "training.counters", "COUNTERS RECEIVED SENT Clock>RunClock"),
     ("training.session", "training.session", "MOST_SKIPS>MOST_NON_FINITE"),
     ("integrations.trainer", "integrations.trainer", "Exchange>TrainerHooks"),
     ("integrations.lightning", "integrations.lightning", "Exchange>LightningHooks"),

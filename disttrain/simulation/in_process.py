@@ -18,7 +18,7 @@ from disttrain.recording.output import RunFolder, write_atomically
 from disttrain.recording.recorder import Recorder
 from disttrain.recording.summary import summary_of
 from disttrain.recording.weights import export_weights
-from disttrain.training.counters import Clock
+from disttrain.training.counters import RunClock
 from disttrain.worlds.timer import StepTimer
 from disttrain.worlds.traffic import Traffic
 
@@ -38,7 +38,7 @@ class InProcessRun(ABC):
     def __init__(self, config: RunConfig, folder: RunFolder, stop_request: StopRequest, total_steps: int) -> None:
         config = config.pinned(load_config(folder.config).config if folder.config.is_file() else None)
         self.config, self.folder, self.total_steps, self._stop_request = config, folder, total_steps, stop_request
-        self.clock = Clock(StepTimer(Traffic()))
+        self.clock = RunClock(StepTimer(Traffic()))
         self.display = Display(total_steps, True, folder.logs / "console.log")
         self.objective = config.objective
         with users_mistakes():

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.member import ElasticMember, Extras
 from disttrain.recording.summary import summary_of
-from disttrain.training.counters import Clock, InterfaceCounter
+from disttrain.training.counters import InterfaceCounter, RunClock
 from disttrain.worlds import ElasticWorld
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 
@@ -29,7 +29,7 @@ class Account:
     def __init__(self, attached: Attachment, name: str, interface: InterfaceCounter | None = None) -> None:
         self.attached, self.name = attached, name
         self.world = world = attached.strategy.world
-        self.clock = Clock(attached.strategy.step_timer)
+        self.clock = RunClock(attached.strategy.step_timer)
         self.interface = interface or InterfaceCounter(None)
         self.member = ElasticMember(attached, world) if isinstance(world, ElasticWorld) else None
         self.first_step = self.earlier_tokens = 0

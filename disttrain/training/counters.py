@@ -8,7 +8,7 @@ from typing import Any, Literal
 from disttrain.worlds.timer import StepTimer
 
 
-class Clock:
+class RunClock:
     """Measures training time from :meth:`start` on, and adds what earlier starts of the run have counted.
 
     Attributes:

@@ -1,6 +1,6 @@
 """The one timer of steps, on a clock that the test sets."""
 
-from disttrain.training.counters import Clock
+from disttrain.training.counters import RunClock
 from disttrain.worlds.timer import StepTimer
 from disttrain.worlds.traffic import Traffic
 
@@ -27,7 +27,7 @@ def test_a_window_leaves_out_waiting_and_the_first_steps():
 
 def test_an_evaluation_is_neither_in_a_window_nor_in_a_single_step():
     worker = Worker()
-    clock = Clock(worker.timer)
+    clock = RunClock(worker.timer)
     for _ in range(2):
         worker.timer.count(1)
     before = worker.timer.read()
