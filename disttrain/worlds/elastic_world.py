@@ -12,19 +12,17 @@ A worker that is cut off hears only itself. So it always reaches the end of its 
 
 import hashlib
 from collections.abc import Sequence
-from dataclasses import replace
 from datetime import timedelta
 from typing import Any, Self
 
 import torch
 
 from disttrain.elastic.protocol import rules
-from disttrain.elastic.protocol.connection import Cancelled, Patience
+from disttrain.elastic.protocol.connection import Patience, as_user_errors
 from disttrain.elastic.protocol.log import Log, Outcome
 from disttrain.elastic.protocol.messages import Facts, Record
 from disttrain.elastic.protocol.run_state import RunState, new_spec
 from disttrain.elastic.store.base import Store
-from disttrain.errors import UserError
 from disttrain.forwarding import legacy
 from disttrain.log import logger
 from disttrain.worlds.gathering_world import GatheringWorld
@@ -57,8 +55,7 @@ class ElasticWorld(GatheringWorld):
         self.name = name
         self.timeout = timeout
         if timeout is not None:
-            patience = Patience.from_timeout(timeout.total_seconds())
-            log.connection.patience = replace(patience, refused=patience.stuck) if log.run_state.spec.serves_hub else patience
+            log.run_state.set_patience(Patience.from_timeout(timeout.total_seconds()))
         self.rounds: RoundLane | None = None
         self._first_step: int | None = None
         self._has_waited = self._has_waited_in_vain = False
@@ -75,10 +72,8 @@ class ElasticWorld(GatheringWorld):
         proposal = new_spec(1) if worker is None else None
         run_state = RunState.open(medium, Patience.from_timeout(timeout_seconds), proposal)
         if proposal is not None:
-            try:
+            with as_user_errors():
                 worker = 0 if run_state.spec == proposal else run_state.enrol(proposal.place)
-            except Cancelled as error:
-                raise UserError(str(error)) from None
         assert worker is not None
         return cls(Log(run_state, worker), debug=debug)
 
@@ -159,14 +154,12 @@ class ElasticWorld(GatheringWorld):
         if not self.is_starting:
             return super().exchange_facts(facts)
         name = f"start/{hashlib.sha256(' '.join(facts).encode()).hexdigest()[:16]}"
-        try:
+        with as_user_errors():
             if not self.log.is_founder:
                 return [*self._founders_facts(name), facts]
             everybody = super().exchange_facts(facts)
             if self.rank == 0:
                 self.log.connection.create(name, Facts(everybody=everybody).encode())
-        except Cancelled as error:
-            raise UserError(str(error)) from None
         return everybody
 
     def _founders_facts(self, name: str) -> list[dict[str, Any]]:

@@ -2,13 +2,14 @@
 
 import math
 import random
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Self, TypeVar
 
 from disttrain.elastic.protocol.clock import Clock
-from disttrain.elastic.store.base import Damaged, NobodyListens, Refused, Store, Unreachable
+from disttrain.elastic.store.base import Damaged, NobodyListens, Refused, Store, StoreError, Unreachable
+from disttrain.errors import UserError
 from disttrain.log import logger
 
 T = TypeVar("T")
@@ -51,6 +52,15 @@ class Patience:
 
 class Cancelled(Exception):
     """A call is no longer needed, or its connection has been given up."""
+
+
+@contextmanager
+def as_user_errors() -> Iterator[None]:
+    """Turns a failure to reach or read a run into a UserError, for a process that does not train yet."""
+    try:
+        yield
+    except (Cancelled, StoreError) as error:
+        raise UserError(str(error)) from None
 
 
 def never() -> bool:

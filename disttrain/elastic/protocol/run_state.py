@@ -8,9 +8,9 @@ from typing import Any, Self
 
 from disttrain.elastic.protocol import rules
 from disttrain.elastic.protocol.clock import Clock
-from disttrain.elastic.protocol.connection import LOOKS, Cancelled, Condition, Connection, Patience
+from disttrain.elastic.protocol.connection import LOOKS, Condition, Connection, Patience, as_user_errors
 from disttrain.elastic.protocol.messages import PROTOCOL, Notice, Record, RunSpec
-from disttrain.elastic.store.base import Store, StoreError
+from disttrain.elastic.store.base import Store
 from disttrain.errors import UserError
 
 
@@ -22,15 +22,13 @@ def new_spec(founders: int, **terms: Any) -> RunSpec:
 def read_spec(store: Store, patience: Patience, proposal: RunSpec | None = None, clock: Clock | None = None) -> RunSpec:
     """Returns the run's spec, which is ``proposal`` if it has had none. Raises a UserError soon if that fails."""
     connection = Connection(store, Patience(patience.silence, patience.stuck, unreachable=patience.silence), clock)
-    try:
+    with as_user_errors():
         if proposal is not None:
             connection.create("run", proposal.encode())
         data = connection.get("run")
         if data is None:
             raise UserError("there is no run for this line: copy the whole line that the run has printed when it last started")
         spec = RunSpec.decode(data)
-    except (Cancelled, StoreError) as error:
-        raise UserError(str(error)) from None
     if spec.protocol != PROTOCOL:
         versions = f"the run speaks version {spec.protocol} of the protocol, and this host version {PROTOCOL}"
         raise UserError(f"{versions}: install the same version of disttrain on all hosts")
@@ -59,17 +57,18 @@ class RunState:
         """Reads all that there is, and goes on reading. With a ``proposal``, starts the run unless somebody else has."""
         connection = Connection(store, patience, clock)
         run_state = cls(connection, read_spec(store, connection.patience, proposal, clock))
-        if run_state.spec.serves_hub:
-            connection.patience = replace(connection.patience, refused=connection.patience.stuck)
-        try:
+        run_state.set_patience(connection.patience)
+        with as_user_errors():
             run_state._skip_to_newest()
             while run_state._read_notice(len(run_state.notices), 0.0):
                 pass
-        except (Cancelled, StoreError) as error:
-            raise UserError(str(error)) from None
         connection.spawn(run_state._follow_notices)
         connection.spawn(run_state._follow_records)
         return run_state
+
+    def set_patience(self, patience: Patience) -> None:
+        """Sets the connection's patience. A hub that the first host serves cannot come back, so refusals get a limit."""
+        self.connection.patience = replace(patience, refused=patience.stuck) if self.spec.serves_hub else patience
 
     def close(self) -> None:
         self.connection.give_up("this process has left the run")

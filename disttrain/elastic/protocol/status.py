@@ -2,15 +2,15 @@
 
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 from disttrain.elastic.protocol import rules
 from disttrain.elastic.protocol.clock import Clock
-from disttrain.elastic.protocol.connection import LOOKS, Cancelled, Patience
+from disttrain.elastic.protocol.connection import LOOKS, Patience, as_user_errors
 from disttrain.elastic.protocol.messages import Record
 from disttrain.elastic.protocol.pieces import STREAMS
 from disttrain.elastic.protocol.run_state import RunState
-from disttrain.elastic.store.base import Store, StoreError
-from disttrain.errors import UserError
+from disttrain.elastic.store.base import Store
 
 RECENT_ROUNDS = 50
 """Each worker's share is counted over so many rounds."""
@@ -19,17 +19,11 @@ RECENT_ROUNDS = 50
 def status(store: Store, patience: Patience | None = None, clock: Clock | None = None) -> str:
     """Returns some lines about the run, and closes ``store``. Waits for a sign of life, at most ``patience.silence``."""
     patience = patience or Patience(unreachable=Patience.silence)
-    with store:
-        run_state = RunState.open(store, patience, clock=clock)
-        try:
-            is_alive = _shows_life(run_state)
-            newest = run_state.newest.number
-            with ThreadPoolExecutor(STREAMS) as pool:
-                recent = list(pool.map(run_state.record, range(max(1, newest + 1 - RECENT_ROUNDS), newest + 1)))
-        except (Cancelled, StoreError) as error:
-            raise UserError(str(error)) from None
-        finally:
-            run_state.close()
+    with store, closing(RunState.open(store, patience, clock=clock)) as run_state, as_user_errors():
+        is_alive = _shows_life(run_state)
+        newest = run_state.newest.number
+        with ThreadPoolExecutor(STREAMS) as pool:
+            recent = list(pool.map(run_state.record, range(max(1, newest + 1 - RECENT_ROUNDS), newest + 1)))
     lines = [_state(run_state, is_alive), *_progress(recent), "", *_table(run_state, recent, is_alive)]
     return "\n".join(lines)
 
