@@ -31,7 +31,6 @@ class Round(InFlight):
     progress: Progress
     sample: Tensor | None
     """Some entries of the anchor at that step."""
-    contributors: list[int]
     is_beside: bool
     has_sent: threading.Event
     """Is set once the next job may begin beside this one."""
@@ -133,11 +132,11 @@ class RoundLane(GatheringWorld, TorchLane):
         outcome, worker = self._exchange_payload(round, payload), self.log.worker
         self._world.count_sent_bytes()
         round.progress, round.sample = Progress(wish=round.progress.wish, lag=round.progress.lag), None  # it may gather again
-        round.contributors = [worker] if outcome is None else outcome.contributors
-        self.left_out = worker not in round.contributors
+        contributors = [worker] if outcome is None else outcome.contributors
+        self.left_out = worker not in contributors
         round.left_out |= self.left_out
-        self.size = len(round.contributors)
-        self.rank = 0 if self.left_out else round.contributors.index(worker)
+        self.size = len(contributors)
+        self.rank = 0 if self.left_out else contributors.index(worker)
         self.positions = torch.tensor([self.rank])
         return outcome
 

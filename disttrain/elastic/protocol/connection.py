@@ -98,24 +98,24 @@ class Connection:
         """With ``may_be_damaged``, raises ``Damaged`` after some attempts. Otherwise that is a failure like any other."""
         return self._repeat(lambda: self.store.get(name, wait), unless, may_be_damaged)
 
-    def await_object(self, name: str, unless: Condition = never) -> bytes:
-        while (data := self.get(name, self.patience.poll, unless)) is None:
+    def await_object(self, name: str, unless: Condition = never, may_be_damaged: bool = False) -> bytes:
+        while (data := self.get(name, self.patience.poll, unless, may_be_damaged)) is None:
             pass
         return data
 
     def delete(self, prefix: str) -> None:
         self._repeat(lambda: self.store.delete(prefix), never)
 
-    def first_free(self, prefix: str, start: int, unless: Condition = never) -> int:
+    def first_free(self, prefix: str, start: int) -> int:
         """Returns the first number from ``start`` on that no object has, in few calls. The numbers must have no gaps."""
         taken, stride = start - 1, 1
-        while self.get(f"{prefix}{taken + stride}", unless=unless) is not None:
+        while self.get(f"{prefix}{taken + stride}") is not None:
             taken += stride
             stride *= 2
         free = taken + stride
         while free - taken > 1:
             middle = (taken + free) // 2
-            if self.get(f"{prefix}{middle}", unless=unless) is None:
+            if self.get(f"{prefix}{middle}") is None:
                 free = middle
             else:
                 taken = middle

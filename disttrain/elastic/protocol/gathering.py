@@ -182,9 +182,8 @@ class Gathering:
     def _fetch_head(self, worker: int) -> None:
         parcel = self._parcels[worker]
         try:
-            while parcel.head is None:
-                data = self._connection.get(self._name(worker, "head"), self._connection.patience.poll, self._is_closed, True)
-                parcel.head = None if data is None else Contribution.decode(data)
+            data = self._connection.await_object(self._name(worker, "head"), self._is_closed, may_be_damaged=True)
+            parcel.head = Contribution.decode(data)
         except Damaged as error:
             logger.warning(f"{error}; the round goes on without worker {worker}")
             parcel.will_not_come = True

@@ -19,7 +19,7 @@ def new_spec(founders: int, **terms: Any) -> RunSpec:
     return RunSpec(protocol=PROTOCOL, founders=founders, place=secrets.token_hex(8), host=socket.gethostname(), **terms)
 
 
-def read_spec(store: Store, patience: Patience, proposal: RunSpec | None = None, clock: Clock | None = None) -> RunSpec:
+def read_spec(store: Store, patience: Patience, proposal: RunSpec | None, clock: Clock | None) -> RunSpec:
     """Returns the run's spec, which is ``proposal`` if it has had none. Raises a UserError soon if that fails."""
     connection = Connection(store, Patience(patience.silence, patience.stuck, unreachable=patience.silence), clock)
     with as_user_errors():
@@ -166,7 +166,7 @@ class RunState:
     def count_beats(self, round: int, worker: int, known: int = 0) -> int:
         return self.connection.first_free(f"round/{round}/alive/{worker}/", known)
 
-    def wait_while_anybody_lives(self, condition: Condition, silences: int = 1) -> bool:
+    def wait_while_anybody_lives(self, condition: Condition, silences: int) -> bool:
         """Returns True once ``condition`` holds, or False if no member has shown life for so many times the grace."""
         connection = self.connection
         seen: tuple[int, int, dict[int, int]] = (0, 0, {})

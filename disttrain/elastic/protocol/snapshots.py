@@ -144,15 +144,14 @@ def _await_part(log: Log, order: Record, part: int | str) -> bytes | None:
     signs, quiet_looks = None, 0
     while quiet_looks < SILENCES_UNTIL_DESERTED * LOOKS:
         try:
-            if (
-                data := connection.get(f"snapshot/{order.number}/{part}", connection.patience.beat, may_be_damaged=True)
-            ) is not None:
-                return data
+            data = connection.get(f"snapshot/{order.number}/{part}", connection.patience.beat, may_be_damaged=True)
         except Damaged:
             return None
+        if data is not None:
+            return data
         newest, writer = run_state.newest, order.snapshot_by
-        excuse = rules.news(order, run_state.notices).get(writer) if writer is not None else None
-        if writer is None or writer not in newest.members or excuse or newest.loading.get(log.worker) != order.number:
+        excused = rules.news(order, run_state.notices)
+        if writer not in newest.members or writer in excused or newest.loading.get(log.worker) != order.number:
             return None
         now = (newest.number, run_state.count_beats(newest.number + 1, writer), connection.lasting_failures)
         quiet_looks = quiet_looks + 1 if now == signs else 0
