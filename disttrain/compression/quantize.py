@@ -147,7 +147,7 @@ class Int8(Blockwise):
 
     def quantize(self, x: Tensor, keys: Tensor | None, start: int) -> tuple[Tensor, Tensor]:
         blocks = self.blocks_of(x, start)
-        scales = (blocks.abs().amax(-1) / INT8_MAX).clamp_min(torch.finfo(torch.float32).tiny)  # else a denormal, or 0 / 0
+        scales = (blocks.abs().amax(-1) / INT8_MAX).clamp_min(zeros.TINY)  # else a denormal, or 0 / 0
         integers = (blocks / scales[..., None]).round_().clamp_(-INT8_MAX, INT8_MAX)
         return scales, integers.nan_to_num_(0.0).to(torch.int8).flatten(-2)[..., : x.shape[-1]].view(torch.uint8)
 
@@ -178,11 +178,10 @@ class QSGD(Blockwise):
 
     def quantize(self, x: Tensor, keys: Tensor | None, start: int) -> tuple[Tensor, Tensor]:
         blocks, m = self.blocks_of(x, start), x.shape[-1]
-        tiny = torch.finfo(torch.float32).tiny
-        largest = blocks.abs().amax(-1, keepdim=True).clamp_min(tiny)
+        largest = blocks.abs().amax(-1, keepdim=True).clamp_min(zeros.TINY)
         norms = largest * torch.linalg.vector_norm(blocks / largest, dim=-1, keepdim=True)  # squares of 1e30 overflow
         draws = self.blocks_of(random.uniform(needed(keys, self), m, start), start)
-        steps = (blocks.abs() / norms.clamp_min(tiny)).mul_(self.levels).add_(draws).floor_().clamp_(max=self.levels)
+        steps = (blocks.abs() / norms.clamp_min(zeros.TINY)).mul_(self.levels).add_(draws).floor_().clamp_(max=self.levels)
         integers = steps.copysign(blocks).nan_to_num_(0.0).flatten(-2)[..., :m] + (self.levels + 1)
         return norms[..., 0], pack(integers.to(torch.uint8), self.bits)
 
@@ -327,7 +326,7 @@ class LowBit(OddLevels):
     def odd(self, x: Tensor, start: int) -> tuple[Tensor, Tensor]:
         sizes, present = self.blocks_of(x, start).abs(), self.blocks_of(x.new_ones(x.shape[-1]), start)
         largest, half = sizes.amax(-1, keepdim=True), 2 ** (self.bits - 1)
-        sizes /= largest.clamp_min(torch.finfo(torch.float32).tiny)  # squares of 1e30 overflow
+        sizes /= largest.clamp_min(zeros.TINY)  # squares of 1e30 overflow
         spacing = NORMAL_SPACING[self.bits] * (sizes.square().sum(-1) / present.sum(-1)).sqrt()
         steps = (sizes / spacing[..., None]).nan_to_num_(0.0).floor_().clamp_(max=half - 1)
         odd = (2 * steps + 1) * present

@@ -11,8 +11,8 @@ from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor
-from torch.nn.functional import pad
 
+from disttrain.compression.reducers import cut
 from disttrain.worlds.traffic import all_gather_wire_bytes, all_reduce_wire_bytes
 from disttrain.worlds.world import Lane, World
 
@@ -58,9 +58,7 @@ class Groups:
 
     def own_part(self, x: Tensor) -> Tensor:
         """Returns the part ``[L, ⌈d/size⌉]`` that each worker carries of vectors ``[L, d]`` that are equal inside each group."""
-        part = self.part_size(x.shape[1])
-        parts = pad(x, (0, self.size * part - x.shape[1])).view(len(x), self.size, part)
-        return parts[torch.arange(len(x)), self._places]
+        return cut(x, self.size)[torch.arange(len(x)), self._places]
 
     def gather(self, x: Tensor) -> Tensor:
         """Gathers ``[L, b]`` inside each group, in member order: ``[L, size, b]``."""

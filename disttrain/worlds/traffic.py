@@ -51,20 +51,16 @@ class Traffic:
     def waiting(self, device: torch.device, what: str = "waiting") -> Iterator[None]:
         """Counts the time inside this context as waiting: the host's, or on a GPU the time in which its stream stands still."""
         wait = self.begin_wait()
-        if device.type == "cuda":
-            start = timed_event(device)
-            try:
-                yield
-            finally:
-                self.end_wait(wait)
-                self.stall(start, timed_event(device))
-            return
+        event = timed_event(device) if device.type == "cuda" else None
         begun = time.perf_counter()
         try:
             yield
         finally:
             self.end_wait(wait)
-            self.expose(time.perf_counter() - begun, what)
+            if event is None:
+                self.expose(time.perf_counter() - begun, what)
+            else:
+                self.stall(event, timed_event(device))
 
     def begin_wait(self) -> object:
         """Notes that training needs a message from now on; returns what to give to :meth:`end_wait` when it is there."""

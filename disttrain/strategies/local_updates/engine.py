@@ -28,7 +28,7 @@ from disttrain.strategies.base import Cadence, StrategyConfig
 from disttrain.strategies.groups import Groups, check_division
 from disttrain.strategies.local_updates.fragments import Fragment, fragments_of
 from disttrain.strategies.local_updates.outer import OuterStep
-from disttrain.strategies.local_updates.timetable import SINCE, Timetable
+from disttrain.strategies.local_updates.timetable import DELAY, PERIOD, SINCE, Timetable
 from disttrain.strategies.rounds import InRounds, Pending
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 from disttrain.worlds.weighing import EQUAL, Weighing
@@ -89,20 +89,20 @@ class LocalUpdates(InRounds):
 
     @property
     def period(self) -> int:
-        return self.timetable.period
+        return int(self.timetable.state[0, PERIOD])
 
     @period.setter
     def period(self, steps: int) -> None:
-        self.timetable.period = steps
+        self.timetable.state[0, PERIOD] = steps
 
     @property
     def delay(self) -> int:
         """Local steps from a round's end to the landing of its exchange, from 0 to ``period``."""
-        return self.timetable.delay
+        return int(self.timetable.state[0, DELAY])
 
     @delay.setter
     def delay(self, steps: int) -> None:
-        self.timetable.delay = steps
+        self.timetable.state[0, DELAY] = steps
 
     @property
     def cadence(self) -> Cadence:

@@ -20,22 +20,6 @@ class Timetable:
     def __init__(self, period: int, delay: int, leads: Sequence[int] = (0,)) -> None:
         self.state = torch.tensor([[0, period, delay, *(each for lead in leads for each in (lead, 0, 0))]], device="cpu")
 
-    @property
-    def period(self) -> int:
-        return int(self.state[0, PERIOD])
-
-    @period.setter
-    def period(self, steps: int) -> None:
-        self.state[0, PERIOD] = steps
-
-    @property
-    def delay(self) -> int:
-        return int(self.state[0, DELAY])
-
-    @delay.setter
-    def delay(self, steps: int) -> None:
-        self.state[0, DELAY] = steps
-
     def ages(self, steps: int) -> list[int]:
         """Returns the age of each fragment's open round after ``steps`` steps: 0 if one has just closed."""
         return [steps - closed for closed, _ in self._latest(steps)]

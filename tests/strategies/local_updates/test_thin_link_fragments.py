@@ -18,7 +18,7 @@ from disttrain.simulation.engine import Engine
 from disttrain.simulation.replicas import Replicas
 from disttrain.strategies import ThinLinkConfig
 from disttrain.strategies.local_updates.fragments import equal_fragments
-from disttrain.strategies.local_updates.timetable import Timetable
+from disttrain.strategies.local_updates.timetable import PERIOD, Timetable
 from disttrain.worlds import StackedWorld
 from tests import parity
 from tests.sockets import bytes_sent
@@ -207,7 +207,7 @@ def test_after_any_changes_every_fragment_goes_on_in_its_turn(number, changes):
             assert own[-1] == step - age
         if step in changes:
             timetable.change(step, changes[step][0], round(changes[step][0] * changes[step][1]))
-    assert all(own[-1] - own[-2] == timetable.period for own in closes)
+    assert all(own[-1] - own[-2] == timetable.state[0, PERIOD] for own in closes)
     assert max(later - earlier for own in closes for earlier, later in itertools.pairwise(own)) <= 60
 
 
