@@ -1,7 +1,30 @@
-"""What checkpoints and hubs need from a disk."""
+"""Files that survive a power cut, and their hashes."""
 
+import hashlib
 import os
 from pathlib import Path
+
+
+def write_atomically(path: Path, text: str, permissions: int = 0o666) -> None:
+    """Writes a text file; a reader sees the old one or the new one, never half of it, not even after a power cut.
+
+    Several hosts may do so at once. An OSError names the file, of which nothing is left.
+    """
+    beside = path.with_name(f".{path.name}.{os.urandom(4).hex()}")
+    try:
+        with open(os.open(beside, os.O_WRONLY | os.O_CREAT, permissions), "w", encoding="utf-8") as file:
+            file.write(text)
+            file.flush()
+            os.fsync(file.fileno())
+        beside.replace(path)
+    except OSError as error:  # a failed write names no file of itself
+        beside.unlink(missing_ok=True)
+        raise OSError(error.errno, error.strerror, str(path)) from None
+
+
+def sha256_of_file(path: Path) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def sync_folder(path: Path) -> None:

@@ -174,7 +174,7 @@ def _mpi() -> Iterator[Finding]:
     except (ImportError, RuntimeError) as error:
         yield Finding("mpi", False, f"no training under mpiexec: {error}", install_hint("mpi") + " mpich")
         return
-    library = " ".join(MPI.Get_library_version().split()[:3]).strip("\0")
+    library = " ".join(MPI.Get_library_version().split()[:3]).strip(",\0")
     beside = Path(sys.executable).with_name("mpiexec")
     mpiexec = str(beside) if beside.exists() else shutil.which("mpiexec")
     detail = f"mpi4py {version('mpi4py')}, {library}, {mpiexec or 'but no mpiexec'}"

@@ -33,6 +33,7 @@ OLD_MEMBERS = {
     "Run": ("resume", "let_newcomers_in", "is_behind", "pass_step"),
     "Attachment": ("pace",),
     "ElasticWorld": ("connect", "membership", "start", "begin_order", "meet_newcomers", "take_over", "wait_for_the_summary"),
+    "HuggingFaceConfig": ("in_transformers",),
     "LoadedConfig": ("sets",),
     "EpochOrder": ("batch_indices",),
     "Topology": ("matrix", "degree", "links", "is_connected", "spectral_gap", "exact_after", "is_finite_time"),

@@ -15,6 +15,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from disttrain.disk import write_atomically
 from disttrain.errors import UserError, needs_extra
 from disttrain.log import logger
 
@@ -179,9 +180,7 @@ def _write(path: Path, text: str) -> None:
     """Replaces a file of the cache, which several workers may do at once. A cache may be read-only, and works without it."""
     with suppress(OSError):
         path.parent.mkdir(parents=True, exist_ok=True)
-        beside = path.with_name(f".{path.name}.{os.urandom(4).hex()}")
-        beside.write_text(text)
-        beside.replace(path)
+        write_atomically(path, text)
 
 
 @contextmanager

@@ -32,7 +32,7 @@ ORDER = [  # from the top to the bottom; a room imports from its own and lower l
     {"parameters", "random", "consensus"},
     {"versions"},
     {"component"},
-    {"import_path", "quantities"},
+    {"import_path", "batching", "quantities"},
     {"errors", "log", "forwarding", "disk"},
 ]
 HEIGHT = {name: -level for level, names in enumerate(ORDER) for name in names}

@@ -31,7 +31,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from disttrain.disk import sync_folder
+from disttrain.disk import sha256_of_file, sync_folder
 from disttrain.forwarding import legacy
 from disttrain.recording.output import step_folder, write_atomically
 from disttrain.versions import CHECKPOINT, Fresh, Stored
@@ -99,8 +99,7 @@ def read(path: Path, lazily: bool = False) -> dict[str, Any]:
 
 
 def _entry(path: Path) -> dict[str, Any]:
-    with path.open("rb") as file:
-        return {"bytes": path.stat().st_size, "sha256": hashlib.file_digest(file, "sha256").hexdigest()}
+    return {"bytes": path.stat().st_size, "sha256": sha256_of_file(path)}
 
 
 def verify(path: Path, expected: dict[str, Any]) -> None:

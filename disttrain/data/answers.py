@@ -15,10 +15,10 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from disttrain.batching import in_batches
 from disttrain.component import Config
 from disttrain.data.base import CERTAIN, UNSCORED, Corpus, Dataset, PairTask, Tokens, TokenTask, Unit, fingerprint
 from disttrain.data.documents import hash_of, held_out_hashes
-from disttrain.data.encoders import in_batches
 from disttrain.data.example_tokens import ExampleEncoder, Scored
 from disttrain.data.examples import Example
 from disttrain.data.notes import Notes

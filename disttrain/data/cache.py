@@ -18,7 +18,7 @@ from typing import IO, Any, TypeAlias
 import numpy as np
 
 from disttrain.data.answers import FILES, Encoded, Summary
-from disttrain.data.opening import sha256_of_file
+from disttrain.disk import sha256_of_file
 from disttrain.log import logger
 from disttrain.versions import Format
 

@@ -14,8 +14,9 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from disttrain.batching import in_batches
 from disttrain.data.base import Corpus, TokenDataset, Tokens, TokenTask, fingerprint
-from disttrain.data.encoders import Encoder, in_batches
+from disttrain.data.encoders import Encoder
 from disttrain.data.finding import Document
 from disttrain.data.notes import Notes
 from disttrain.data.pieces import Piece, read_pieces

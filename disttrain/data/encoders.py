@@ -1,18 +1,17 @@
 """Encoders turn documents into tokens: their bytes, or the ids of a trained tokenizer, which adds no tokens of its own."""
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 import numpy as np
 
 from disttrain.data.base import Tokens, Unit
-from disttrain.data.opening import sha256_of_file
 from disttrain.data.tokenizer_files import BYTES, END_OF_TEXT, json_file, load_json_tokenizer, locate, named_end
+from disttrain.disk import sha256_of_file
 
 PIECE = 2**20
 """Characters given to a tokenizer at a time: it needs about 150 bytes of memory for each (measured with a byte-level BPE)."""
-Item = TypeVar("Item")
 
 
 def load_encoder(tokenizer: str, separator: str | None = None, revision: str | None = None) -> "Encoder":
@@ -29,21 +28,6 @@ def load_encoder(tokenizer: str, separator: str | None = None, revision: str | N
 def dtype_for(vocabulary_size: int) -> str:
     """Returns the dtype in which a tokenizer's ids are stored, as numpy writes it."""
     return "<u2" if vocabulary_size <= 2**16 else "<u4"
-
-
-def in_batches(items: Iterable[Item], size_of: Callable[[Item], int], limit: int) -> Iterator[list[Item]]:
-    """Yields the items in lists to encode at a time. A list ends as soon as the sizes in it reach ``limit``."""
-    batch: list[Item] = []
-    size = 0
-    for item in items:
-        batch.append(item)
-        size += size_of(item)
-        if size >= limit:
-            yield batch
-            batch = []
-            size = 0
-    if batch:
-        yield batch
 
 
 class ByteEncoder:

@@ -3,7 +3,6 @@
 import bz2
 import codecs
 import gzip
-import hashlib
 import io
 import lzma
 import re
@@ -58,11 +57,6 @@ def without_compression(name: str) -> str:
 def suffix_of(name: str) -> str:
     """Returns the suffix that tells the format, in lower case: .jsonl for Part.JSONL.gz."""
     return PurePath(without_compression(name)).suffix.lower()
-
-
-def sha256_of_file(path: Path) -> str:
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 @contextmanager

@@ -21,10 +21,10 @@ from disttrain.data.example_tokens import ExampleEncoder
 from disttrain.data.examples import Example, read_examples
 from disttrain.data.finding import Document
 from disttrain.data.notes import Notes
-from disttrain.data.opening import sha256_of_file
 from disttrain.data.rows import files_of, size_of
 from disttrain.data.text import PythonSourceConfig
 from disttrain.data.tokenizer_files import BYTES, TEMPLATE_FILE
+from disttrain.disk import sha256_of_file
 from disttrain.log import logger
 
 SLOW_BYTES = 2**21

@@ -19,17 +19,18 @@ from rich.filesize import decimal
 from rich.progress import BarColumn, DownloadColumn, Progress, TimeRemainingColumn, TransferSpeedColumn
 
 from disttrain import versions
+from disttrain.batching import in_batches
 from disttrain.component import Config
 from disttrain.data.base import Tokens
 from disttrain.data.documents import BATCH_BYTES
-from disttrain.data.encoders import Encoder, in_batches, load_encoder
+from disttrain.data.encoders import Encoder, load_encoder
 from disttrain.data.finding import ROW_SUFFIXES, Document, documents_at
 from disttrain.data.notes import Notes
-from disttrain.data.opening import sha256_of_file
 from disttrain.data.pieces import Piece, read_pieces
 from disttrain.data.prepared import ENDS, MANIFEST, RECIPE, TOKENS, TokenManifest, read_manifest
 from disttrain.data.rows import size_of
 from disttrain.data.tokenizer_files import BYTES, copy_tokenizer
+from disttrain.disk import sha256_of_file
 from disttrain.errors import UserError, users_mistakes
 from disttrain.forwarding import legacy
 from disttrain.process.shutdown import DONE, STOPPED

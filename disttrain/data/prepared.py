@@ -22,9 +22,9 @@ from disttrain import versions
 from disttrain.component import Config
 from disttrain.data.base import Corpus, Dataset, TokenDataConfig, TokenDataset, TokenTask, Unit, data_sources
 from disttrain.data.documents import EncodedText
-from disttrain.data.opening import sha256_of_file
 from disttrain.data.order import JoinedDataset, shares
 from disttrain.data.tokenizer_files import BYTES, TOKENIZER_FILE, export_tokenizer, is_bytes, json_file, locate, same_tokens
+from disttrain.disk import sha256_of_file
 from disttrain.errors import UserError
 
 TOKENS: Final = "tokens.bin"

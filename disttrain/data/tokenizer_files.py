@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from disttrain import huggingface_files
-from disttrain.data.opening import sha256_of_file
+from disttrain.disk import sha256_of_file
 
 BYTES = "bytes"
 TOKENIZER_FILE = "tokenizer.json"

@@ -95,7 +95,7 @@ class ElasticMember(Participant):
         """Compares the model with the run's. A newcomer then gets the run's state. Raises a UserError if it cannot."""
         self._extras = extras
         log, world, x = self.log, self.world, self._strategy.x
-        log.state_bytes = sum(each.nbytes for each in self._strategy.shared.values()) + x.nbytes * (not self._has_anchor)
+        log.state_bytes = sum(each.nbytes for each in self._strategy.shared.values()) + x.nbytes * (not self._strategy.one_result)
         refuse_differences(world, "model", self._model_facts(), "Load the same model on every host, and train the same part")
         origins = world.exchange_facts({"origin": sha256_of({"x": x}) if self.step == 0 else ""})
         if not log.is_founder:
@@ -144,11 +144,6 @@ class ElasticMember(Participant):
 
     # --- snapshots ---------------------------------------------------------------------------------------------------
 
-    @property
-    def _has_anchor(self) -> bool:
-        """Whether the strategy's shared state holds the model. Otherwise a newcomer copies a member's own."""
-        return self._strategy.one_result
-
     def _state(self) -> dict[str, Tensor]:
         """Returns the live tensors that a newcomer needs, after all exchanges in flight have arrived."""
         strategy, module = self._strategy, self.attached.module
@@ -157,7 +152,8 @@ class ElasticMember(Participant):
             self.world.rounds.wait_for_rounds(self.step)
         persistent = module.state_dict(keep_vars=True).keys()
         buffers = {f"buffer {name}": buffer for name, buffer in module.named_buffers() if name in persistent}
-        return strategy.shared | buffers | ({} if self._has_anchor else strategy.local | {"parameters": strategy.x})
+        own = {} if strategy.one_result else strategy.local | {"parameters": strategy.x}  # without an anchor, it copies ours
+        return strategy.shared | buffers | own
 
     def _write_snapshot(self) -> None:
         """Prefers a step without an exchange in flight, for whose result it would have to wait and send one more copy."""

@@ -7,7 +7,6 @@ silence nor refused connections are ever enough for that.
 
 import re
 import secrets
-import socket
 import sys
 import time
 from collections.abc import Sequence
@@ -18,17 +17,18 @@ from tempfile import TemporaryDirectory
 from disttrain.config import RunConfig, load_config
 from disttrain.config.yaml import Origin, dotted, leaves, read_yaml
 from disttrain.elastic.protocol import rules
-from disttrain.elastic.protocol.connection import Cancelled, Patience
+from disttrain.elastic.protocol.connection import Cancelled, Patience, as_user_errors
 from disttrain.elastic.protocol.run_state import RunState
 from disttrain.elastic.store.base import StoreError
 from disttrain.elastic.store.joining import JoinLine, open_store
-from disttrain.elastic.store.places import is_loopback
+from disttrain.elastic.store.places import is_loopback, join_host
 from disttrain.errors import UserError
 from disttrain.launch.claimed import claimed_folder, with_directory
 from disttrain.launch.crew import Crew
 from disttrain.launch.elastic import ElasticOptions, lead, open_run_state
 from disttrain.launch.failover import own_hub
 from disttrain.launch.supervision import WORKER, Ending, forget_reports, say_ending, supervise
+from disttrain.process.network import route_to
 from disttrain.process.shutdown import STOPPED, StopRequest
 from disttrain.recording.output import RunFolder
 
@@ -111,11 +111,9 @@ class Guest:
 
     def _work(self, line: JoinLine, run_state: RunState) -> Ending:
         place = secrets.token_hex(8)
-        try:
+        with as_user_errors():
             numbers = [run_state.enrol(place) for _ in range(self._workers)]
             self._offer_to_inherit(line, run_state, place)
-        except Cancelled as error:
-            raise UserError(str(error)) from None
         forget_reports(self._folder.path)
         others_here = run_state.spec.founders if is_loopback(line.host) else 0
         command = [*WORKER, str(self._path), *self._overrides]
@@ -206,8 +204,6 @@ def _has_begun(line: JoinLine, stop: StopRequest) -> bool:
 
 def _address_towards(host: str) -> str:
     """Returns this host's address on the route to another one, as ``--listen`` takes it. Nothing is sent."""
-    family, _, _, _, address = socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM)[0]
-    with socket.socket(family, socket.SOCK_DGRAM) as probe:
-        probe.connect(address)
-        own: str = probe.getsockname()[0]
-    return f"[{own}]" if family == socket.AF_INET6 else own
+    if (route := route_to(host)) is None:
+        raise UserError(f"it has no route to {host}")
+    return join_host(route[0], None)

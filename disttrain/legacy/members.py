@@ -9,6 +9,7 @@ from scipy.sparse import coo_array
 from scipy.sparse.csgraph import connected_components
 
 from disttrain.legacy import api_elastic, deprecated
+from disttrain.recording.weights import stored_weights
 from disttrain.topology.base import together
 
 _MEMBERS: dict[tuple[str, str], Any] = {}
@@ -56,6 +57,13 @@ def pass_step(self: Any) -> None:
 @_of("Attachment", "call trains() and summary() of what attach() has returned", is_property=True)
 def pace(self: Any) -> Any:
     return self.balancer
+
+
+@_of("HuggingFaceConfig", "call export()")
+def in_transformers(self: Any, weights: Any) -> Any:
+    module = self._plain(*self._trained(weights, ""))
+    own = {"architectures": [type(module).__name__], "dtype": "float32"}
+    return module.config.to_dict() | own, stored_weights(module, whole=True)
 
 
 @_of("LoadedConfig", "call origin(section), which leaves out values that are their defaults")

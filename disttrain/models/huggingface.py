@@ -34,9 +34,9 @@ from disttrain.models.pretrained import (
     stored_in,
     weight_files,
 )
-from disttrain.models.transformers_layout import Layout, Weights
+from disttrain.models.transformers_layout import Weights
 from disttrain.recording.display import readable_bytes
-from disttrain.recording.weights import load_tensors, read_base_hash, read_weights, stored_weights
+from disttrain.recording.weights import load_tensors, read_base_hash, read_weights
 
 LOCAL = {"local_files_only": True, "trust_remote_code": False}
 CPU = torch.device("cpu")
@@ -240,12 +240,6 @@ class HuggingFaceConfig(PretrainedConfig):
         return module
 
     # --- export --------------------------------------------------------------------------------------------------------
-
-    def in_transformers(self, weights: Weights) -> Layout:
-        """The settings that the run had, with the vocabulary of the embedding in ``weights``. Adapters are merged."""
-        module = self._plain(*self._trained(weights, ""))
-        own = {"architectures": [type(module).__name__], "dtype": "float32"}
-        return module.config.to_dict() | own, stored_weights(module, whole=True)
 
     def export(self, weights: Path, adapter: bool = False) -> Export:
         if adapter and self.lora is None and len(self.sources) < 2:

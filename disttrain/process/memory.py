@@ -1,10 +1,10 @@
 """The memory that this process has used, and how much more it could get."""
 
-import os
 import sys
 from contextlib import suppress
 from pathlib import Path
 
+import psutil
 import torch
 
 USED_SHARE = 0.5
@@ -24,13 +24,9 @@ def peak_memory_bytes(device: torch.device) -> int | None:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * kilobytes
 
 
-def available_bytes() -> float:
-    """Memory that this machine could give to a new process without swapping; infinite if the system does not tell."""
-    try:
-        lines = Path("/proc/meminfo").read_text().splitlines()
-    except OSError:
-        return float("inf")
-    return next((int(line.split()[1]) * 1024 for line in lines if line.startswith("MemAvailable")), float("inf"))
+def available_bytes() -> int:
+    """Memory that this machine could give to a new process without swapping."""
+    return psutil.virtual_memory().available
 
 
 class Headroom:
@@ -43,7 +39,7 @@ class Headroom:
     def most_samples(self, largest: int) -> int:
         """Returns it from the ``largest`` batch so far; 0 if no limit is known."""
         peak, capacity = peak_memory_bytes(self._device), _capacity_bytes(self._device)
-        if not largest or peak is None or peak <= self._before or capacity == float("inf"):
+        if not largest or peak is None or peak <= self._before:
             return 0
         return largest + int(largest * USED_SHARE * max(0.0, capacity - peak) / (peak - self._before))
 
@@ -51,9 +47,7 @@ class Headroom:
 def _used_bytes(device: torch.device) -> int:
     if device.type == "cuda":
         return torch.cuda.memory_allocated(device)
-    with suppress(OSError):
-        return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-    return 0
+    return psutil.Process().memory_info().rss
 
 
 def _capacity_bytes(device: torch.device) -> float:

@@ -4,11 +4,11 @@ Scripts rely on the names of the files. ``metrics.jsonl`` has one record for eac
 """
 
 import json
-import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from disttrain.disk import write_atomically as write_atomically
 from disttrain.errors import UserError
 
 
@@ -121,20 +121,3 @@ def new_output(output: Path | None, name: str, parent: Path) -> Path:
     except OSError as error:
         raise UserError(f"--output {output} cannot be created: {error.strerror}") from None
     return output
-
-
-def write_atomically(path: Path, text: str) -> None:
-    """Writes a text file; a reader sees the old one or the new one, never half of it, not even after a power cut.
-
-    An OSError names the file, of which nothing is left.
-    """
-    beside = path.with_name(f".{path.name}.{os.getpid()}")
-    try:
-        with beside.open("w", encoding="utf-8") as file:
-            file.write(text)
-            file.flush()
-            os.fsync(file.fileno())
-        beside.replace(path)
-    except OSError as error:  # a failed write names no file of itself
-        beside.unlink(missing_ok=True)
-        raise OSError(error.errno, error.strerror, str(path)) from None

@@ -130,7 +130,7 @@ class Simulation(InProcessRun):
         memory = forecast(module, self._world.size, config.build_strategy, config.optimizer.build, own)
         torch.set_rng_state(state)
         if memory.total_bytes > (available := available_bytes()):
-            have = readable_bytes(int(available))
+            have = readable_bytes(available)
             raise UserError(f"--workers {self._world.size} needs {memory}; this machine has {have} left: take fewer workers")
         return memory
 

@@ -15,6 +15,7 @@ import torch
 from rich.filesize import decimal
 from torch import Tensor, nn
 
+from disttrain.batching import in_batches
 from disttrain.errors import UserError
 from disttrain.log import logger
 from disttrain.parameters import checksum, sha256_of
@@ -213,7 +214,7 @@ class _Transfer:
 
     def overwrite(self, tensors: Sequence[Tensor], primitive: Callable[[Tensor], Tensor], dtype: torch.dtype) -> None:
         """Replaces the tensors' memory, viewed as ``dtype``, by what ``primitive`` makes of it."""
-        for batch in _batches(tensors):
+        for batch in in_batches(tensors, lambda each: each.nbytes, MESSAGE_BYTES):  # every message costs a round trip
             parts = [each.detach().cpu().contiguous().reshape(-1).view(dtype) for each in batch]
             packed = torch.cat(parts)
             for message in packed.split(MESSAGE_BYTES // dtype.itemsize):
@@ -235,21 +236,6 @@ class _Transfer:
             share = self._done_bytes / self.total_bytes
             logger.info("transferred %s of %s (%.0f %%), about %.0f s left", decimal(self._done_bytes), decimal(self.total_bytes),
                         100 * share, seconds / share - seconds)  # fmt: skip
-
-
-def _batches(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
-    """Groups small tensors, because every message costs a round trip."""
-    batch: list[Tensor] = []
-    num_bytes = 0
-    for tensor in tensors:
-        batch.append(tensor)
-        num_bytes += tensor.nbytes
-        if num_bytes >= MESSAGE_BYTES:
-            yield batch
-            batch = []
-            num_bytes = 0
-    if batch:
-        yield batch
 
 
 def _copy(tensors: Mapping[str, Tensor], receivers: Receivers, transfer: _Transfer) -> None:

@@ -1,7 +1,6 @@
 """A hub's secret and certificate. They are made once and kept in its folder, so its address survives a restart."""
 
 import datetime
-import os
 import ssl
 from collections.abc import Callable
 from pathlib import Path
@@ -10,7 +9,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from disttrain.disk import sync_folder
+from disttrain.disk import sync_folder, write_atomically
 from disttrain.elastic.store.secret import Secret
 from disttrain.errors import UserError
 
@@ -36,12 +35,7 @@ class HubIdentity:
 
 def _kept(path: Path, make: Callable[[], bytes]) -> bytes:
     if not path.exists():
-        unfinished = path.with_suffix(".new")
-        with open(os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-            file.write(make())
-            file.flush()
-            os.fsync(file.fileno())
-        unfinished.replace(path)
+        write_atomically(path, make().decode(), permissions=0o600)
         sync_folder(path.parent)
     return path.read_bytes()
 
