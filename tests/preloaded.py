@@ -20,7 +20,7 @@ preload(
     "disttrain.driver.zero",
     "disttrain.launch.worker",
     "disttrain.elastic.store.joining",
-    "disttrain.planning.at_start",
+    "disttrain.training.settling",
     "sklearn.datasets",
     "jinja2",
     "matplotlib.figure",

@@ -155,7 +155,7 @@ def _scripts_folder(path: str, arguments: Sequence[str]) -> Path:
 def _checked(path: str, overrides: Sequence[str], workers: int) -> LoadedConfig:
     """The config, after all checks that are possible before a worker process starts."""
     from disttrain.config import load_config
-    from disttrain.training.revision import check_files
+    from disttrain.training.settling import check_files
 
     loaded = load_config(path, overrides)
     loaded.config.check_world(workers)

@@ -170,8 +170,7 @@ class Site:
         self._has_stepped = True
         if not self._has_started:
             self.start()
-        if self.cut_off:
-            raise CutOff(self._advice)
+        self.raise_if_cut_off()
         self._step_before = self.attached.counts.steps
         self._version_before = self.attached.strategy.x._version
 
@@ -305,14 +304,10 @@ class Site:
 
     def raise_if_cut_off(self) -> None:
         if self.cut_off:
-            raise CutOff(self._advice)
-
-    @property
-    def _advice(self) -> str:
-        return (
-            f"this site has lost the run at step {self.attached.counts.steps}: {self.cut_off}. Start the script again to come "
-            "back. Only if no other site trains any more, resume a checkpoint with a new line"
-        )
+            raise CutOff(
+                f"this site has lost the run at step {self.attached.counts.steps}: {self.cut_off}. Start the script again to "
+                "come back. Only if no other site trains any more, resume a checkpoint with a new line"
+            )
 
 
 def _pulled_states(optimizer: Optimizer) -> list[Tensor]:

@@ -206,4 +206,4 @@ def _address_towards(host: str) -> str:
     """Returns this host's address on the route to another one, as ``--listen`` takes it. Nothing is sent."""
     if (route := route_to(host)) is None:
         raise UserError(f"it has no route to {host}")
-    return join_host(route[0], None)
+    return join_host(route.source, None)

@@ -45,10 +45,9 @@ def work(arguments: Sequence[str], stop_request: StopRequest, place: RankInfo | 
             raise UserError("a config file is needed: disttrain train CONFIG [a.b=c ...]")
         preload("disttrain.training.loop", "torch._dynamo")  # only now, because it takes seconds
         from disttrain.config import load_config
-        from disttrain.planning.at_start import settle
         from disttrain.training.loop import fit
-        from disttrain.training.revision import check_files
         from disttrain.training.session import Session
+        from disttrain.training.settling import check_files, settle
 
         loaded = load_config(arguments[0], arguments[1:])
         folder = None if loaded.config.run.directory is None else Path(loaded.config.run.directory)

@@ -25,7 +25,7 @@ from disttrain.simulation.memory import activation_bytes, state_bytes
 from disttrain.strategies import AutoConfig, StrategyConfig
 from disttrain.strategies.auto.fitting import SECOND
 from disttrain.strategies.auto.messages import CURES, budget_text, decision_text, rounded_time
-from disttrain.training.revision import check_files
+from disttrain.training.settling import check_files
 from disttrain.worlds.world import CPU
 
 COLUMNS = ("strategy", "step", "waiting", "sent/step", "memory", "learns")

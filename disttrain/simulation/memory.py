@@ -13,7 +13,6 @@ from disttrain.frozen import copy_sharing_base
 from disttrain.objectives import Objective
 from disttrain.optim.base import refuse_closures
 from disttrain.parameters import FlatParameters
-from disttrain.process.memory import available_bytes as available_bytes
 from disttrain.recording.display import readable_bytes
 from disttrain.strategies.base import Strategy
 from disttrain.worlds import StackedWorld

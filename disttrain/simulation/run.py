@@ -21,6 +21,7 @@ from disttrain.errors import UserError, users_mistakes
 from disttrain.models.base import num_trainable
 from disttrain.objectives.logits import units_in
 from disttrain.optim import GroupRow, table
+from disttrain.process.memory import available_bytes
 from disttrain.process.shutdown import StopRequest
 from disttrain.process.start import start_cpu
 from disttrain.recording.display import readable_bytes
@@ -29,7 +30,7 @@ from disttrain.recording.shares import write_shares
 from disttrain.simulation.engine import Engine
 from disttrain.simulation.gradients import Method, WorkerGradients, stacked_batches
 from disttrain.simulation.in_process import Diverged, InProcessRun, cpu_only
-from disttrain.simulation.memory import MemoryForecast, activation_bytes, available_bytes, forecast
+from disttrain.simulation.memory import MemoryForecast, activation_bytes, forecast
 from disttrain.simulation.replicas import Replicas, measure, validate
 from disttrain.simulation.uneven import UnevenRows
 from disttrain.training.accounts import ddp_step_bytes

@@ -31,11 +31,11 @@ import torch
 
 from disttrain.config import load_config
 from disttrain.data import make_order
-from disttrain.planning.at_start import settle_strategy
 from disttrain.process.rank_info import RankInfo
 from disttrain.process.shutdown import DONE, StopRequest, leave
 from disttrain.training.loop import steps
 from disttrain.training.session import Session
+from disttrain.training.settling import settle_strategy
 
 WARM_UP_STEPS = 2
 SWAP_SECONDS = 1 / 3

@@ -17,13 +17,13 @@ from disttrain.data.base import UNSCORED, TokenTask
 from disttrain.errors import UserError
 from disttrain.launch.worker import work
 from disttrain.models import HuggingFaceConfig
-from disttrain.planning.at_start import settle
 from disttrain.process.rank_info import RankInfo
 from disttrain.process.shutdown import StopRequest
 from disttrain.recording.output import RunFolder
 from disttrain.recording.weights import load_weights
 from disttrain.training.loop import fit
 from disttrain.training.session import Session
+from disttrain.training.settling import settle
 from tests.models.pretrained import VOCABULARY, save_model, write_config
 from tests.training.small_run import train
 

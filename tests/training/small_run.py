@@ -4,11 +4,11 @@ from pathlib import Path
 
 from disttrain.config import load_config
 from disttrain.parameters import sha256_of
-from disttrain.planning.at_start import settle
 from disttrain.process.rank_info import RankInfo
 from disttrain.process.shutdown import StopRequest
 from disttrain.training.loop import fit
 from disttrain.training.session import Session
+from disttrain.training.settling import settle
 
 CONFIG = """
 model: {name: plm, width: 32, layers: 2, heads: 2}
