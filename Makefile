@@ -20,7 +20,7 @@ test: .venv/ready-dev
 # Also the properties, with all their examples. A file stays in one process, so the pages' fixed ports never meet.
 # Tests that measure time have the machine to themselves afterwards, even if others have failed.
 test-slow: .venv/ready-dev
-	$(BIN)/pytest -m '(slow or hypothesis) and not timed' --all-examples --numprocesses 2 --dist loadfile --no-loadscope-reorder; \
+	$(BIN)/pytest -m '(slow or hypothesis) and not timed' --all-examples --numprocesses 3 --dist loadfile --no-loadscope-reorder; \
 	status=$$?; $(BIN)/pytest -m timed && exit $$status
 
 lint: .venv/ready-dev

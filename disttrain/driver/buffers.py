@@ -38,22 +38,22 @@ def _norms(module: nn.Module) -> list[_NormBase]:
 def settle_buffers(
     policy: Policy,
     module: nn.Module,
-    rows: Mapping[str, Tensor],
+    rows: Mapping[str, Tensor] | None,
     world: World,
     batches: Iterator[Any] | None,
     on_all: bool = False,
 ) -> None:
     """Sets the buffers of a module that holds the final parameters, as ``StrategyConfig.buffers`` says.
 
-    ``rows`` are the buffers of this process's workers, by name, ``[L, ...]``. With ``local``, the first worker's are kept. With
-    ``on_all``, every process gets worker 0's, because any of them may save the model. Only buffers that differ are sent. Those
-    that ``rows`` lacks are left alone.
+    ``rows`` are the buffers of this process's workers, by name, ``[L, ...]``; None: the module's own. With ``local``, the first
+    worker's are kept. With ``on_all``, every process gets worker 0's, because any of them may save the model. Only buffers that
+    differ are sent. Those that ``rows`` lacks are left alone.
     """
-    buffers = {name: buffer for name, buffer in module.named_buffers() if name in rows}
+    buffers = {name: buffer for name, buffer in module.named_buffers() if rows is None or name in rows}
     average = policy == "average"
     everybody_is_here = len(world.ids) == world.size and not world.elastic
     for name, buffer in buffers.items():
-        own = rows[name].reshape(len(rows[name]), -1)
+        own = buffer.reshape(1, -1) if rows is None else rows[name].reshape(len(rows[name]), -1)
         averaged = everybody_is_here and average and buffer.is_floating_point()  # a mean of counters or masks is meaningless
         buffer.copy_((world.mean(own) if averaged else own)[0].view_as(buffer))
     if not everybody_is_here and (average or on_all):

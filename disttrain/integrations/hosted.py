@@ -50,11 +50,6 @@ class HostedTraining(Training):
     def step(self) -> int:
         return self._step()
 
-    @property
-    def has_skips(self) -> bool:
-        """Whether some workers skip steps now. Without a site, it is the same on all."""
-        return self.attached.balancer.table.has_skips(self.attached.balancer.step + 1)
-
     # --- the end ---------------------------------------------------------------------------------------------------------
 
     def merge(self) -> None:

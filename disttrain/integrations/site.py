@@ -238,8 +238,7 @@ class Site:
             return
         self._keep_the_result()
         self._merge_copies(member.world, takes_mean=True)
-        own = {name: buffer[None] for name, buffer in attached.module.named_buffers()}
-        settle_buffers(attached.strategy.buffer_policy, attached.module, own, member.world, None, on_all=True)
+        settle_buffers(attached.strategy.buffer_policy, attached.module, None, member.world, None, on_all=True)
         member.say_goodbye(is_done=True)
 
     def _merge_copies(self, world: World, takes_mean: bool) -> None:

@@ -4,13 +4,14 @@ A Trainer goes through every common step on every worker, so its counter, schedu
 In a step that a slower worker skips, only forward and backward are left out. That step's batches are not trained on.
 """
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 
 import torch
 
 from disttrain.driver.attachment import Attachment
 from disttrain.errors import UserError
+from disttrain.integrations.wrapping import replaced
 from disttrain.random import Stream, key
 
 COLLECTIVES = (
@@ -31,27 +32,26 @@ class Skipping:
         self._trains = trains
         self._is_inside = False
 
+    @property
+    def is_in_effect(self) -> bool:
+        """Whether some workers skip steps now. Without a site, it is the same on all."""
+        return self._attached.balancer.table.has_skips(self._attached.balancer.step + 1)
+
     def ask(self, epoch: int, is_shuffled: bool) -> None:
         """Decides on the step that begins. Data that come in a fixed order get another pattern in each epoch."""
         self._attached.balancer.table.shift = 0 if is_shuffled or not epoch else key(0, Stream.ORDER, epoch) % 2**20
         self.skips = not self._trains()
 
-    @contextmanager
-    def training(self) -> Iterator[None]:
+    def training(self) -> AbstractContextManager[None]:
         """Context of what a slower worker would leave out."""
-        self._is_inside = True
-        try:
-            yield
-        finally:
-            self._is_inside = False
+        return replaced(self, "_is_inside", True)
 
     def note_collective(self) -> None:
         """Runs before each of the trainer's own collectives. A worker that skips would miss one inside the step."""
         if not self._is_inside:
             return
-        balancer = self._attached.balancer
-        balancer.hindrance = f"{COLLECTIVES}: remove that, or give the slower worker a smaller batch"
-        if balancer.table.has_skips(balancer.step + 1) and not self._attached.strategy.gradients_due:
+        self._attached.balancer.hindrance = f"{COLLECTIVES}: remove that, or give the slower worker a smaller batch"
+        if self.is_in_effect and not self._attached.strategy.gradients_due:
             raise UserError(f'a slower worker skips steps, and {COLLECTIVES}: remove that, or set attach(pace="equal")')
 
     def give_zero_gradients(self) -> None:

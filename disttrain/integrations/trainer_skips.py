@@ -47,11 +47,11 @@ class TrainerSkips:
         return torch.tensor(unknown, device=self._trainer.args.device) if self._loss is None else self._loss
 
     def _gather_loss(self, gather: Callable[..., Tensor], loss: Tensor, *args: Any, **kwargs: Any) -> Tensor:
-        return loss if self._training.has_skips else gather(loss, *args, **kwargs)
+        return loss if self._skipping.is_in_effect else gather(loss, *args, **kwargs)
 
     def _store_flos(self, store: Callable[[], None]) -> None:
         trainer = self._trainer
-        if not self._training.has_skips:
+        if not self._skipping.is_in_effect:
             store()
             return
         balancer = self._training.attached.balancer

@@ -241,8 +241,7 @@ class Session:
         else:
             self._merge_once()
             self.attached.undo_drift()
-            own = {name: buffer[None] for name, buffer in self.attached.module.named_buffers()}
-            settle_buffers(self.config.strategy.buffers, self.attached.module, own, self.world, batches)
+            settle_buffers(self.config.strategy.buffers, self.attached.module, None, self.world, batches)
 
     def _merge_once(self) -> None:
         """Makes the last exchanges. A worker that is cut off in them has not got the run's result, and counts as stopped."""

@@ -165,7 +165,8 @@ def test_what_is_loaded_from_an_export_is_what_was_trained(base, tmp_path, lora)
         assert GENERATION.items() <= json.loads((folder / "generation_config.json").read_text()).items()
         again = HuggingFaceConfig(path=str(folder)).build(TASK)
         torch.testing.assert_close(again(TOKENS), expected, atol=1e-5, rtol=0)
-    settings, weights = model.in_transformers(stored_weights(module, whole=True))
+    with pytest.deprecated_call():
+        settings, weights = model.in_transformers(stored_weights(module, whole=True))
     assert settings["dtype"] == "float32"
     torch.testing.assert_close(weights, stored_weights(theirs), atol=0, rtol=0)
     if lora is None:
