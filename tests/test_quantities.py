@@ -19,7 +19,7 @@ from disttrain.quantities import (
 )
 
 
-class ShapedLink(Config):
+class Link(Config):
     bucket: Size = 25 * 2**20
     delay: Duration = Field(0.05, gt=0)
 
@@ -84,20 +84,20 @@ def test_the_shortest_text_is_written():
 
 
 def test_fields_take_text_or_numbers_and_serialise_to_text():
-    read = ShapedLink.model_validate_json('{"bucket": 64000, "delay": 2}')
+    read = Link.model_validate_json('{"bucket": 64000, "delay": 2}')
     assert (read.bucket, read.delay) == (64_000, 2.0)
     assert json.loads(read.model_dump_json()) == {"bucket": "64kB", "delay": "2s"}
-    assert ShapedLink().model_dump() == {"bucket": 25 * 2**20, "delay": 0.05}
-    assert ShapedLink.model_validate_json(ShapedLink().model_dump_json()) == ShapedLink()
+    assert Link().model_dump() == {"bucket": 25 * 2**20, "delay": 0.05}
+    assert Link.model_validate_json(Link().model_dump_json()) == Link()
 
 
 @pytest.mark.parametrize("value", [True, None, [], {}, -1, "-1s", "1mb", 1e400, "9" * 400 + "h"])
 def test_fields_refuse_what_is_neither(value):
     for name in ("bucket", "delay"):
         with pytest.raises(ValidationError):
-            ShapedLink.model_validate_json(json.dumps({name: value}))
+            Link.model_validate_json(json.dumps({name: value}))
 
 
 def test_bounds_apply_to_the_value_in_code_units():
     with pytest.raises(ValidationError, match="greater than 0"):
-        ShapedLink.model_validate_json('{"delay": "0ms"}')
+        Link.model_validate_json('{"delay": "0ms"}')
