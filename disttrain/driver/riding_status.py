@@ -79,7 +79,8 @@ class RidingStatus(StatusExchange):
         """The tokens of all workers since the run was last started. For rounds that are still open, it is an estimate."""
         last = self._log.last
         self._tokens_under_way = {step: tokens for step, tokens in self._tokens_under_way.items() if step > last.step}
-        return last.tokens + (self._tokens + sum(self._tokens_under_way.values())) * len(self._world.members)
+        own = self._tokens + sum(self._tokens_under_way.values())
+        return last.tokens + round(own * len(self._world.members) / (self._balancer.last_weight or 1))
 
     def take_progress(self, step: int) -> Progress:
         loss = self.own.take()

@@ -65,9 +65,12 @@ class Account:
             self.clock.tokens += self._tokens_of_all(tokens)
         else:
             self.member.end_step()
-            if counted := self.member.status.tokens:  # otherwise the loop counts them itself, or nobody does
-                self.clock.tokens = self.earlier_tokens + counted
+            self._count_rounds()
         self.has_trained = not balancer.has_skipped and step == self.step
+
+    def _count_rounds(self) -> None:
+        if self.member is not None and (counted := self.member.status.tokens):  # or the loop counts tokens itself, or nobody
+            self.clock.tokens = self.earlier_tokens + counted
 
     def _tokens_of_all(self, own: int) -> int:
         """Estimates all workers' tokens in the last step from this worker's ``own``."""
@@ -107,6 +110,7 @@ class Account:
 
     def summary(self, completed: bool, step: int, last: Mapping[str, Any]) -> dict[str, Any]:
         """Returns ``summary.json`` after the loop's ``step``; ``last`` is its last record."""
+        self._count_rounds()  # the last ones have closed since the last step
         attached, world = self.attached, self.world
         have_stayed = world.members == list(range(world.size))  # otherwise there is nothing to compare, for DDP's workers do
         return summary_of(completed, step, last, attached.module, attached.strategy.x.device) | {

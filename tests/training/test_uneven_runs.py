@@ -255,6 +255,16 @@ def site(config, directory, *overrides):
     return digest, sessions[0].attached.balancer.table.shares, seen
 
 
+@pytest.mark.parametrize("strategy", ["thin_link", "local_sgd"])
+def test_an_elastic_run_with_unequal_shares_counts_every_sample(elastic, config, tmp_path, strategy):
+    folder = tmp_path / "run"
+    settings = (f"strategy.name={strategy}", "strategy.period=8", "training.steps=20", "training.shares=[1, 11]")
+    run = elastic(2, site, config, folder, *settings)
+    assert run.results().keys() == {0, 1}, run.accounts()
+    assert read_object(folder / "summary.json")["tokens"] == 20 * 12
+    assert [each["tokens"] for each in read_metrics(folder / "metrics.jsonl") if "tokens" in each] == [48, 96, 144, 192, 240]
+
+
 def test_sites_that_join_get_shares_by_their_speed_and_a_lost_ones_is_divided_again(elastic, config, tmp_path):
     folder = tmp_path / "run"
     endless = ("training.steps=100000", "training.validate_every=0", "training.batch_size=7", "checkpoint.every=0")
