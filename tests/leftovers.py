@@ -156,7 +156,8 @@ def _is_a_library(module):
 
 
 def _switches():
-    return torch.get_default_dtype(), torch.is_grad_enabled(), torch.are_deterministic_algorithms_enabled()
+    reducer = torch._dynamo.config.optimize_ddp
+    return torch.get_default_dtype(), torch.is_grad_enabled(), torch.are_deterministic_algorithms_enabled(), reducer
 
 
 def _has_children():

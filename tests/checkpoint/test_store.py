@@ -2,6 +2,7 @@
 
 import errno
 import json
+import os
 import sys
 import threading
 from pathlib import Path
@@ -158,14 +159,20 @@ def test_saving_takes_memory_for_one_tensor_at_most(tmp_path):
 def test_a_full_disk_leaves_the_older_checkpoint_and_says_so(tmp_path, monkeypatch, full_at):
     only = store(tmp_path)
     only.save(1, snapshot(1), no_patience)
-    real_open = type(tmp_path).open
+    real_open, real_os_open = type(tmp_path).open, os.open
 
     def open_on_a_full_disk(path, mode="r", *arguments, **options):
         if full_at in path.name and "w" in mode:
             raise OSError(errno.ENOSPC, "No space left on device", str(path))
         return real_open(path, mode, *arguments, **options)
 
+    def os_open_on_a_full_disk(path, flags, *arguments, **options):
+        if full_at in str(path) and flags & os.O_CREAT:
+            raise OSError(errno.ENOSPC, "No space left on device", str(path))
+        return real_os_open(path, flags, *arguments, **options)
+
     monkeypatch.setattr(type(tmp_path), "open", open_on_a_full_disk)
+    monkeypatch.setattr(os, "open", os_open_on_a_full_disk)
     with pytest.raises(CheckpointError, match="checkpoint of step 2 not saved: No space left on device"):
         only.save(2, snapshot(2), no_patience)
     assert only.steps() == [1]

@@ -37,7 +37,7 @@ def test_a_folder_that_can_only_be_read_is_refused_at_the_start(tmp_path):
     folder = RunFolder(tmp_path)
     folder.logs.mkdir()
     read_only = OSError(errno.EROFS, "Read-only file system")
-    with patch.object(type(tmp_path), "open", side_effect=read_only), pytest.raises(UserError, match="used: Read-only"):
+    with patch("os.open", side_effect=read_only), pytest.raises(UserError, match="used: Read-only"):
         folder.claim(resume=True)
 
 
