@@ -6,6 +6,8 @@ import subprocess
 import sys
 import time
 import uuid
+import weakref
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -82,7 +84,10 @@ class Emulation:
 
     def notice_namespaces(self):
         """Remember the namespaces of now, for :meth:`assert_nothing_left`; returns how many there are beside our own."""
-        self.namespaces = set(self.processes().values()) - {os.readlink("/proc/self/ns/net")}
+        pids = {namespace: pid for pid, namespace in sorted(self.processes().items(), reverse=True)}  # the oldest stays longest
+        self.namespaces = pids.keys() - {os.readlink("/proc/self/ns/net")}
+        for namespace in self.namespaces:  # while it is open, no namespace of another test gets its number
+            weakref.finalize(self, os.close, os.open(f"/proc/{pids[namespace]}/ns/net", os.O_RDONLY))
         return len(self.namespaces)
 
     def assert_nothing_left(self):
@@ -90,12 +95,14 @@ class Emulation:
         while any(left) and time.monotonic() < deadline:  # a dying process loses its environment before its namespace
             time.sleep(0.05)
             left = self._left()
-        assert left == ({}, set(), set())
+        assert left == ({}, set(), set()), left
 
     def _left(self):
-        """Processes, links and namespaces that were not there before the command."""
-        listed = subprocess.run(["lsns", "--noheadings", "-t", "net", "-o", "NS"], capture_output=True, text=True, check=True)
-        namespaces = {f"net:[{number}]" for number in listed.stdout.split()}
+        """Processes, links and namespaces with a process in them, that were not there before the command."""
+        namespaces = set()
+        for path in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):  # it has just ended
+                namespaces.add(os.readlink(path / "ns" / "net"))
         return self.processes(), set(links()) - set(self._links), namespaces & self.namespaces
 
     def report(self):

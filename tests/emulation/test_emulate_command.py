@@ -242,6 +242,7 @@ def test_what_stays_broken_ends_with_one_clear_message_within_the_timeout(tmp_pa
 
 @needs_root
 @pytest.mark.slow
+@pytest.mark.timed  # the first checkpoint has to come before the event
 def test_a_restarted_worker_changes_nothing_of_the_result(tmp_path):
     for name, script in (("straight", "[]"), ("restarted", "- {at: 500ms, restart: 1}\n")):
         (tmp_path / name).mkdir()

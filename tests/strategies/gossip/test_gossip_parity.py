@@ -115,9 +115,11 @@ TELLING = (
     "a2cid2",
 )
 """Those that differ in what has to be saved."""
+OTHERS = [pytest.param([name], id=name, marks=pytest.mark.slow) for name in STRATEGIES | SITES if name not in TELLING]
+"""One in each case: the lanes of a strategy last as long as their process, and hundreds of them slow it down."""
 
 
-@pytest.mark.parametrize("names", [TELLING, pytest.param(tuple(STRATEGIES | SITES), marks=pytest.mark.slow)], ids=["some", "all"])
+@pytest.mark.parametrize("names", [pytest.param(TELLING, id="some"), *OTHERS])
 def test_resuming_is_bitwise(workers, names):
     chosen = {name: (STRATEGIES | SITES)[name] for name in names}
     assert workers(4, not_resumed_alike, chosen, STEPS, (5, 6)) == [[]] * 4
