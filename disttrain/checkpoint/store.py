@@ -53,8 +53,8 @@ def write(path: Path, content: dict[str, Any]) -> None:
     try:
         with path.open("wb") as file, torch.serialization.skip_data():
             torch.save(content, file)
-        records = torch._C.PyTorchFileReader(str(path))
         with path.open("r+b") as file:
+            records = torch._C.PyTorchFileReader(file)  # not by its name: a leader that gives up removes the folder
             for number, storage in enumerate(_storages(content)):
                 file.seek(records.get_record_offset(f"data/{number}"))  # type: ignore[attr-defined]
                 for piece in _pieces(storage):

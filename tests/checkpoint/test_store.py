@@ -3,6 +3,7 @@
 import errno
 import json
 import os
+import shutil
 import sys
 import threading
 from pathlib import Path
@@ -178,6 +179,19 @@ def test_a_full_disk_leaves_the_older_checkpoint_and_says_so(tmp_path, monkeypat
     assert only.steps() == [1]
     assert only.fault(1) is None
     assert sorted(path.name for path in tmp_path.iterdir()) == ["step_00000001"]
+
+
+@pytest.mark.parametrize(("owner", "name"), [(torch, "save"), (torch._C, "PyTorchFileReader")])
+def test_a_member_whose_leader_gives_up_while_it_writes_loses_only_that_checkpoint(tmp_path, monkeypatch, owner, name):
+    original = getattr(owner, name)
+
+    def after_the_leader_has_given_up(*arguments):
+        shutil.rmtree(tmp_path / "step_00000001.partial-t")
+        return original(*arguments)
+
+    monkeypatch.setattr(owner, name, after_the_leader_has_given_up)
+    with pytest.raises(CheckpointError, match="checkpoint of step 1 not saved: No such file"):
+        store(tmp_path, 1, (0, 1)).save(1, snapshot(1, 1), no_patience)
 
 
 def test_the_leader_does_not_wait_forever_for_a_member(tmp_path):
