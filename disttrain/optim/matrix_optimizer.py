@@ -213,7 +213,7 @@ class MatrixOptimizer(Optimizer):
 
     @property
     def description(self) -> str:
-        """What the optimizer has chosen itself, and why; empty if nothing."""
+        """The settings that the optimizer has chosen itself, and why; empty if there are none."""
         if self._choice is None:
             return ""
         dtype = self.param_groups[self._automatic[0]]["ns_dtype"]

@@ -240,7 +240,7 @@ class Gathering:
         return is_up and has_read_notices and not self._missing() and self._headcount() >= self._terms.least
 
     def _refuse_to_overrule(self) -> None:
-        """Of two workers that do not fit together, the one that has served longer stays."""
+        """Lets the worker that has served longer stay, if two do not fit together."""
         for worker in self._terms.previous.members:
             if worker == self.own.worker:
                 return
