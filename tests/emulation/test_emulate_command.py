@@ -244,9 +244,9 @@ def test_what_stays_broken_ends_with_one_clear_message_within_the_timeout(tmp_pa
 @pytest.mark.slow
 @pytest.mark.timed  # the first checkpoint has to come before the event
 def test_a_restarted_worker_changes_nothing_of_the_result(tmp_path):
-    for name, script in (("straight", "[]"), ("restarted", "- {at: 500ms, restart: 1}\n")):
+    for name, script in (("straight", "[]"), ("restarted", "- {at: 2s, restart: 1}\n")):
         (tmp_path / name).mkdir()
-        emulation = Emulation(tmp_path / name, "training.steps=60", "checkpoint.every=5", events=script)
+        emulation = Emulation(tmp_path / name, "training.steps=100", "checkpoint.every=5", *EMULATED, events=script)
         code, output, error = emulation.end()
         assert code == 0, error
     assert "continuing from step" in output
