@@ -34,7 +34,7 @@ def summary_lines(summary: dict[str, Any], unit: str | None) -> list[str]:
     if summary.get("ended_early"):
         lines.append(f"ended early      {summary['ended_early']}")
     if summary.get("cut_off"):
-        lines.append(f"ended alone      {summary['cut_off']['reason']}")
+        lines.append(f"left the run     {summary['cut_off']['reason']}")
     lines += [f"lost             worker {worker}, {reason}" for worker, reason in summary.get("lost_workers", {}).items()]
     if summary.get("compute") == "emulated":
         lines.append("compute          emulated: nothing was learned, and no weights are exported")
@@ -59,17 +59,17 @@ def _network_lines(summary: dict[str, Any]) -> list[str]:
     if exposed is not None and summary["seconds"] and (wire or summary.get("workers") != 1):
         slower = summary.get("waiting_for_slower_seconds", 0.0)
         network, slower = max(0.0, exposed - slower) / summary["seconds"], slower / summary["seconds"]
-        more = f", and {slower:.1%} into waiting for a slower worker" if slower >= 0.0005 else ""
-        lines.append(f"exposed          {network:.1%} of the time went into waiting for the network{more}")
+        more = f", and {slower:.1%} for a slower worker" if slower >= 0.0005 else ""
+        lines.append(f"waiting          {network:.1%} of the time for the network{more}")
     return lines + speed_lines(summary)
 
 
 def _federated_lines(summary: dict[str, Any]) -> list[str]:
-    scored = f", and losses of {summary['samples_scored']:,}" if summary["samples_scored"] else ""
-    void = f", {summary['void_rounds']:,} rounds void" if summary["void_rounds"] else ""
+    scored = f", and losses of {summary['samples_scored']:,} for the curriculum" if summary["samples_scored"] else ""
+    void = f", {summary['void_rounds']:,} rounds without effect" if summary["void_rounds"] else ""
     return [
         f"clients          {summary['clients_used']:,} answers used, {summary['clients_lost']:,} lost{void}",
         f"sent             up {readable_bytes(summary['bytes_up'])}, down {readable_bytes(summary['bytes_down'])}",
         f"gradients        {summary['gradient_evaluations']:,} of single samples{scored}",
-        f"virtual time     {readable_seconds(summary['virtual_seconds'])}",
+        f"virtual time     {readable_seconds(summary['virtual_seconds'])}, by the clients' simulated speeds",
     ]

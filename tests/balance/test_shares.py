@@ -249,7 +249,7 @@ SUMMARY = {
 
 def test_the_summary_tells_a_slower_worker_from_the_network():
     assert summary_lines(SUMMARY, None)[-3:] == [
-        "exposed          1.0% of the time went into waiting for the network, and 30.0% into waiting for a slower worker",
+        "waiting          1.0% of the time for the network, and 30.0% for a slower worker",
         "worker 0         300 samples/s, 31 samples in a step",
         "worker 1         2.5 samples/s, 1 sample in 25% of the steps",
     ]
