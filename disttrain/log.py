@@ -1,37 +1,107 @@
 """The logger named ``disttrain``, through which the library speaks inside other people's programs.
 
 Its messages are shown on stderr without any set-up. ``logging.getLogger("disttrain").setLevel("WARNING")`` keeps only warnings.
+
+In a run with a folder, each message is once on the screen and once in the logs. If stderr is the screen, :func:`keep_messages`
+fills the log. If a launcher has made stderr a log, :func:`show_on_stdout` fills the screen.
 """
 
 import logging
+import os
 import sys
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext, redirect_stderr, suppress
+from pathlib import Path
+from typing import TextIO
+from weakref import WeakMethod
+
+STDOUT, STDERR = 1, 2
+ERASE_LINE = "\r\x1b[2K"
+
+
+def _line(record: logging.LogRecord, handler: logging.Handler) -> str:
+    kind = "warning: " if record.levelno == logging.WARNING else ""
+    return f"disttrain: {kind}{handler.format(record)}"
 
 
 class _Console(logging.Handler):
     """Prints to the stderr of the moment, unless the program's own logging shows the message on the console already."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        if not (logger.propagate and any(_shows(handler, record) for handler in logging.root.handlers)):
-            kind = "warning: " if record.levelno == logging.WARNING else ""
-            print(f"disttrain: {kind}{self.format(record)}", file=sys.stderr, flush=True)
+        if not _is_shown(record, sys.stderr, sys.stdout):
+            print(_line(record, self), file=sys.stderr, flush=True)
 
 
-def _shows(handler: logging.Handler, record: logging.LogRecord) -> bool:
-    return getattr(handler, "stream", None) in (sys.stderr, sys.stdout) and record.levelno >= handler.level
+class _LogAndScreen(logging.Handler):
+    """Takes the console's place in a worker whose stderr is a log."""
+
+    def __init__(self, with_warnings: bool) -> None:
+        super().__init__()
+        self._log = sys.stderr  # a progress bar may replace sys.stderr
+        self._with_warnings = with_warnings
+
+    def emit(self, record: logging.LogRecord) -> None:
+        line = _line(record, self)
+        print(line, file=self._log, flush=True)
+        if (self._with_warnings or record.levelno != logging.WARNING) and not _is_shown(record, sys.stdout):
+            show(line, sys.stdout)
+
+
+class _Keeper(logging.Handler):
+    keep: WeakMethod[Callable[[str], None]] | None = None
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if self.keep is not None and (keep := self.keep()) is not None:
+            keep(_line(record, self))
+
+
+def _is_shown(record: logging.LogRecord, *streams: TextIO) -> bool:
+    """Whether the program's own logging writes the message to one of these streams."""
+    handlers = [each for each in logging.root.handlers if logger.propagate and record.levelno >= each.level]
+    return any(_behind_the_bar(getattr(each, "stream", None)) in map(_behind_the_bar, streams) for each in handlers)
+
+
+def _behind_the_bar(stream: object) -> object:
+    """Returns the stream itself, which rich wraps while it shows a progress bar."""
+    return getattr(stream, "rich_proxied_file", stream)
 
 
 logger = logging.getLogger("disttrain")
-logger.addHandler(_Console())
+_console = _Console()
+_keeper = _Keeper()
+logger.addHandler(_console)
+logger.addHandler(_keeper)
 if logger.level == logging.NOTSET:
     logger.setLevel(logging.INFO)
 
 
-class _Notes(logging.Handler):
-    def emit(self, record: logging.LogRecord) -> None:
-        if record.levelno == logging.INFO:
-            print(f"disttrain: {self.format(record)}", flush=True)
+def show(line: str, stream: TextIO) -> None:
+    """Prints a line where another process may have a progress bar. It takes the bar's row, and the bar moves to the next."""
+    erases = stream.isatty() and os.environ.get("TERM") != "dumb"
+    stream.write(f"{ERASE_LINE if erases else ''}{line}\n")  # in one piece, or the bar could be drawn over it
+    stream.flush()
 
 
-def show_notes_on_stdout() -> None:
-    """Also prints what is no warning, for a worker whose stderr goes into a file. Its launcher shows the warnings."""
-    logger.addHandler(_Notes())
+def writes_into(descriptor: int, folder: Path) -> bool:
+    """Whether ``STDOUT`` or ``STDERR`` of this process is a file in ``folder``."""
+    with suppress(OSError):
+        return any(os.path.samestat(os.fstat(descriptor), path.stat()) for path in folder.iterdir())
+    return False
+
+
+def keep_messages(keep: Callable[[str], None] | None) -> None:
+    """Hands every message to a method too, in place of an earlier one, for as long as its object lives."""
+    _keeper.keep = None if keep is None else WeakMethod(keep)
+
+
+def show_on_stdout(with_warnings: bool) -> None:
+    """Prints messages on stdout too, for a worker whose stderr is a log. A launcher may show the warnings itself."""
+    if _console in logger.handlers:
+        logger.removeHandler(_console)
+        logger.addHandler(_LogAndScreen(with_warnings))
+
+
+def bars_on_the_screen() -> AbstractContextManager[object]:
+    """Inside this context, a library's progress bars reach the terminal even if stderr is a log."""
+    is_hidden = any(isinstance(each, _LogAndScreen) for each in logger.handlers) and sys.stdout.isatty()
+    return redirect_stderr(sys.stdout) if is_hidden else nullcontext()

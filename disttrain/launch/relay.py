@@ -1,12 +1,25 @@
-"""Shows the warnings of a launcher's workers on its terminal. A worker's standard error goes to its log, where nobody looks."""
+"""Connects a launcher's terminal with the logs: workers' warnings go from the logs to the terminal, and its own words to both."""
 
 import sys
 import time
+from collections import Counter, defaultdict
 from contextlib import suppress
 from pathlib import Path
 
+from disttrain.log import show
+from disttrain.recording.output import RunFolder
+
 WARNING = b"disttrain: warning: "
 SECONDS_BETWEEN = 1.0
+
+
+def say(text: str, folder: Path) -> None:
+    """Prints a launcher's message, and keeps it in the logs of the run in ``folder``. It must not hold the join line."""
+    line = f"disttrain: {text}"
+    show(line, sys.stderr)
+    path = RunFolder(folder).logs / "console.log"
+    with suppress(OSError), path.open("a", encoding="utf-8", errors="backslashreplace") as log:  # it is on the screen anyway
+        log.write(line + "\n")
 
 
 class WarningRelay:
@@ -16,18 +29,24 @@ class WarningRelay:
         self._logs = logs
         self._read_bytes = {path: path.stat().st_size for path in logs.glob("rank*.log")}
         self._looked_at = time.monotonic()
-        self._last = b""
+        self._found = defaultdict[Path, Counter[bytes]](Counter)
+        self._shown = Counter[bytes]()
 
     def show_new(self, now: bool = False) -> None:
-        """Prints the new warnings, but not the same one twice in a row. Unless it is to look ``now``, it does once a second."""
+        """Prints new warnings, once for all workers that give the same. Unless it is to look ``now``, it does once a second."""
         if not now and time.monotonic() < self._looked_at + SECONDS_BETWEEN:
             return
         self._looked_at = time.monotonic()
         for path in sorted(self._logs.glob("rank*.log")):
             for line in self._new_lines(path):
-                if line.startswith(WARNING) and line != self._last:
-                    self._last = line
-                    print(line.decode(errors="replace"), file=sys.stderr, flush=True)
+                if line.startswith(WARNING):
+                    self._note(line, path)
+
+    def _note(self, warning: bytes, log: Path) -> None:
+        self._found[log][warning] += 1
+        if self._found[log][warning] > self._shown[warning]:
+            self._shown[warning] += 1
+            show(warning.decode(errors="replace"), sys.stderr)
 
     def _new_lines(self, path: Path) -> list[bytes]:
         with suppress(OSError), path.open("rb") as log:

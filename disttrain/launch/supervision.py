@@ -21,7 +21,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from disttrain.launch.relay import WarningRelay
+from disttrain.launch.relay import WarningRelay, say
 from disttrain.process.rank_info import SCRIPTS_FOLDER, RankInfo
 from disttrain.process.shutdown import DONE, FAILED, RESCUING, STOPPED, USERS_MISTAKE, StopRequest, stop_with_parent
 from disttrain.recording.commands import resuming_options
@@ -162,21 +162,21 @@ def start_until_final(start: Callable[[int], Ending], folder: Path, max_restarts
         if ending.final or not (left or ending.wanted):
             break
         more = "" if ending.wanted else f", {left} restart{'s' * (left > 1)} left"
-        print(f"disttrain: {ending.reason}; starting all workers again{more}", file=sys.stderr, flush=True)
+        say(f"{ending.reason}; starting all workers again{more}", folder)
         left -= not ending.wanted
     return say_ending(ending, folder)
 
 
 def say_ending(ending: Ending, folder: Path) -> int:
     if ending.reason:
-        print(f"disttrain: {ending.reason}", file=sys.stderr)
+        say(ending.reason, folder)
     if ending.code == FAILED:
         saved = RunFolder(folder).holds_checkpoints()
         how = f"continue by {resuming_options(folder)}" if saved else "there is no checkpoint to continue from"
-        print(f"disttrain: logs are in {folder / 'logs'}; {how}", file=sys.stderr)
+        say(f"logs are in {folder / 'logs'}; {how}", folder)
         for rank, report in _reports(folder).items():
             if report.get("saved"):
-                print(f"disttrain: rank {rank}: {report['saved']}", file=sys.stderr)
+                say(f"rank {rank}: {report['saved']}", folder)
     return ending.code
 
 

@@ -9,8 +9,8 @@ from typing import NoReturn
 
 from disttrain.errors import UserError
 from disttrain.import_path import preload
-from disttrain.log import show_notes_on_stdout
-from disttrain.process.rank_info import MEETING_POINT, RankInfo
+from disttrain.log import STDERR, STDOUT, show, show_on_stdout, writes_into
+from disttrain.process.rank_info import MEETING_POINT, SCRIPTS_FOLDER, RankInfo
 from disttrain.process.shutdown import (
     DONE,
     STOPPED,
@@ -21,6 +21,7 @@ from disttrain.process.shutdown import (
     report_failure,
     stop_with_parent,
 )
+from disttrain.recording.output import RunFolder
 
 
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
@@ -39,8 +40,8 @@ def work(arguments: Sequence[str], stop_request: StopRequest, place: RankInfo | 
     info, folder = place or RankInfo(), None
     try:
         info = place or RankInfo.from_environment()
-        if info.meeting_point:
-            show_notes_on_stdout()
+        if info.meeting_point and info.local_rank == 0:  # other launchers say themselves that they start workers
+            show("starting: loading torch, the data and the model", sys.stdout)
         if not arguments:
             raise UserError("a config file is needed: disttrain train CONFIG [a.b=c ...]")
         preload("disttrain.training.loop", "torch._dynamo")  # only now, because it takes seconds
@@ -53,7 +54,10 @@ def work(arguments: Sequence[str], stop_request: StopRequest, place: RankInfo | 
         folder = None if loaded.config.run.directory is None else Path(loaded.config.run.directory)
         if info.rank == 0:
             loaded.print_notices()
+        if info.rank >= info.world_size:  # a newcomer; the launcher of any other has checked the files, and said what it found
+            _show_messages(folder)
         check_files(loaded.config)
+        _show_messages(folder)
         session = Session(loaded.config, info, stop_request, settle)
         folder = session.folder.path
         fit(session)
@@ -63,6 +67,15 @@ def work(arguments: Sequence[str], stop_request: StopRequest, place: RankInfo | 
         return report_failure(error, info, folder)
     leave_world()
     return WorkerOutcome(code)
+
+
+def _show_messages(folder: Path | None) -> None:
+    """Shows messages on stdout, if that is the screen and stderr is a log. Our own launcher finds the warnings in that log."""
+    if folder is None:
+        return
+    logs = RunFolder(folder).logs
+    if writes_into(STDERR, logs) and not writes_into(STDOUT, logs):
+        show_on_stdout(with_warnings=SCRIPTS_FOLDER not in os.environ)
 
 
 if __name__ == "__main__":

@@ -11,28 +11,42 @@ from rich.filesize import decimal
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn
 from rich.table import Table
 
+from disttrain.log import STDERR, keep_messages, writes_into
+
 SECONDS_BETWEEN_LINES = 1.0
 
 
 class Display:
-    """Worker 0's console; silent unless ``speaks``. The file ``log`` receives every line too, a bar's steps as plain lines."""
+    """Worker 0's console; silent unless ``speaks``. The file ``log`` receives every line too, a bar's records as plain lines.
+
+    It also receives the logger's messages, of any worker, unless that worker's stderr is a log in the same folder.
+    """
 
     def __init__(self, total_steps: int, speaks: bool, log: Path | None = None) -> None:
         # Names are a user's text: neither [old] nor :100: means anything.
         self.console = Console(quiet=not speaks, soft_wrap=not sys.stdout.isatty(), highlight=False, markup=False, emoji=False)
-        self._total, self._log = total_steps, log if speaks else None
+        self._total, self._log, self._speaks = total_steps, log, speaks
         self.unit: str | None = None
+        self.step_name = "step"
         line = TextColumn("{task.description}", markup=False)
-        self._bar = Progress(BarColumn(30), TaskProgressColumn(), line, console=self.console)
+        # Rich prints what it redirects above the bar. A stderr that is a file must stay one.
+        self._bar = Progress(BarColumn(30), TaskProgressColumn(), line, console=self.console, redirect_stderr=sys.stderr.isatty())
         self._task = self._bar.add_task("", total=total_steps)
         self._has_bar = speaks and self.console.is_terminal
         self._last_line = -SECONDS_BETWEEN_LINES
+        self._details: list[str] = []
+        if log is not None:
+            keep_messages(None if writes_into(STDERR, log.parent) else self._write)
 
     def say(self, text: str) -> None:
         self.console.print(text)
         self._keep(text)
 
     def _keep(self, text: str) -> None:
+        if self._speaks:
+            self._write(text)
+
+    def _write(self, text: str) -> None:
         if self._log is None:
             return
         try:
@@ -55,13 +69,23 @@ class Display:
             self._keep("  ".join(cells))
         self.console.print(table)
 
+    def advance(self, step: int) -> None:
+        """Moves the bar to ``step``, and starts it if need be. It keeps the last record's numbers. Without a bar, does nothing.
+
+        This is cheap enough for every step, because a thread draws the bar.
+        """
+        if self._has_bar:
+            line = "  ".join([_position(self.step_name, step, self._total), *self._details])
+            self._bar.update(self._task, completed=step, description=line)
+            self._bar.start()
+
     def step(self, record: dict[str, Any], seconds_left: float | None) -> None:
         """Shows a record. Without a bar, fast steps get a line about once a second, and those with a validation always do."""
         line, now = progress_line(record, self._total, seconds_left, self.unit), time.monotonic()
         self._keep(line)
         if self._has_bar:
-            self._bar.start()
-            self._bar.update(self._task, completed=record["step"], description=line)
+            self._details = _details(record, seconds_left, self.unit)
+            self.advance(record["step"])
         elif now - self._last_line >= SECONDS_BETWEEN_LINES or "validation_loss" in record or record["step"] >= self._total:
             self._last_line = now
             self.console.print(line)
@@ -72,9 +96,16 @@ class Display:
 
 
 def progress_line(record: dict[str, Any], total_steps: int, seconds_left: float | None = None, unit: str | None = None) -> str:
-    step = record["step"]
-    parts = [f"{'round' if 'bytes_up' in record else 'step'} {step}/{total_steps} ({step / total_steps:.0%})"]
-    parts.append("compute emulated" if record.get("compute") == "emulated" else f"loss {_number(record['loss'])}")
+    position = _position("round" if "bytes_up" in record else "step", record["step"], total_steps)
+    return "  ".join([position, *_details(record, seconds_left, unit)])
+
+
+def _position(name: str, step: int, total_steps: int) -> str:
+    return f"{name} {step}/{total_steps} ({step / total_steps:.0%})"
+
+
+def _details(record: dict[str, Any], seconds_left: float | None, unit: str | None) -> list[str]:
+    parts = ["compute emulated" if record.get("compute") == "emulated" else f"loss {_number(record['loss'])}"]
     if record.get("validation_loss") is not None:
         parts.append(f"validation {_number(record['validation_loss'])}")
     if record.get("validation_accuracy") is not None:
@@ -89,7 +120,7 @@ def progress_line(record: dict[str, Any], total_steps: int, seconds_left: float 
         parts.append(f"sent {readable_bytes(record['wire_bytes'])}/worker")
     if seconds_left is not None:
         parts.append(f"{readable_seconds(seconds_left)} left")
-    return "  ".join(parts)
+    return parts
 
 
 def counted_things(unit: str | None) -> str:

@@ -118,3 +118,20 @@ def test_new_warnings_in_the_workers_logs_reach_the_terminal_once_and_whole(tmp_
             log.write(piece)
             relay.show_new(now=True)
     assert capsys.readouterr().err == "disttrain: warning: worker 1 has waited\n"
+
+
+def test_a_warning_of_all_workers_is_shown_once_and_again_when_it_happens_again(tmp_path, capsys):
+    relay, both = WarningRelay(tmp_path), "disttrain: warning: a\ndisttrain: warning: b\n"
+    for rank in (0, 1):
+        (tmp_path / f"rank{rank}.log").write_text(both)
+    relay.show_new(now=True)
+    assert capsys.readouterr().err == both
+    (tmp_path / "rank1.log").write_text(both + "disttrain: warning: b\n")
+    relay.show_new(now=True)
+    assert capsys.readouterr().err == "disttrain: warning: b\n"
+
+
+def test_what_the_launcher_says_of_restarts_and_the_end_is_in_the_log(tmp_path, capsys):
+    (tmp_path / "logs").mkdir()
+    start_until_final(lambda restarts: Ending(FAILED, f"lost {restarts}", final=False), tmp_path, 1)
+    assert (tmp_path / "logs" / "console.log").read_text() == capsys.readouterr().err

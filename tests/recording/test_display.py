@@ -1,5 +1,12 @@
 """What a person reads during and after a run."""
 
+import io
+import logging
+import sys
+
+import pytest
+
+from disttrain.log import logger
 from disttrain.recording.display import Display, progress_line, readable_bytes, readable_seconds
 from disttrain.recording.summary import summary_lines
 
@@ -71,3 +78,73 @@ def test_fast_steps_do_not_flood_the_screen(capsys, monkeypatch, tmp_path):
 def test_readable_numbers():
     assert [readable_bytes(n) for n in (0, 999, 1000, 1_500_000, 2e15)] == ["0 bytes", "999 bytes", "1.0 kB", "1.5 MB", "2.0 PB"]
     assert [readable_seconds(n) for n in (0.4, 59.6, 3725)] == ["0s", "1m00s", "1h02m"]
+
+
+def test_the_end_has_plain_words():
+    lines = summary_lines(SUMMARY | {"status": "stopped", "cut_off": {"reason": "it has missed the last rounds"}}, "token")
+    assert "left the run     it has missed the last rounds" in lines
+    assert "waiting          8.5% of the time for the network" in lines
+
+
+class Screen(io.StringIO):
+    def isatty(self):
+        return True
+
+
+@pytest.fixture
+def terminal(monkeypatch):
+    """A function that puts standard output and error on a terminal. Pytest replaces both when a test begins."""
+
+    def switch():
+        screen = Screen()
+        monkeypatch.setenv("TERM", "xterm")
+        monkeypatch.setenv("COLUMNS", "200")
+        monkeypatch.setattr(sys, "stdout", screen)
+        monkeypatch.setattr(sys, "stderr", screen)
+        return screen
+
+    return switch
+
+
+def test_the_bar_is_there_from_step_0_and_moves_between_records(terminal, tmp_path):
+    screen, display = terminal(), Display(200, speaks=True, log=tmp_path / "console.log")
+    try:
+        display.advance(0)
+        assert "step 0/200 (0%)" in screen.getvalue()
+        display.step(RECORD, 65.0)
+        display.advance(52)
+    finally:
+        display.close()
+    assert "step 52/200 (26%)  loss 1.2500" in screen.getvalue()
+    assert (tmp_path / "console.log").read_text().splitlines() == [progress_line(RECORD, 200, 65.0)]
+
+
+def test_without_a_bar_advancing_shows_nothing(terminal, capsys):
+    Display(200, speaks=True).advance(1)
+    assert capsys.readouterr() == ("", "")
+    screen = terminal()
+    Display(200, speaks=False).advance(1)
+    assert not screen.getvalue()
+
+
+def test_under_the_bar_a_message_that_the_programs_own_logging_shows_is_not_repeated(terminal, monkeypatch):
+    screen, display = terminal(), Display(200, speaks=True)
+    monkeypatch.setattr(logging.root, "handlers", [logging.StreamHandler(sys.stderr)])
+    try:
+        display.step(RECORD, None)
+        logger.warning("the tide is high")
+    finally:
+        display.close()
+    assert screen.getvalue().count("the tide is high") == 1
+
+
+def test_the_bar_leaves_standard_error_in_its_file(terminal, monkeypatch):
+    screen, file = terminal(), io.StringIO()
+    monkeypatch.setattr(sys, "stderr", file)
+    display = Display(200, speaks=True)
+    try:
+        display.step(RECORD, None)
+        print("Traceback", file=sys.stderr)
+    finally:
+        display.close()
+    assert (file.getvalue(), "Traceback" in screen.getvalue()) == ("Traceback\n", False)
