@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from disttrain.disk import write_atomically
 from disttrain.errors import UserError, needs_extra
-from disttrain.log import logger
+from disttrain.log import bars_on_the_screen, logger
 
 DESCRIPTION = ("config.json", "generation_config.json", "adapter_config.json")
 TOKENIZER = (
@@ -96,10 +96,18 @@ def _files(source: str, revision: str | None, patterns: Sequence[str]) -> Files:
     for name in needed:
         if not (folder / name).is_file():
             with _explained(client, source, wanted):
-                client.hf_hub_download(source, name, revision=commit.sha)
+                _download(client, source, name, commit.sha)
     if not is_commit(wanted):
         _write(_repository(client, source) / "refs" / wanted, commit.sha)
     return Files(folder, commit.sha)
+
+
+def _download(client: Any, source: str, name: str, sha: str) -> None:
+    """Weights take long, and the client shows its bars on a terminal only. So a host's first worker names them in a line too."""
+    if name.endswith(".safetensors") and os.environ.get("LOCAL_RANK", "0") == "0":
+        logger.info("downloading %s of %s from Hugging Face", name, source)
+    with bars_on_the_screen():
+        client.hf_hub_download(source, name, revision=sha)
 
 
 def _own_folder(source: str) -> Path:

@@ -1,13 +1,20 @@
 """Names on the hub: only what is needed is fetched, the cache serves without a network, and each obstacle is named."""
 
 import json
+import os
+import re
+from functools import partial
 
 import pytest
 
 from disttrain.cli import main
+from disttrain.elastic.store.joining import new_line
 from disttrain.errors import UserError
 from disttrain.huggingface_files import model_files, tokenizer_files
+from disttrain.launch import worker
 from disttrain.models import HuggingFaceConfig
+from disttrain.process.rank_info import RankInfo
+from tests.launch.terminal import Terminal
 from tests.models.pretrained import write_config
 
 FILES = dict.fromkeys(("config.json", "tokenizer.json", "model.safetensors"), b"{}")
@@ -112,3 +119,33 @@ def test_an_obstacle_is_one_message_before_workers_start(hub, base, tmp_path, mo
     assert error.count("disttrain:") == 1
     assert not (tmp_path / "run").exists()
     assert "model.safetensors" not in hub.fetched
+
+
+def test_a_download_of_weights_is_announced_once_on_a_host(hub, caplog, monkeypatch):
+    for name in ("a/b", "a/c"):
+        hub.push(name, FILES)
+    model_files("a/b")
+    model_files("a/b")
+    monkeypatch.setenv("LOCAL_RANK", "1")
+    model_files("a/c")
+    assert [each for each in caplog.messages if "downloading" in each] == [
+        "downloading model.safetensors of a/b from Hugging Face"
+    ]
+
+
+def start_as_a_newcomer(config, folder):
+    """As under ``disttrain join``, standard error goes into a log."""
+    (folder / "logs").mkdir(parents=True)
+    os.dup2(os.open(folder / "logs" / "rank1.log", os.O_WRONLY | os.O_CREAT), 2)
+    os.environ |= RankInfo(1, 1, meeting_point=new_line(str(folder / "shared")).text()).variables("", 0)
+    worker.main([str(config), f"run.directory={folder}"])
+
+
+def test_a_host_that_joins_says_that_it_starts_and_shows_its_download(hub, server, tmp_path):
+    hub.push("a/b", {"config.json": b'{"model_type": "llama", "vocab_size": 256}', "model.safetensors": b"{}"})
+    config = tmp_path / "run.yaml"
+    config.write_text("model: {name: huggingface, path: a/b}")
+    with Terminal(server, partial(start_as_a_newcomer, config, tmp_path / "run"), dict(os.environ)) as terminal:
+        screen = terminal.read(until="model.safetensors: 100%")
+    assert re.search("starting: .*downloading model.safetensors.*model.safetensors: 100%", screen, re.DOTALL)
+    assert (tmp_path / "run" / "logs" / "rank1.log").read_text().count("downloading model.safetensors") == 1
