@@ -199,6 +199,7 @@ class FederatedRun(InProcessRun):
         # One thread is Ray's default, too. Bits must not depend on the number of processes, so these cannot share the cores.
         self._threads = start_cpu(config.launch.threads or (1 if section.engine == "ray" else None), local_world_size=1)
         super().__init__(config, folder, stop_request, section.rounds)
+        self.display.step_name = "round"
         with users_mistakes(), ExitStack() as resources:
             parts = config.partition.divide(self.corpus.train, section.clients, config.training.seed)
             assert parts is not None, "checked"
@@ -237,7 +238,8 @@ class FederatedRun(InProcessRun):
         engine: BlockEngine = BatchedEngine(clients, problem, rows)
         if problem.method == "loop":
             engine = SerialEngine(clients, problem)
-        self.display.say(f"engine    {self.engine_name}: {problem.reason}")
+        how = "one client after another" if problem.method == "loop" else "several clients at once"
+        self.display.say(f"engine    {self.engine_name}, {how}: {problem.reason}")
         if section.engine == "ray":
             self.engine_name, engine = "ray", self._on_ray(engine, resources)
         folder = self.folder.path / "clients"

@@ -120,7 +120,7 @@ class WorkerGradients:
         self.method = method or ("vmap" if size < LARGE_PARAMETERS else "loop")
         reason = f"fastest for {size:,} parameters" if method is None else "as asked"
         if method is None and any(map(self._objective.shortens, targets)):
-            self.method, reason = "loop", "each worker leaves out logits, as its process would"
+            self.method, reason = "loop", "that saves time and memory on long or padded texts"
         if self.method == "loop":
             return reason
         obstacle = "the model draws random numbers, and every worker has its own generator" if draws else ""

@@ -95,8 +95,10 @@ class InProcessRun(ABC):
         self.clock.start(self.steps_made)
         end = min(self.total_steps, self.config.training.stop_after or self.total_steps)
         try:
+            self.display.advance(self.steps_made)
             while self.steps_made < end and not self._stop_request:
                 self.clock.tokens += self.step()
+                self.display.advance(self.steps_made)
                 if self.steps_made < end:
                     self._between_steps()
         finally:

@@ -101,7 +101,9 @@ class Simulation(InProcessRun):
         self._gradients = WorkerGradients(self._replicas, self.objective, training.seed, self.memory.chunk, self._autocast)
         reason = self._gradients.choose(*self.microbatches(0)[0], "loop" if is_uneven else gradients)
         reason = "the workers' batches differ" if is_uneven else reason
-        self.display.announce({"exchange": self._strategy.description, "gradients": f"{self._gradients.method}: {reason}"})
+        method = self._gradients.method
+        how = "one worker after another" if method == "loop" else "several workers at once"
+        self.display.announce({"exchange": self._strategy.description, "gradients": f"{method}, {how}: {reason}"})
         if self._strategy.warning:
             self.display.say(f"warning: {self._strategy.warning}")
         self._losses, self._weights = torch.zeros(2, workers)  # sums since the last record

@@ -15,6 +15,7 @@ from disttrain.config import ConfigError, load_config
 from disttrain.data import LabelledDataset
 from disttrain.errors import install_hint
 from disttrain.objectives import Classification
+from disttrain.recording.display import Display
 from disttrain.recording.output import read_metrics
 from disttrain.simulation.federated import ModelProblem
 from tests.simulation.odd_models import Branches
@@ -113,6 +114,14 @@ def test_the_run_folder_tells_what_was_done(config, tmp_path):
     again = load_config(tmp_path / "run" / "config.yaml").config
     assert again.federated == load_config(config).config.federated
     assert "round 12/12" in (tmp_path / "run" / "logs" / "console.log").read_text()
+
+
+def test_the_screen_explains_the_engine_and_its_bar_counts_every_round(config, tmp_path, monkeypatch, capsys):
+    shown = []
+    monkeypatch.setattr(Display, "advance", lambda display, step: shown.append(f"{display.step_name} {step}"))
+    assert federate(config, tmp_path / "run", "federated.engine=serial") == 0
+    assert shown == [f"round {number}" for number in range(13)]
+    assert "engine    serial, one client after another: as asked" in capsys.readouterr().out
 
 
 def test_engines_agree(config, tmp_path):

@@ -170,6 +170,13 @@ def test_small_models_are_computed_at_once_and_large_ones_one_by_one():
         assert gradients.method == method
 
 
+def test_an_objective_that_saves_work_is_looped_over_and_plain_words_say_why(monkeypatch):
+    monkeypatch.setattr(Classification, "shortens", lambda self, targets: True)
+    gradients = WorkerGradients(replicas_of(MlpConfig()), Classification(), 0, WORKERS, nullcontext)
+    assert gradients.choose(*batches()) == "that saves time and memory on long or padded texts"
+    assert gradients.method == "loop"
+
+
 def test_the_choice_leaves_no_trace():
     replicas, (inputs, targets) = replicas_of(MlpConfig(norm="batch")), batches()
     kept = {name: b.clone() for name, b in replicas.buffers.items()}
