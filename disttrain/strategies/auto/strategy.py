@@ -78,14 +78,15 @@ class Auto(ThinLink):
         self._optimizers: list[Optimizer] = []
         self._has_told = self._has_skips = False
         self._longest_step = 1  # in common steps
-        self._last_verdict: tuple[int, bool] | None = None
+        self._judged_workers = 0
+        self._has_beaten_one = False
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         self.averages_gradients = self.may_average_gradients and not world.elastic and world.size > 1
         super().begin(x, layout, world, seed)
         self._reporter = Reporter(self.step_timer)
         self._known.load = Load.of(layout, x.element_size(), world.size, world.elastic)
-        if world.size == 1 and not world.elastic:
+        if self._is_alone:
             self._note(way=Way.GRADIENTS, probe_at=0, workers=1)
 
     def follow(self, optimizer: Optimizer) -> None:
@@ -143,6 +144,8 @@ class Auto(ThinLink):
             self._choose()
         elif step == self.choice.read_at and (report := self._reports.take(0)) is not None:
             self._adapt(Measures(*report[0].tolist()))
+            if self._has_told and self._known.has_steady_workers and self._known.measures.workers != self._judged_workers:
+                self._tell_worth()
         if self.choice.way != Way.UNDECIDED and not self._has_told:
             self._tell("goes on with")
         self._reporter.begin_step()
@@ -250,7 +253,6 @@ class Auto(ThinLink):
             self._tell("changes to")
         elif self._known.has_steady_workers and measures.workers != choice.workers:
             self._note(workers=measures.workers)
-            self._tell("goes on with")
         may_probe = self.settings.adapts and self.steps >= 2 * choice.since + 4 * SHORTEST_ROUND
         may_shorten = self.period > SHORTEST_ROUND and self._known.seems_faster
         if may_probe and (may_shorten or self._decide(self._known.hoped_link) is None):
@@ -269,34 +271,50 @@ class Auto(ThinLink):
         computing = min(1.0, self.period * measures.step / max(1, timing.round))
         return speedup_of_rounds(speed, computing, self.period, link_steps, optimizer, self.total_steps)
 
+    @property
+    def _is_alone(self) -> bool:
+        return self.world.size == 1 and not self.world.elastic
+
+    @property
+    def _speaks(self) -> bool:
+        return bool(self._known.measures.step) and speaks(self.world) and not self._is_alone
+
     def _tell(self, verb: str) -> None:
         self._has_told = True
-        measures, link = self._known.measures, self._known.link
-        if not measures.step or not speaks(self.world):
+        if not self._speaks:
             return
-        tell, found = self.tell or logger.info, [f"a step takes {messages.rounded_time(measures.step)}"]
+        measures, link = self._known.measures, self._known.link
+        found = [f"a step takes {messages.rounded_time(measures.step)}"]
         if self.steps == self.choice.since:
             rate = self.settings.link or 8 * link.bytes_per_second
-            how = "is set to" if self.settings.link else "carries"
-            found.append(f"the link {how} {messages.link_text(rate, link.latency / SECOND)}")
+            speed = messages.link_text(rate, link.latency / SECOND)
+            found.append(f"the link is set to {speed}" if self.settings.link else messages.probe_text(speed, self.world.elastic))
             found.append(messages.budget_text(rate, measures.step / SECOND, self.layout.numel))
         elif self.choice.way == Way.ROUNDS:
             found.append(f"a fragment's exchange {messages.rounded_time(measures.exchange)}")
         rounds = RoundSettings(self.period, self.delay) if self.choice.way == Way.ROUNDS else None
         chosen = messages.decision_text(rounds, len(self.fragments))
-        tell(f"step {self.steps}: auto {verb} {chosen} ({'; '.join(found)})")
-        worth = self.worth
-        if measures.workers == 1 or self._last_verdict == (measures.workers, worth.beats_one_machine):
+        (self.tell or logger.info)(f"step {self.steps}: auto {verb} {chosen} ({'; '.join(found)})")
+        self._tell_worth()
+
+    def _tell_worth(self) -> None:
+        """Says whether the workers beat one machine, if that is news. After a resume, the measures may be of other workers."""
+        workers = self._known.measures.workers
+        if not self._speaks or workers == 1 or workers != len(self.world.members):
             return
-        self._last_verdict = measures.workers, worth.beats_one_machine
+        worth = self.worth
+        if (workers, worth.beats_one_machine) == (self._judged_workers, self._has_beaten_one):
+            return
+        self._judged_workers = workers
+        self._has_beaten_one = worth.beats_one_machine
         if worth.beats_one_machine:
-            tell(worth.verdict(measures.workers))
+            (self.tell or logger.info)(worth.verdict(workers))
         else:
-            logger.warning(f"{worth.verdict(measures.workers)}; {messages.CURES}")
+            logger.warning(f"{worth.verdict(workers)}; {messages.CURES}")
 
     @property
     def description(self) -> str:
-        if self.world.size == 1 and not self.world.elastic:
+        if self._is_alone:
             return "nothing, for there is one worker"
         return f"chosen after {FIRST_STEPS} steps" + ", and again if the link or the steps change" * self.settings.adapts
 

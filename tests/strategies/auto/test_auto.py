@@ -36,12 +36,12 @@ class Pair:
     burst_bytes = 0
     """So much of each message passes at once, as through a shaper that has been idle."""
 
-    def __init__(self, budget, config=None, optimizer=adamw, steps=2_000, gradients=True):
+    def __init__(self, budget, config=None, optimizer=adamw, steps=2_000, gradients=True, workers=2):
         self.budget, self.step_seconds, self.seconds, self.told = budget, STEP_SECONDS, 0.0, []
-        self.world = StackedWorld(2)
+        self.world = StackedWorld(workers)
         self.world.traffic.add = self._send
         torch.manual_seed(0)
-        self.replicas = Replicas(nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(4))), 2)
+        self.replicas = Replicas(nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(4))), workers)
         self.strategy = (config or AutoConfig()).build()
         self.strategy.total_steps, self.strategy.tell = steps, self.told.append
         self.strategy.step_timer = StepTimer(self.world.traffic, lambda: self.seconds)
@@ -243,3 +243,30 @@ def test_the_speeds_of_uneven_workers_are_summed():
 def test_a_latency_that_would_be_ignored_is_refused():
     with pytest.raises(ValueError, match="set link too"):
         AutoConfig(latency=0.1)
+
+
+def resumed_among(workers, run):
+    """Returns a run of so many workers that has the choice and the measures of ``run``, as after a resume."""
+    other = Pair(run.budget, workers=workers).train(1)
+    run.strategy.settle()
+    for name in ("choice", "measures", "link"):
+        other.strategy.shared[name].copy_(run.strategy.shared[name])
+    return other
+
+
+def test_a_run_that_is_resumed_by_one_worker_says_nothing_of_two(pair):
+    assert resumed_among(1, pair(0.13).train(FIRST_STEPS)).train(60).told == []
+
+
+def test_other_workers_get_their_own_verdict_and_the_same_choice_is_not_repeated(pair):
+    told = resumed_among(3, pair(1).train(FIRST_STEPS)).train(60).told
+    assert len(told) == 2, told
+    assert "auto goes on with thin_link period=8" in told[0]
+    assert "3 workers learn about" in told[1]
+
+
+def test_what_a_store_has_carried_is_not_called_the_links_speed(pair, monkeypatch):
+    monkeypatch.setattr(StackedWorld, "elastic", True)
+    monkeypatch.setattr("disttrain.strategies.auto.strategy.probe", lambda *_: measuring.LinkSpeed(3_425_000, 19_500))
+    said = pair(1).train(FIRST_STEPS).told[0]
+    assert "a short probe through the run's store carried 27.4mbit, latency 19.5ms, and the link itself may be faster" in said
