@@ -38,3 +38,4 @@ def test_the_picture_names_hosts_as_text_and_skips_damaged_lines(tmp_path):
     page = render([read_run(tmp_path)])
     assert "0 office (100%)" in page
     assert "1 &lt;b&gt;$x$? (25%)" in page
+    assert "share of 4 exchanges" in page

@@ -9,13 +9,15 @@ from types import SimpleNamespace
 
 import pytest
 from hypothesis import given, settings, strategies as st
+from matplotlib.backends.backend_agg import FigureCanvasAgg
+from matplotlib.figure import Figure
 
 from disttrain.cli import main
 from disttrain.config import RunConfig
 from disttrain.errors import UserError
 from disttrain.recording.output import RunFolder
 from disttrain.recording.recorder import Recorder
-from disttrain.recording.report import draw_pictures, read_run, read_runs, reading, render, report_on
+from disttrain.recording.report import draw_pictures, figures, read_run, read_runs, reading, render, report_on
 from disttrain.recording.report.figures import SENT, STEPS, axes_of, split_of
 from disttrain.recording.report.page import differences, summary_table
 
@@ -112,13 +114,13 @@ def test_axes_are_labelled_with_units(page_of_three):
     words = " ".join(Page(page_of_three).words)
     for label in (
         "loss (nats per byte)",
-        "tokens, all workers (millions)",
+        "tokens, all workers (thousands)",
         "time (s)",
         "sent per worker (MB)",
         "time per step (ms)",
     ):
         assert label in words
-    assert "exposed communication" in words
+    assert "waiting for the network" in words
 
 
 def test_what_differs_in_the_configs_is_shown_and_nothing_else(three):
@@ -135,7 +137,7 @@ def test_four_long_runs_fit_in_three_megabytes(tmp_path):
 
 def test_the_time_split_leaves_out_validation_and_checkpoints(three):
     split = split_of(read_run(three[0]))
-    assert split == pytest.approx({"compute": (15 - 3 - 1.5 - 0.3) / 30, "optimizer": 0.05, "exposed communication": 0.1})
+    assert split == pytest.approx({"compute": (15 - 3 - 1.5 - 0.3) / 30, "optimizer": 0.05, "waiting for the network": 0.1})
 
 
 def test_of_a_run_whose_waiting_is_not_known_there_is_no_split(tmp_path):
@@ -146,7 +148,7 @@ def test_of_a_run_whose_waiting_is_not_known_there_is_no_split(tmp_path):
 def test_on_a_gpu_the_optimizer_counts_as_compute(tmp_path):
     on_a_gpu = [record | {"optimizer_seconds": None} for record in records(10)]
     split = split_of(read_run(make_run(tmp_path / "gpu", on_a_gpu)))
-    assert split == pytest.approx({"compute": (15 - 3 - 0.3) / 30, "optimizer": 0.0, "exposed communication": 0.1})
+    assert split == pytest.approx({"compute": (15 - 3 - 0.3) / 30, "optimizer": 0.0, "waiting for the network": 0.1})
 
 
 def test_a_federations_rounds_are_called_so_and_its_algorithm_is_named(tmp_path):
@@ -286,3 +288,41 @@ def test_a_run_may_leave_its_report_for_later(tmp_path):
     recorder.finish(SUMMARY, "byte")
     assert not (run / "report.html").exists()
     assert report_on([run], None).exists()
+
+
+@pytest.fixture
+def drawn(monkeypatch):
+    """The figures that are saved from now on, each laid out for measuring."""
+    canvases = []
+
+    def keep(canvas, file, **_):
+        FigureCanvasAgg(canvas).draw()
+        canvases.append(canvas)
+        file.write("<svg></svg>")
+
+    monkeypatch.setattr(Figure, "savefig", keep)
+    return canvases
+
+
+@pytest.mark.parametrize("tokens", [15_517, 175_000, 1_750_000_000])
+def test_the_numbers_under_a_curve_keep_apart(tmp_path, drawn, tokens):
+    written = [record | {"tokens": tokens * record["step"] // 30} for record in records(650)]
+    figures.loss_figures([read_run(make_run(tmp_path / "run", written))])
+    assert len(drawn) == 4
+    for canvas in drawn:
+        boxes = [label.get_window_extent() for label in canvas.axes[0].get_xticklabels()]
+        assert min(right.x0 - left.x1 for left, right in pairwise(boxes)) > 10
+
+
+def test_the_legend_of_a_steps_time_is_whole(tmp_path, drawn):
+    run = make_run(tmp_path / "a-run-with-a-long-name", records(10), waiting_for_slower_seconds=1.0)
+    figures.split_figure([read_run(run)])
+    (canvas,) = drawn
+    (legend,) = canvas.legends or [canvas.axes[0].get_legend()]
+    assert len(legend.get_texts()) == 4
+    assert all(canvas.bbox.contains(*corner) for corner in legend.get_window_extent().corners())
+
+
+def test_a_strategys_metric_has_a_caption(tmp_path):
+    written = [{"step": step, "anchor_norm": step} for step in (1, 2)]
+    assert "Anchor norm<small>The length of the weights" in render([read_run(make_run(tmp_path / "run", written))])

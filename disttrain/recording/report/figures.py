@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from disttrain.recording.display import readable_bytes
+from disttrain.recording.report.captions import CAPTIONS
 from disttrain.recording.report.reading import RunRecord
 
 COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#B8860B", "#56B4E9", "#000000", "#8C564B")
@@ -22,6 +23,8 @@ WIDE_RATIO = 20.0
 """The axis of bytes is logarithmic if the largest total is at least this many times the smallest."""
 START_SHARE = 0.08
 """The share of a run's first records that the loss axis need not show."""
+MOST_INTERVALS = 5
+"""A curve's x axis has at most so many intervals. With more, numbers such as 0.0025 or 250000 would touch."""
 
 
 class Axis(NamedTuple):
@@ -36,6 +39,7 @@ class Axis(NamedTuple):
 STEPS = Axis("step", "step", "Against steps")
 ROUNDS = Axis("step", "round", "Against rounds")
 TOKENS = Axis("tokens", "tokens, all workers (millions)", "Against tokens", 1e-6)
+FEW_TOKENS = Axis("tokens", "tokens, all workers (thousands)", "Against tokens", 1e-3)
 SAMPLES = Axis("tokens", "samples, all workers (thousands)", "Against samples", 1e-3)
 SECONDS = Axis("seconds", "time (s)", "Against time")
 SENT = Axis("wire_bytes", "sent per worker (MB)", "Against bytes", 1e-6, wide=True)
@@ -45,7 +49,8 @@ VIRTUAL_SECONDS = Axis("virtual_seconds", "virtual time (s)", "Against virtual t
 
 
 def axes_of(runs: Sequence[RunRecord]) -> list[Axis]:
-    counted = SAMPLES if all(run.text("unit") == "sample" for run in runs) else TOKENS
+    tokens = TOKENS if any((run.number("tokens") or 0) >= 1e6 for run in runs) else FEW_TOKENS
+    counted = SAMPLES if all(run.text("unit") == "sample" for run in runs) else tokens
     federated = [GRADIENTS, VIRTUAL_SECONDS, SENT_BY_CLIENTS] if any(run.federated for run in runs) else []
     first = [ROUNDS] if all(run.federated for run in runs) else [STEPS, counted]
     candidates = [*first, SECONDS, *federated, SENT]
@@ -58,6 +63,7 @@ def draw_curves(axes: Any, runs: Sequence[RunRecord], key: str, axis: Axis) -> N
             size = 3.5 if len(measured) < 40 else 0
             axes.plot(*zip(*measured, strict=True), **_style(index), label=run.name, linewidth=1.7, marker="o", markersize=size)
     axes.set_xlabel(axis.label)
+    axes.locator_params(axis="x", nbins=MOST_INTERVALS)
     ends = [end * axis.scale for run in runs if (end := run.number(axis.key)) is not None]
     if axis.wide and len(ends) > 1 and 0 < min(ends) * WIDE_RATIO < max(ends):
         axes.set_xscale("log")
@@ -69,8 +75,8 @@ def draw_losses(axes: Any, runs: Sequence[RunRecord], axis: Axis) -> None:
     """Draws every run's validation loss, and its training loss as a thin line behind it, or alone."""
     for index, run in enumerate(runs):
         if training := points(run, axis, "loss"):
-            label, alpha = (None, 0.35) if points(run, axis, "validation_loss") else (run.name, 1.0)
-            axes.plot(*zip(*training, strict=True), **_style(index), label=label, linewidth=1.2, alpha=alpha)
+            label, alpha = (None, 0.7) if points(run, axis, "validation_loss") else (run.name, 1.0)
+            axes.plot(*zip(*training, strict=True), **_style(index), label=label, linewidth=1.1, alpha=alpha)
     draw_curves(axes, runs, "validation_loss", axis)
     _leave_out_the_start(axes, runs)
 
@@ -93,8 +99,8 @@ def points(run: RunRecord, axis: Axis, key: str) -> list[tuple[float, float]]:
 
 
 INCHES = (4.5, 3.1)
-PARTS = {"compute": "#9db8d2", "optimizer": "#4c7aa8", "exposed communication": "#D55E00"}
-SLOWER = {"slower workers": "#E69F00"}
+PARTS = {"compute": "#9db8d2", "optimizer": "#4c7aa8", "waiting for the network": "#D55E00"}
+SLOWER = {"waiting for slower workers": "#E69F00"}
 """A further part, of runs that have measured their workers' speeds."""
 NOT_OF_A_SINGLE_RUN = ("tokens", "seconds", "virtual_seconds")
 """Axes that look like the first one's if a run has a constant speed."""
@@ -115,7 +121,9 @@ LOOK: Any = {
     "text.parse_math": False,  # a $ in a name does not start a formula
 }
 MARGINS = {"left": 0.175, "right": 0.975, "bottom": 0.17, "top": 0.955}
-ABOVE: Any = {"frameon": False, "loc": "lower left", "bbox_to_anchor": (-0.02, 1.0), "fontsize": 9, "ncols": 3, "handlelength": 1}
+ABOVE: Any = {"frameon": False, "loc": "outside upper left", "fontsize": 9, "ncols": 2, "handlelength": 1}
+LEGEND_INCHES = 0.2
+"""The height of a legend's second row."""
 
 
 class Figure(NamedTuple):
@@ -163,7 +171,9 @@ def metric_figures(runs: Sequence[RunRecord], keys: Sequence[str], labels: dict[
         if scale != 1:
             axes.yaxis.set_major_formatter(lambda value, _: f"{value * scale:g}")
 
-    return [Figure(key[:1].upper() + key[1:].replace("_", " "), to_svg(partial(draw, key))) for key in keys]
+    return [
+        Figure(key[:1].upper() + key[1:].replace("_", " "), to_svg(partial(draw, key)), CAPTIONS.get(key, "")) for key in keys
+    ]
 
 
 def _unit(key: str) -> tuple[str, float]:
@@ -222,12 +232,13 @@ def split_figure(runs: Sequence[RunRecord]) -> list[Figure]:
             left = [a + b for a, b in zip(left, widths, strict=True)]
         _name_rows(axes, runs)
         axes.set_xlabel("time per step (ms)")
-        axes.legend(**ABOVE)
+        axes.figure.legend(**ABOVE)  # the axes may be narrower than the legend
 
-    note = "Exposed: the worker waits for the network and computes nothing. Validation and checkpoints are not in it."
+    note = "While a worker waits, it computes nothing. Validation and checkpoints are not counted."
     if missing := [run.name for run, split in zip(runs, splits, strict=True) if split is None]:
         note += f" Not known of {', '.join(missing)}."
-    return [Figure("A step’s time", to_svg(draw, _height(runs)), note)]
+    width, height = _height(runs)
+    return [Figure("A step’s time", to_svg(draw, (width, height + LEGEND_INCHES)), note)]
 
 
 def _name_rows(axes: Any, runs: Sequence[RunRecord]) -> None:
