@@ -8,8 +8,8 @@ from typing import Any
 
 from disttrain.config import RunConfig, load_config
 from disttrain.errors import UserError
-from disttrain.models.pretrained import GENERATION_SETTINGS, SETTINGS, read_settings
-from disttrain.recording.output import RunFolder, new_output, refuse_used, write_atomically
+from disttrain.models.pretrained import ADAPTER_SETTINGS, GENERATION_SETTINGS, SETTINGS, read_settings
+from disttrain.recording.output import TRAINERS_RECORDS, RunFolder, new_output, refuse_used, write_atomically
 
 SPECIAL_TOKENS = ("bos_token_id", "eos_token_id", "pad_token_id")
 
@@ -21,8 +21,10 @@ def export_run(run: Path, output: Path | None = None, adapter: bool = False) -> 
     """
     refuse_used(output)
     source = RunFolder(run.parent if run.is_file() else run)
+    if source.path.name == TRAINERS_RECORDS:  # its config.yaml describes no model
+        raise UserError(_why_not(source.path.parent))
     if not source.config.is_file():
-        raise UserError(f"{run} is not a run's folder: there is no {source.config}")
+        raise UserError(_why_not(source.path))
     config = load_config(source.config).config
     write = config.model.export(run, adapter)
     folder = new_output(output, "adapter" if adapter else "transformers", source.path)
@@ -39,6 +41,19 @@ def export_run(run: Path, output: Path | None = None, adapter: bool = False) -> 
     _share_weights(folder)
     print(f"written {folder}, {what}" + (f" without tokenizer: {missing}" if missing else ""))
     return folder
+
+
+def _why_not(folder: Path) -> str:
+    """Says what a folder without a run's config is, and what to do with it."""
+    if (folder / ADAPTER_SETTINGS).is_file():
+        return (f"{folder} needs no export: it holds a LoRA adapter in Hugging Face's format. Load it with peft's "
+                "AutoPeftModel.from_pretrained(), whose merge_and_unload() gives a whole model")  # fmt: skip
+    if (folder / SETTINGS).is_file():
+        return f"{folder} needs no export: it holds a model in Hugging Face's format. Load it with from_pretrained()"
+    if (folder / TRAINERS_RECORDS).is_dir():
+        return (f"{folder} is a Trainer's folder, and only your script can save its model: call trainer.save_model() after "
+                "training, or trainer.save_checkpoint() under Lightning")  # fmt: skip
+    return f"{folder} is not a run's folder: there is no {RunFolder(folder).config}"
 
 
 def _share_weights(folder: Path) -> None:

@@ -181,6 +181,24 @@ def test_what_transformers_has_no_layout_for_is_refused(tmp_path, capsys):
     assert not list(tmp_path.rglob("transformers"))
 
 
+@pytest.mark.parametrize(
+    ("files", "given", "said"),
+    [
+        (["disttrain_logs/config.yaml", "adapter_config.json"], "", "needs no export: it holds a LoRA adapter"),
+        (["disttrain_logs/config.yaml", "config.json"], "", "needs no export: it holds a model"),
+        (["disttrain_logs/config.yaml", "config.json"], "disttrain_logs", "needs no export: it holds a model"),
+        (["checkpoint-8/config.json"], "checkpoint-8", "needs no export: it holds a model"),
+        (["disttrain_logs/config.yaml"], "", "call trainer.save_model()"),
+    ],
+)
+def test_of_a_trainers_folder_it_is_said_what_to_do_instead(tmp_path, capsys, files, given, said):
+    for name in files:
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text("{}")
+    assert command("export", tmp_path / given) == 2
+    assert said in capsys.readouterr().err
+
+
 def two_steps(trainer):
     before = trainer.model.get_input_embeddings().weight.detach().clone()
     trainer.train()
