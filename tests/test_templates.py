@@ -2,6 +2,8 @@
 
 import gzip
 import json
+import warnings
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -11,6 +13,8 @@ from disttrain.cli import app
 from disttrain.config import load_config
 from disttrain.errors import install_hint
 from disttrain.launch.claimed import exit_code_of
+from tests.launch.launchers import ENVIRONMENT
+from tests.launch.programs import Program
 
 ROOT = Path(__file__).parents[1]
 
@@ -40,6 +44,24 @@ def test_the_example_has_conversations_that_end_with_a_command():
         _, request, answer = row["messages"]
         assert json.loads(answer["content"])["room"] in request["content"]
     compile(Path("trainer.py").read_text(), "trainer.py", "exec")
+
+
+def print_warnings_of(source):
+    names = {}
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always", FutureWarning)
+        exec(source, names)
+    print(*(each.message for each in caught), f"recomputes: {names['arguments'].gradient_checkpointing}", sep="\n")
+
+
+def test_the_trainers_arguments_have_no_deprecated_name(server):
+    command("init trainer")
+    opening = Path("trainer.py").read_text().partition("trainer = SFTTrainer(")[0]
+    output, error = Program(server, partial(print_warnings_of, opening), ENVIRONMENT | {"CUDA_VISIBLE_DEVICES": ""}).communicate(
+        150
+    )
+    assert "recomputes: False" in output, error
+    assert "checkpointing" not in output
 
 
 def test_templates_for_real_work_take_auto():

@@ -14,6 +14,8 @@ import disttrain
 
 disttrain.prepare_gloo()  # finds the way to the other hosts; it comes first, because on CPUs SFTConfig connects them already
 on_gpu = torch.cuda.device_count() >= int(os.environ.get("LOCAL_WORLD_SIZE", "1"))  # workers cannot share a GPU
+# transformers 5.23 has renamed this argument
+checkpointing = "activation_checkpointing" if hasattr(SFTConfig, "activation_checkpointing") else "gradient_checkpointing"
 arguments = SFTConfig(
     output_dir="runs/trainer",
     max_steps=48,  # sized for the example: a few minutes on two CPU cores
@@ -22,9 +24,9 @@ arguments = SFTConfig(
     logging_steps=16,
     use_cpu=not on_gpu,
     bf16=on_gpu,
-    gradient_checkpointing=on_gpu,
     model_init_kwargs={"dtype": "bfloat16" if on_gpu else "float32"},
     report_to="none",
+    **{checkpointing: on_gpu},
 )
 trainer = SFTTrainer(
     "HuggingFaceTB/SmolLM2-135M-Instruct",
