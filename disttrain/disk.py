@@ -1,5 +1,6 @@
 """Files that survive a power cut, and their hashes."""
 
+import glob
 import hashlib
 import os
 from pathlib import Path
@@ -20,6 +21,12 @@ def write_atomically(path: Path, text: str, permissions: int = 0o666) -> None:
     except OSError as error:  # a failed write names no file of itself
         beside.unlink(missing_ok=True)
         raise OSError(error.errno, error.strerror, str(path)) from None
+
+
+def remove_halves(path: Path) -> None:
+    """Removes what killed calls of :func:`write_atomically` have left beside ``path``. Nobody may be writing it now."""
+    for half in path.parent.glob(f".{glob.escape(path.name)}.{'[0-9a-f]' * 8}"):
+        half.unlink(missing_ok=True)
 
 
 def sha256_of_file(path: Path) -> str:

@@ -8,7 +8,7 @@ import json
 import os
 import time
 from collections.abc import Callable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from copy import deepcopy
 from pathlib import Path
 from typing import IO, Any
@@ -30,7 +30,7 @@ from disttrain.data.pieces import Piece, read_pieces
 from disttrain.data.prepared import ENDS, MANIFEST, RECIPE, TOKENS, TokenManifest, read_manifest
 from disttrain.data.rows import size_of
 from disttrain.data.tokenizer_files import BYTES, copy_tokenizer
-from disttrain.disk import sha256_of_file
+from disttrain.disk import remove_halves, sha256_of_file
 from disttrain.errors import UserError, users_mistakes
 from disttrain.forwarding import legacy
 from disttrain.process.shutdown import DONE, STOPPED
@@ -75,11 +75,15 @@ def prepare(
             if tokenizer != BYTES:
                 copy_tokenizer(tokenizer, output)
             writer.finish(tuple(each.source for each in inputs))
-        for name in (RECIPE, PROGRESS):  # only an unfinished folder needs them
-            (output / name).unlink(missing_ok=True)
+        _tidy(output)
     made = f"{writer.progress.num_tokens:,} {encoder.unit}s of {len(inputs)} file{'s' * (len(inputs) > 1)}"
     print(f"{output}: {made}{skipped}{writer.progress.notes}", flush=True)
     return DONE
+
+
+def _tidy(output: Path) -> None:
+    for name in (RECIPE, PROGRESS):  # only an unfinished folder needs them
+        (output / name).unlink(missing_ok=True)
 
 
 def _already_done(output: Path, encoder: Encoder, inputs: list[Document]) -> int:
@@ -87,6 +91,8 @@ def _already_done(output: Path, encoder: Encoder, inputs: list[Document]) -> int
     asked = (encoder.tokenizer, tuple(each.source for each in inputs), sum(size_of(each.path) for each in inputs))
     if (manifest.tokenizer, manifest.sources, manifest.input_bytes) != asked:
         raise UserError(f"{output} holds other prepared data: name another --output, or remove it")
+    with suppress(OSError):  # it may have been killed just before its end, or be on a disk that cannot be written
+        _tidy(output)
     print(f"{output} is finished already: {manifest.num_tokens:,} {manifest.unit}s", flush=True)
     return DONE
 
@@ -145,6 +151,8 @@ class Writer:
         self._folder, self._encoder, self.progress = folder, encoder, Bookmark()
         try:
             folder.mkdir(parents=True, exist_ok=True)
+            for name in (RECIPE, PROGRESS, MANIFEST):
+                remove_halves(folder / name)
             if (folder / RECIPE).is_file():
                 self.progress = _progress_of_same_recipe(folder, recipe)
             elif any(folder.iterdir()):

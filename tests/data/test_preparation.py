@@ -386,6 +386,18 @@ def test_files_are_found_once_and_in_order(corpus):
     assert [each.source for each in found] == ["corpus/c.txt", "corpus/a.txt", "corpus/deep", "corpus/empty.txt"]
 
 
+def test_what_a_kill_has_left_of_a_small_file_is_removed(folder):
+    Path("text.txt").write_text(SENTENCE * 50)
+    Path("out").mkdir()
+    for half in (".plan.json.0123abcd", ".manifest.json.5958d0d6"):
+        Path("out", half).write_text("{")
+    for output in ("out", "straight"):
+        assert prepare(["text.txt"], Path(output), lambda: False) == 0
+    Path("out/progress.json").write_text("{}")  # the kill came after the manifest
+    assert prepare(["text.txt"], Path("out"), lambda: False) == 0
+    assert content() == content("straight")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGINT])
 def test_the_command_killed_again_and_again_ends_with_the_same_bytes(folder, number):
