@@ -5,6 +5,7 @@ import shlex
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from types import TracebackType
 
 
 class UserError(ValueError):
@@ -43,3 +44,17 @@ def install_hint(extra: str) -> str:
 def needs_extra(extra: str, what: str) -> UserError:
     """Returns the error for ``what``, such as "model.lora", which cannot import a package of the extra."""
     return UserError(f"{what} needs the packages of the extra `{extra}`: {install_hint(extra)}")
+
+
+def tell_plainly(error: UserError) -> None:
+    """Makes a script that does not catch ``error`` end with its message alone, and with exit code 2."""
+    show = sys.excepthook
+
+    def hook(kind: type[BaseException], raised: BaseException, trace: TracebackType | None) -> None:
+        if raised is not error or hasattr(sys, "ps1"):
+            show(kind, raised, trace)
+            return
+        print(f"disttrain: {error}", file=sys.stderr, flush=True)
+        sys.exit(2)
+
+    sys.excepthook = hook

@@ -1,7 +1,9 @@
 """The library's entry point for scripts: a run from a config, around the user's own loop."""
 
 import atexit
+import math
 import os
+import socket
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -20,14 +22,19 @@ from disttrain.driver.streams import EveryNth
 from disttrain.errors import UserError, users_mistakes
 from disttrain.process.rank_info import SCRIPTS_FOLDER, RankInfo
 from disttrain.process.shutdown import DONE, FAILED, STOPPED, StopRequest, leave, leave_on_errors, leave_world
+from disttrain.process.start import end_earlier_entry
 from disttrain.random import Stream, key
 from disttrain.recording.commands import directory_override
 from disttrain.recording.output import write_atomically
 from disttrain.training.assembly import expect_samples
+from disttrain.training.function import refuse_other_function, tokenizer_facts
 from disttrain.training.loop import strategy_lines
 from disttrain.training.meeting import refuse_other_length
+from disttrain.training.own_data import count_by_samples
 from disttrain.training.script_batches import ScriptBatches
 from disttrain.training.session import Session
+from disttrain.training.validation import of_all_sites
+from disttrain.worlds.elastic_world import LEFT, ElasticWorld
 
 OWN_SECTIONS = ("model", "data", "partition", "objective")
 OWN_SETTINGS = (
@@ -58,10 +65,13 @@ class Run(Session):
         self.directory = self.folder.path
 
     @classmethod
-    def from_config(cls, path: str | Path, overrides: Sequence[str] = (), join: str | None = None) -> Self:
+    def from_config(
+        cls, path: str | Path, overrides: Sequence[str] = (), join: str | None = None, site_name: str | None = None
+    ) -> Self:
         """Reads a config, with ``overrides`` such as ``a.b=c``; connects to the other workers, and opens the run folder.
 
-        With the line of an elastic run as ``join``, this process starts that run, or joins it if another one has.
+        With the line of an elastic run as ``join``, this process starts that run, or joins it if another one has. It is
+        known there by ``site_name``, or else by its folder and host.
         """
         leave_on_errors()
         loaded = load_config(path, overrides)
@@ -71,13 +81,34 @@ class Run(Session):
             why = "would be ignored by a script with its own loop: remove it"
             raise ConfigError(f"{origin}: {key}: {why}" for key, origin in set_in_vain)
         stop_request = StopRequest().listen()
-        info = RankInfo.from_environment() if join is None else _site(loaded.config, join)
+        if join is None and site_name is not None:
+            raise UserError("site_name is for runs that sites join: remove it, or add join=LINE")
+        info = RankInfo.from_environment() if join is None else _site(loaded.config, join, site_name)
+        entered: list[Run] = []
+        if join is not None:
+            end_earlier_entry(join, site_name, lambda: entered[0]._give_way() if entered else None)
         run = cls(loaded.config, info, stop_request)
+        entered.append(run)
         run._optimizer_origin = loaded.origin("optimizer")
         atexit.register(run._miss_the_end)
         for notice in loaded.notices:
             run.display.say(f"note: {notice}")
         return run
+
+    def _give_way(self) -> None:
+        """Leaves an elastic run, because this process enters it again."""
+        assert isinstance(self.world, ElasticWorld)
+        self._finished = True
+        if not self.world.log.connection.given_up:
+            self.world.log.run_state.post_briefly("gone", self.world.log.worker, LEFT)
+        self.world.log.run_state.close()
+        if hasattr(self, "attached"):
+            self.attached.detach()
+
+    @property
+    def part(self) -> tuple[int, int]:
+        """Which part of how many is this worker's own, for a script that divides one data set itself."""
+        return self.rank, self.world.num_parts if isinstance(self.world, ElasticWorld) else self.world_size
 
     def _miss_the_end(self) -> None:
         """Fails a script that has trained but ends without :meth:`finish`. After an error, the process has exited before."""
@@ -89,16 +120,23 @@ class Run(Session):
         leave(FAILED)
 
     def prepare(
-        self, module: nn.Module, optimizer: Optimizer | None = None, scaler: torch.amp.GradScaler | None = None
+        self,
+        module: nn.Module,
+        optimizer: Optimizer | None = None,
+        scaler: torch.amp.GradScaler | None = None,
+        tokenizer: Any = None,
     ) -> tuple[nn.Module, Optimizer]:
         """Connects the config's strategy to ``module`` and its optimizer: the config's, or the given one.
 
         Every worker starts from worker 0's weights or, with ``training.resume=auto``, from the newest complete checkpoint. Call
         the returned module, which may be torch's DDP around ``module``. If a ``scaler`` multiplies the loss, pass it here:
-        strategies that keep gradients need it. A step whose gradients overflow counts as a step, too.
+        strategies that keep gradients need it. A step whose gradients overflow counts as a step, too. The vocabulary and the
+        chat template of a ``tokenizer`` of transformers are compared with the other workers'.
         """
         if optimizer is not None and self._optimizer_origin:
             raise UserError(f"{self._optimizer_origin}: optimizer: prepare() was given one, and only one can be used")
+        if self.world.elastic or self.world.size > 1:
+            refuse_other_function(self.world, tokenizer_facts(tokenizer), "tokenizer")
         expect_samples(module, self.config.training, self.world.size)
         if scaler is not None and scaler.is_enabled():
             self.keep(GradScaler=scaler)
@@ -122,6 +160,15 @@ class Run(Session):
     def mean(self, value: Tensor | float) -> float:
         """The mean of a number over the workers. All of them must call this, and get the same."""
         return float(self.world.mean(torch.tensor([[float(value)]], dtype=torch.float64)))
+
+    def validated(self, loss: Tensor | float, samples: int) -> float:
+        """Takes this host's loss on its own held-out ``samples``, and returns the loss on those of all. All must call it.
+
+        Every host's figure is shown, here and in the closing lines.
+        """
+        row = torch.tensor([[float(loss) * samples, samples]], dtype=torch.float64)
+        total, count = of_all_sites(self, row, float(loss), samples).tolist()
+        return total / count if count else math.nan
 
     def keep(self, **objects: Any) -> None:
         """Lets checkpoints hold the state of objects with a ``state_dict``: ``run.keep(ema=ema, scheduler=scheduler)``."""
@@ -217,7 +264,9 @@ class Run(Session):
         training, stream = self.config.training, isinstance(data, IterableDataset) or not hasattr(data, "__len__")
         place = self.rank % self.world_size  # a newcomer to an elastic run takes a founder's place, with another order
         seed = training.seed + self.rank // self.world_size
-        if "data" not in self._results.own and not self.world.elastic:
+        if training.own_data:
+            self._count_by_samples(data)
+        elif "data" not in self._results.own and not self.world.elastic:
             refuse_other_length(self.world, None if stream or isinstance(data, DataLoader) else len(data))
         self._name_own(data=type(getattr(data, "dataset", data)).__name__)
         if stream or isinstance(data, DataLoader):
@@ -235,10 +284,17 @@ class Run(Session):
         while self.step < self.stopping.at and (batch := next(batches, None)) is not None:
             yield batch
 
+    def _count_by_samples(self, data: Any) -> None:
+        samples = getattr(data, "dataset", data) if isinstance(data, DataLoader) else data
+        if isinstance(samples, IterableDataset) or not hasattr(samples, "__len__"):
+            raise UserError("training.own_data=true counts each host by its samples: give run.shard() data with a length")
+        if "data" not in self._results.own:
+            count_by_samples(self.attached.balancer, self.world, len(samples), f"{socket.gethostname()} {len(samples)}")
+
     def _repeated(self, loader: DataLoader[Any]) -> Iterator[Any]:
         """Yields a loader's batches, epoch after epoch. A resumed run reads what it has used once more, to find its place."""
         used, batches = self.step * self.config.training.gradient_accumulation, iter(())
-        used = 0 if self.rank >= self.world_size else used  # a newcomer has read nothing yet
+        used = 0 if self.world.is_newcomer else used  # a newcomer has read nothing yet
         epochs = count()
         for number in count():
             with torch.random.fork_rng(devices=[]):  # order and augmentation are the same when they are read once more
@@ -276,10 +332,10 @@ class Run(Session):
         return self.attached.module
 
 
-def _site(config: RunConfig, line: str) -> RankInfo:
+def _site(config: RunConfig, line: str, name: str | None) -> RankInfo:
     """Returns the place of a script that enters an elastic run by itself."""
     if RankInfo.from_environment().world_size > 1:
         raise UserError("Run.from_config(join=...) is for one process on each site: for several GPUs, use attach(join=...)")
     with users_mistakes("join=...: strategy: "):
         config.strategy.check_elastic()
-    return RankInfo(meeting_point=line)
+    return RankInfo(meeting_point=line, site_name=name)

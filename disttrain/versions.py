@@ -57,8 +57,8 @@ class Format:
         return content
 
 
-CHECKPOINT = Format("checkpoint", 7)
-CONFIG = Format("config", 4)
+CHECKPOINT = Format("checkpoint", 8)
+CONFIG = Format("config", 5)
 """A run's ``config.yaml``, and the copy in its checkpoints."""
 ATTACH_STATE = Format("attach state", 3)
 """The ``state_dict`` of ``attach``, also inside the checkpoints of Trainer and Lightning."""

@@ -30,11 +30,12 @@ ALLOWED = {
     "strategies/local_updates/overshoot.py tolist": 1,  # of a sample, when a mean lands
     "strategies/local_updates/timetable.py tolist": 1,  # of a tensor on the host
     "strategies/gossip/communication.py cpu": 1,  # a trigger decides on the host whether to send
+    "strategies/gossip/engine.py cpu": 1,  # on the lane of an elastic run, whose payloads are on the host anyway
     "strategies/one_byte.py cpu": 1,  # the step's one wait
     "strategies/one_byte.py tolist": 1,  # of a tensor on the host
-    "training/loop.py tolist": 1,  # after a validation
     "training/script_batches.py tolist": 1,  # of indices on the host
     "training/session.py item": 1,  # only for a loss on a CPU
+    "training/validation.py tolist": 3,  # after a validation
 }
 
 

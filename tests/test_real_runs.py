@@ -77,10 +77,10 @@ def test_a_second_host_joins_through_the_hub_and_both_end_with_one_model(command
     elastic = "--workers=1", "--elastic", "--min-workers=2", "strategy.name=thin_link"
     first = command("train", "digits.yaml", *elastic, "run.directory=first")
     line = wait_until(lambda: re.search(r"disttrain join (\S+)\n", first.errors_so_far()))[1]
-    second = command("join", line, "--workers=1", "run.directory=second")
+    second = command("join", line, "--workers=1", "--name=home", "run.directory=second")
     guest, _ = finished(second, tmp_path / "second")
     host, said = finished(first, tmp_path / "first")
-    assert "worker 1 joins" in said
+    assert "site home joins" in said
     assert host["weights_sha256"] == guest["weights_sha256"]
     assert host["lost_workers"] == {}
 

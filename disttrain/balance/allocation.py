@@ -94,6 +94,7 @@ class Allocation:
         pace: the counts of steps. Workers beyond a list's end make all.
         own_batches: the sizes of the batches, if the loop makes them itself. They replace the shares.
         shift: moves the pattern of this worker's steps, for data that come in the same order in every epoch.
+        importance: a further factor for the work of workers that have data of their own, by its size.
     """
 
     slot: int = 1
@@ -101,6 +102,7 @@ class Allocation:
     pace: list[Change] = field(default_factory=list)
     own_batches: Row | None = None
     shift: int = 0
+    importance: Mapping[int, float] = field(default_factory=dict)
 
     def row(self, step: int, strategy: Strategy) -> Row:
         """Returns the row of ``step``, the one that ``strategy`` makes next. Steps count from 1."""
@@ -117,7 +119,8 @@ class Allocation:
 
     def weighs(self, step: int) -> bool:
         """Returns whether workers count differently in means."""
-        return self.has_skips(step) or (bool(self.shares) if self.own_batches is None else not self.own_batches.is_even)
+        are_uneven = bool(self.shares) if self.own_batches is None else not self.own_batches.is_even
+        return self.has_skips(step) or are_uneven or bool(self.importance)
 
     def counts(self, step: int) -> tuple[int, ...]:
         return _at(self.pace, step)

@@ -49,6 +49,7 @@ class Balancer:
         hindrance: why this loop cannot skip steps although it asks, and the cure; empty if it can.
         steps_taken: the steps whose batches the loop has taken, if it may be ahead.
         most: the most samples of a step that fit into this worker's memory; 0 if no limit is known.
+        epochs: how often it goes through data of its own in the whole run, if it has some.
     """
 
     def __init__(self, strategy: Strategy, counts: CountsSteps) -> None:
@@ -60,6 +61,7 @@ class Balancer:
         self.totals: dict[int, Effort] = {}
         self.has_skipped = self.measures = self.asks = False
         self.hindrance = ""
+        self.epochs: float | None = None
         self.steps_taken = self.most = 0
         self._is_active = self._sets_pace = self._was_told_to_skip = False
         self._earlier_steps = 0  # of a resumed loop that counts from 0 again
@@ -119,6 +121,27 @@ class Balancer:
         self.table.own_batches = None
         self._follow_the_rules()
 
+    def count_by_data(self, importance: Mapping[int, float], samples: int, batch_size: int) -> None:
+        """Lets workers count by the sizes of their own data. This one has ``samples``, and takes ``batch_size`` in a step.
+
+        In an elastic run, ``importance`` needs only this worker's entry. Otherwise it must be the same on all.
+        """
+        if self._world.elastic or len(set(importance.values())) > 1:
+            self.table.importance = importance
+        if (steps := self._strategy.total_steps) and batch_size:
+            self.epochs = float(f"{steps * batch_size / samples:.3g}")
+            self.compare_epochs(self.epochs * importance[self._world.rank] / max(importance.values()))
+        self.prepare()
+
+    def compare_epochs(self, least: float) -> None:
+        if self.epochs is not None:
+            self._messages.repeats_its_data(self.epochs, least, self._strategy.replicated or self._strategy.one_result)
+
+    def keep_own_batches(self) -> None:
+        """Notes that no worker can take over another's samples. Slower ones may then skip steps."""
+        self.table.own_batches = Row(self.table.slot)
+        self.prepare()
+
     @property
     def divides_batches(self) -> bool:
         return self.table.own_batches is None
@@ -150,11 +173,13 @@ class Balancer:
         """
         strategy, world = self._strategy, self._world
         self.weight = self.row.of(world.rank) / self.row.slot
-        if self.row.is_even or not (strategy.gradients_due and self._weighs_gradients):
-            if self.divides_batches or not self.row.is_even:
+        importance = self.table.importance
+        is_even = self.row.is_even and not importance
+        if is_even or not (strategy.gradients_due and self._weighs_gradients):
+            if self.divides_batches or not is_even:
                 strategy.gradient_weights = None
             return None
-        sizes = [size_of(worker) for worker in range(world.size)]
+        sizes = [self.row.of(each) * importance[each] if importance else size_of(each) for each in range(world.size)]
         weights = gradient_weights(sizes, strategy.group_size if strategy.gradient_lanes else world.size)
         strategy.gradient_weights = torch.tensor(weights, dtype=torch.float64, device="cpu")[world.positions]
         if any(sizes):
@@ -185,7 +210,8 @@ class Balancer:
         self.weigh(self.row.of)
         strategy.work = None
         if table.weighs(step) or (self.measures and self._world.elastic):
-            work = [table.usual(step).of(worker) * table.rate(worker, step) for worker in self._own_workers]
+            usual = table.usual(step)
+            work = [usual.of(each) * table.rate(each, step) * table.importance.get(each, 1.0) for each in self._own_workers]
             strategy.work = torch.tensor(work, dtype=torch.float64, device="cpu")
         counts = table.counts(step)
         strategy.allow_for_skips([-(-max(counts) // count) for count in counts])
@@ -334,7 +360,7 @@ class Balancer:
         self._strategy.step_timer.reset()
         if saved is not None and not world.elastic:
             self._earlier_steps = saved["step"] - self._counts.steps
-        if saved is not None and (of_this_run or (saved["workers"] == world.size and not world.elastic)):
+        if saved is not None and (of_this_run or self._has_the_workers_of(saved)):
             self.totals = {worker: Effort(*each) for worker, each in saved["totals"]}
             self._unable = list(saved["unable"])
             self._waited_for_slower = self._waited_for_slower if of_this_run else saved["waited"]
@@ -344,6 +370,11 @@ class Balancer:
                 self.table.pace = _changes(saved["record"] or ())
         self._last_window = self.step
         self.prepare()
+
+    def _has_the_workers_of(self, saved: Mapping[str, Any]) -> bool:
+        """An elastic run may have had more workers than it began with."""
+        world = self._world
+        return not world.elastic and saved["workers"] == world.size and all(each < world.size for each, _ in saved["totals"])
 
     def restore_shares(self, shares: Sequence[Change], of_this_run: bool = False) -> None:
         """Goes on with the shares of a checkpoint, or of another worker of this run."""

@@ -5,8 +5,11 @@ from collections.abc import Callable, Mapping
 from disttrain.balance.allocation import Row
 from disttrain.balance.decisions import FULL
 from disttrain.balance.speeds import EQUAL_PERCENT, Speed
+from disttrain.log import logger
 from disttrain.strategies.auto.messages import rounded_time
 from disttrain.worlds.world import World
+
+FEW_EPOCHS, FAR_MORE_EPOCHS = 3, 5
 
 
 class Messages:
@@ -27,7 +30,7 @@ class Messages:
             return
         if len(speeds) == 1:
             (worker,) = speeds
-            self._say(f"step {step}: worker {worker} trains alone now, on {now.of(worker)} samples in a step")
+            self._say(f"step {step}: {self._world.label(worker)} trains alone now, on {now.of(worker)} samples in a step")
             return
         worker = rank if has_fallen and rank in speeds else min(speeds, key=lambda each: now.of(each) / before.of(each))
         shares = " : ".join(str(now.of(each)) for each in sorted(speeds))
@@ -59,13 +62,21 @@ class Messages:
         if self._speaks_of(slowest):
             self._say(f"{self._slowness(step, slowest, times)}, and all wait for it. {consequence}, because {obstacle}")
 
+    def repeats_its_data(self, epochs: float, least: float, counts_less: bool) -> None:
+        """Says once that this worker goes through its data far more often than another one."""
+        if epochs >= max(FEW_EPOCHS, FAR_MORE_EPOCHS * least) and "epochs" not in self._told:
+            self._told.add("epochs")
+            effect = "It counts by its samples, so it cannot" if counts_less else "Under gossip it counts fully, so it can"
+            logger.warning(f"{self._world.own_label} goes through its data {epochs:,.0f} times in this run, and another one "
+                           f"{least:.3g} times. {effect} drag the model along")  # fmt: skip
+
     def _slowness(self, step: int, worker: int, times: Mapping[int, int]) -> str:
         own, least = times[worker], min(times.values())
         takes = f"takes {own / 1e9:.3g} s for a step, {own / least:.1f} times as long as the fastest"
         return f"step {step}: {self._name(worker)} {takes}"
 
     def _name(self, worker: int) -> str:
-        return f"this worker ({worker})" if worker == self._world.rank else f"worker {worker}"
+        return self._world.own_label if worker == self._world.rank else self._world.label(worker)
 
     def _speaks_of(self, worker: int) -> bool:
         return worker == self._world.rank or self._world.leads

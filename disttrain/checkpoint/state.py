@@ -22,6 +22,7 @@ from torch.optim import Optimizer
 
 from disttrain.checkpoint.store import Snapshot
 from disttrain.driver.attachment import Attachment
+from disttrain.driver.schedulers import KeptSchedulers
 from disttrain.errors import UserError
 from disttrain.frozen import before_loading, left_out, sha256_of_base, stands_for
 from disttrain.optim import MatrixOptimizer
@@ -59,6 +60,7 @@ class KeptObjects:
 
     def __init__(self) -> None:
         self._objects, self._saved, self._groups = dict[str, Any](), dict[str, Any](), list[tuple[Any, Any]]()
+        self.schedulers = KeptSchedulers(self._objects.values())
 
     def add(self, objects: dict[str, Any]) -> None:
         self._objects |= objects
@@ -74,6 +76,7 @@ class KeptObjects:
     def restore(self, saved: dict[str, Any], optimizer: Optimizer) -> None:
         """Gives saved states back to their objects, now or when they are added. ``optimizer`` is restored already."""
         self._saved = dict(saved)
+        self.schedulers.forget()
         self._groups = [(group, copy.deepcopy({**group, "params": None})) for group in optimizer.param_groups]
         self._give_back()
 

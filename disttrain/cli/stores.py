@@ -5,7 +5,7 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
-from disttrain.cli.options import OptionalOutput
+from disttrain.cli.options import OptionalOutput, Workers
 from disttrain.errors import users_mistakes
 
 
@@ -31,17 +31,24 @@ def hub(
     serve(listen, folder or Path("runs/hub"), max_disk_bytes, behind)
 
 
-def new_run(hub: Annotated[str, Parameter(name="HUB")], /) -> None:
+def new_run(hub: Annotated[str, Parameter(name="HUB")], /, *, min_workers: Workers = 1) -> None:
     """Make an empty run on a hub, in a bucket or in a shared folder, and print the line by which scripts join it.
 
     The line holds the run's secret. Wherever it is asked for, env:NAME or @FILE may stand in its place.
 
     Args:
         hub: The address that `disttrain hub` prints, s3://BUCKET/PATH, or a folder. Or env:NAME or @FILE that holds one.
+        min_workers: The run waits while it has fewer sites. Scripts that divide one data set make so many parts of it.
     """
-    from disttrain.elastic.store.joining import new_line
+    from disttrain.elastic.protocol.connection import as_user_errors
+    from disttrain.elastic.protocol.messages import RunTerms
+    from disttrain.elastic.store.joining import new_line, open_store
 
-    print(new_line(hub).text())
+    line = new_line(hub)
+    if min_workers > 1:
+        with as_user_errors(), open_store(line) as store:
+            store.create("terms", RunTerms(least=min_workers).encode())
+    print(line.text())
 
 
 def status(line: Annotated[str, Parameter(name="LINE")], /) -> None:

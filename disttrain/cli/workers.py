@@ -29,6 +29,7 @@ def train(
     listen: str = "127.0.0.1",
     min_workers: Workers = 1,
     stop_with_first_host: bool = False,
+    name: str | None = None,
 ) -> int:
     """Train over worker processes of this host. For several hosts, see --elastic, or start it on each of them by torchrun.
 
@@ -43,6 +44,7 @@ def train(
         listen: Where this host serves that hub: one of its addresses, such as 10.0.0.1, 10.0.0.1:4242 or [2001:db8::1]:4242.
         min_workers: An elastic run waits while it has fewer workers.
         stop_with_first_host: If an elastic run loses this host, the others save and stop. Otherwise they go on.
+        name: The name under which an elastic run knows this host. Default: its working folder and its own name.
     """
     by_torchrun = "TORCHELASTIC_RUN_ID" in os.environ
     one_of_several = os.environ.get("WORLD_SIZE", "1") != "1"  # also in a pod, or with variables that are set by hand
@@ -54,11 +56,13 @@ def train(
         raise UserError("torchrun starts the workers itself: leave out --workers, --max-restarts and --elastic, and give a "
                         "script to torchrun directly")  # fmt: skip
     preload("disttrain.config")
+    from disttrain.elastic.names import check_name
     from disttrain.launch import elastic as elastic_run, supervision
 
-    options = elastic_run.ElasticOptions(listen, min_workers, stop_with_first_host, hub)
+    check_name(name)
+    options = elastic_run.ElasticOptions(listen, min_workers, stop_with_first_host, hub, name)
     if not elastic and options != elastic_run.ElasticOptions():
-        raise UserError("--hub, --listen, --min-workers and --stop-with-first-host are for elastic runs: add --elastic")
+        raise UserError("--hub, --listen, --name, --min-workers and --stop-with-first-host are for elastic runs: add --elastic")
     if hub is not None and listen != elastic_run.ElasticOptions().listen:
         raise UserError("--listen is for a hub that this host serves, and --hub names another one: leave out one of them")
     if path.endswith(".py"):
@@ -83,6 +87,7 @@ def join(
     workers: Workers = 1,
     max_restarts: Restarts = 0,
     yes: bool = False,
+    name: str | None = None,
 ) -> int:
     """Join an elastic run, with worker processes of this host. Its first host prints the whole command.
 
@@ -90,10 +95,14 @@ def join(
 
     Args:
         yes: Run the code that the run's config names, without asking.
+        name: The name under which the run knows this host, and under which it comes back. Default: its working folder and its own
+            name.
     """
+    from disttrain.elastic.names import check_name
     from disttrain.launch.joining import join
 
-    return join(line, workers, overrides, max_restarts, yes)
+    check_name(name)
+    return join(line, workers, overrides, max_restarts, yes, name)
 
 
 def emulate(

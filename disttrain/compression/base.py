@@ -73,6 +73,10 @@ class Compressor(ComponentConfig):
         """Expands uint8 ``[..., payload_bytes(d)]`` to floats ``[..., d]``; all NaN where the input was not finite."""
         raise NotImplementedError
 
+    def norm_of(self, payload: Tensor, d: int) -> float:
+        """Returns about the Euclidean length of all that ``payload [..., payload_bytes(d)]`` decodes to."""
+        return float(torch.linalg.vector_norm(self.decode(payload, d).float()))
+
     def add_decoded_(self, out: Tensor, payload: Tensor, scale: float = 1.0) -> None:
         """``out [..., d] += scale · decode(payload)``; if the input was not finite, at least one entry becomes NaN."""
         out.add_(self.decode(payload, out.shape[-1]).to(out.dtype), alpha=scale)

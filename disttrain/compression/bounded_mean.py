@@ -14,8 +14,7 @@ from disttrain.worlds.world import World
 def bounded_mean(world: World, x: Tensor, weights: Tensor | None = None) -> Tensor:
     """Averages ``x [L, d]`` over all workers to ``[1, d]``; with ``weights [L, 1]``, these are relative to each other."""
     if world.elastic and weights is None:  # its workers cannot divide work among them
-        rows = world.gather(x)[0]
-        return rank_ordered_mean(rows).clamp_(rows.amin(0), rows.amax(0))[None]
+        return mean_between(world.gather(x)[0])
     if weights is None and _is_all_reduced(x.shape[1], world.size):
         return world.mean(x)
     terms = world.transpose(cut(x, world.size)).transpose(0, 1)  # [size, L, part]
@@ -26,6 +25,11 @@ def bounded_mean(world: World, x: Tensor, weights: Tensor | None = None) -> Tens
         mean = rank_ordered_mean((terms * everybodys).to(wide)) / rank_ordered_mean(everybodys.to(wide))
     mean = mean.to(x.dtype).clamp_(terms.amin(0), terms.amax(0))
     return world.gather(mean).flatten(1)[:, : x.shape[1]].contiguous()
+
+
+def mean_between(rows: Tensor) -> Tensor:
+    """Averages ``[n, d]`` to ``[1, d]``."""
+    return rank_ordered_mean(rows).clamp_(rows.amin(0), rows.amax(0))[None]
 
 
 def sent_entries(d: int, num_workers: int) -> int:

@@ -206,6 +206,15 @@ class CompressedMean:
         self.memory.advance()
         self.exchanges += 1
 
+    def cancel(self) -> None:
+        """Makes :meth:`advance` change no state, after an exchange that has ended without a mean."""
+        self.memory.keep_kinds(list(self.memory.now))
+
+    @property
+    def shows_deltas(self) -> bool:
+        """Whether each worker's message can be decoded alone."""
+        return isinstance(self.exchange, Gather | AllReduce)
+
     def _propose(self, units: Sequence[Unit], x: Tensor, into: Tensor | None) -> Proposal:
         old, new = self.memory.stacked(units)
         keys = None
@@ -270,10 +279,11 @@ class CompressedMean:
 
     @property
     def description(self) -> str:
-        how: dict[type, str] = {Gather: "gathered", TwoPhase: "averaged in two phases"}
+        how: dict[type, str] = {TwoPhase: ", averaged in two phases"}
         if self.mean_compressor != self.compressor:
             how[TwoPhase] += f", the second by {self.mean_compressor}"
-        return f"{self.compressor} {how.get(type(self.exchange), 'all-reduced')}, feedback {self.feedback.name}"
+        kept = "" if isinstance(self.feedback, NoFeedback) else f", what that leaves out is sent later ({self.feedback.name})"
+        return f"compressed by {self.compressor}{how.get(type(self.exchange), '')}{kept}"
 
 
 def draw_keys(seed: int, parameter: int, exchange: int, workers: Tensor) -> Tensor:

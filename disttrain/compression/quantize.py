@@ -294,6 +294,11 @@ class ScaledSign(OddLevels):
         else:
             super().add_decoded_mean_(out, payloads, weights)
 
+    def norm_of(self, payload: Tensor, d: int) -> float:
+        """Reads the scales alone. A block with zeros counts as if it had none."""
+        scales = from_bytes(payload[..., HEADER_BYTES : self._bytes(d, slice(0, 0)).start], torch.float32)
+        return float(torch.linalg.vector_norm(nan_unless_finite(scales, payload) * self._lengths(d, scales.device).sqrt()))
+
     def _is_for_kernels(self, out: Tensor, payloads: Tensor) -> bool:
         """Compiled loops check no bounds, so whatever else comes is left to torch."""
         is_plain = is_on_cpu(payloads) and payloads.dtype == torch.uint8 and payloads.stride(-1) == 1

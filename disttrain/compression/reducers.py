@@ -5,6 +5,7 @@ but each is compressed alone, so results do not depend on the buckets. Parameter
 compressed by the same kernels.
 """
 
+import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -84,7 +85,12 @@ class Gather(Exchange):
         payloads = [self.compressor.encode(each.x, each.keys) for each in proposals]
         message = as_message(payloads)
         payloads = taken_apart(message, payloads)  # now they are views, and need no memory of their own
-        everybodys = taken_apart(weighing.gather(world, message)[0], payloads)
+
+        def norm_of(heard: Tensor) -> float:
+            parts = zip(taken_apart(heard, payloads), proposals, strict=True)
+            return math.hypot(*(self.compressor.norm_of(part, each.unit.numel) for part, each in parts))
+
+        everybodys = taken_apart(weighing.gather(world, message, norm_of)[0], payloads)
         weights = () if weighing.weights is None else (weighing.weights,)  # a user's compressor may know nothing of them
         # ``own`` need not be among what is heard: a round of an elastic run may close without it.
         for each, own, heard in zip(proposals, payloads, everybodys, strict=True):

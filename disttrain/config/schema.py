@@ -59,6 +59,9 @@ class TrainingConfig(Config):
     pace: Literal["auto", "equal"] | tuple[Count, ...] | tuple[tuple[Count, tuple[Count, ...]], ...] = "auto"
     """Each worker's part of the steps, under strategies with rounds. auto: a slower worker skips steps, if a smaller share is
     not possible. equal: all make every step. Lists are as for shares."""
+    own_data: bool = False
+    """Each host trains and validates on data of its own, and counts by its number of training samples. false: all hosts must have
+    the same data, which they divide."""
     precision: Literal["fp32", "bf16"] = "fp32"
     """The format in which forward and backward compute. Parameters and optimizer state are always fp32. GPUs multiply fp32
     matrices in TF32, with a mantissa of 10 bits, unless NVIDIA_TF32_OVERRIDE=0 is set. On a CPU without AMX, bf16 is
@@ -255,6 +258,10 @@ class RunConfig(Config):
         if strategy is not None:
             strategy.check_steps(value.steps)
             strategy.check_gradients(value.gradient_accumulation, value.clip_norm)
+        if value.own_data and getattr(info.data.get("partition"), "name", "none") != "none":
+            raise ValueError("own_data=true leaves each host its own data, and partition divides common ones: remove one of them")
+        if value.own_data and strategy is not None and not ((built := strategy.build()).replicated or built.one_result):
+            raise ValueError(f"own_data=true counts hosts by their samples, which {strategy.name} cannot: take auto or thin_link")
         counts_steps = "federated" in info.data and info.data["federated"] is None  # else rounds, of which that section knows
         if counts_steps and value.stop_after is not None and value.stop_after > value.steps:
             raise ValueError(f"stop_after={value.stop_after} must be at most training.steps={value.steps}")

@@ -115,6 +115,11 @@ def same_tokens(one: Path, other: Path) -> bool:
     return _vocabulary(one).items() <= _vocabulary(other).items()
 
 
+def template_and_vocabulary(place: Path) -> tuple[Any, dict[str, int]]:
+    file = place / TEMPLATE_FILE
+    return file.read_text(encoding="utf-8") if file.is_file() else settings_of(place).get("chat_template"), _vocabulary(place)
+
+
 def _vocabulary(place: Path) -> dict[str, int]:
     return load_json_tokenizer(json_file(place)).get_vocab(with_added_tokens=True)
 

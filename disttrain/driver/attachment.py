@@ -33,6 +33,8 @@ from disttrain.worlds.world import World
 class Attachment(Stepping):
     """A strategy at work on a module, and on the optimizer that :meth:`follow` is given."""
 
+    _has_told_of_own_models = False
+
     def allow_uneven_ends(self, also_meets: Callable[[int], bool] = lambda step: False) -> None:
         """Lets workers end after different numbers of steps, and load different weights. All must call it, before training.
 
@@ -53,7 +55,21 @@ class Attachment(Stepping):
         self.reclaim()
         with self.live():
             parameters = self.strategy.evaluation()
+        self._tell_of_own_models()
         return self.holding(parameters)
+
+    def _tell_of_own_models(self) -> None:
+        strategy, world = self.strategy, self.strategy.world
+        are_apart = (world.size > 1 or world.elastic) and not (strategy.replicated or strategy.one_result)
+        is_under_way = self._weights is not None and self.counts.steps != strategy.total_steps
+        if are_apart and is_under_way and not self._has_told_of_own_models and speaks(world):
+            self._has_told_of_own_models = True
+            result = (
+                "the merged result may be better or worse" if strategy.lockstep and strategy.ends_merged else "they stay apart"
+            )
+            (strategy.tell or logger.info)(
+                f"under this strategy, evaluations and checkpoints during the run are of each worker's own model; {result}"
+            )
 
     def holding(self, parameters: Tensor) -> AbstractContextManager[None]:
         """Context in which the module holds other parameters ``[1, d]``. Nothing is copied if they are its own."""
@@ -172,7 +188,10 @@ class Attachment(Stepping):
             raise ValueError(f"the state is of {there}, this is {here}")
         self.make_room(state_dict.get("driver", {}))
         self.strategy.settle()
-        live, saved = self.strategy.shared | self.strategy.local, state_dict["strategy"]
+        live, saved = self.strategy.shared | self.strategy.local, dict(state_dict["strategy"])
+        for name in self.strategy.optional_state:
+            if (name in live) != (name in saved):
+                (live if name in live else saved).pop(name)
         if found := first_difference(live, saved):
             raise ValueError("the state is of another model or strategy: {0} is {2} in it, and {1} here".format(*found))
         for name, tensor in live.items():

@@ -12,7 +12,9 @@ from torch import Tensor
 
 from disttrain.compression.base import pack, unpack
 from disttrain.compression.bounded_mean import bounded_mean
+from disttrain.elastic.protocol.guards import scale_of
 from disttrain.strategies.base import Strategy
+from disttrain.worlds.world import NothingSound, Update, World, length_of
 
 BLOCK = 1024
 """Entries with one checksum. Blocks need one kernel for the whole model, where parameters would need one each."""
@@ -60,10 +62,19 @@ class Constraints:
             return strategy.finish()
         held = torch.cat([unit.flat(x) for unit in written], dim=1)
         result = strategy.finish().clone()
-        mean = lane.start(bounded_mean, lane, held).take()
+        mean = lane.start(_sound_mean, lane, held, torch.cat([unit.flat(result) for unit in written], dim=1)).take()
         for unit, part in zip(written, mean.split([unit.numel for unit in written], dim=1), strict=True):
             unit.flat(result).copy_(part)
         return result
+
+
+def _sound_mean(lane: World, held: Tensor, common: Tensor) -> Tensor:
+    """Averages weights that the workers hold, without those that have run away from the ``common`` ones."""
+    lane.guard(Update(fragment=-1, steps=0, scale=scale_of(length_of(common), common.numel()), leeway=1.0))
+    try:
+        return bounded_mean(lane, held)
+    except NothingSound:
+        return common.clone()
 
 
 def _block_sums(x: Tensor) -> Tensor:

@@ -18,10 +18,12 @@ from torch import Tensor
 
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.packing import pack, unpack
+from disttrain.driver.recovery import Recovery
 from disttrain.driver.riding_status import RidingStatus
 from disttrain.elastic.protocol import rules, snapshots
 from disttrain.elastic.protocol.connection import Cancelled
-from disttrain.elastic.protocol.messages import Progress, Record
+from disttrain.elastic.protocol.entering import TOO_LATE
+from disttrain.elastic.protocol.messages import Progress, Record, Validation
 from disttrain.errors import UserError
 from disttrain.log import logger
 from disttrain.parameters import first_difference, sha256_of
@@ -40,6 +42,10 @@ class TooLate(UserError):
     """The run has ended before this worker could join it."""
 
 
+class Diverged(RuntimeError):
+    """The guards have left out this site's deltas again and again, so it has left the run. It holds the last common model."""
+
+
 class Extras(Protocol):
     """The part of a snapshot that a loop adds."""
 
@@ -55,6 +61,8 @@ class ElasticMember(Participant):
         assert isinstance(attached.status, RidingStatus)
         self.attached, self.world, self.log = attached, world, world.log
         self.status = attached.status
+        self.recovery = Recovery(attached)
+        self.figures: dict[int, Validation] = {}  # each site's latest
         self._strategy = attached.strategy
         self._extras: Extras | None = None
         self._rounds_file: RoundsFile | None = None
@@ -84,7 +92,15 @@ class ElasticMember(Participant):
     def note_record(self, record: Record) -> None:
         self.status.note_record(record)
         if self._rounds_file is not None and self.world.leads:
-            self._rounds_file.note(record, rules.hosts(self.log.run_state.spec, self.log.run_state.notices))
+            self._rounds_file.note(record, self.log.run_state.seats)
+        for each in record.contributions:
+            if each.progress.validation is not None and each.progress.validation.samples:
+                self.figures[self.world.site_of(each.worker)] = each.progress.validation
+        if epochs := [each.progress.epochs for each in record.contributions if each.progress.epochs]:
+            self.attached.balancer.compare_epochs(min(epochs))
+
+    def fail(self, reason: str) -> None:
+        self.leave("gone", reason)
 
     def write_rounds_to(self, folder: RunFolder) -> None:
         self._rounds_file = RoundsFile(folder)
@@ -95,6 +111,7 @@ class ElasticMember(Participant):
         """Compares the model with the run's. A newcomer then gets the run's state. Raises a UserError if it cannot."""
         self._extras = extras
         log, world, x = self.log, self.world, self._strategy.x
+        log.total_steps = self._strategy.total_steps or 0
         log.state_bytes = sum(each.nbytes for each in self._strategy.shared.values()) + x.nbytes * (not self._strategy.one_result)
         refuse_differences(world, "model", self._model_facts(), "Load the same model on every host, and train the same part")
         origins = world.exchange_facts({"origin": sha256_of({"x": x}) if self.step == 0 else ""})
@@ -114,22 +131,26 @@ class ElasticMember(Participant):
         """Replays the run from its beginning, if this worker has the first weights and that is cheaper than a snapshot."""
         run_state = self.log.run_state
         if run_state.is_over:
-            raise TooLate("the run has ended before this worker could join it")
+            raise TooLate(TOO_LATE)
         replay_bytes = run_state.newest.number * sum(each.size for each in run_state.newest.contributions)
-        if has_origin and run_state.newest.kept_from == 1 and replay_bytes < self.log.state_bytes and run_state.present:
+        has_company = bool(run_state.present) or not run_state.newest.number  # before the first round, nobody has more
+        if has_origin and run_state.newest.kept_from == 1 and replay_bytes < self.log.state_bytes and has_company:
             if run_state.newest.number:
                 self.attached.fresh_steps = 0
             self.log.go_on_after(rules.first_record(run_state.spec))
-            logger.info(f"worker {self.log.worker} has the run's first weights, and needs no snapshot")
+            logger.info(f"{self.world.own_label} has the run's first weights, and needs no snapshot")
             return
         self._load()
         if reason := self.log.connection.given_up:
-            raise (TooLate if run_state.is_over else UserError)(f"this worker could not join: {reason}")
+            raise TooLate(TOO_LATE) if run_state.is_over else UserError(f"this worker could not join: {reason}")
 
     # --- between steps -----------------------------------------------------------------------------------------------
 
     def end_step(self) -> None:
         """Runs after the status of every step, skipped ones too. If it loads a snapshot, :attr:`step` jumps."""
+        self.recovery.after_step()
+        if self.recovery.failure:
+            self.fail("its updates were not sound")
         if self.log.has_lost_track and not self.log.connection.given_up:
             self._load()
         elif self.log.orders and not self.log.is_cut_off and self.step != self._strategy.total_steps:
@@ -172,7 +193,7 @@ class ElasticMember(Participant):
 
     def _load(self) -> None:
         live = self._state()
-        logger.info(f"worker {self.log.worker} asks the others for the state of the run")
+        logger.info(f"{self.world.own_label} asks the others for the state of the run")
         try:
             data = snapshots.load(self.log)
         except snapshots.NobodyLeft as error:
@@ -195,11 +216,12 @@ class ElasticMember(Participant):
         self.attached.counts.restore(received["counts"])
         self.attached.fresh_steps = 0
         self.status.forget()
+        self._strategy.soundness.forget_steps()
         self.attached.balancer.restore(received["pace"], of_this_run=True)
         self.status.restore_efforts(received["efforts"])
         if self._extras is not None:
             self._extras.restore_extras(received["more"])
-        logger.info(f"step {self.step}: worker {self.log.worker} has loaded the state of the run ({decimal(len(data))})")
+        logger.info(f"step {self.step}: {self.world.own_label} has loaded the state of the run ({decimal(len(data))})")
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
@@ -225,15 +247,25 @@ class ElasticMember(Participant):
     @property
     def cut_off(self) -> str:
         """Why this worker cannot end with the others; empty if it can."""
-        return self.log.connection.given_up or ("it has missed the last rounds" if self.log.has_lost_track else "")
+        missed = "it has missed the last rounds" if self.log.has_lost_track else ""
+        return self.recovery.failure or self.log.connection.given_up or missed
+
+    @property
+    def is_trusted(self) -> bool:
+        """Whether this site's buffers may become the run's."""
+        return not self.recovery.count and self._strategy.soundness.refusal is None
 
     def facts(self, completed: bool) -> dict[str, Any]:
-        """Returns the summary's entries on who was lost, and on why this worker has ended apart from the others, if it has."""
-        run_state = self.log.run_state
-        hosts = rules.hosts(run_state.spec, run_state.notices)
-        lost = {worker: f"on {hosts[worker]}, {reason}" for worker, reason in self.world.lost.items() if worker < len(hosts)}
+        """Returns the summary's entries on the sites, and on why this one has ended apart from the others, if it has."""
+        run_state, seats = self.log.run_state, self.world.seats
+        lost = {site: f"on {seats[site].host}, {reason}" for site, reason in self.world.lost.items()}
         cut_off = {"reason": self.cut_off, "others_may_go_on": not (run_state.is_abandoned or run_state.is_over)}
-        return {"lost_workers": lost, "cut_off": None if completed or not self.cut_off else cut_off}
+        return {
+            "sites": {site: seat.name for site, seat in seats.items() if seat.name},
+            "lost_workers": lost,
+            "cut_off": None if completed or not self.cut_off else cut_off,
+            "recoveries": self.recovery.count,
+        }
 
     def say_goodbye(self, is_done: bool) -> None:
         """Leaves after the last step. Unless that was the end for all, the others go on."""
@@ -255,6 +287,4 @@ def wait_for_the_summary(world: ElasticWorld) -> None:
     """Waits until this host's leading worker has written it. If that one dies, another one leads, perhaps this one."""
     log = world.log
     with suppress(Cancelled):
-        log.connection.wait_for(
-            lambda: world.leads or world.neighbours()[0] in log.run_state.ended, log.connection.patience.stuck
-        )
+        log.connection.wait_for(lambda: world.leads or world.leader_has_ended, log.connection.patience.stuck)

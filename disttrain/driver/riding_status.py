@@ -9,7 +9,7 @@ from torch import Tensor
 
 from disttrain.balance.balancer import Balancer
 from disttrain.driver.status import StatusExchange
-from disttrain.elastic.protocol.messages import Progress, Record
+from disttrain.elastic.protocol.messages import Progress, Record, Validation
 from disttrain.strategies.base import Strategy
 from disttrain.worlds.elastic_world import ElasticWorld
 from disttrain.worlds.timer import Effort
@@ -23,6 +23,7 @@ class RidingStatus(StatusExchange):
     Attributes:
         wish: that the run stops or is finished, at a step that all agree on.
         efforts: those that are not heard yet, with the step at which they are due.
+        validation: this site's latest, which rides with every round.
     """
 
     def __init__(self, strategy: Strategy, balancer: Balancer, world: ElasticWorld) -> None:
@@ -30,6 +31,7 @@ class RidingStatus(StatusExchange):
         self._world, self._log = world, world.log
         self.wish: Literal["stop", "finish"] | None = None
         self.efforts: deque[tuple[int, dict[int, Effort]]] = deque()
+        self.validation: Validation | None = None
         self._steps = self._tokens = 0  # since the last round
         self._tokens_under_way: dict[int, int] = {}  # by the step of their round
         self._has_reported = False
@@ -91,6 +93,9 @@ class RidingStatus(StatusExchange):
             wish=self.wish,
             lag=self._strategy.cadence.in_flight,
             effort=self._take_effort(step),
+            non_finite=self._strategy.soundness.non_finite,
+            epochs=self._balancer.epochs,
+            validation=self.validation,
         )
         if self._tokens:
             self._tokens_under_way[step] = self._tokens
@@ -110,7 +115,7 @@ class RidingStatus(StatusExchange):
 
     def note_record(self, record: Record) -> None:
         """Runs on the lane, for every record that this worker goes through."""
-        efforts = {each.worker: each.progress.effort for each in record.contributions}
+        efforts = {self._world.site_of(each.worker): each.progress.effort for each in record.contributions}
         if any(efforts.values()):
             due = record.step + max(each.progress.lag for each in record.contributions)
             self.efforts.append((due, {worker: Effort(*each or ()) for worker, each in efforts.items()}))

@@ -19,19 +19,25 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from disttrain.balance.balancer import Balancer
+from disttrain.driver.buffers import RunningStatistics
 from disttrain.driver.ddp_hook import GradientHook
 from disttrain.driver.rates import WARM_UP_STEPS, Rates
 from disttrain.driver.riding_status import RidingStatus
 from disttrain.driver.status import StatusExchange
 from disttrain.driver.weights import Weights
 from disttrain.errors import UserError
+from disttrain.log import logger
 from disttrain.optim import MatrixOptimizer
 from disttrain.optim.base import refuse_closures
 from disttrain.parameters import ParameterVector, training_mode
 from disttrain.strategies.base import Strategy
+from disttrain.strategies.optimizer_kind import OptimizerKind
 from disttrain.worlds.drift import Drift, replicated_state
 from disttrain.worlds.elastic_world import ElasticWorld
 from disttrain.worlds.torch_world import TorchWorld
+
+MOST_NON_FINITE = 20
+"""After so many steps in a row whose gradients are not finite, a worker ends as diverged."""
 
 followed: WeakSet[Optimizer] = WeakSet()
 """The optimizers that a strategy follows now."""
@@ -84,6 +90,7 @@ class Stepping:
         self._weights = None if vector is None else Weights(module, strategy, vector, ddp.parameters_to_ignore if ddp else ())
         self._clip_norm: float | None = None
         self._drift: Drift | None = None
+        self._statistics = RunningStatistics(module)
         self._ends, self._stepping = ExitStack(), ExitStack()
         if ddp is not None and strategy.reduces_gradients:
             assert vector is not None
@@ -131,8 +138,9 @@ class Stepping:
         if isinstance(optimizer, MatrixOptimizer):
             optimizer.agree(self.strategy.world)
         self._rates = Rates(optimizer, multiplier)
+        self.strategy.soundness.optimizer = self.strategy.soundness.optimizer or OptimizerKind.of(optimizer)
         self.strategy.follow(optimizer)
-        self.optimizer = optimizer
+        self.optimizer, self._wrappers = optimizer, wrappers
         self._clip_norm = clip_norm
         self._num_first_groups = len(optimizer.param_groups)
         if self._weights is not None:
@@ -234,19 +242,31 @@ class Stepping:
             self.gradient_norm = self._clip(parameters)
         if self.gradient_norm > 0:  # otherwise there was no backward pass
             self._check_exchange()
+        if parameters:
+            self._count_step(self.gradient_norm < float("inf"))
         with traffic.during("strategy", "before the step"):
             self._widen_if_needed(self.counts.steps)
             self._proceeds = self._open_step()
         if self._proceeds and self.gradient_norm < float("inf"):
             self._set_rates()
             self.counts.updates += 1
-            self.counts.consecutive_skips = 0
+            if not self.balancer.has_skipped:
+                self.counts.consecutive_skips = 0
         else:
             self.counts.consecutive_skips += 1
             for parameter in parameters:  # no optimizer moves a parameter that has no gradient
                 parameter.grad = None
         self._stepping.enter_context(traffic.during("optimizer", type(self.optimizer).__name__))
         self._start = time.perf_counter() - traffic.exposed_seconds  # workers that share the work wait for each other
+
+    def _count_step(self, is_finite: bool) -> None:
+        strategy = self.strategy
+        strategy.soundness.count_step(is_finite)
+        self._statistics.after_step(is_finite, memory=2 * strategy.period * strategy.world.elastic)
+        is_the_first = not is_finite and strategy.soundness.non_finite == 1
+        if is_the_first and strategy.lockstep and not strategy.replicated:
+            logger.warning(f"step {self.counts.steps}: the gradients of {strategy.world.own_label} are not finite, so it leaves "
+                           "out this step; the closing lines count such steps. Look for NaN in its data")  # fmt: skip
 
     def _after_step(self, *_: Any) -> None:
         traffic = self.strategy.world.traffic
@@ -257,6 +277,17 @@ class Stepping:
                 self._close_step()
         self._rates.give_back()
         self._end_step()
+        if self.counts.consecutive_skips >= MOST_NON_FINITE:
+            reason = f"the gradients have not been finite for {MOST_NON_FINITE} steps, up to step {self.counts.steps}"
+            self.strategy.world.give_up(reason)
+            raise RuntimeError(f"diverged: {reason}")
+
+    def forget_the_optimizers_state(self) -> None:
+        """Lets the optimizer begin anew, with a warm-up, and the running statistics go back by two rounds at least."""
+        for each in (self.optimizer, *self._wrappers):
+            each.state.clear()
+        self._statistics.go_back()
+        self.fresh_steps = 0
 
     def _end_step(self) -> None:
         self.balancer.prepare()

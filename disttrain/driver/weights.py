@@ -124,7 +124,7 @@ class Weights:
         self.vector.reclaim()
         if not self._loads.take_load():
             return False
-        has_begun = self._step > 0 or self._world.rank >= self._world.size  # a newcomer has the run's state by now
+        has_begun = self._step > 0 or self._world.is_newcomer  # a newcomer has the run's state by now
         if self._world.elastic and has_begun and self._step != self._strategy.total_steps:
             raise UserError("weights were loaded in the middle of an elastic run, whose other workers would not have them: "
                             "load them before attach() or prepare(), or after the last step")  # fmt: skip

@@ -308,7 +308,7 @@ def lines(facts: dict[str, Any]) -> list[str]:
     text.append(f"step             {_milliseconds(facts['median_step_seconds'])} by the median")
     if "exposed_seconds" in facts:
         compute, exposed = _milliseconds(facts["compute_seconds"]), _milliseconds(facts["exposed_seconds"])
-        text[-1] += f": compute {compute}, exposed communication {exposed}"
+        text[-1] += f": compute {compute}, waiting {exposed}"
     sent, predicted = readable_bytes(facts["wire_bytes_per_step"]), facts["predicted_communication_seconds"]
     text.append(f"bytes            {sent} sent per step and worker: {_milliseconds(predicted)} over the slowest link")
     if "interface_sent_bytes" in facts and facts["wire_bytes"]:

@@ -2,6 +2,7 @@
 
 import atexit
 import json
+from dataclasses import replace
 from importlib import import_module
 from typing import Any
 from weakref import ref
@@ -28,6 +29,7 @@ from disttrain.optim import OptimizerConfig
 from disttrain.process.rendezvous import prepare_gloo
 from disttrain.strategies import LocalConfig, OneByteConfig, StrategyConfig
 from disttrain.training.accounts import Account
+from disttrain.training.function import tokenizer_facts
 from disttrain.worlds import StackedWorld, TorchWorld
 from disttrain.worlds.same_start import speaks, start_alike
 
@@ -50,6 +52,9 @@ def attach(
     scheduler: Any = None,
     pace: PaceSetting = "auto",
     batch_size: int | None = None,
+    samples: int | None = None,
+    site_name: str | None = None,
+    tokenizer: Any = None,
     **settings: Any,
 ) -> Handle:
     """Lets a strategy decide what the workers exchange in a training loop that stays as it is.
@@ -73,17 +78,25 @@ def attach(
         scaler: the GradScaler that multiplies the loss, if any. A Trainer has its own.
         join: the line of an elastic run, from ``disttrain new-run``. The script is then one site of that run, which it starts
             if nobody has. It needs ``steps``, and no process group. End the loop once ``exchange.should_stop`` is true.
-        scheduler: with ``join``, the scheduler that the loop steps after every step. It is moved on when the run is ahead.
+        scheduler: with ``join``, the scheduler that the loop steps after every step, or a list of them. It is moved on when the
+            run is ahead.
         pace: ``"auto"`` lets workers that are slower for good make fewer steps, and ``"equal"`` never does. By hand: the
             workers' counts, such as ``[3, 1]``, or an earlier run's ``summary()["pace"]``. Under torchrun, a loop of your own
             must ask ``exchange.trains()``.
         batch_size: this worker's samples in a step, by which its part in a round counts. A Trainer knows it.
+        samples: the size of this worker's training data, if each has its own. It then counts by that. With ``join``, a Trainer
+            knows it.
+        site_name: with ``join``, the name under which this site is known, and comes back. Default: its folder and its host.
+        tokenizer: one of transformers, whose vocabulary and chat template must be equal on all workers. A Trainer has its own.
         settings: of the strategy, as in a config file.
 
     Raises:
         UserError: if these do not fit together.
     """
-    request = Request(chosen(strategy, settings), steps, seed, scaler, join, pace, batch_size)
+    request = Request(
+        chosen(strategy, settings), steps, seed, scaler, join, pace, batch_size, site_name=site_name, samples=samples
+    )
+    request = replace(request, tokenizer=tokenizer_facts(tokenizer))
     if join is not None:
         check_for_sites(request.strategy)
     elif scheduler is not None:
@@ -96,7 +109,7 @@ def attach(
         handle: Handle = import_module(home).attach(model, optimizer, request)
         return handle
     if join is not None:
-        return _as_site(Site(join), model, optimizer, request, scheduler)
+        return _as_site(Site(join, site_name), model, optimizer, request, scheduler)
     inner = _innermost(model)
     if isinstance(inner, DistributedDataParallel) and dist.get_rank() == 0 and dist.get_world_size() > 1:
         tell_the_cost(model, inner)
@@ -106,11 +119,11 @@ def attach(
 def _as_site(site: Site, model: nn.Module, optimizer: Any, request: Request, scheduler: Any) -> Handle:
     account = begin(model, optimizer, request, site=site)
     if scheduler is not None:
-        site.schedulers = [getattr(scheduler, "scheduler", scheduler)]  # Accelerate's wrapper would miss or repeat steps
+        site.schedulers = scheduler if isinstance(scheduler, list | tuple) else [scheduler]
     elif "initial_lr" in account.attached.optimizer.param_groups[0]:
         logger.warning("the optimizer has a scheduler, which falls behind when the run is ahead: pass it, as scheduler=...")
     site.reseed()
-    if site.number:
+    if site.is_newcomer:
         site.start()
     return Handle(Training(account, site))
 

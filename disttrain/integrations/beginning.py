@@ -1,7 +1,8 @@
 """Begins a strategy in somebody else's loop, among the workers of a process group or of an elastic run."""
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
 
 import torch
 from torch import nn
@@ -11,10 +12,12 @@ from torch.optim import Optimizer
 from disttrain.balance.allocation import Row
 from disttrain.balance.settings import PaceSetting, given_pace
 from disttrain.driver.attachment import attach
+from disttrain.elastic.names import check_name
 from disttrain.errors import UserError, users_mistakes
 from disttrain.strategies import StrategyConfig
 from disttrain.training.accounts import Account
-from disttrain.training.meeting import meet_attached
+from disttrain.training.function import model_facts, refuse_other_function
+from disttrain.training.meeting import meet_attached, meet_optimizers
 from disttrain.worlds import StackedWorld, TorchWorld
 
 
@@ -31,12 +34,21 @@ class Request:
     batch_size: int | None = None
     loop_weighs_gradients: bool = False
     """Whether the loop itself scales its loss by its part of all workers' tokens."""
+    site_name: str | None = None
+    samples: int | None = None
+    tokenizer: Mapping[str, str] = field(default_factory=dict)
+    """The facts of a Trainer's."""
 
     def __post_init__(self) -> None:
         with users_mistakes("attach(): "):
             given_pace(self.pace)
             if self.batch_size is not None and (type(self.batch_size) is not int or self.batch_size < 1):
                 raise ValueError(f"batch_size must be the number of this worker's samples in a step, got {self.batch_size!r}")
+            if self.samples is not None and (type(self.samples) is not int or self.samples < 1):
+                raise ValueError(f"samples must be the number of training samples that this site has, got {self.samples!r}")
+            if self.site_name is not None and self.line is None:
+                raise ValueError("site_name is for runs that sites join: remove it, or add join=LINE")
+            check_name(self.site_name)
 
 
 def begin_among(world: TorchWorld, model: nn.Module, optimizers: Sequence[Optimizer], request: Request) -> Account:
@@ -44,6 +56,7 @@ def begin_among(world: TorchWorld, model: nn.Module, optimizers: Sequence[Optimi
     config, steps = request.strategy, request.steps
     *wrappers, optimizer = optimizers
     seed = meet_attached(world, optimizer, config, steps, request.seed)
+    refuse_other_function(world, model_facts(model) | dict(request.tokenizer))
     with users_mistakes(f"strategy {config.name}: "):
         if not world.elastic:
             config.check_world(world.size)
@@ -58,19 +71,35 @@ def begin_among(world: TorchWorld, model: nn.Module, optimizers: Sequence[Optimi
             raise ValueError("buffers=recalibrate needs training data, which disttrain.Run has: take average")
         strategy.total_steps = steps
         attached = attach(model, strategy, world, seed, request.scaler, uneven=not world.elastic)
+        meet_optimizers(world, strategy, optimizer)
         attached.follow(optimizer, sees_overflow=False, wrappers=wrappers)
-    batches = _batches(world, request)
+    pace = str({step: list(counts) for step, counts in given_pace(request.pace)} or request.pace)
+    everybody = world.exchange_facts({"pace": pace, "batch": request.batch_size, "samples": request.samples})
+    if others := {each["pace"] for each in everybody} - {pace}:
+        raise UserError(f"this worker has pace={pace}, and another pace={others.pop()}: give every worker the same")
+    batches = _batches(world, request, [each["batch"] for each in everybody])
     attached.balancer.begin(request.pace, batches, weighs_gradients=not request.loop_weighs_gradients)
+    if importance := _importance(world, [each["samples"] for each in everybody], [each["batch"] for each in everybody]):
+        attached.balancer.count_by_data(importance, request.samples or 1, request.batch_size or 0)
     return Account(attached, config.name)
 
 
-def _batches(world: TorchWorld, request: Request) -> Row | None:
-    """Compares the workers' settings, and returns the sizes of their batches; None if they are unknown."""
-    pace = str({step: list(counts) for step, counts in given_pace(request.pace)} or request.pace)
-    everybody = world.exchange_facts({"pace": pace, "batch": request.batch_size})
-    if others := {each["pace"] for each in everybody} - {pace}:
-        raise UserError(f"this worker has pace={pace}, and another pace={others.pop()}: give every worker the same")
-    sizes = [each["batch"] for each in everybody]
+def _importance(world: TorchWorld, samples: Sequence[int | None], batches: Sequence[int | None]) -> dict[int, float]:
+    """Returns the factors by which workers whose data differ in size count by that alone, and not by their batches."""
+    if not world.elastic and None in samples and any(samples):
+        raise UserError(f"worker {samples.index(None)} has no samples: give attach() their number on every worker, or on none")
+    places = {world.rank: -1} if world.elastic else {worker: worker for worker in range(world.size)}  # a site's own come last
+    importance = {}
+    for worker, place in places.items():
+        own, first = samples[place], samples[0]
+        if own and first:
+            by_batch = (batches[place] or batches[0] or 1) / batches[0] if batches[0] else 1.0
+            importance[worker] = 1.0 if own == first else own / first / by_batch
+    return importance
+
+
+def _batches(world: TorchWorld, request: Request, sizes: Sequence[Any]) -> Row | None:
+    """Returns the sizes of the workers' batches; None if they are unknown."""
     if not world.elastic and None in sizes and any(sizes):
         raise UserError(f"worker {sizes.index(None)} has no batch_size: give attach() one on every worker, or on none")
     if not sizes[0]:

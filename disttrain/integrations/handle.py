@@ -1,11 +1,13 @@
 """The handle that ``disttrain.attach`` returns for every kind of loop, and the training behind it."""
 
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any
 
 from torch import nn
 
 from disttrain.driver.attachment import Attachment
+from disttrain.errors import UserError
 from disttrain.integrations.site import Site
 from disttrain.log import logger
 from disttrain.recording.summary import summary_lines
@@ -95,8 +97,9 @@ class Handle:
     With a Trainer, the handle is of the latest ``train()`` or ``fit()``.
     """
 
-    def __init__(self, training: Training | None = None) -> None:
+    def __init__(self, training: Training | None = None, enter: Callable[[], Site | None] = lambda: None) -> None:
         self.training = training
+        self._enter = enter  # lets a Trainer enter its run before it trains
 
     @property
     def attached(self) -> Attachment:
@@ -121,9 +124,32 @@ class Handle:
 
     @property
     def site(self) -> int:
-        """This site's number as a worker of an elastic run, for choosing its data; 0 for the first, and in other runs."""
-        site = self._started().site
-        return 0 if site is None else site.number
+        """This site's number in an elastic run, which it keeps when it is started again; 0 for the first, and in other runs."""
+        return 0 if (site := self._site_for_data()) is None else site.number
+
+    @property
+    def site_name(self) -> str | None:
+        """This site's name in an elastic run; None in other runs."""
+        return None if (site := self._site()) is None else site.name
+
+    @property
+    def part(self) -> tuple[int, int]:
+        """Which part of how many is this site's own, for dividing one data set. Without ``join``, it is this worker's.
+
+        The count grows when new sites come, unless ``disttrain new-run --min-workers`` has named it.
+        """
+        if (site := self._site_for_data()) is not None:
+            return site.number, site.count
+        world = self._started().world
+        return world.rank, world.size
+
+    def _site(self) -> Site | None:
+        return (None if self.training is None else self.training.site) or self._enter() or self._started().site
+
+    def _site_for_data(self) -> Site | None:
+        if (site := self._site()) is not None:
+            site.has_a_part = True
+        return site
 
     def trains(self) -> bool:
         """Returns whether this worker trains in the next step. A loop that asks lets a slower worker make fewer steps.
@@ -135,6 +161,17 @@ class Handle:
             optimizer.step()  # in every step, as everything else
         """
         return self._started().trains()
+
+    def validated(self, loss: float, samples: int, is_enough: bool = False) -> None:
+        """Tells the other sites this one's loss on its own held-out ``samples``, for the closing lines. It waits for nobody.
+
+        With ``is_enough``, it votes for an early end. :attr:`should_stop` follows once sites with most samples do.
+        """
+        training = self._started()
+        if training.site is None:
+            raise UserError("validated() is for runs that sites join: average the loss yourself, or add join=LINE")
+        training.account.note_validation(float(loss), samples)
+        training.account.vote(bool(is_enough))
 
     def summary(self) -> dict[str, Any]:
         """Returns steps, seconds, bytes and waiting so far, under the names that they have in a run's ``summary.json``."""
@@ -169,7 +206,7 @@ class Handle:
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restores what ``state_dict()`` has returned. A site that has joined a run keeps the run's state, which is newer."""
         site = self._started().site
-        if site is not None and site.number:
+        if site is not None and site.is_newcomer:
             return
         self.attached.load_state_dict(state_dict)
         if site is not None:
@@ -177,7 +214,7 @@ class Handle:
 
     def __getattr__(self, name: str) -> Any:
         """Passes on what :attr:`attached` has, as earlier releases did. None of that is stable."""
-        if name.startswith("__") or name == "training":  # copy and pickle ask an empty object
+        if name.startswith("__") or name in ("training", "_enter"):  # copy and pickle ask an empty object
             raise AttributeError(name)
         return getattr(self._started().attached, name)
 

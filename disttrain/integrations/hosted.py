@@ -108,7 +108,7 @@ class HostedTraining(Training):
         with ExitStack() as stack:
             stack.enter_context(self.common_weights())
             statistics = running_statistics(self.attached.module)
-            stack.callback(_restore, statistics, {name: each.clone() for name, each in statistics.items()})
+            stack.callback(overwrite, statistics, {name: each.clone() for name, each in statistics.items()})
             self.merge_statistics(self.attached.module)
             self._held = stack.pop_all()
 
@@ -133,6 +133,10 @@ class HostedTraining(Training):
             self._lag_explained = True
             logger.info("evaluations and checkpoints have the last weights that all workers share: at step %d, those of step %d. "
                         "The final model has all steps, and resuming loses none", self.step, self.weights_step)  # fmt: skip
+
+    def vote(self, is_enough: bool) -> None:
+        if not self.merged:
+            self.account.vote(is_enough)
 
     # --- checkpoints -----------------------------------------------------------------------------------------------------
 
@@ -159,7 +163,7 @@ class HostedTraining(Training):
     def resume(self, saved: Saved) -> None:
         """Restores what :func:`worker_files.agree` has returned, after the trainer has loaded its own checkpoint."""
         strategy = self.attached.strategy
-        if self.site is not None and self.site.number:
+        if self.site is not None and self.site.is_newcomer:
             return  # it gets the run's state, which is newer
         if saved.state:
             self._load(saved.state)
@@ -213,7 +217,14 @@ def running_statistics(module: nn.Module) -> dict[str, Tensor]:
     return {name: buffer for prefix, layer in layers for name, buffer in layer.named_buffers(prefix, recurse=False)}
 
 
+def saved_tensors(module: nn.Module) -> dict[str, Tensor]:
+    """Returns what training can have changed in a module, and a checkpoint holds."""
+    saved = {id(each) for each in module.state_dict(keep_vars=True).values()}
+    trained = {name: each.detach() for name, each in module.named_parameters() if each.requires_grad}
+    return trained | {name: each for name, each in module.named_buffers() if id(each) in saved}
+
+
 @torch.no_grad()
-def _restore(tensors: dict[str, Tensor], values: dict[str, Tensor]) -> None:
+def overwrite(tensors: dict[str, Tensor], values: dict[str, Tensor]) -> None:
     for name, tensor in tensors.items():
         tensor.copy_(values[name])

@@ -3,7 +3,7 @@
 A checkpoint has the model that all workers share, and so the one that was validated. Each worker writes a file beside it.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sized
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import cache
@@ -20,15 +20,18 @@ from disttrain.errors import UserError
 from disttrain.integrations import worker_files
 from disttrain.integrations.attach import begin, connect
 from disttrain.integrations.beginning import Request
+from disttrain.integrations.drawing import draw_apart
 from disttrain.integrations.handle import Handle
 from disttrain.integrations.hosted import HostedTraining
 from disttrain.integrations.lightning_averages import Averages
 from disttrain.integrations.lightning_skips import LightningSkips, batch_size_of
+from disttrain.integrations.lightning_validation import LightningValidation
 from disttrain.integrations.site import Site
 from disttrain.integrations.worker_files import Saved
 from disttrain.integrations.wrapping import wrapped
 from disttrain.log import logger
 from disttrain.process.rendezvous import prepare_gloo
+from disttrain.training.function import tokenizer_facts
 from disttrain.worlds.same_start import start_alike
 
 IGNORED = "_ddp_params_and_buffers_to_ignore"
@@ -42,9 +45,12 @@ class LightningHooks:
     _averages: Averages
 
     def __init__(self, package: str, request: Request) -> None:
-        self.handle = Handle()
+        self.handle = Handle(enter=self._entered)
         self._package, self._request = package, request
         self._site: Site | None = None
+        self._sites_validation: LightningValidation | None = None
+        self._is_one_process = False
+        self._loading = ExitStack()
         self._loaded: dict[str, Any] = {}
         self._saving = ""
         self._trains = False
@@ -63,13 +69,26 @@ class LightningHooks:
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         self._loaded = {}
         self._before_testing.close()
-        if stage == "fit" and self._request.line is not None:
-            self._site = Site(self._request.line)
-            self._site.reseed()
+        self._is_one_process = trainer.world_size == 1
+        if stage == "fit" and (site := self._entered()) is not None:
+            site.reseed()
+            self._loading.enter_context(wrapped(trainer._data_connector, "_prepare_dataloader", self._prepare_loader))
         if stage != "fit" and trainer.world_size > 1 and hasattr(trainer.strategy, "_ddp_kwargs"):
             ignored = list(getattr(pl_module, IGNORED, ()))
             self._before_testing.callback(setattr, pl_module, IGNORED, ignored)
             setattr(pl_module, IGNORED, [name for name, _ in (*pl_module.named_parameters(), *pl_module.named_buffers())])
+
+    def _entered(self) -> Site | None:
+        """Enters an elastic run, unless that has happened. A site's processes can do that only once they are connected."""
+        if self._request.line is not None and self._site is None and (self._is_one_process or dist.is_initialized()):
+            self._site = Site(self._request.line, self._request.site_name, lingers=True)
+        return self._site
+
+    def _prepare_loader(self, prepare: Callable[..., Any], loader: Any, shuffle: bool, mode: Any) -> Any:
+        loader = prepare(loader, shuffle=shuffle, mode=mode)
+        if mode == "train" and self._site is not None:
+            draw_apart(loader, self._site.worker, self._site.has_a_part)
+        return loader
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         if isinstance(trainer.strategy.model, DistributedDataParallel):
@@ -96,7 +115,11 @@ class LightningHooks:
         world = connect(trainer.strategy.model)
         saved = worker_files.agree(self._saved(trainer), trainer.global_step, world)
         batch_size = self._request.batch_size or batch_size_of(trainer, 1 if self._site is None else trainer.world_size)
-        request = replace(self._request, steps=steps, scaler=scaler, batch_size=batch_size)
+        tokenizer = getattr(pl_module, "tokenizer", None) or getattr(trainer.datamodule, "tokenizer", None)
+        facts = self._request.tokenizer or tokenizer_facts(tokenizer)
+        request = replace(self._request, steps=steps, scaler=scaler, batch_size=batch_size, tokenizer=facts)
+        if self._site is not None and isinstance(data := getattr(trainer.train_dataloader, "dataset", None), Sized):
+            request = replace(request, samples=request.samples or len(data) or None)
         account = begin(trainer.strategy.model, trainer.optimizers[0], request, world, self._site)
         training = HostedTraining(account, lambda: trainer.global_step, self._site)
         self._training = self.handle.training = training
@@ -115,7 +138,10 @@ class LightningHooks:
         if output is not None and "://" not in str(output) and trainer.is_global_zero:
             training.open_records(Path(output), request.strategy, {"model": {"name": type(pl_module).__name__}})
         if self._site is not None:
-            self._site.schedulers = [each.scheduler for each in trainer.lr_scheduler_configs if _follows_steps(each)]
+            self._sites_validation = LightningValidation(self._package, trainer, training, self._site)
+            by_steps = [each for each in trainer.lr_scheduler_configs if each.interval == "step"]
+            self._site.schedulers = [each.scheduler for each in by_steps]
+            self._site.steps_each = {place: each.frequency for place, each in enumerate(by_steps)}
             self._site.start(trainer.global_step)
             _follow_the_run(self._site, trainer)
 
@@ -123,6 +149,8 @@ class LightningHooks:
         self._training.merge()
         self._training.merge_statistics(pl_module)  # an average of the weights may have brought its own
         self._log(trainer)
+        if self._sites_validation is not None:
+            self._sites_validation.conclude()
         self._training.finish()
         self._close()
         if self._site is not None:
@@ -130,13 +158,23 @@ class LightningHooks:
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
         self._close()
+        self._leave()
+
+    def _leave(self) -> None:
+        self._loading.close()
+        site, self._site = self._site, None
+        if site is not None:
+            site.leave()
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         self._before_testing.close()
+        if not self._trains:
+            self._leave()
 
     def _on_exception(self, on_exception: Callable[[BaseException], None], exception: BaseException) -> None:
         """Runs after all callbacks, of which one may still save a checkpoint."""
         self._close()
+        self._leave()
         on_exception(exception)
 
     def _close(self) -> None:
@@ -165,7 +203,7 @@ class LightningHooks:
         batches = trainer.fit_loop.epoch_loop.batch_progress.current
         is_last = self._in_last_batch or 0 < trainer.max_steps <= trainer.global_step
         if self._site is not None:
-            is_last = self._site.should_stop and not self._site.cut_off
+            is_last = self._site.has_the_result
         if is_last and batches.processed == batches.ready:
             self._training.merge()
 
@@ -184,10 +222,17 @@ class LightningHooks:
         elif trainer.state.fn == "validate":
             self.on_test_start(trainer, pl_module)
 
+    def on_validation_batch_start(self, trainer: Any, pl_module: Any, batch: Any, *_: Any, **__: Any) -> None:
+        if self._trains and self._sites_validation is not None:
+            self._sites_validation.count_batch(batch)
+
     def on_validation_end(self, trainer: Any, pl_module: Any) -> None:
         if self._trains:
             self._validation.close()
-            self._training.record(_validation_metrics(trainer.callback_metrics))
+            metrics = _validation_metrics(trainer.callback_metrics)
+            self._training.record(metrics)
+            if self._sites_validation is not None:
+                self._sites_validation.end_validation(metrics.get("validation_loss"))
 
     # --- checkpoints -----------------------------------------------------------------------------------------------------
 
@@ -204,6 +249,8 @@ class LightningHooks:
                 logger.warning("%s has worker 0's own model, because the others cannot be reached: %s", filepath, error)
             save(filepath, weights_only, *args, **kwargs)
         training.tell_of_checkpoint(basename(filepath))
+        if self._sites_validation is not None:
+            self._sites_validation.note_checkpoint(str(filepath))
 
     def _prepare_checkpoint(self, path: str, weights_only: bool, stack: ExitStack) -> None:
         self._merge_after_last_step(self._trainer)
@@ -246,12 +293,9 @@ def attach(trainer: Any, optimizer: None, request: Request) -> Handle:
     getattr(trainer.strategy, "_ddp_kwargs", {})["init_sync"] = False
     legacy = any(kind.__module__.startswith("pytorch_lightning.") for kind in type(trainer).__mro__)
     exchange = _callback("pytorch_lightning" if legacy else "lightning.pytorch", request)
+    exchange._is_one_process = trainer.world_size == 1
     trainer.callbacks.append(exchange)
     return exchange.handle
-
-
-def _follows_steps(config: Any) -> bool:
-    return bool(config.interval == "step" and config.frequency == 1 and not config.reduce_on_plateau)
 
 
 def _follow_the_run(site: Site, trainer: Any) -> None:

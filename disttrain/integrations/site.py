@@ -5,10 +5,9 @@ their gradients by its own DDP, and is one contributor: its first process takes 
 """
 
 import atexit
-import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -18,19 +17,23 @@ from torch.optim import Optimizer
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.buffers import settle_buffers
 from disttrain.driver.copies import merge_average
-from disttrain.driver.member import ElasticMember
+from disttrain.driver.member import Diverged, ElasticMember, TooLate
+from disttrain.driver.schedulers import advance
 from disttrain.elastic.protocol.connection import Patience
-from disttrain.errors import UserError, users_mistakes
+from disttrain.elastic.protocol.entering import TOO_LATE
+from disttrain.errors import UserError, tell_plainly, users_mistakes
 from disttrain.integrations.beginning import Request, begin_alone, begin_among
+from disttrain.integrations.drawing import seed_of
 from disttrain.log import logger
 from disttrain.optim import Muon
 from disttrain.process.rendezvous import prepare_gloo
-from disttrain.process.start import enter_run
+from disttrain.process.start import end_earlier_entry, enter_run
 from disttrain.strategies import LocalConfig, OneByteConfig, StrategyConfig
 from disttrain.training.accounts import Account
 from disttrain.training.meeting import told_alike
 from disttrain.worlds import ElasticWorld, StackedWorld, TorchWorld, World
 from disttrain.worlds.elastic_world import LEFT
+from disttrain.worlds.same_start import make_equal
 
 WAIT_FOR_THE_FIRST = timedelta(days=1)
 """The first process of a site has limits of its own for its waits."""
@@ -48,56 +51,103 @@ def check_for_sites(config: StrategyConfig) -> None:
             raise ValueError("one_byte needs the same learning rate on all sites in every step: use disttrain.Run")
 
 
+class _News(NamedTuple):
+    """What a site's first process tells the others after a step."""
+
+    step: int
+    fresh_steps: int
+    last_step: int
+    num_sites: int
+    recoveries: int
+    has_changed: int
+    is_cut_off: int
+
+
 class Site:
     """Enters the run of ``line``, or starts it if nobody has. All processes of a site must make the same calls.
 
     Attributes:
-        number: this site's number as a worker of the run; 0 for the one that has started it.
+        name, number: these stay when the site is started again. The site that has started the run has the number 0.
+        worker: this process's number in the run's log; 0 only if it has started the run.
+        count: the sites that the run has had so far, or waits for.
         world: the run, in the site's first process.
         should_stop: whether the run has made its last step, or this site is cut off.
         cut_off: why this site has lost the run for good; empty if it has not.
-        schedulers: are stepped for every step that the run has made without this site.
+        schedulers: are stepped for every step that the run has made without this site. ``steps_each`` has the steps
+            between two calls of those that a loop does not call in every step.
+        lingers: whether the site stays after the last step until it is closed, to exchange what its loop has found.
+        has_a_part: whether the script has asked which part of the data is its own.
     """
 
     _account: Account
 
-    def __init__(self, line: str) -> None:
+    def __init__(self, line: str, name: str | None = None, lingers: bool = False) -> None:
+        end_earlier_entry(line, name, self._give_way)
         several = dist.is_initialized() and dist.get_world_size() > 1
         if several:
             prepare_gloo()
         self._processes = TorchWorld(timeout=WAIT_FOR_THE_FIRST) if several else None
         self._news: World = StackedWorld(1) if self._processes is None else self._processes.lane("site")
         self.world: ElasticWorld | None = None
-        self.number: int = self._on_the_first(lambda: self._enter(line))
-        self.should_stop = False
+        self.lingers = lingers
+        self.should_stop = self.has_a_part = self._has_merged = self._has_diverged = False
         self.cut_off = ""
         self.schedulers: Sequence[Any] = ()
+        self.steps_each: dict[int, int] = {}  # by the scheduler's place
+        self._recoveries = 0
         self._has_started = self._has_stepped = self._has_warned = self._has_left = False
         self._result: Tensor | None = None
         self._jump = 0
         self._trains: bool | None = None  # the answer for the next step, once the loop has asked
         self._averages: list[nn.Module] = []
         self._hooks: list[Any] = []
+        entered = self._on_the_first(lambda: self._enter(line, name))
+        self.name: str = entered["name"]
+        self.number: int = entered["number"]
+        self.worker: int = entered["worker"]
+        self.count: int = entered["count"]
         atexit.register(self.leave)
 
-    def _enter(self, line: str) -> int:
-        self.world = enter_run(line, Patience.stuck)
-        if self.world.log.run_state.spec.config:
+    def _enter(self, line: str, name: str | None) -> dict[str, Any]:
+        self.world = world = enter_run(line, Patience.stuck, name=name)
+        if world.log.run_state.spec.config:
             raise UserError("this run trains a config, not a script: join it by `disttrain join`")
-        return self.world.rank
+        if world.log.run_state.is_over:
+            raise TooLate(TOO_LATE)
+        return {"name": world.seat.name, "number": world.rank, "worker": world.log.worker, "count": world.num_parts}
+
+    def _give_way(self) -> None:
+        """Ends this site, because its process enters the run again. The module and the optimizer may be the same."""
+        if getattr(self, "_has_left", True):
+            return
+        self.cut_off = "attach() was called again with its line"
+        self.should_stop = True
+        self.close()
+        if hasattr(self, "_account"):
+            self.attached.detach()
+
+    @property
+    def is_newcomer(self) -> bool:
+        return self.worker > 0
+
+    @property
+    def has_the_result(self) -> bool:
+        """Whether this site has been through the run's last exchanges."""
+        return self.should_stop and not self.cut_off
 
     def _on_the_first(self, act: Callable[[], Any]) -> Any:
         """Calls ``act`` in the first process, and returns its result in all. If it raises a UserError, all do."""
         try:
             return act() if self._processes is None else told_alike(self._news, act, acts=self._news.rank == 0)
-        except UserError:
+        except UserError as error:
             self.leave()
+            tell_plainly(error)
             raise
 
     def reseed(self) -> None:
         """Gives every site but the first other random numbers, so that sites with the same data shuffle them differently."""
-        if self.number:
-            torch.manual_seed((torch.initial_seed() + 1_000_003 * self.number) % 2**63)
+        if self.is_newcomer:
+            torch.manual_seed(seed_of(torch.initial_seed(), self.worker))
 
     # --- the start ---------------------------------------------------------------------------------------------------
 
@@ -113,15 +163,17 @@ class Site:
             assert self.world is not None
             self.world.device = next(module.parameters()).device
             self._account = begin_among(self.world, module, optimizers, request)
-            what = "has joined the run" if self.number else "has started the run"
-            description = self.attached.strategy.description
-            logger.info("this site %s as worker %d, with %s: %s", what, self.number, request.strategy.name, description)
+            if not self.is_newcomer:
+                self._announce("has started the run")
 
         self._on_the_first(begin)
         if self.world is None:
             self._account = begin_alone(module, optimizers, LocalConfig(), request.strategy.name)
         self._hooks.append(optimizers[-1].register_step_post_hook(self._after_step))
         return self._account
+
+    def _announce(self, what: str) -> None:
+        logger.info(f"site {self.name} {what}, with {self._account.name}: {self.attached.strategy.description}")
 
     @property
     def attached(self) -> Attachment:
@@ -142,13 +194,15 @@ class Site:
         self._has_started = True
         counts = self.attached.counts
         step = self.attached.strategy.counted_steps if step is None else step
-        counts.steps = counts.updates = 0 if self.number else step
+        counts.steps = counts.updates = 0 if self.is_newcomer else step
         self.attached.balancer.restore(None)  # at that step
 
         def begin() -> None:
             assert self.world is not None
             self._account.join()
-            self._keep_up(self._steps - 1)  # a loop looks whether it should stop only after a step
+            if self.is_newcomer:
+                self._announce("has joined the run")
+            self._keep_up(before_the_end=1)  # a loop looks whether it should stop only after a step
             self.world.begin()
 
         self._on_the_first(begin)
@@ -180,7 +234,7 @@ class Site:
             return
         if (member := self._member) is not None:
             self._account.end_step()
-            self._keep_up(self._steps)
+            self._keep_up()
             if member.step >= self._steps and not member.log.is_cut_off:
                 self._merge(member)
         step = self._hand_on(changed=self.attached.strategy.x._version != self._version_before)
@@ -191,8 +245,13 @@ class Site:
             if self._processes is not None:
                 self._merge_copies(self._processes, takes_mean=False)
 
-    def _keep_up(self, last_step: int) -> None:
-        while self._account.is_behind and self._account.step < last_step:
+    def _keep_up(self, before_the_end: int = 0) -> None:
+        """Also learns whether the sites have agreed on an earlier end."""
+        assert self.world is not None
+        while True:
+            self._steps = min(self._steps, self.world.log.last.stop_at or self._steps)
+            if not self._account.is_behind or self._account.step >= self._steps - before_the_end:
+                return
             self._account.skip_step()
 
     def _hand_on(self, changed: bool) -> int:
@@ -201,12 +260,20 @@ class Site:
         if member is not None and self._result is None:
             may_load = member.step < self._steps and not member.log.connection.given_up  # a snapshot, in the next step
             self.cut_off = "" if may_load else member.cut_off
+            self.count, self._recoveries = member.world.num_parts, member.recovery.count
+            self._has_diverged = bool(member.recovery.failure)
         if self._processes is None:
             return attached.counts.steps
-        news = torch.tensor([[attached.counts.steps, attached.fresh_steps, changed, bool(self.cut_off)]])
-        attached.counts.steps, attached.fresh_steps, has_changed, is_cut_off = self._news.broadcast(news)[0].tolist()
-        self.cut_off = self.cut_off or ("its first process has lost the run" if is_cut_off else "")
-        if has_changed:
+        own = _News(
+            attached.counts.steps, attached.fresh_steps, self._steps, self.count, self._recoveries, changed, self.cut_off != ""
+        )
+        news = _News(*self._news.broadcast(torch.tensor([own]))[0].tolist())
+        if news.recoveries != self._recoveries:
+            attached.forget_the_optimizers_state()
+        attached.counts.steps, attached.fresh_steps = news.step, news.fresh_steps
+        self._steps, self.count, self._recoveries = news.last_step, news.num_sites, news.recoveries
+        self.cut_off = self.cut_off or ("its first process has lost the run" if news.is_cut_off else "")
+        if news.has_changed:
             processes = self._processes
             attached.take(lambda: processes.broadcast(attached.strategy.x))
             for state in _pulled_states(attached.optimizer):
@@ -215,13 +282,9 @@ class Site:
 
     def _follow(self, own_step: int, step: int) -> None:
         self._jump += step - own_step
-        if step == own_step:
-            return
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", ".*lr_scheduler.step")  # a newcomer's optimizer has made no step yet
-            for scheduler in self.schedulers:
-                for _ in range(step - own_step):
-                    scheduler.step()
+        for place, scheduler in enumerate(self.schedulers if step != own_step else ()):
+            each = self.steps_each.get(place, 1)
+            advance(scheduler, step // each - own_step // each)
 
     def take_jump(self) -> int:
         """Returns how many steps the run has made without this site since the last call."""
@@ -238,8 +301,25 @@ class Site:
             return
         self._keep_the_result()
         self._merge_copies(member.world, takes_mean=True)
-        settle_buffers(attached.strategy.buffer_policy, attached.module, None, member.world, None, on_all=True)
-        member.say_goodbye(is_done=True)
+        settle_buffers(attached.strategy.buffer_policy, attached.module, None, member.world, None, True, member.is_trusted)
+        self._has_merged = True
+        if not self.lingers:
+            self.leave()
+
+    def exchange_at_the_end(self, facts: dict[str, Any]) -> list[dict[str, Any]]:
+        """Returns the facts of all sites that linger. Each of these must make the same calls."""
+        everybody: list[dict[str, Any]] = self._on_the_first(lambda: self.world and self.world.exchange_facts(facts))
+        return everybody
+
+    def as_on_the_first(self, value: bool) -> bool:
+        return bool(self._on_the_first(lambda: value))
+
+    def hand_over(self, tensors: Mapping[str, Tensor], has_them: bool) -> None:
+        """Gives all sites that linger the tensors of the first one that has the right ones."""
+        if self.world is not None:
+            make_equal(tensors, self.world, what="best weights", is_trusted=has_them)
+        if self._processes is not None:
+            make_equal(tensors, self._processes, what="best weights")
 
     def _merge_copies(self, world: World, takes_mean: bool) -> None:
         """Bounds and masks need no such care: the script applies them to the result, when the last step returns."""
@@ -276,19 +356,24 @@ class Site:
         attached, member = self.attached, self._member
         if not self.should_stop and self._has_started:
             if member is not None:
-                others = set(member.log.run_state.present) - {self.number}
+                others = set(member.log.run_state.present) - {self.worker}
                 self.leave()
                 attached.take(attached.strategy.evaluation if others else attached.strategy.finish)
                 if others:
                     logger.warning("this site has ended at step %d of %d, and the others go on", member.step, self._steps)
                 self._keep_the_result()
             self._hand_on(changed=True)
-        self.close()
+        if not (self.lingers and self.has_the_result):
+            self.leave()
+        self._let_go()
         attached.detach()
 
     def close(self) -> None:
         """Leaves the run and the optimizer, and sends nothing else."""
         self.leave()
+        self._let_go()
+
+    def _let_go(self) -> None:
         for hook in self._hooks:
             hook.remove()
         self._result = None
@@ -297,11 +382,14 @@ class Site:
         atexit.unregister(self.leave)
         self._has_left = True
         if self.world is not None and not self.world.log.connection.given_up:
-            self.world.log.run_state.post_briefly("gone", self.world.rank, LEFT)
+            kind, reason = ("done", "") if self._has_merged else ("gone", LEFT)
+            self.world.log.run_state.post_briefly(kind, self.world.log.worker, reason)
         if self.world is not None:
             self.world.log.run_state.close()
 
     def raise_if_cut_off(self) -> None:
+        if self._has_diverged:
+            raise Diverged(f"{self.cut_off}. This site has left the run, and holds its last sound model")
         if self.cut_off:
             raise CutOff(
                 f"this site has lost the run at step {self.attached.counts.steps}: {self.cut_off}. Start the script again to "

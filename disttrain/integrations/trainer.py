@@ -5,7 +5,7 @@ is saved on SIGTERM. So a few of the trainer's methods are wrapped while it trai
 """
 
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Sized
 from contextlib import ExitStack
 from dataclasses import replace
 from datetime import timedelta
@@ -23,16 +23,19 @@ from disttrain.errors import UserError
 from disttrain.integrations import worker_files
 from disttrain.integrations.attach import SHARDED, begin, connect
 from disttrain.integrations.beginning import Request
+from disttrain.integrations.drawing import draw_apart, seed_of
 from disttrain.integrations.first_broadcast import without_broadcast
 from disttrain.integrations.handle import Handle
 from disttrain.integrations.hosted import HostedTraining
 from disttrain.integrations.site import Site
 from disttrain.integrations.trainer_skips import TrainerSkips
+from disttrain.integrations.trainer_validation import TrainerValidation
 from disttrain.integrations.worker_files import Saved
 from disttrain.integrations.wrapping import replaced, wrap, wrapped
 from disttrain.log import logger
 from disttrain.optim import OptimizerConfig
 from disttrain.process.differences import refuse_differences
+from disttrain.training.function import tokenizer_facts
 from disttrain.worlds.same_start import speaks
 from disttrain.worlds.world import World
 
@@ -53,7 +56,9 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
     def __init__(self, trainer: Any, optimizer: OptimizerConfig | None, request: Request) -> None:
         self._request = request
         self._site: Site | None = None
-        self.handle = Handle()
+        self._validation: TrainerValidation | None = None
+        self.handle = Handle(enter=self._entered)
+        self._data_seed = trainer.args.seed if trainer.args.data_seed is None else trainer.args.data_seed
         self._trainer = trainer
         self._optimizer = optimizer
         self._checkpoint: str | None = None
@@ -75,24 +80,36 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
             trainer.optimizer = self._optimizer.build(trainer.model)
         vars(trainer.model).pop("_is_accelerate_prepared", None)  # an earlier evaluate() would keep it out of DDP
         try:
-            self._enter_run()
-            with without_broadcast(trainer.accelerator), wrapped(trainer, "get_train_dataloader", self._read_apart):
+            self._seed_apart()
+            with without_broadcast(trainer.accelerator), wrapped(trainer, "get_train_dataloader", self._get_loader):
                 return loop(*args, **kwargs)
         finally:
             self._close()
             if self._site is not None:
                 self._site.leave()
+                self._site = None
 
-    def _enter_run(self) -> None:
-        """Enters an elastic run before the data are loaded, because each site shuffles them by a seed of its own."""
-        if self._request.line is None:
-            return
-        self._site = Site(self._request.line)
+    def _entered(self) -> Site | None:
+        """Enters an elastic run, unless that has happened. A script may ask for its part of the data before it trains."""
+        if self._request.line is not None and self._site is None:
+            self._site = Site(self._request.line, self._request.site_name, lingers=True)
+        return self._site
+
+    def _seed_apart(self) -> None:
+        """Runs before the data are loaded, because each site shuffles them by a seed of its own."""
+        if (site := self._entered()) is not None and site.is_newcomer:
+            self._trainer.args.data_seed = seed_of(self._data_seed, site.worker)
+            self._trainer.accelerator.dataloader_config.data_seed = self._trainer.args.data_seed
+            site.reseed()
+
+    def _get_loader(self, get_loader: Callable[[], Any]) -> Any:
+        if self._site is None:
+            return self._read_apart(get_loader)
         args = self._trainer.args
-        if self._site.number:
-            args.data_seed = (args.seed if args.data_seed is None else args.data_seed) + 1_000_003 * self._site.number
-            self._trainer.accelerator.dataloader_config.data_seed = args.data_seed
-            self._site.reseed()
+        with replaced(args, "seed", seed_of(args.seed, self._site.worker)):  # some of TRL's samplers read this one
+            loader = self._read_apart(get_loader)
+        draw_apart(loader, self._site.worker, self._site.has_a_part)
+        return loader
 
     def _read_apart(self, get_loader: Callable[[], Any]) -> Any:
         """Lets every worker read a stream itself. Otherwise worker 0 sends every batch, and workers meet in every step."""
@@ -129,20 +146,24 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
         self._undo.callback(self._training.close)
         self._between_steps = False
         self._training.resume(saved)
+        self._validation = None if self._site is None else TrainerValidation(trainer, self._training, self._site, output)
         self._wrap_methods()
         self._skips = TrainerSkips(trainer, self._training)
         if args.should_save:
             self._training.open_records(output, self._request.strategy, _settings(trainer))
         if self._site is not None:
-            self._site.schedulers = [getattr(trainer.lr_scheduler, "scheduler", trainer.lr_scheduler)]
+            self._site.schedulers = [trainer.lr_scheduler]
             self._site.start(state.global_step)
             self._follow_the_run(self._site, state, control)
 
     def _completed(self, args: Any, state: Any) -> Request:
         trainer, request = self._trainer, self._request
         processes = 1 if self._site is None else args.world_size
+        has_own_data = self._site is not None and isinstance(trainer.train_dataset, Sized)
         return replace(
             request,
+            samples=request.samples or (len(trainer.train_dataset) or None if has_own_data else None),
+            tokenizer=request.tokenizer or tokenizer_facts(trainer.processing_class),
             steps=state.max_steps,
             seed=request.seed or args.seed,
             scaler=trainer.accelerator.scaler,
@@ -198,7 +219,7 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
         self._between_steps = True
         if self._site is not None:
             self._follow_the_run(self._site, state, control)
-        if state.global_step >= state.max_steps:
+        if state.global_step >= state.max_steps or (self._site is not None and self._site.has_the_result):
             self._training.merge()  # before the last evaluation and the last checkpoint, which are of the result
 
     def _gather(self, gather: Callable[[Any], Any], data: Any) -> Any:
@@ -232,6 +253,8 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
         training = self._training
         if "train_runtime" in logs:  # the last log of a run, which may have stopped early
             training.merge()
+            if self._validation is not None:
+                self._validation.conclude()
         if training.skipping.skips:
             logs.pop("grad_norm", None)
         ours = training.logs()

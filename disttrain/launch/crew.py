@@ -7,17 +7,17 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from disttrain.elastic.protocol import rules
 from disttrain.elastic.protocol.connection import Cancelled
 from disttrain.elastic.protocol.run_state import RunState
 from disttrain.elastic.store.joining import JoinLine
+from disttrain.launch.relay import say
 from disttrain.launch.supervision import GRACE_SECONDS, Ending, Processes, ending_of, log_stems, reason_of, start_worker
 from disttrain.process.rank_info import RankInfo
 from disttrain.process.shutdown import DONE, STOPPED, USERS_MISTAKE
 
 
 class Crew:
-    """Starts the workers ``numbers``. When one is lost, a new one takes its place, up to ``restarts`` times.
+    """Starts the workers ``numbers``. When one is lost, it is started again as the same site, up to ``restarts`` times.
 
     ``others_here`` workers of other launchers share this machine's cores. All write to the terminal, where one of them speaks.
     """
@@ -78,12 +78,13 @@ class Crew:
         reason = reason_of(number, code, self._folder)
         run_state.post_briefly("gone", number, reason)
         self._lost.add(place)
-        what = f"disttrain: worker {number} has ended: {reason}"
+        seat = run_state.seats[number]
+        what = f"{seat.label} has ended: {reason}"
         with suppress(Cancelled):
             if self._restarts and set(run_state.present) - {number}:  # one of these must give it the state
-                self.numbers[place] = run_state.enrol(rules.places(run_state.spec, run_state.notices)[number])
+                self.numbers[place] = run_state.enrol(seat.place, name=seat.name, claim=seat.claim, replaces=number)
                 self._restarts -= 1
                 self._lost.remove(place)
                 self.processes.start_again(place)
-                what += f"; worker {self.numbers[place]} takes its place ({self._restarts} restarts left)"
-        print(what, file=sys.stderr, flush=True)
+                what += f"; it is started again ({self._restarts} restarts left)"
+        say(what, self._folder)

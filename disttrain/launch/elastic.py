@@ -13,10 +13,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from disttrain.config import RunConfig, dump
+from disttrain.elastic.names import claims
 from disttrain.elastic.protocol.connection import Cancelled, Patience
 from disttrain.elastic.protocol.messages import RunSpec
 from disttrain.elastic.protocol.run_state import RunState, new_spec
 from disttrain.elastic.store.places import is_loopback
+from disttrain.launch.relay import say
 from disttrain.launch.supervision import Ending, forget_reports, say_ending, supervise
 from disttrain.process.shutdown import DONE, FAILED, StopRequest
 
@@ -28,12 +30,13 @@ SILENCES_TO_LINGER = 3
 
 class ElasticOptions(NamedTuple):
     """The options of an elastic run: its ``hub``, or else where to ``listen``; the ``least`` workers that it needs; and whether
-    it ``stops`` if its first host is lost."""
+    it ``stops`` if its first host is lost. ``name`` is this host's."""
 
     listen: str = "127.0.0.1"
     least: int = 1
     stops: bool = False
     hub: str | None = None
+    name: str | None = None
 
 
 def open_run_state(line: JoinLine, timeout_seconds: float, spec: RunSpec | None = None) -> RunState:
@@ -69,15 +72,20 @@ def lead(
     from disttrain.launch.crew import Crew
 
     serves = options.hub is None
+    claim = next(claims(options.name))
     spec = new_spec(
         workers,
         config=dump(config.in_new_folder(config.run.name)),
         least=options.least,
         stops=options.stops,
         serves_hub=serves,
+        names=claim.of_workers(workers),
+        claim=claim.token,
     )
     forget_reports(folder)
     with closing(open_run_state(line, config.launch.timeout, spec)) as run_state:
+        run_state.closing.callback(claim.release)
+        run_state.answers_for = set(range(workers))
         print(f"run folder {folder}", flush=True)
         print(f"disttrain: workers can join by:  disttrain join {line.text()}", file=sys.stderr, flush=True)
         if serves and is_loopback(line.host):
@@ -93,17 +101,17 @@ def lead(
         ending = supervise(crew.processes, stop, folder, watch)
         crew.report_the_rest()
         if serves:
-            _serve_the_others(run_state, stop, ending)
+            _serve_the_others(run_state, stop, ending, folder)
         if ending.code == FAILED and any(notice.kind == "done" for notice in run_state.notices) and not stop:
             return Ending(DONE, "the run has ended on other hosts, and its results are there")
         return ending
 
 
-def _serve_the_others(run_state: RunState, stop: StopRequest, ending: Ending) -> None:
+def _serve_the_others(run_state: RunState, stop: StopRequest, ending: Ending, folder: Path) -> None:
     """Keeps the hub until the workers of other hosts have ended. They may lag behind, or go on without this host's."""
     goes_on = ending.code == FAILED and bool(run_state.present) and not stop
     if goes_on:
-        print("disttrain: this host has no worker left, and serves the hub for the others", file=sys.stderr, flush=True)
+        say("this host has no worker left, and serves the hub for the others", folder)
     with suppress(Cancelled):
         run_state.wait_while_anybody_lives(lambda: not run_state.present or (goes_on and stop), SILENCES_TO_LINGER)
         if run_state.present and stop:

@@ -16,8 +16,10 @@ from tempfile import TemporaryDirectory
 
 from disttrain.config import RunConfig, load_config
 from disttrain.config.yaml import Origin, dotted, leaves, read_yaml
-from disttrain.elastic.protocol import rules
+from disttrain.elastic.names import Claim
+from disttrain.elastic.protocol import entering, rules
 from disttrain.elastic.protocol.connection import Cancelled, Patience, as_user_errors
+from disttrain.elastic.protocol.entering import TOO_LATE
 from disttrain.elastic.protocol.run_state import RunState
 from disttrain.elastic.store.base import StoreError
 from disttrain.elastic.store.joining import JoinLine, open_store
@@ -27,9 +29,10 @@ from disttrain.launch.claimed import claimed_folder, with_directory
 from disttrain.launch.crew import Crew
 from disttrain.launch.elastic import ElasticOptions, lead, open_run_state
 from disttrain.launch.failover import own_hub
+from disttrain.launch.relay import say
 from disttrain.launch.supervision import WORKER, Ending, forget_reports, say_ending, supervise
 from disttrain.process.network import route_to
-from disttrain.process.shutdown import STOPPED, StopRequest
+from disttrain.process.shutdown import DONE, STOPPED, StopRequest
 from disttrain.recording.output import RunFolder
 
 IMPORT_PATH = re.compile(r"'[^\W\d][\w.]*:[^\W\d][\w.]*'")
@@ -40,12 +43,17 @@ HEIR_SECONDS = 300.0
 """The time that an heir gets to begin the run anew."""
 
 
-def join(text: str, workers: int, overrides: Sequence[str], restarts: int = 0, approved: bool = False) -> int:
+def join(
+    text: str, workers: int, overrides: Sequence[str], restarts: int = 0, approved: bool = False, name: str | None = None
+) -> int:
     """Runs this host's part of the run of a join line to its end; returns the exit code."""
     line = JoinLine.parse(text)
     with TemporaryDirectory() as place, closing(open_run_state(line, Patience.stuck)) as run_state:
         if not run_state.spec.config:
             raise UserError("every site of this run has a script of its own: pass the line to yours, as join=LINE")
+        if run_state.is_over:
+            print(f"disttrain: {TOO_LATE}", file=sys.stderr)
+            return DONE
         if not approved:
             ask_about_code(run_state.spec.config)
         path = Path(place) / "run.yaml"
@@ -54,7 +62,7 @@ def join(text: str, workers: int, overrides: Sequence[str], restarts: int = 0, a
         if (slowed := loaded.config.launch.emulated_sample_time) and not any("emulated_sample" in each for each in overrides):
             print(f"disttrain: as on the first host, launch.emulated_sample_time is {slowed:g} s", file=sys.stderr)
         with claimed_folder(loaded) as folder, ExitStack() as stack:
-            guest = Guest(path, with_directory(overrides, loaded, folder), folder, workers, restarts, stack)
+            guest = Guest(path, with_directory(overrides, loaded, folder), folder, workers, restarts, stack, name)
             print(f"disttrain: logs are in {folder.path / 'logs'}", file=sys.stderr, flush=True)
             return say_ending(guest.take_part(line, run_state), folder.path)
 
@@ -89,11 +97,19 @@ class Guest:
     """A host that has joined. ``path`` and ``overrides`` give its workers' config; ``stack`` closes what it opens."""
 
     def __init__(
-        self, path: Path, overrides: Sequence[str], folder: RunFolder, workers: int, restarts: int, stack: ExitStack
+        self,
+        path: Path,
+        overrides: Sequence[str],
+        folder: RunFolder,
+        workers: int,
+        restarts: int,
+        stack: ExitStack,
+        name: str | None = None,
     ) -> None:
         self._path, self._overrides, self._folder = path, overrides, folder
         self._workers, self._restarts, self._stack = workers, restarts, stack
         self._stop = StopRequest("saving and leaving the run").listen()
+        self._name = name
         self._own_line: JoinLine | None = None
         self._successor: JoinLine | None = None
 
@@ -110,9 +126,17 @@ class Guest:
         return self._go_on_elsewhere(run_state)
 
     def _work(self, line: JoinLine, run_state: RunState) -> Ending:
+        with as_user_errors():
+            claim = entering.take_name(run_state, self._name, self._workers)
+        try:
+            return self._work_as(claim, line, run_state)
+        finally:
+            claim.release()
+
+    def _work_as(self, claim: Claim, line: JoinLine, run_state: RunState) -> Ending:
         place = secrets.token_hex(8)
         with as_user_errors():
-            numbers = [run_state.enrol(place) for _ in range(self._workers)]
+            numbers = [entering.enrol(run_state, claim, name, place) for name in claim.of_workers(self._workers)]
             self._offer_to_inherit(line, run_state, place)
         forget_reports(self._folder.path)
         others_here = run_state.spec.founders if is_loopback(line.host) else 0
@@ -131,7 +155,7 @@ class Guest:
         try:
             self._own_line = self._own_line or self._stack.enter_context(own_hub(_address_towards(line.host), self._folder.path))
         except (OSError, UserError) as error:
-            print(f"disttrain: warning: this host could not take the first one's place: {error}", file=sys.stderr)
+            say(f"warning: this host could not take the first one's place: {error}", self._folder.path)
         else:
             run_state.post("heir", text=self._own_line.text(), place=place)
 
@@ -163,7 +187,7 @@ class Guest:
             return self._inherit(line, run_state)
         if not _has_begun(line, self._stop):
             return Ending(STOPPED, f"the run's first host is lost, and {line.host}, which takes its place, cannot be reached")
-        print(f"disttrain: the run's first host is lost, and {line.host} has taken its place", file=sys.stderr, flush=True)
+        say(f"the run's first host is lost, and {line.host} has taken its place", self._folder.path)
         with closing(open_run_state(line, Patience.stuck)) as next_run_state:
             if named_code(next_run_state.spec.config) != named_code(run_state.spec.config):
                 ask_about_code(next_run_state.spec.config)
@@ -176,9 +200,9 @@ class Guest:
         changed = {"training.resume": "auto", "training.batch_size": batch_size}
         kept = [each for each in self._overrides if each.partition("=")[0] not in changed]
         overrides = [*kept, *(f"{key}={value}" for key, value in changed.items())]
-        print("disttrain: the run's first host is lost, and this one has taken its place", file=sys.stderr, flush=True)
+        say("the run's first host is lost, and this one has taken its place", self._folder.path)
         command, config = [*WORKER, str(self._path), *overrides], load_config(self._path, overrides).config
-        options, stop = ElasticOptions(least=run_state.spec.least), StopRequest().listen()
+        options, stop = ElasticOptions(least=run_state.spec.least, name=self._name), StopRequest().listen()
         return lead(line, command, self._folder.path, config, self._workers, options, self._restarts, stop)
 
 

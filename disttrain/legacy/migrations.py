@@ -23,7 +23,7 @@ def migrate(kind: Format, version: int, stored: Stored, where: object, fresh: Fr
 
 def config_in_checkpoint(config: Stored, checkpoint_version: int, where: object) -> Stored:
     """Returns a checkpoint's config in today's layout. It has no stamp: its version follows from that of the checkpoint."""
-    version = 2 if checkpoint_version < 6 else 3 if checkpoint_version < 7 else CONFIG.version
+    version = max(2, checkpoint_version - 3)
     return CONFIG.upgraded(config | {"format": version}, where)
 
 
@@ -97,9 +97,11 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (CHECKPOINT, 1): (5, _from_format_1),
     (CHECKPOINT, 5): (6, _checkpoint_of_0_2),
     (CHECKPOINT, 6): (7, _checkpoint_of_0_3),
+    (CHECKPOINT, 7): (8, _unchanged),  # its config lacks only settings that have defaults
     (CONFIG, 1): (2, _unchanged),  # its retired settings are translated like those of any config, in settings.py
     (CONFIG, 2): (3, _config_of_0_2),
     (CONFIG, 3): (4, _config_of_0_3),
+    (CONFIG, 4): (5, _unchanged),  # training.own_data and strategy.guard are new
     (ATTACH_STATE, 1): (2, _unchanged),
     (ATTACH_STATE, 2): (3, _attach_state_of_0_3),
     (TOKENS, 1): (2, _unchanged),

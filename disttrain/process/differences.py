@@ -17,7 +17,9 @@ from disttrain.worlds import World
 MOST_NAMED = 3
 
 
-def refuse_differences(world: World, subject: str, facts: Mapping[str, Any], cure: str, about: str = "") -> None:
+def refuse_differences(
+    world: World, subject: str, facts: Mapping[str, Any], cure: str, about: str = "", only_common: bool = False
+) -> None:
     """Raises a UserError unless all workers have the same facts. All must call it.
 
     Args:
@@ -25,6 +27,7 @@ def refuse_differences(world: World, subject: str, facts: Mapping[str, Any], cur
         facts: plain values, each by the name that a user knows it by.
         cure: what to do about a difference.
         about: shown beside this worker's values, and not compared.
+        only_common: whether a fact that one worker lacks is no difference, as with two versions of a library.
     """
     plain = json.loads(json.dumps(facts, default=str))
     if not world.elastic and _are_equal(
@@ -33,9 +36,10 @@ def refuse_differences(world: World, subject: str, facts: Mapping[str, Any], cur
         return
     everybody = world.exchange_facts({subject: plain, "host": socket.gethostname(), "about": about})
     for rank, other in enumerate(everybody):
-        if found := _differences(subject, everybody[0], other):
-            number = world.rank if world.elastic and rank >= world.size else rank
-            raise UserError(f"workers 0 and {number} differ in {found}. {cure}")
+        if found := _differences(subject, everybody[0], other, only_common):
+            is_own = world.is_newcomer and rank == len(everybody) - 1
+            both = f"{world.label(0)} and {world.own_label if is_own else world.label(rank)}"
+            raise UserError(f"{both if world.elastic else f'workers 0 and {rank}'} differ in {found}. {cure}")
 
 
 def _are_equal(world: World, data: bytes) -> bool:
@@ -45,9 +49,10 @@ def _are_equal(world: World, data: bytes) -> bool:
     return bool((everybody == everybody[:, :1]).all())
 
 
-def _differences(subject: str, one: dict[str, Any], other: dict[str, Any]) -> str:
+def _differences(subject: str, one: dict[str, Any], other: dict[str, Any], only_common: bool) -> str:
     ones, others = one[subject], other[subject]
     keys = [key for key in ones | others if json.dumps(ones.get(key)) != json.dumps(others.get(key))]
+    keys = [key for key in keys if not only_common or (key in ones and key in others)]
     names = [key for key in keys if key.endswith(".name")]  # the other settings of a section follow from its name
     keys = [key for key in keys if not any(key != name and key.startswith(name.removesuffix("name")) for name in names)]
     named = [f"{key}: {_shown(one, ones.get(key))}, {_shown(other, others.get(key))}" for key in keys[:MOST_NAMED]]

@@ -34,6 +34,8 @@ class RankInfo:
     max_restarts: int = 0
     meeting_point: str = field(default="", repr=False)
     """The join line of an elastic run, with its secret. Its newcomers have ranks from ``world_size`` on."""
+    site_name: str | None = None
+    """The name that the user has given a script that enters that run by itself."""
 
     @property
     def one_host(self) -> bool:

@@ -8,6 +8,7 @@ import os
 import socket
 import sys
 from collections import Counter
+from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -50,7 +51,7 @@ def choose_device(wanted: str, world: World, info: RankInfo) -> torch.device:
     gpu = None if wanted == "cpu" else own_gpu(info)
     identity = None if gpu is None else str(torch.cuda.get_device_properties(gpu).uuid)
     own: dict[str, Any] = {"host": socket.gethostname(), "gpu": identity}
-    everybody = [own] if world.elastic and world.rank >= world.size else world.exchange_facts(own)
+    everybody = [own] if world.elastic and world.is_newcomer else world.exchange_facts(own)
     gpus, hosts = [each["gpu"] for each in everybody], Counter(each["host"] for each in everybody)
     if gpu is not None and None not in gpus and len(set(gpus)) == len(gpus):
         torch.cuda.set_device(gpu)
@@ -80,7 +81,7 @@ def start_world(info: RankInfo, backend: str, may_use_gpus: bool, interface: str
     if info.meeting_point:
         if backend == "nccl":
             raise UserError("an elastic run exchanges through its store, not by launch.backend=nccl: remove that")
-        return enter_run(info.meeting_point, timeout_seconds, None if info.launcher == "none" else info.rank)
+        return enter_run(info.meeting_point, timeout_seconds, None if info.launcher == "none" else info.rank, info.site_name)
     timeout = timedelta(seconds=timeout_seconds)
     if dist.is_initialized():
         if interface is not None:
@@ -106,11 +107,28 @@ def start_world(info: RankInfo, backend: str, may_use_gpus: bool, interface: str
     return TorchWorld(timeout=timeout)
 
 
-def enter_run(line: str, timeout_seconds: float, worker: int | None = None) -> ElasticWorld:
+def enter_run(line: str, timeout_seconds: float, worker: int | None = None, name: str | None = None) -> ElasticWorld:
     """Enters the elastic run of a join line, as :meth:`ElasticWorld.enter` does."""
     from disttrain.elastic.store.joining import JoinLine, open_store  # its libraries take time to import
 
-    return ElasticWorld.enter(open_store(JoinLine.parse(line)), timeout_seconds, worker)
+    return ElasticWorld.enter(open_store(JoinLine.parse(line)), timeout_seconds, worker, name=name)
+
+
+_entered: dict[tuple[str, str | None], Callable[[], None]] = {}
+os.register_at_fork(after_in_child=_entered.clear)
+
+
+def end_earlier_entry(line: str, name: str | None, end: Callable[[], None]) -> None:
+    """Ends what this process has been in the run of ``line`` under ``name``, as when a notebook's cell is run again.
+
+    ``end`` does the same for the new entry.
+    """
+    from disttrain.elastic.store.joining import JoinLine
+
+    key = JoinLine.parse(line).secret.run, name
+    if earlier := _entered.pop(key, None):
+        earlier()
+    _entered[key] = end
 
 
 def has_nccl() -> bool:

@@ -1,10 +1,11 @@
-"""A run's ``rounds.jsonl``, with a line for each round: its step, its contributors, and the hosts of those that are new."""
+"""A run's ``rounds.jsonl``, with a line for each round: its step, its sites, and the names and hosts of those that are new."""
 
 import json
 from collections.abc import Sequence
 from contextlib import suppress
 
 from disttrain.elastic.protocol.messages import Record
+from disttrain.elastic.protocol.sites import Seat
 from disttrain.recording.output import RunFolder
 
 
@@ -13,9 +14,11 @@ class RoundsFile:
         self._path = folder.rounds
         self._named: set[int] = set()
 
-    def note(self, record: Record, hosts: Sequence[str]) -> None:
-        new = {worker: hosts[worker] for worker in record.contributors if worker < len(hosts) and worker not in self._named}
-        self._named |= new.keys()
-        line = {"round": record.number, "step": record.step, "contributors": record.contributors}
+    def note(self, record: Record, seats: Sequence[Seat]) -> None:
+        sites = [seats[worker] for worker in record.contributors]
+        line: dict[str, object] = {"round": record.number, "step": record.step, "contributors": [each.number for each in sites]}
+        if new := [each for each in sites if each.number not in self._named]:
+            self._named |= {each.number for each in new}
+            line |= {"hosts": {each.number: each.host for each in new}, "names": {each.number: each.name for each in new}}
         with suppress(OSError), self._path.open("a") as file:  # a full disk is reported by the records
-            file.write(json.dumps(line | ({"hosts": new} if new else {})) + "\n")
+            file.write(json.dumps(line) + "\n")

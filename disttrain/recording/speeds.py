@@ -4,6 +4,8 @@ import math
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from disttrain.recording.sites import label_in
+
 MOST_LINES = 8
 """With more workers, the closing lines name the fastest and the slowest only."""
 
@@ -31,7 +33,7 @@ def speed_lines(summary: Mapping[str, Any]) -> list[str]:
         shares = _by_worker(summary.get("shares"))
         ranked = sorted(rows, key=lambda row: speeds.get(row.worker, {}).get("samples_per_second", shares.get(row.worker, 0)))
         rows = [ranked[-1], ranked[0]]
-    return [f"{f'worker {row.worker}':<16} {', '.join(filter(None, row[1:]))}" for row in rows if len(rows) > 1]
+    return [f"{label_in(summary, row.worker):<16} {', '.join(filter(None, row[1:]))}" for row in rows if len(rows) > 1]
 
 
 def _by_worker(table: Any) -> dict[str, Any]:

@@ -8,6 +8,7 @@ from torch import nn
 
 from disttrain.process.memory import peak_memory_bytes as peak_memory_bytes
 from disttrain.recording.display import _shown, counted_things, readable_bytes, readable_seconds
+from disttrain.recording.sites import label_in, site_lines
 from disttrain.recording.speeds import speed_lines
 
 MEASURED = ("validation_", "worker_validation_", "mean_model_")
@@ -35,7 +36,9 @@ def summary_lines(summary: dict[str, Any], unit: str | None) -> list[str]:
         lines.append(f"ended early      {summary['ended_early']}")
     if summary.get("cut_off"):
         lines.append(f"left the run     {summary['cut_off']['reason']}")
-    lines += [f"lost             worker {worker}, {reason}" for worker, reason in summary.get("lost_workers", {}).items()]
+    lines += [
+        f"lost             {label_in(summary, worker)}, {reason}" for worker, reason in summary.get("lost_workers", {}).items()
+    ]
     if summary.get("compute") == "emulated":
         lines.append("compute          emulated: nothing was learned, and no weights are exported")
     if summary["validation_loss"] is not None:
@@ -44,6 +47,7 @@ def summary_lines(summary: dict[str, Any], unit: str | None) -> list[str]:
         lines.append(f"accuracy         {_shown(summary['validation_accuracy'], '.1%')} in validation")
     if summary.get("validation_margin") is not None:
         lines.append(f"margin           {_shown(summary['validation_margin'], '.2f', ' nats')} in validation")
+    lines += site_lines(summary)
     if best := summary.get("best"):
         which = f"{best['value']:.4f} at step {best['step']}" if "step" in best else "was in no record, so there are none"
         lines.append(f"best weights     {best['metric']} {which}")

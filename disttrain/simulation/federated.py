@@ -152,6 +152,7 @@ UNUSED = {
     "training.clip_norm": "set federated.clip_norm",
     "training.gradient_accumulation": "a client's batch is computed in one pass",
     **dict.fromkeys(("training.shares", "training.pace"), "every client has a batch and steps of its own"),
+    "training.own_data": "partition gives every client its data",
     "training.precision": "clients compute in fp32",
     "training.compile": "clients' models are not compiled",
     "checkpoint.best": "only the last weights are kept",

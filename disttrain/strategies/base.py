@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 
 from disttrain.component import ComponentConfig, Registry
 from disttrain.parameters import Layout, Unit
+from disttrain.strategies.soundness import Soundness
 from disttrain.worlds.timer import StepTimer
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 from disttrain.worlds.world import InFlight, Lane, World
@@ -74,6 +75,8 @@ class Strategy:
     """Shows the user a choice that is made during the run. None: the logger does."""
     loss_scale: Callable[[], float] | None = None
     """Returns the GradScaler's factor of this step's loss. A strategy that stores gradients must divide them by it."""
+    optional_state: ClassVar[tuple[str, ...]] = ()
+    """Entries of ``shared`` that a saved state may have or lack, depending on the optimizer that has begun its run."""
 
     def __init__(self, config: Any = None) -> None:
         self.config = config
@@ -127,6 +130,9 @@ class Strategy:
 
     def join(self) -> None:
         """Runs on a newcomer after it has copied another worker's state. Drops what only that other one may use."""
+
+    def recover(self) -> None:
+        """Puts this worker back on the common model, because a guard has left out its delta. Nothing of its own work stays."""
 
     def restart(self, origin: Tensor) -> None:
         """Forgets the way so far, because the user has loaded other weights. It must not start an exchange.
@@ -217,6 +223,11 @@ class Strategy:
         """The one timer of this worker's steps, from :meth:`begin` on. The driver counts steps on it; a strategy may read it."""
         return StepTimer(self.world.traffic)
 
+    @cached_property
+    def soundness(self) -> Soundness:
+        """The driver counts steps on it, and finds there whether a guard has left out this worker's delta."""
+        return Soundness(has_limits=getattr(self.config, "guard", True))
+
     @property
     def buffer_policy(self) -> Literal["local", "average", "recalibrate"]:
         return self.config.buffers if isinstance(self.config, StrategyConfig) else "local"
@@ -263,6 +274,9 @@ class StrategyConfig(ComponentConfig):
     """What happens to buffers such as the running statistics of BatchNorm. local: each worker keeps its own, and worker 0's are
     saved with the result. average: their mean is saved. recalibrate: they are computed again at the end, from training
     batches."""
+    guard: bool = True
+    """An elastic run leaves out a site's update if it is far larger than the usual ones, or than the weights. Other runs with
+    rounds end if the mean update is. false: only updates that are not finite are treated so."""
 
     def check_steps(self, steps: int) -> None:
         """Raises ValueError if a run of ``steps`` steps makes no sense."""

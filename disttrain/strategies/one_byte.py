@@ -73,7 +73,8 @@ class OneByte(Strategy):
         return (ahead + behind) / 2
 
     def before_step(self) -> bool:
-        weighing = Weighing(self.work)
+        counts = not self.world.elastic or bool(self._own.view(BYTE).float().isfinite())  # one site must not stop all others
+        weighing = Weighing(None if self.work is None else self.work * counts)
         heard = weighing.gather(self._slopes, self._own).view(BYTE).double().flatten().tolist()
         if weighing.weights is None:
             self.slope = sum(heard) / len(heard)

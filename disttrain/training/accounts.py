@@ -3,6 +3,7 @@
 Every door holds one: ``Session`` for disttrain's own loop and for ``Run``, and ``Training`` for ``attach``.
 """
 
+import math
 from collections.abc import Mapping
 from typing import Any
 
@@ -10,6 +11,9 @@ from torch import Tensor, nn
 
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.member import ElasticMember, Extras
+from disttrain.elastic.protocol.messages import Validation
+from disttrain.errors import UserError
+from disttrain.log import logger
 from disttrain.recording.summary import summary_of
 from disttrain.training.counters import InterfaceCounter, RunClock
 from disttrain.worlds import ElasticWorld
@@ -24,6 +28,7 @@ class Account:
         first_step: the step from which bytes and seconds have been counted.
         earlier_tokens: those of an elastic run before it was last started.
         has_trained: whether this worker has trained in the last step that it has ended.
+        figures: the latest validation of each site on its own data, as far as it is known here.
     """
 
     def __init__(self, attached: Attachment, name: str, interface: InterfaceCounter | None = None) -> None:
@@ -33,7 +38,8 @@ class Account:
         self.interface = interface or InterfaceCounter(None)
         self.member = ElasticMember(attached, world) if isinstance(world, ElasticWorld) else None
         self.first_step = self.earlier_tokens = 0
-        self.has_trained = False
+        self.has_trained = self._has_voted = False
+        self.figures: dict[int, dict[str, Any]] = {}
         self._tokens_per_sample = 0.0
 
     @property
@@ -89,6 +95,43 @@ class Account:
         self.attached.skip_update()
         self.end_step()
 
+    # --- validation on a site's own data -----------------------------------------------------------------------------
+
+    def expect_validation(self) -> None:
+        """Keeps the other sites from ending the run early before this one's first figure."""
+        self._send_figure(Validation(step=0, samples=0))
+
+    def note_validation(self, loss: float | None, samples: int) -> None:
+        """Notes this site's figure. In an elastic run, it rides with the rounds."""
+        if samples < 0 or samples != int(samples):
+            raise UserError(f"samples must be the number of held-out samples behind the loss, got {samples!r}")
+        self.figures[self.world.rank] = {"step": self.step, "loss": loss, "samples": int(samples)}
+        known = loss if loss is not None and math.isfinite(loss) else None
+        self._send_figure(Validation(step=self.step, samples=int(samples), loss=known, is_enough=self._has_voted))
+
+    def vote(self, is_enough: bool) -> None:
+        """Says whether this site would stop early. The run does if that holds for more than half of all held-out samples."""
+        if self.member is None:
+            return
+        if is_enough and not self._has_voted:
+            logger.info("step %d: this site would stop early. The run does, once sites with more than half of the validation "
+                        "samples would", self.step)  # fmt: skip
+        self._has_voted = is_enough
+        figure = self.member.status.validation or Validation(step=self.step, samples=0)
+        self._send_figure(figure.model_copy(update={"is_enough": is_enough}))
+
+    def _send_figure(self, figure: Validation) -> None:
+        if self.member is not None:
+            self.member.status.validation = figure
+
+    def _all_figures(self) -> dict[int, dict[str, Any]]:
+        """Returns each site's newest, of those that were exchanged and those that have ridden with the rounds."""
+        figures = dict(self.figures)
+        for site, each in ({} if self.member is None else dict(self.member.figures)).items():
+            if site not in figures or figures[site]["step"] < each.step:
+                figures[site] = {"step": each.step, "loss": each.loss, "samples": each.samples}
+        return dict(sorted(figures.items()))
+
     # --- numbers -----------------------------------------------------------------------------------------------------
 
     def totals(self) -> dict[str, Any]:
@@ -119,6 +162,8 @@ class Account:
             "optimizer": type(attached.keeper).__name__,
             "strategy": self.name,
             **self.totals(),
+            **({"non_finite_steps": count} if (count := attached.strategy.soundness.non_finite) else {}),
+            **({"site_validation": figures} if (figures := self._all_figures()) else {}),
             **attached.balancer.facts(),
             **({} if self.member is None else self.member.facts(completed)),
         }

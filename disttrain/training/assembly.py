@@ -14,6 +14,7 @@ from disttrain.optim import MatrixOptimizer
 from disttrain.optim.matrices import MatrixOptimizerConfig
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.local_updates.engine import LocalUpdates, LocalUpdatesConfig
+from disttrain.training.meeting import meet_optimizers
 from disttrain.worlds import TorchWorld
 
 
@@ -46,6 +47,8 @@ def assemble(
                 optimizer = deal_out(config, strategy, optimizer, ours)
             elif ours:
                 config.optimizer.share(optimizer, world, strategy.replicated)
+        if world.elastic or not ours:  # otherwise all have the same
+            meet_optimizers(world, strategy, optimizer)
         attached.follow(optimizer, config.lr_multiplier, training.clip_norm)
         return attached
 
@@ -95,6 +98,8 @@ def batch_rules(config: RunConfig, module: nn.Module, strategy: Strategy) -> Bat
 
 
 def _why_equal(config: RunConfig, module: nn.Module, strategy: Strategy) -> str:
+    if config.training.own_data:
+        return "training.own_data=true leaves each host its own samples"
     if config.partition.name != "none":
         return f"partition.name={config.partition.name} gives each worker samples of its own"
     if strategy.sharded:

@@ -9,10 +9,15 @@ from disttrain.checkpoint.saving import Saving
 from disttrain.checkpoint.state import KeptObjects, TrainingState
 from disttrain.checkpoint.stopping import Stopping
 from disttrain.checkpoint.store import CheckpointError, CheckpointStore, Snapshot
+from disttrain.compression.base import all_finite
 from disttrain.errors import UserError
+from disttrain.parameters import shard_of
 from disttrain.training.accounts import Account
 from disttrain.training.passes import PassSize
 from disttrain.training.results import Results
+
+STUCK_STEPS = 3
+"""After so many steps in a row whose gradients are not finite, the weights have probably run away."""
 
 
 class Checkpoints:
@@ -40,6 +45,17 @@ class Checkpoints:
             return True
         self._attached.strategy.settle()  # so that all have been through the same rounds
         return self._world.rank in self._store.members()
+
+    def is_worth_saving(self, step: int) -> bool:
+        """Keeps a run that is blowing up from replacing its sound checkpoints. Raises if the weights are lost already."""
+        attached, strategy = self._attached, self._attached.strategy
+        if self._world.elastic and strategy.one_result:  # the guards keep its anchor sound
+            return True
+        if not all(all_finite(shard_of(each).detach().flatten()) for each in attached.module.parameters() if each.requires_grad):
+            sound = f"the checkpoint of step {steps[0]} is kept" if (steps := self._store.steps()) else "there is no checkpoint"
+            raise RuntimeError(f"diverged: after {step} steps the weights are not finite any more; {sound}")
+        is_stuck = strategy.replicated and attached.counts.consecutive_skips >= STUCK_STEPS
+        return step >= self._stopping.at or not is_stuck or "GradScaler" in self._kept.capture()
 
     def _capture(self) -> Snapshot:
         account, attached, world = self._account, self._attached, self._world

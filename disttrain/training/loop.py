@@ -8,8 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from disttrain.balance.allocation import divide
-from disttrain.data import Corpus, Dataset, Order, make_order
+from disttrain.data import Corpus, Order, make_order
 from disttrain.data.order import describe_epochs
 from disttrain.driver.buffers import choice_of
 from disttrain.errors import users_mistakes
@@ -20,10 +19,14 @@ from disttrain.optim import GroupRow, table
 from disttrain.quantities import format_duration
 from disttrain.training.assembly import expect_samples
 from disttrain.training.emulated_compute import EmulatedObjective, emulate_compute, lasting
+from disttrain.training.function import data_facts, refuse_other_function
 from disttrain.training.meeting import refuse_other_data
+from disttrain.training.own_data import OwnOrder, count_by_samples, own_seed
 from disttrain.training.passes import Backward, Loss
 from disttrain.training.reading import Reader, slot_of, to_device
 from disttrain.training.session import Session
+from disttrain.training.validation import validate
+from disttrain.worlds import ElasticWorld, World
 
 
 def fit(session: Session) -> dict[str, Any]:
@@ -33,8 +36,7 @@ def fit(session: Session) -> dict[str, Any]:
         corpus = config.build_corpus()
         objective = config.objective
         objective.check(corpus.task)
-        order = make_order(config.partition, corpus.train, session.world.size, config.training.seed)
-        refuse_other_data(session.world, corpus, order)
+        order = _order(session, corpus)
         module = config.model.build_for(corpus.task, session.device)
         if emulated is not None:
             if session.strategy.forward_only:
@@ -52,7 +54,10 @@ def fit(session: Session) -> dict[str, Any]:
     if config.training.compile:
         session.attached.module.compile()  # in place: unlike torch.compile(module), this leaves the parameters' names alone
     _announce(session, corpus, order, objective)
-    session.attached.balancer.divide_batches(fills_gaps=True)  # before a newcomer follows the decisions that the others have made
+    if config.training.own_data:
+        count_by_samples(session.attached.balancer, session.world, len(corpus.train), corpus.fingerprint)
+    else:
+        session.attached.balancer.divide_batches(fills_gaps=True)  # before a newcomer follows the others' decisions
     session.begin()
     try:
         for _ in steps(session, corpus, objective, order):
@@ -65,12 +70,23 @@ def fit(session: Session) -> dict[str, Any]:
     return session.close(**final)
 
 
+def _order(session: Session, corpus: Corpus) -> Order:
+    config, world = session.config, session.world
+    if config.training.own_data:
+        refuse_other_function(world, data_facts(config.data_for_model()), "tokenizer")
+        return OwnOrder(corpus.train, world.size, own_seed(config.training.seed, world.rank))
+    order = make_order(config.partition, corpus.train, world.size, config.training.seed)
+    refuse_other_data(world, corpus, order)
+    return order
+
+
 def steps(session: Session, corpus: Corpus, objective: Objective, order: Order) -> Iterator[int]:
     training = session.config.training
     validate_every = 0 if session.emulated else training.validate_every
     reader, loss_of = Reader(session, corpus.train, order, objective), _loss(session, objective)
     backward = Backward(session.attached, loss_of, objective.weight, session.pass_size)
-    session.attached.balancer.divide_batches(fills_gaps=True)
+    if not training.own_data:
+        session.attached.balancer.divide_batches(fills_gaps=True)
     while not session.should_stop:
         loss = _step(session, reader, backward, loss_of)
         # The last step's validation comes after the merge.
@@ -96,50 +112,34 @@ def _step(session: Session, reader: Reader, backward: Backward, loss_of: Loss) -
     return loss
 
 
-def validate(session: Session, dataset: Dataset, objective: Objective) -> dict[str, float]:
-    """The means of the objective's measurements, such as ``validation_loss``, over the first validation batches.
-
-    The model is the one that the strategy would export now. If all workers hold the same model, each takes its share of every
-    batch, as in training, if it can be divided among them. Otherwise each evaluates its own model on all samples. A share
-    counts by its number of tokens, or of whatever the loss is the mean over, and is divided into passes like a step's.
-    """
-    training, world = session.config.training, session.world
-    batch_size = min(training.batch_size, len(dataset) - len(dataset) % world.size) or len(dataset)
-    batches = min(training.validation_batches, len(dataset) // batch_size)
-    own = torch.arange(batches * batch_size).split(batch_size)
-    members, shares = world.members, session.attached.balancer.table.usual(session.step)
-    divides = batch_size % len(members) == 0 if shares.is_even else batch_size >= len(members)
-    if divides and (session.strategy.replicated or session.strategy.one_result):
-        sizes = divide(batch_size, [1 / shares.of(member) for member in members])
-        own = [indices.split(sizes)[members.index(world.rank)] for indices in own]
-    size = min(-(-len(own[0]) // training.gradient_accumulation), session.pass_size.most or batch_size)
-    if not shares.is_even:
-        size = min(size, shares.slot // training.gradient_accumulation)
-    weights = []
-
-    def read(indices: Tensor) -> tuple[Tensor, Tensor]:
-        batch = dataset.batch(indices)
-        weights.append(objective.weight(batch[1]))
-        return to_device(session.device, batch)
-
-    parts = (part for indices in own for part in indices.split(size))
-    with session.evaluating() as module, training.autocast(session.device.type):
-        measured = objective.evaluate_all(module, map(read, parts))
-    row = sum(weights) * torch.tensor([[*measured.values(), 1.0]], dtype=torch.float64)
-    totals = session.strategy.agree(row)[0]
-    means = (totals[:-1] / totals[-1]).tolist()
-    return {f"validation_{name}": mean for name, mean in zip(measured, means, strict=True)}
-
-
 def strategy_lines(session: Session) -> dict[str, str]:
     """Returns what a run says about its strategy when it begins."""
-    strategy, workers, threads = session.config.strategy, session.world.size, torch.get_num_threads()
+    strategy, workers, threads = session.config.strategy, _num_workers(session.world), torch.get_num_threads()
+    now = " so far, here" * session.world.elastic
     each = f", {threads} thread{'s' * (threads > 1)} each" if session.device.type == "cpu" else ""
     return {
-        "strategy": f"{strategy.name}, {workers} worker{'s' * (workers > 1)} on {session.device.type}{each}",
+        "strategy": f"{strategy.name}, {workers} worker{'s' * (workers > 1)}{now} on {session.device.type}{each}",
+        "site": session.world.seat.name if isinstance(session.world, ElasticWorld) else "",
         "exchange": session.strategy.description,
         "buffers": choice_of(strategy.buffers, session.attached.module),
     }
+
+
+def _num_workers(world: World) -> int:
+    """Counts those that an elastic run has now, or waits for."""
+    if not isinstance(world, ElasticWorld):
+        return world.size
+    run_state = world.log.run_state
+    return max(run_state.spec.least, len(world.seats.keys() - world.lost.keys()))
+
+
+def _steps_line(session: Session, num_samples: int) -> str:
+    training, world = session.config.training, session.world
+    slot = training.batch_size // world.size
+    if training.own_data:
+        return f"{describe_epochs(training.steps, slot, num_samples)}, on each worker here; other hosts have their own"
+    more = f"; each further worker adds {slot:,} to a step" * world.elastic
+    return describe_epochs(training.steps, slot * _num_workers(world), num_samples) + more
 
 
 def _announce(session: Session, corpus: Corpus, order: Order, objective: Objective) -> None:
@@ -149,7 +149,7 @@ def _announce(session: Session, corpus: Corpus, order: Order, objective: Objecti
     total, trained = sum(p.numel() for p in module.parameters()), num_trainable(module)
     share = f", of which {trained:,} are trained" if trained < total else ""
     model = f"{config.model.description}, {total:,} parameters{share}"
-    epochs = describe_epochs(config.training.steps, config.training.batch_size, len(corpus.train))
+    epochs = _steps_line(session, len(corpus.train))
     lines = {"data": corpus.description, "steps": epochs, "partition": order.report, "model": model}
     lines |= config.model.choices_made(module) | strategy_lines(session)
     in_float32 = config.training.precision == "fp32" and all(p.dtype == torch.float32 for p in module.parameters())

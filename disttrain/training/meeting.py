@@ -1,6 +1,5 @@
 """The first exchange with the other workers of a run: do all run the same thing, and which of them share the run folder?"""
 
-import hashlib
 import secrets
 import socket
 from collections.abc import Callable
@@ -14,12 +13,14 @@ from disttrain.config import RunConfig
 from disttrain.config.yaml import dotted, leaves
 from disttrain.data import Corpus, Order
 from disttrain.errors import UserError
+from disttrain.log import logger
 from disttrain.process.differences import refuse_differences, refuse_other_versions
 from disttrain.process.rank_info import RankInfo
 from disttrain.process.start import choose_device, start_cpu, start_world
 from disttrain.process.waiting import WaitWatch
 from disttrain.recording.output import RunFolder, unused_directory
-from disttrain.strategies import StrategyConfig
+from disttrain.strategies import Strategy, StrategyConfig
+from disttrain.strategies.optimizer_kind import OptimizerKind, Steps
 from disttrain.worlds import ElasticWorld, TorchWorld, World
 
 OF_THE_HOST = (
@@ -41,6 +42,10 @@ OF_THE_HOST = (
     "model.gradient_checkpointing",
 )
 """The beginnings of keys in which hosts may differ. Data may lie anywhere, because the samples themselves are compared."""
+OF_ALL_DATA = ("data.name", "data.sequence_length")
+"""Hosts with data of their own may differ in all other keys of that section."""
+FAR_RATE = 5
+"""Learning rates that differ by this factor are named."""
 
 
 @dataclass(frozen=True)
@@ -69,7 +74,7 @@ def meet(config: RunConfig, info: RankInfo) -> Meeting:
     if not directory and (world.rank == 0 or world.elastic):  # otherwise worker 0 makes a new one for all
         directory = str(unused_directory(str(config.run.name)))
     everybody = _introduce(world, directory=directory, token=secrets.token_hex(4), restarts=info.restarts)
-    settings = shared_settings(config.in_new_folder() if world.elastic else config)
+    settings = shared_settings(config.in_new_folder() if world.elastic else config, world.elastic)
     try:
         refuse_other_versions(world)
         refuse_differences(world, "settings", settings, "Give every host the same config and overrides")
@@ -99,14 +104,38 @@ def meet_attached(world: TorchWorld, optimizer: Optimizer, strategy: StrategyCon
     settings = _by_key({"strategy": strategy.model_dump(mode="json"), "steps": steps})
     if strategy.build().replicated:  # otherwise every worker may step in its own way
         settings |= _optimizer_settings(optimizer)
+    length = {"steps": settings.pop("steps")}
     refuse_differences(world, "settings", settings, "Give every worker the same")
+    refuse_differences(world, "length", length, "Give every worker the same; Trainers whose data differ in size need max_steps")
     return int(everybody[0]["seed"])
+
+
+def meet_optimizers(world: World, strategy: Strategy, optimizer: Optimizer) -> None:
+    """Tells a strategy the kind of the first worker's optimizer, from which all must derive the same outer step.
+
+    Workers may step in their own ways, but one whose learning rate is far from the first one's is told.
+    """
+    if strategy.replicated or not strategy.lockstep or (world.size == 1 and not world.elastic):
+        return
+    kind, group = OptimizerKind.of(optimizer), optimizer.param_groups[0]
+    rate = float(group.get("max_lr") or group.get("initial_lr") or group.get("lr") or 0.0)
+    own = {"optimizer": type(optimizer).__name__, "rate": rate, "steps": kind.steps.name, "is_muon": kind.is_muon}
+    first = world.exchange_facts(own)[0]
+    strategy.soundness.optimizer = OptimizerKind(Steps[first["steps"]], first["is_muon"])
+    rates = sorted([rate, first["rate"]])
+    if first["optimizer"] != own["optimizer"]:
+        logger.info(f"{world.own_label} has {own['optimizer']} at a learning rate of {rate:g}, and {world.label(0)} "
+                    f"{first['optimizer']} at {first['rate']:g}; all make the outer step that suits the latter")  # fmt: skip
+    elif rates[1] >= FAR_RATE * rates[0] and rates[1]:
+        logger.warning(f"{world.own_label} has a learning rate of {rate:g}, and {world.label(0)} one of {first['rate']:g}: "
+                       "check that this is meant")  # fmt: skip
 
 
 def refuse_other_data(world: World, corpus: Corpus, order: Order) -> None:
     """Raises a UserError on all workers unless they have the same samples, and divide them in the same way."""
     samples = {"the data": f"hash {corpus.fingerprint[:16]}"}
-    refuse_differences(world, "data", samples, "Give every host the same files and tokenizer", about=corpus.description)
+    cure = "Give every host the same files and tokenizer; if each is to have its own data, start with training.own_data=true"
+    refuse_differences(world, "data", samples, cure, about=corpus.description)
     parts = {"how they divide the data": f"hash {getattr(order, 'fingerprint', '')[:16]}"}
     refuse_differences(world, "order", parts, "Install the same version of numpy on every host")
 
@@ -114,7 +143,7 @@ def refuse_other_data(world: World, corpus: Corpus, order: Order) -> None:
 def refuse_other_length(world: World, num_samples: int | None) -> None:
     """Raises a UserError on all workers unless a script's data sets are equally long; None is a stream or a DataLoader."""
     length = {"the data": "a stream or a DataLoader" if num_samples is None else f"{num_samples:,} samples"}
-    cure = "Give run.shard() the whole data set on every worker, or a DataLoader if each has data of its own"
+    cure = "Give run.shard() the whole data set on every worker; if each has data of its own, set training.own_data=true"
     refuse_differences(world, "data", length, cure)
 
 
@@ -126,14 +155,17 @@ def _introduce(world: TorchWorld, **facts: Any) -> list[dict[str, Any]]:
     return everybody
 
 
-def shared_settings(config: RunConfig) -> dict[str, Any]:
+def shared_settings(config: RunConfig, elastic: bool = False) -> dict[str, Any]:
     """The settings that all hosts must share, by their keys."""
     settings = {key: value for key, value in _by_key(config.model_dump(mode="json")).items() if not key.startswith(OF_THE_HOST)}
+    if config.training.own_data:
+        settings = {key: value for key, value in settings.items() if not key.startswith("data.") or key in OF_ALL_DATA}
+    if elastic and not config.strategy.build().replicated:
+        settings = {key: value for key, value in settings.items() if not key.startswith("optimizer.")}
     if config.training.initial_weights is not None:  # all workers start from worker 0's
         settings["training.initial_weights"] = "a file"
-    if (path := settings.get("model.path")) and (files := sorted(Path(path).expanduser().glob("*config.json"))):
-        described = b"".join(file.read_bytes() for file in files if file.name in ("config.json", "adapter_config.json"))
-        settings["model.path"] = f"a folder whose config has the hash {hashlib.sha256(described).hexdigest()[:8]}"
+    if (path := settings.get("model.path")) and any(Path(path).expanduser().glob("*config.json")):
+        settings["model.path"] = "a folder"  # the models themselves are compared
     return settings
 
 

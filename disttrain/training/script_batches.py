@@ -38,7 +38,8 @@ class ScriptBatches:
         self._samples = self._share = self._largest = 0  # of the last batch, of its step, and the most that has fitted
         self._parameters = [p for p in session.attached.module.parameters() if p.requires_grad]
         self._balancer.steps_taken = self._taken
-        self._balancer.divide_batches(unit=self._usual_passes)
+        if not self._training.own_data:
+            self._balancer.divide_batches(unit=self._usual_passes)
 
     def of(self, data: Any, loader_options: Mapping[str, Any]) -> Iterator[Any]:
         """Yields the batches from the present step on. A loader reads ahead, so a new one takes over when shares change."""
@@ -81,6 +82,8 @@ class ScriptBatches:
         def slot_of(step: int, worker: int) -> Tensor:
             later, place = divmod(worker, world.size)  # a newcomer to an elastic run takes a founder's place, in another order
             start = step * batch_size + place * row.slot
+            if self._training.own_data:
+                later, start = worker, step * row.slot
             return order_of(later).line(start, start + row.slot)
 
         for step in range(first, self._session.stopping.at):

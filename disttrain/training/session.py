@@ -17,7 +17,8 @@ from disttrain.checkpoint.stopping import Stopping
 from disttrain.checkpoint.store import CheckpointStore
 from disttrain.config import RunConfig
 from disttrain.driver.buffers import settle_buffers
-from disttrain.driver.member import TooLate, wait_for_the_summary
+from disttrain.driver.member import Diverged, TooLate, wait_for_the_summary
+from disttrain.driver.stepping import MOST_NON_FINITE as MOST_NON_FINITE
 from disttrain.errors import UserError
 from disttrain.parameters import sha256_of, training_mode
 from disttrain.process.rank_info import RankInfo
@@ -31,14 +32,12 @@ from disttrain.training.accounts import Account
 from disttrain.training.assembly import assemble, batch_rules
 from disttrain.training.checkpoints import Checkpoints
 from disttrain.training.counters import InterfaceCounter
+from disttrain.training.function import model_facts, refuse_other_function
 from disttrain.training.meeting import Meeting, meet
 from disttrain.training.passes import PassSize
 from disttrain.training.rescue import forget_rescue, rescue
 from disttrain.training.results import Results
 from disttrain.training.tracing import Tracing
-
-MOST_NON_FINITE = 20
-"""After so many steps in a row whose gradients are not finite, the run ends as diverged."""
 
 
 class Session:
@@ -71,13 +70,14 @@ class Session:
         planned_end = min(config.training.steps, config.training.stop_after or sys.maxsize)
         self.stopping = Stopping(stop_request, self.folder.path / f".stop-{meeting.token}", self.strategy.lockstep, planned_end)
         self._store = CheckpointStore(self.folder.checkpoints, world.rank, meeting.members, meeting.token, config.checkpoint.keep)
-        if self._store.leads and world.rank < world.size:  # a newcomer would remove what others are writing
+        if self._store.leads and not world.is_newcomer:  # a newcomer would remove what others are writing
             self._store.forget_leftovers()
         self._tracing = Tracing(config.recording, world, self.folder, meeting.token, self._results.warn)
         self._interface = InterfaceCounter(config.launch.interface)
         self._merged_at: int | None = None
         self._merged_with_others = self._is_closed = False
         self._recorded = 0
+        self.site_rows: dict[int, Tensor] = {}  # each site's last validation on its own data
         self.kept, self.pass_size = KeptObjects(), PassSize()
         seed_model(config.training.seed)
 
@@ -95,13 +95,15 @@ class Session:
             raise RuntimeError("prepare() was called already; put what is trained together into one module")
         config, world = self.config, self.world
         config.initialise(module)
+        if world.elastic or world.size > 1:
+            refuse_other_function(world, model_facts(module))
         self.attached = assemble(config, self.strategy, world, module, optimizer, scaler)
-        self._account = Account(self.attached, config.strategy.name, self._interface)
-        self._checkpoints = Checkpoints(self._store, self._account, self._results, self.stopping, self.kept, self.pass_size)
+        self.account = Account(self.attached, config.strategy.name, self._interface)
+        self._checkpoints = Checkpoints(self._store, self.account, self._results, self.stopping, self.kept, self.pass_size)
         rules = batch_rules(config, self.attached.module, self.strategy)
         is_timed_by_sleep = bool(config.launch.emulated_speeds or config.launch.emulated_sample_time)
         self.attached.balancer.begin(config.training.pace, rules, self._results.tell, trusts_clock=is_timed_by_sleep)
-        if (member := self._account.member) is not None:
+        if (member := self.account.member) is not None:
             member.listen(self.stopping.asked, stops_all=bool(member.log.run_state.spec.config) and member.log.is_neighbour(0))
             member.write_rounds_to(self.folder)
         if self.strategy.warning:
@@ -111,7 +113,7 @@ class Session:
 
     def begin(self) -> None:
         """Resumes from the newest complete checkpoint, if the run is to be continued, and opens the records."""
-        account, member = self._account, self._account.member
+        account, member = self.account, self.account.member
         if self._resumes and (member is None or member.log.is_founder):
             self._checkpoints.resume()
         self._join()
@@ -122,6 +124,7 @@ class Session:
         self._results.note_table(account)
         account.clock.start(self.step)
         self._tracing.begin(self.step)
+        self.display.advance(self.step)
         if member is not None:
             self._keep_up()
             member.world.begin()
@@ -134,7 +137,7 @@ class Session:
     def _join(self) -> None:
         """Ends the process of a newcomer to an elastic run that has come too late."""
         try:
-            self._account.join(self._checkpoints)
+            self.account.join(self._checkpoints)
         except UserError as error:
             if not isinstance(error, TooLate) and not self.stopping.asked():
                 raise
@@ -175,21 +178,23 @@ class Session:
                 export_weights(module, self.folder.best_weights)
         if isinstance(loss, Tensor):
             loss = loss.detach().double() if loss.is_cuda else loss.item()
-        self._account.end_step(loss, tokens, self.stopping.asked(), bool(self.stopping.wish), at_once=log)
+        if self.world.elastic:
+            self.kept.schedulers.follow()
+        self.account.end_step(loss, tokens, self.stopping.asked(), bool(self.stopping.wish), at_once=log)
         self._after_step(log)
         self._keep_up()
 
     def _keep_up(self) -> None:
-        while self._account.is_behind and not self.should_stop:
-            self._account.skip_step()
+        while self.account.is_behind and not self.should_stop:
+            self.kept.schedulers.miss_step()
+            self.account.skip_step()
             self._after_step(log=False)
 
     def _after_step(self, log: bool) -> None:
         step, counts, status = self.step, self.attached.counts, self.attached.status
         self._recorded = step
-        self._results.note_table(self._account)
-        if counts.consecutive_skips >= MOST_NON_FINITE:
-            raise RuntimeError(f"diverged: the gradients have not been finite for {MOST_NON_FINITE} steps, up to step {step}")
+        self.display.advance(step)
+        self._results.note_table(self.account)
         if counts.updates == 1:
             self._checkpoints.state.optimizer_state.capture()  # refuses at once what no checkpoint could hold
         if status.stop:
@@ -199,13 +204,13 @@ class Session:
             self._log_and_save(step, log)
 
     def _log_and_save(self, step: int, log: bool) -> None:
-        account, saving = self._account, self._checkpoints.saving
+        account, saving = self.account, self._checkpoints.saving
         has_only_followed = account.member is not None and not log and not account.has_trained
         if has_only_followed:
             account.clock.lap(step)  # these steps say nothing about the speed
         elif (log or step % self.config.recording.log_every == 0) and step < self.stopping.at:
             self._results.log(account)  # close() writes the last record, which may hold more metrics
-        if saving.due(step) and self._checkpoints.has_a_part():
+        if saving.due(step) and self._checkpoints.has_a_part() and self._checkpoints.is_worth_saving(step):
             with account.clock.during("checkpoint"):
                 saving.save(step)
         saving.settle()
@@ -213,11 +218,14 @@ class Session:
         if self.should_stop and not self.stopping.lockstep:
             saving.wait_for_the_others(step)
 
+    def forget_the_best(self) -> None:
+        self._results.best.found = {}
+
     @contextmanager
     def evaluating(self) -> Iterator[nn.Module]:
         """Inside this context, the module holds the weights that the strategy would export now, and is in evaluation mode."""
         module = self.attached.module
-        with self._account.clock.during("evaluation"), training_mode(module, False), self.attached.exported(), torch.no_grad():
+        with self.account.clock.during("evaluation"), training_mode(module, False), self.attached.exported(), torch.no_grad():
             yield module
 
     # --- after training ----------------------------------------------------------------------------------------------
@@ -230,7 +238,7 @@ class Session:
 
     @property
     def _is_cut_off(self) -> bool:
-        return self._account.member is not None and self._account.member.log.is_cut_off
+        return self.account.member is not None and self.account.member.log.is_cut_off
 
     def merge(self, batches: Iterator[Any] | None = None) -> None:
         """Turns the live parameters into the run's result. A stopped run's result is the model that it would validate now."""
@@ -241,7 +249,9 @@ class Session:
         else:
             self._merge_once()
             self.attached.undo_drift()
-            settle_buffers(self.config.strategy.buffers, self.attached.module, None, self.world, batches)
+            world, member = self.world, self.account.member
+            is_trusted = member is None or member.is_trusted
+            settle_buffers(self.config.strategy.buffers, self.attached.module, None, world, batches, world.elastic, is_trusted)
 
     def _merge_once(self) -> None:
         """Makes the last exchanges. A worker that is cut off in them has not got the run's result, and counts as stopped."""
@@ -260,17 +270,19 @@ class Session:
         """Writes the last record, the weights and the summary; returns the summary. From then on, ``model.module`` is whole."""
         self._results.metrics |= numbers(metrics)
         self._tracing.write_part()
-        module, member = self.attached.detach(), self._account.member
+        module, member = self.attached.detach(), self.account.member
         self._is_closed = True
         if member is not None:
             wait_for_the_summary(member.world)
         summary = self._write_results(module)
         if member is not None:
             member.say_goodbye(is_done=self.step >= self.stopping.at)
+            if member.recovery.failure:
+                raise Diverged(f"{member.recovery.failure}. The last sound model is saved in {self.folder.path}")
         return summary
 
     def _write_results(self, module: nn.Module) -> dict[str, Any]:
-        account, results = self._account, self._results
+        account, results = self.account, self._results
         results.take_over(account)
         if (recorder := results.recorder) is None:
             return {}

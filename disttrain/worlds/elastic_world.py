@@ -17,11 +17,11 @@ from typing import Any, Self
 
 import torch
 
-from disttrain.elastic.protocol import rules
+from disttrain.elastic.protocol import entering, sites
 from disttrain.elastic.protocol.connection import Patience, as_user_errors
 from disttrain.elastic.protocol.log import Log, Outcome
 from disttrain.elastic.protocol.messages import Facts, Record
-from disttrain.elastic.protocol.run_state import RunState, new_spec
+from disttrain.elastic.protocol.run_state import RunState
 from disttrain.elastic.store.base import Store
 from disttrain.forwarding import legacy
 from disttrain.log import logger
@@ -33,10 +33,13 @@ from disttrain.worlds.world import CPU, Lane
 SILENCES_TO_START = 6
 LEFT = "it has left the run"
 """The reason of a worker that goes of its own accord."""
+ALL_SAID = "start/complete"
 
 
 class ElasticWorld(GatheringWorld):
-    """The workers of an elastic run. ``size`` is the number that began it, and ``rank`` this worker's own number.
+    """The workers of an elastic run. ``size`` is the number that began it, and ``rank`` this site's own number.
+
+    All numbers here are those of sites, which stay when a process is started again. Only the log counts processes.
 
     :meth:`enter` makes one. ``membership`` is this worker's ``Log``, and a ``timeout`` replaces the patience of its connection.
     """
@@ -67,15 +70,14 @@ class ElasticWorld(GatheringWorld):
             legacy("api_elastic").adopt(self, membership)
 
     @classmethod
-    def enter(cls, medium: Store, timeout_seconds: float, worker: int | None = None, debug: bool = False) -> Self:
-        """Enters a run as ``worker``. Without a number, it starts the run alone, or gets a number if somebody has started it."""
-        proposal = new_spec(1) if worker is None else None
-        run_state = RunState.open(medium, Patience.from_timeout(timeout_seconds), proposal)
-        if proposal is not None:
-            with as_user_errors():
-                worker = 0 if run_state.spec == proposal else run_state.enrol(proposal.place)
-        assert worker is not None
-        return cls(Log(run_state, worker), debug=debug)
+    def enter(
+        cls, medium: Store, timeout_seconds: float, worker: int | None = None, debug: bool = False, name: str | None = None
+    ) -> Self:
+        """Enters a run as the ``worker`` that a launcher has enrolled, or else as the site ``name``, which may start it."""
+        patience = Patience.from_timeout(timeout_seconds)
+        if worker is None:
+            return cls(Log(*entering.enter(medium, patience, name)), debug=debug)
+        return cls(Log(RunState.open(medium, patience), worker), debug=debug)
 
     def lane(self, name: str, ranks: Sequence[int] | None = None, in_step: bool = False) -> Lane:
         if ranks is not None or in_step:
@@ -94,39 +96,80 @@ class ElasticWorld(GatheringWorld):
         self.participant.note_record(record)
 
     @property
+    def seat(self) -> sites.Seat:
+        return self.log.run_state.seats[self.log.worker]
+
+    @property
+    def seats(self) -> dict[int, sites.Seat]:
+        """Every site that the run has had, by its number."""
+        return {seat.number: seat for seat in self.log.run_state.seats}
+
+    @property
+    def num_parts(self) -> int:
+        """The sites that the run has had so far, or waits for."""
+        return max(len(self.seats), self.log.run_state.spec.least)
+
+    def site_of(self, worker: int) -> int:
+        """Returns the number of the site of one of the log's workers."""
+        return self.log.run_state.seats[worker].number
+
+    def label(self, worker: int) -> str:
+        return self.seats[worker].label if worker in self.seats else super().label(worker)
+
+    @property
+    def own_label(self) -> str:
+        return self.seat.own_label
+
+    def give_up(self, reason: str) -> None:
+        self.participant.fail(reason)
+
+    @property
     def members(self) -> list[int]:
-        """This worker, and those that took part in its last round."""
-        return sorted({self.log.worker, *self._last_members} - self._dead)
+        """This site, and those that took part in its last round."""
+        return sorted({self.site_of(worker) for worker in {self.log.worker, *self._last_members} - self._dead})
 
     @property
     def _dead(self) -> set[int]:
-        ended = self.log.run_state.ended
-        return {worker for worker, notice in ended.items() if notice.kind == "gone" and notice.text != LEFT} - {self.log.worker}
+        run_state = self.log.run_state
+        failed = {worker for worker, notice in run_state.ended.items() if notice.kind == "gone" and notice.text != LEFT}
+        replaced = set(range(len(run_state.seats))) - set(sites.holders(run_state.seats).values())
+        return (failed | replaced) - {self.log.worker}
 
     def neighbours(self) -> list[int]:
-        """Returns the workers that save into this host's folder together. The first one writes for all."""
-        run_state, dead = self.log.run_state, self._dead
-        everybody = range(len(rules.places(run_state.spec, run_state.notices)))
-        alive = [worker for worker in everybody if self.log.is_neighbour(worker) and worker not in dead]
+        """Returns the sites that save into this host's folder together. The first one writes for all."""
+        return [self.site_of(worker) for worker in self._neighbours()]
+
+    def _neighbours(self) -> list[int]:
+        dead, seats = self._dead, self.log.run_state.seats
+        alive = [worker for worker, seat in enumerate(seats) if seat.place == seats[self.log.worker].place and worker not in dead]
         here = [worker for worker in self._last_members if worker in alive] or alive[:1]
         return here[:1] if self.log.is_cut_off else here  # the others may be at other steps
 
     @property
     def leads(self) -> bool:
         """Whether this worker writes for its host."""
-        return self.neighbours()[0] == self.log.worker
+        return self._neighbours()[0] == self.log.worker
+
+    @property
+    def leader_has_ended(self) -> bool:
+        return self._neighbours()[0] in self.log.run_state.ended
 
     @property
     def lost(self) -> dict[int, str]:
-        """The workers that have been there and are not any more, with the reason."""
-        gone = {worker: notice.text for worker, notice in self.log.run_state.ended.items() if notice.kind == "gone"}
-        return {worker: reason for worker, reason in sorted((self.log.last.lost | gone).items()) if worker != self.log.worker}
+        """The sites that have been there and are not any more, with the reason."""
+        run_state = self.log.run_state
+        gone = {worker: notice.text for worker, notice in run_state.ended.items() if notice.kind == "gone"}
+        reasons = self.log.last.lost | gone
+        latest = sites.holders(run_state.seats).items()
+        return {site: reasons[worker] for site, worker in latest if worker in reasons and site != self.site_of(self.log.worker)}
 
     # --- exchanges that do not enter the model -----------------------------------------------------------------------
 
     def begin(self) -> None:
         """Notes that training begins after the present step."""
         self._first_step = self._ended_step = self.participant.step
+        if self.log.worker == 0:
+            self.log.connection.spawn(self.log.connection.create, ALL_SAID, b"")
 
     def end_step(self) -> None:
         self._ended_step = self.participant.step
@@ -158,7 +201,7 @@ class ElasticWorld(GatheringWorld):
             if not self.log.is_founder:
                 return [*self._founders_facts(name), facts]
             everybody = super().exchange_facts(facts)
-            if self.rank == 0:
+            if self.log.worker == 0:
                 self.log.connection.create(name, Facts(everybody=everybody).encode())
         return everybody
 
@@ -168,13 +211,18 @@ class ElasticWorld(GatheringWorld):
         data = connection.get(name)
         if data is None and not (run_state.newest.number or 0 in run_state.ended or self._has_waited_in_vain):
             if not self._has_waited:
-                logger.info("waiting for the run's first worker, which is still starting")
+                logger.info(f"waiting for {self.label(0)}, which is still starting the run")
             self._has_waited = True
             found: list[bytes] = []
-            connection.spawn(lambda: found.append(connection.await_object(name, unless=lambda: run_state.newest.number > 0)))
+
+            def look_for(each: str) -> None:
+                found.append(connection.await_object(each, unless=lambda: found or run_state.newest.number > 0))
+
+            for each in (name, ALL_SAID):  # a founder with another optimizer may never say these
+                connection.spawn(look_for, each)
             run_state.wait_while_anybody_lives(
                 lambda: found or run_state.newest.number or 0 in run_state.ended, SILENCES_TO_START
             )
             data = connection.get(name)
-            self._has_waited_in_vain = data is None
+            self._has_waited_in_vain = data is None and not found
         return [] if data is None else Facts.decode(data).everybody

@@ -13,6 +13,7 @@ from disttrain.worlds.side_stream import PinnedCopy
 from disttrain.worlds.stacked_world import rank_ordered_mean
 from disttrain.worlds.torch_world import TorchWorld, raw
 from disttrain.worlds.traffic import Traffic
+from disttrain.worlds.world import NothingSound
 
 
 class Participant:
@@ -40,6 +41,9 @@ class Participant:
     def note_record(self, record: Record) -> None:
         """Runs for every record that this worker goes through."""
 
+    def fail(self, reason: str) -> None:
+        """Leaves the run, because this worker cannot go on."""
+
 
 class GatheringWorld(TorchWorld):
     """The primitives of a world that can only gather.
@@ -52,8 +56,10 @@ class GatheringWorld(TorchWorld):
 
     def __init__(self, log: Log, traffic: Traffic, device: torch.device, debug: bool) -> None:
         self.log, self.traffic, self.device, self.debug = log, traffic, device, debug
-        self.size, self.rank = log.run_state.spec.founders, log.worker
-        self.ids = self.positions = torch.tensor([log.worker])
+        self.size = log.run_state.spec.founders
+        self.rank = log.run_state.seats[log.worker].number
+        self.is_newcomer = not log.is_founder
+        self.ids = self.positions = torch.tensor([self.rank])
         self.timeout = None
         self._pinned = PinnedCopy()
         self.participant = Participant()
@@ -78,6 +84,8 @@ class GatheringWorld(TorchWorld):
         outcome = self._meet(raw(x.contiguous()).numpy().data)
         if outcome is None:
             return x[None].clone()
+        if not outcome.payloads:
+            raise NothingSound
         everybody = torch.empty(len(outcome.payloads), *x.shape[1:], dtype=x.dtype)
         for row, payload in zip(everybody, outcome.payloads, strict=True):
             raw(row).numpy()[:] = np.frombuffer(payload, dtype=np.uint8)

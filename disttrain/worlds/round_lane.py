@@ -6,17 +6,20 @@ import zlib
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import wait
+from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
+from disttrain.elastic.protocol.guards import Guard, Payload
 from disttrain.elastic.protocol.log import Outcome
 from disttrain.elastic.protocol.messages import Progress
 from disttrain.worlds.gathering_world import GatheringWorld
 from disttrain.worlds.rules import LaneError
-from disttrain.worlds.torch_world import TorchLane
-from disttrain.worlds.world import CPU, InFlight, LaneThread, name_of
+from disttrain.worlds.torch_world import TorchLane, raw
+from disttrain.worlds.world import CPU, InFlight, LaneThread, NormOf, Refusal, Update, length_of, name_of
 
 SAMPLED_ENTRIES = 4096
 """So many entries of the anchor are compared in a round, and other ones in the next."""
@@ -35,6 +38,10 @@ class Round(InFlight):
     has_sent: threading.Event
     """Is set once the next job may begin beside this one."""
     earlier_have_run: threading.Event
+    update: Update | None = None
+    norm_of: NormOf | None = None
+    """Measures the messages of the gather that is under way."""
+    guard: Guard | None = None
 
     @property
     def is_taken(self) -> bool:
@@ -125,13 +132,35 @@ class RoundLane(GatheringWorld, TorchLane):
         round.earlier_have_run.wait()
         has_run.set()
 
+    def guard(self, update: Update) -> None:
+        self._here.round.update = update
+
+    def gather_deltas(self, x: Tensor, norm_of: NormOf) -> Tensor:
+        if self._is_inside:
+            self._here.round.norm_of = norm_of
+        return self.gather(x)
+
+    def _gather(self, x: Tensor) -> Tensor:
+        round: Round = self._here.round
+        if (update := round.update) is not None:
+            measure = None if update.norm is not None else partial(_measured, round.norm_of or length_of, x.dtype)
+            round.guard = Guard(update.fragment, update.scale, measure, update.leeway)
+            norm = update.norm if update.norm is not None and math.isfinite(update.norm) else None
+            round.progress = round.progress.model_copy(update={"span": update.steps, "norm": norm})
+        round.norm_of = None
+        return super()._gather(x)
+
     def _meet(self, payload: memoryview) -> Outcome | None:
         round: Round = self._here.round
         if round.has_sent.is_set():
             raise LaneError(f"{name_of(round.job)} was started beside other jobs, and so may call only one primitive")
         outcome, worker = self._exchange_payload(round, payload), self.log.worker
         self._world.count_sent_bytes()
-        round.progress, round.sample = Progress(wish=round.progress.wish, lag=round.progress.lag), None  # it may gather again
+        lasting = {name: getattr(round.progress, name) for name in ("wish", "lag", "validation")}
+        round.progress, round.sample = Progress(**lasting), None  # it may gather again
+        round.guard = None  # which holds the job's tensors
+        if outcome is not None and outcome.refusal:
+            round.refusal = Refusal(outcome.refusal, is_of_all=not outcome.contributors)
         contributors = [worker] if outcome is None else outcome.contributors
         self.left_out = worker not in contributors
         round.left_out |= self.left_out
@@ -143,7 +172,7 @@ class RoundLane(GatheringWorld, TorchLane):
     def _exchange_payload(self, round: Round, payload: memoryview) -> Outcome | None:
         progress = round.progress.model_copy(update={"anchor": _checksum(round.sample)})
         if not round.is_beside:
-            return self.log.exchange(round.step, payload, progress)
+            return self.log.exchange(round.step, payload, progress, round.guard)
         sent = self.log.send(round.step, payload, progress)
         round.has_sent.set()
         self._baton.release()
@@ -151,9 +180,19 @@ class RoundLane(GatheringWorld, TorchLane):
             round.earlier_have_run.wait()
             if self._broken is not None:
                 raise self._broken
-            return self.log.receive(sent)
+            return self.log.receive(sent, round.guard)
         finally:
             self._baton.acquire()
+
+
+def _measured(norm_of: NormOf, dtype: torch.dtype, payload: Payload) -> float:
+    """Returns the length of the delta in a payload; NaN if it cannot be decoded."""
+    message = torch.empty(len(payload) // dtype.itemsize, dtype=dtype, device=CPU)
+    raw(message).numpy()[:] = np.frombuffer(payload, dtype=np.uint8)
+    try:
+        return norm_of(message)
+    except IndexError:
+        return math.nan
 
 
 def _sample(anchor: Tensor, step: int) -> Tensor:

@@ -5,6 +5,7 @@ and reports its progress. It goes through the world, so it is counted.
 """
 
 import hashlib
+import math
 import os
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -19,6 +20,7 @@ from disttrain.batching import in_batches
 from disttrain.errors import UserError
 from disttrain.log import logger
 from disttrain.parameters import checksum, sha256_of
+from disttrain.worlds.stacked_world import rank_ordered_mean
 from disttrain.worlds.world import MixingRound, World
 
 HASH_BYTES = 16
@@ -27,6 +29,8 @@ MESSAGE_BYTES = 4_000_000
 QUIET_BYTES = 1_000_000
 """Merging fewer bytes is not announced."""
 SECONDS_BETWEEN_LINES = 10.0
+MOST_RATIO = 1000.0
+"""A worker's tensor is not sound if its largest entry is so many times that of another worker's, and so many times 1."""
 
 Receivers = dict[str, tuple[int, ...]]
 """For each tensor that differs, the workers whose values are not worker 0's."""
@@ -66,16 +70,42 @@ def start_alike(module: nn.Module, world: World, ignored: Collection[str] = ()) 
 
 
 @torch.no_grad()
-def make_equal(tensors: Mapping[str, Tensor], world: World, average: bool = False, what: str = "buffers") -> None:
-    """Overwrites the tensors that differ between workers with worker 0's; with ``average``, floats with their mean."""
+def make_equal(
+    tensors: Mapping[str, Tensor], world: World, average: bool = False, what: str = "buffers", is_trusted: bool = True
+) -> None:
+    """Overwrites the tensors that differ between workers with worker 0's; with ``average``, floats with their mean.
+
+    A worker's floats do not count if it is not trusted, or if they are not finite or huge, unless that holds for all workers.
+    """
     receivers = _compare(tensors, world)
     transfer = _Transfer(world, sum(tensors[name].nbytes for name in receivers))
     if transfer.total_bytes >= QUIET_BYTES:
         transfer.announce(f"the workers' {what} differ", "merging")
-    averaged = [name for name in receivers if average and tensors[name].is_floating_point()]
-    for dtype in dict.fromkeys(tensors[name].dtype for name in averaged):
-        transfer.overwrite([tensors[name] for name in averaged if tensors[name].dtype == dtype], world.mean, dtype)
-    _copy(tensors, {name: ranks for name, ranks in receivers.items() if name not in averaged}, transfer)
+    floats = [name for name in receivers if tensors[name].is_floating_point()]
+    counts = _counts_among_unsound([tensors[name] for name in floats], world, is_trusted) if floats else None
+    merged = floats if average or counts is not None else []
+    primitive = world.mean if counts is None else partial(_of_those_that_count, world, counts, average)
+    for dtype in dict.fromkeys(tensors[name].dtype for name in merged):
+        transfer.overwrite([tensors[name] for name in merged if tensors[name].dtype == dtype], primitive, dtype)
+    _copy(tensors, {name: ranks for name, ranks in receivers.items() if name not in merged}, transfer)
+
+
+def _counts_among_unsound(tensors: Sequence[Tensor], world: World, is_trusted: bool) -> bool | None:
+    """Returns whether this worker's tensors are sound; None if those of all workers are, or those of none."""
+    own = torch.tensor([[float(each.abs().max()) if is_trusted else math.inf for each in tensors]], device="cpu")
+    own = own.nan_to_num(math.inf, math.inf)
+    peaks = world.gather(own)[0]
+    limits = MOST_RATIO * peaks.amin(0).clamp(min=1)
+    sound = (peaks <= limits).all(1)
+    return None if sound.all() or not sound.any() else bool((own <= limits).all())
+
+
+def _of_those_that_count(world: World, counts: bool, average: bool, message: Tensor) -> Tensor:
+    rows = world.gather(message if counts else torch.full_like(message, math.nan))[0]
+    rows = rows[~rows.isnan().all(1)]
+    if not len(rows):  # they were lost just now
+        return message
+    return rank_ordered_mean(rows)[None] if average else rows[:1]
 
 
 def sha256_of_frozen(module: nn.Module) -> str:

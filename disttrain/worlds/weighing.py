@@ -16,7 +16,7 @@ from functools import reduce
 import torch
 from torch import Tensor
 
-from disttrain.worlds.world import World
+from disttrain.worlds.world import NormOf, World, length_of
 
 
 class Weighing:
@@ -38,17 +38,24 @@ class Weighing:
             return world.mean(x)
         if not world.elastic:
             return world.mean(self.scaled(world, x))
-        rows = self.gather(world, x)[0]
+        rows = self.gather(world, x, length_of)[0]
         assert self.weights is not None
         first, *others = (row.mul_(weight) for row, weight in zip(rows, self.weights, strict=True) if weight)
         return reduce(Tensor.add_, others, first.clone())[None]
 
-    def gather(self, world: World, x: Tensor) -> Tensor:
-        """Gathers ``[L, b]`` to ``[1, size, b]``, and the work in the same message."""
+    def gather(self, world: World, x: Tensor, norm_of: NormOf | None = None) -> Tensor:
+        """Gathers ``[L, b]`` to ``[1, size, b]``, and the work in the same message. Rows with deltas need ``norm_of``."""
         if self.work is None:
-            return world.gather(x)
+            return world.gather(x) if norm_of is None else world.gather_deltas(x, norm_of)
+
+        def norm_beside_work(message: Tensor) -> float:
+            assert norm_of is not None
+            work = float(message[x.shape[1] :].clone().view(torch.float64))
+            return norm_of(message[: x.shape[1]]) if 0 <= work < math.inf else math.nan
+
         riding = self.work.view(len(x), 1).view(x.dtype).to(x.device)
-        heard = world.gather(torch.cat([x, riding], dim=1))
+        message = torch.cat([x, riding], dim=1)
+        heard = world.gather(message) if norm_of is None else world.gather_deltas(message, norm_beside_work)
         self._hear(heard[0, :, x.shape[1] :].flatten().to("cpu", copy=True).view(torch.float64).tolist())
         return heard[..., : x.shape[1]]
 

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import nullcontext
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -40,6 +40,32 @@ class LaneThread(threading.Thread):
     """The thread of a lane. Its waiting does not count as exposed time, because training goes on meanwhile."""
 
 
+class Update(NamedTuple):
+    """Describes the delta that a job sends, for the guards of an elastic run: see `elastic/protocol/guards.py`."""
+
+    fragment: int
+    steps: int
+    scale: float
+    leeway: float
+    norm: float | None = None
+    """Its length, if the job's messages do not show that."""
+
+
+class NothingSound(Exception):
+    """The guards have left out every delta of a round."""
+
+
+class Refusal(NamedTuple):
+    """Why the guards have left out this worker's delta, and whether they have left out all others too."""
+
+    reason: str
+    is_of_all: bool
+
+
+NormOf = Callable[[Tensor], float]
+"""Returns the length of the delta in one worker's message ``[b]``, which is in the host's memory."""
+
+
 class InFlight:
     """The result of a started job; it can be taken once. With ``debug``, it is checked that the job obeys the rules.
 
@@ -49,6 +75,8 @@ class InFlight:
 
     left_out = False
     """Whether the result lacks this worker's part, as it may in an elastic run."""
+    refusal: Refusal | None = None
+    """Set if that is because the part was not sound."""
 
     def __init__(
         self,
@@ -172,6 +200,16 @@ class World(ABC):
     """Whether workers come and go. A lane's job then learns ``size``, ``positions`` and ``left_out`` from its gather."""
     left_out: bool = False
     """Whether the last gather lacks this worker's row."""
+    is_newcomer: bool = False
+    """Whether this process has entered a run that others have begun. It may have the number of one of them."""
+
+    def label(self, worker: int) -> str:
+        """Names a worker in a message."""
+        return f"worker {worker}"
+
+    @property
+    def own_label(self) -> str:
+        return f"this worker ({self.rank})"
 
     @property
     def members(self) -> list[int]:
@@ -189,6 +227,16 @@ class World(ABC):
     def gather(self, x: Tensor) -> Tensor:
         """Gathers all workers' rows, in worker order: ``[L, b]`` to ``[1, size, b]``."""
         return self._call("gather", x, all_gather_wire_bytes(row_bytes(x), self.size), self._gather)
+
+    def gather_deltas(self, x: Tensor, norm_of: NormOf) -> Tensor:
+        """Gathers messages that hold deltas. In a job that has called :meth:`guard`, it may raise :class:`NothingSound`."""
+        return self.gather(x)
+
+    def guard(self, update: Update) -> None:  # noqa: B027
+        """Lets an elastic run leave out the deltas of the present job that are not sound. Other runs need all workers."""
+
+    def give_up(self, reason: str) -> None:  # noqa: B027
+        """Tells the workers that can go on without this one that it is about to fail."""
 
     def transpose(self, x: Tensor) -> Tensor:
         """All-to-all: ``[L, size, b]`` to ``[L, size, b]``. Row r of a worker's result is the row that worker r had for it."""
@@ -244,6 +292,7 @@ class World(ABC):
         """Returns every worker's facts, in worker order. They travel as JSON; nothing is pickled."""
         text = json.dumps(facts).encode()
         longest = int(self.gather(torch.tensor([[len(text)]])).max())
+        text = text if len(text) <= longest else b"{}"  # of a worker that came too late to count, in an elastic run
         row = torch.frombuffer(bytearray(text.ljust(longest)), dtype=torch.uint8)
         return [json.loads(bytes(own.tolist())) for own in self.gather(row[None])[0]]
 
@@ -290,3 +339,8 @@ class Lane(World):
 
 def row_bytes(x: Tensor) -> int:
     return x.shape[1:].numel() * x.element_size()
+
+
+def length_of(x: Tensor) -> float:
+    """Returns the Euclidean length of all entries. It is infinite if their squares overflow."""
+    return float(torch.linalg.vector_norm(x, dtype=torch.promote_types(x.dtype, torch.float32)))

@@ -3,6 +3,7 @@
 import copy
 import json
 import os
+import re
 import time
 
 import pytest
@@ -85,14 +86,15 @@ def test_counts_by_hand_give_the_mean_by_samples_and_resume_bitwise(pair):
     assert all(torch.equal(each["weights"], fast["weights"]) for each in (slow, fast_resumed, slow_resumed))
 
 
-@situation
 def slows_down_and_recovers(folder):
     whole = plain(176, lambda step: 6 if 16 <= step < 80 else 1, STEP_SECONDS, saves_at=60)
     record = json.loads(json.dumps(whole["summary"]["pace"]))
     return whole, plain(176, pace=record), plain(64, state=whole["state"]), plain(176, pace=record, state=whole["state"])
 
 
-def test_counts_follow_a_change_of_speed_and_their_record_repeats_the_run(pair):
+@pytest.mark.timed  # beside other tests, a worker that has recovered may still seem slower
+def test_counts_follow_a_change_of_speed_and_their_record_repeats_the_run(launched, tmp_path):
+    pair = launched(2, as_a_host, tmp_path, [slows_down_and_recovers])
     (fast, *again), (slow, repeated, resumed, resumed_by_record) = outcome(pair, slows_down_and_recovers)
     record = slow["summary"]["pace"]
     assert record == fast["summary"]["pace"]
@@ -426,7 +428,7 @@ def test_sites_agree_on_counts_without_a_setting(launched, tmp_path, kind, sites
     *_, counts = summaries[0]["pace"].values()
     assert counts[0] == 1000 > 2 * counts[1]
     assert own_steps[1] < 0.7 * own_steps[0]
-    assert "this worker (1) takes" in words[1]
+    assert re.search(r"this site \(\S+\) takes [\d.]+ s", words[1])
     if kind == "trainer":
         assert (tmp_path / "1" / "checkpoint-150").exists()
         speeds = summaries[0]["worker_speeds"]

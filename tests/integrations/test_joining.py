@@ -307,19 +307,19 @@ def test_a_trainer_that_is_cut_off_saves_and_its_checkpoint_begins_a_new_run(lau
 
 
 def test_what_cannot_work_between_sites_is_refused(line):
-    def attached(module, *arguments, **options):
+    def attached(module, *arguments, site_name="later", **options):
         optimizer = torch.optim.SGD(module.parameters(), lr=0.1)
-        return optimizer, disttrain.attach(module, optimizer, *arguments, join=line, **options)
+        return optimizer, disttrain.attach(module, optimizer, *arguments, join=line, site_name=site_name, **options)
 
     with pytest.raises(UserError, match="name=ddp needs the same workers"):
         attached(network(0), steps=80)
     first = network(0)
-    optimizer, exchange = attached(first, "thin_link", steps=80)
+    optimizer, exchange = attached(first, "thin_link", steps=80, site_name="first")
     loss_of(first, torch.randn(4, 8)).backward()
     optimizer.step()
     with pytest.raises(UserError, match="must agree on the length"):
         attached(network(0), "thin_link")
-    with pytest.raises(UserError, match=r"differ in steps: 80 on .*, 90 on"):
+    with pytest.raises(UserError, match=r"differ in steps: 80 on .*, 90 on .* need max_steps"):
         attached(network(0), "thin_link", steps=90)
     with pytest.raises(UserError, match="differ in the trained parameters"):
         attached(nn.Linear(8, 1), "thin_link", steps=80)
@@ -366,8 +366,8 @@ def test_a_site_that_has_lost_the_run_fails_and_its_state_begins_a_new_one(tmp_p
 
 
 def test_a_line_whose_sites_have_all_left_is_refused_at_once(line):
-    exchange, train_to = lone_site(line)
-    train_to(9)
+    exchange, train_to = lone_site(line, steps=80)
+    train_to(50)
     exchange.finish()
     with pytest.raises(UserError, match="a new start needs a new line"):
-        lone_site(line)
+        lone_site(line, steps=80)

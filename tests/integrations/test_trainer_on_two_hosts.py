@@ -207,7 +207,7 @@ def test_every_host_gets_closing_lines(pair):
         *_, sent, waited, report = (line for line in each["said"].splitlines() if not line.startswith("worker "))
         assert sent.startswith("sent per worker")
         assert "less than torch DDP's" in sent
-        assert "waiting for the network" in waited
+        assert "of the time for the network" in waited
         assert report.endswith(f"disttrain report {each['folder']}")
 
 

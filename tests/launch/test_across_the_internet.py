@@ -193,10 +193,10 @@ def test_two_hosts_behind_nat_stay_one_run_through_short_faults(internet):
         fault()
         scene.wait_until_both_train(name)
     output, _ = scene.b.run(*DISTTRAIN, "status", scene.line).communicate(60)
-    assert re.search(r"The run is training.*\n0 +a .* trains\n1 +b .* trains\n", output, re.DOTALL), output
+    assert re.search(r"The run is training.*\n0 +\S+@a +a .* trains\n1 +\S+@b +b .* trains\n", output, re.DOTALL), output
     scene.finish()
     assert "the connection is back" in scene.said(scene.a)
-    assert "worker 0 is back" in scene.said(scene.b)
+    assert "@a is back" in scene.said(scene.b)
 
 
 @pytest.mark.parametrize("has_third_host", [True, False], ids=["a hub of its own", "the first host's hub"])

@@ -63,7 +63,9 @@ def test_an_ordinary_config_names_no_code(tmp_path):
     assert named_code(dump(load_config(write_config(tmp_path)).config)) == []
 
 
-@pytest.mark.parametrize("option", ["--listen=10.0.0.1", "--hub=/a/folder", "--min-workers=2", "--stop-with-first-host"])
+@pytest.mark.parametrize(
+    "option", ["--listen=10.0.0.1", "--hub=/a/folder", "--min-workers=2", "--stop-with-first-host", "--name=a"]
+)
 def test_options_of_elastic_runs_are_refused_elsewhere(capsys, tmp_path, option):
     with pytest.raises(SystemExit) as end:
         main(["train", str(write_config(tmp_path)), option])
@@ -165,14 +167,15 @@ def test_a_host_leaves_a_dead_worker_is_replaced_and_ctrl_c_on_the_first_host_st
         code, output, error = guests[0].end(120)
         assert (code, "this host has left the run" in error, "to come back" in output) == (143, True, True), error
         psutil.Process(first.process.pid).children()[0].kill()
-        hear("worker 4 joins; 3 take part")
+        hear("is back; 3 take part")
         first.press_ctrl_c()
         (code, output, error), ending = first.end(120), guests[1].end(120)
     finally:
         for each in (first, *guests):
             each.kill()
     assert (code, ending[0]) == (143, 143), (error, ending)
-    assert "killed by SIGKILL" in output.partition("lost             worker")[2]
+    assert "has ended: it was killed by SIGKILL; it is started again" in error
+    assert "killed by SIGKILL" not in output.partition("lost             ")[2]
     assert "stopped from elsewhere" in ending[2]
     summaries = [json.loads((tmp_path / name / "summary.json").read_text()) for name in ("first", "stays")]
     assert len({(each["steps"], each["weights_sha256"]) for each in summaries}) == 1

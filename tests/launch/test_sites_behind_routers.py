@@ -60,7 +60,7 @@ def test_one_site_joins_late_is_killed_and_comes_back_and_both_end_with_the_same
     second = start(office)
     has_said(office, "has the run's first weights")
     (home.folder / "hold at 6").unlink()
-    has_said(office, "this worker (1) takes part")
+    has_said(office, "@office) takes part")
     second.kill()
     (office.folder / "said").unlink()
     second = start(office)
@@ -69,8 +69,8 @@ def test_one_site_joins_late_is_killed_and_comes_back_and_both_end_with_the_same
     for program, host in ((first, home), (second, office)):
         program.communicate(600)
         assert program.returncode == 0, text_of(host.folder / "said")
-    has_said(office, "this worker (2) takes part")
-    has_said(home, "lost             worker 1, on office")
+    has_said(office, "@office) takes part")
+    has_said(home, "@office is back")
     adapters = [(host.folder / "adapter" / "adapter_model.safetensors").read_bytes() for host in (home, office)]
     assert adapters[0] == adapters[1]
     assert all(each.any() for name, each in load(adapters[0]).items() if "lora_B" in name)

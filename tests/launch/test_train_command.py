@@ -210,7 +210,7 @@ def test_the_quickstart_learns_in_time(disttrain, tmp_path):
     done = disttrain("train", quickstart, "--workers", 2, f"run.directory={tmp_path / 'run'}", timeout=280)
     assert done.returncode == 0, done.stderr
     assert summary(tmp_path / "run")["validation_loss"] < 1.45
-    for words in ("tokens/s", "sent per worker", "waiting for the network", f"run folder       {tmp_path / 'run'}"):
+    for words in ("tokens/s", "sent per worker", "of the time for the network", f"run folder       {tmp_path / 'run'}"):
         assert words in done.stdout.replace("\n", " ")
 
 

@@ -22,10 +22,14 @@ CALM = Patience(silence=20)
 
 
 def with_faults(seed):
-    """Every call may be lost, repeated, slow or the last. Worker 0 never crashes, and links go down for longer than the grace."""
+    """Every call may be lost, repeated, slow or the last. Worker 0 never crashes, and links go down for longer than the grace.
+
+    In two runs of three, workers also send NaN and huge deltas at random.
+    """
     draw = random.Random(seed)
     run = Run(draw.randint(1, 4), rounds=25, size=draw.choice([8, 1000]), patience=Patience(0.04, 30, 30), clock=RealClock())
     run.ahead = seed % 4
+    run.broken = (0.3, 0.0, 0.1)[seed % 3]
 
     def faults(crash):
         return Faults(*(draw.choice([0, 0.03, 0.1]) for _ in range(4)), crash=crash, sleep_seconds=draw.choice([0.002, 0.06]))
@@ -45,10 +49,11 @@ def with_faults(seed):
 
 
 @pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 60))])
-def test_whatever_fails_all_apply_the_same_records_and_no_payload_twice(seed):
+def test_whatever_fails_all_apply_the_same_records_and_no_payload_twice_or_unsound(seed):
     run = with_faults(seed)
     records = run.end()
     assert records[-1].tokens == sum(len(record.contributors) for record in records)
+    assert run.broken < 0.3 or len(records) < 20 or any(record.refused for record in records)
     first, *others = run.workers
     if not first.finished:  # it never crashes, so it must have needed a snapshot when nobody was left to write one
         assert isinstance(first.ending, snapshots.NobodyLeft)
@@ -131,6 +136,15 @@ def test_no_round_closes_with_too_few_and_a_newcomer_ends_the_wait():
     newcomer = run.join()
     assert run.end()[-1].contributors == [0, 1]
     assert newcomer.finished
+
+
+def test_those_that_wait_for_a_late_third_do_not_take_each_other_for_dead():
+    run = Run(1, rounds=10, least=3, patience=Patience(silence=0.2, stuck=1)).start()
+    run.workers[0].before_round = lambda _: run.clock.sleep(0.02)
+    run.join()
+    run.clock.sleep(10)
+    run.join()
+    assert run.end()[-1].contributors == [0, 1, 2]
 
 
 def test_a_newcomer_asks_again_if_the_writer_of_its_snapshot_dies():

@@ -29,14 +29,14 @@ def test_every_worker_has_a_line_and_a_run_of_dead_workers_is_not_called_trainin
     before = dict(store.shared.objects)
     assert status(store, QUICK).splitlines() == [
         "No worker shows life. Workers that are starting, asleep or cut off may still come.",
-        "Round 60, step 480, 6,000 tokens or samples, loss 2.0000.",
+        "Step 480, 60 exchanges, loss 2.0000.",
         "",
-        "worker  host      recent rounds  state",
-        "0       office    50 of 50       silent",
-        "1       office    45 of 50       lost: it fell silent",
-        "2       office    30 of 50       gone: out of memory",
-        "3       home [0m  0 of 50        loads a snapshot",
-        "4       cloud     0 of 50        is joining",
+        "site  host      recent exchanges  state",
+        "0     office    50 of 50          silent",
+        "1     office    45 of 50          lost: it fell silent",
+        "2     office    30 of 50          gone: out of memory",
+        "3     home [0m  0 of 50           loads a snapshot",
+        "4     cloud     0 of 50           is joining",
     ]
     assert store.shared.objects == before
 
@@ -59,7 +59,7 @@ def test_workers_that_wait_are_told_from_workers_that_train():
     try:
         assert status(MemoryStore(run.shared), Patience(silence=4), run.clock).splitlines()[:2] == [
             "The run waits until 2 workers are there.",
-            "No round has closed yet.",
+            "Nothing has been exchanged yet.",
         ]
     finally:
         run.workers[0].store.close()

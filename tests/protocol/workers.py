@@ -1,12 +1,14 @@
 """Workers in threads, whose whole model is a hash of the payloads that they have applied."""
 
 import hashlib
+import math
 import time
 from collections import deque
 
 from disttrain.elastic.protocol import snapshots
 from disttrain.elastic.protocol.clock import Clock
 from disttrain.elastic.protocol.connection import Cancelled, Patience
+from disttrain.elastic.protocol.guards import Guard
 from disttrain.elastic.protocol.log import Log
 from disttrain.elastic.protocol.messages import Progress, Record
 from disttrain.elastic.protocol.run_state import RunState, new_spec
@@ -18,9 +20,15 @@ from tests.waiting import wait_until
 QUICK = Patience(silence=0.2, stuck=30, unreachable=30)
 
 
-def payload_of(worker, round, size, loads=0):
-    """A worker that has loaded a snapshot would send something else in the same round."""
-    return hashlib.shake_128(f"{worker} {round} {loads}".encode()).digest(size)
+NORMS = (1.0, math.nan, math.inf, 1e30, 1e4)
+"""The length of the delta in a payload, by its first byte. Only the first is sound."""
+GUARD = Guard(fragment=0, scale=10.0, norm_of=lambda payload: NORMS[payload[0]])
+
+
+def payload_of(worker, round, size, loads=0, broken=0.0):
+    """A worker that has loaded a snapshot would send something else in the same round. A share of the payloads is ``broken``."""
+    dice, kind, *rest = hashlib.shake_128(f"{worker} {round} {loads}".encode()).digest(size + 1)
+    return bytes([1 + kind % (len(NORMS) - 1) if dice < 256 * broken else 0, *rest])
 
 
 class RealClock(Clock):
@@ -39,7 +47,7 @@ class Worker:
         self.ending = None
         self.is_alive = False
         self.before_round = lambda round: None
-        self.progress = lambda round: Progress(steps=self.loads, tokens=1)
+        self.progress = lambda round: Progress(steps=self.loads, tokens=1, span=1)
 
     def start(self):
         self.is_alive = True
@@ -73,9 +81,11 @@ class Worker:
                 continue
             while len(sent) <= self.the_run.ahead and (round := log.last.number + len(sent) + 1) <= last:
                 self.before_round(round)
-                sent.append(log.send(round, payload_of(self.number, round, self.the_run.size, self.loads), self.progress(round)))
+                payload = payload_of(self.number, round, self.the_run.size, self.loads, self.the_run.broken)
+                sent.append(log.send(round, payload, self.progress(round)))
             round, state = log.last.number + 1, self.states[log.last.number]
-            if outcome := log.receive(sent.popleft()):
+            if outcome := log.receive(sent.popleft(), GUARD):
+                assert not any(payload[0] for payload in outcome.payloads), "a delta that is not sound has landed"
                 self.states[round] = hashlib.sha256(state + b"".join(outcome.payloads)).digest()
                 snapshots.write(log, bytes(1000) + self.states[round])
         log.run_state.post_briefly("done", self.number)
@@ -87,6 +97,7 @@ class Worker:
 
 class Run:
     ahead = 0
+    broken = 0.0
 
     def __init__(self, founders, rounds, size=1000, patience=QUICK, clock=None, **terms):
         self.shared, self.rounds, self.size, self.patience = MemoryObjects(), rounds, size, patience
@@ -123,10 +134,12 @@ class Run:
         self.wait_until(lambda: not any(worker.is_alive for worker in self.workers))
         states = [bytes(32)]
         for record in self.records():
-            assert len(set(record.contributors)) == len(record.contributors) > 0
+            assert len(set(record.contributors)) == len(record.contributors)
+            assert record.contributors or record.refused
+            assert self.broken or not record.refused
             parts = record.contributions
-            payloads = b"".join(payload_of(each.worker, record.number, self.size, each.progress.steps) for each in parts)
-            states.append(hashlib.sha256(states[-1] + payloads).digest())
+            payloads = [payload_of(each.worker, record.number, self.size, each.progress.steps, self.broken) for each in parts]
+            states.append(hashlib.sha256(states[-1] + b"".join(payloads)).digest())
         for worker in self.workers:
             assert worker.error is None
             assert worker.states == {round: states[round] for round in worker.states}

@@ -1,4 +1,4 @@
-"""Today's hub takes over a release's folder, and answers that release's requests. Its workers train with today's."""
+"""Today's hub takes over a release's folder, and answers that release's requests. Its workers train through it."""
 
 import hashlib
 import http.client
@@ -14,9 +14,7 @@ import time
 from contextlib import ExitStack, closing, suppress
 
 import pytest
-from safetensors.torch import load_file
 
-import disttrain
 from disttrain.elastic.protocol.run_state import RunState
 from disttrain.elastic.protocol.status import status
 from disttrain.elastic.store.joining import JoinLine, OwnHub, new_line, open_store
@@ -63,7 +61,7 @@ def test_the_line_opens_every_object_and_the_run_is_understood(release, hub):
     assert line.text() == text
     assert len(recorded(release)["objects"]) > 3
     assert digests(line) == recorded(release)["objects"]
-    assert status(open_store(line)).startswith("The run has finished.\nRound ")
+    assert status(open_store(line)).startswith("The run has finished.\nStep ")
 
 
 def ask(hub, request):
@@ -138,7 +136,7 @@ def version_in(code, folder):
 
 def contributors(line):
     """Returns the workers of each round of a run."""
-    with closing(RunState.open(open_store(line))) as state:
+    with closing(RunState.open(open_store(line), only_reads=True)) as state:
         return [set(state.record(number).contributors) for number in range(1, state.newest.number + 1)]
 
 
@@ -155,17 +153,12 @@ def test_its_workers_train_through_todays_hub(release, hub, old_code, copy_of):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("door", ["Run", "attach"])
 @pytest.mark.parametrize("later", ["today's", "the release's"])
-def test_its_worker_and_todays_share_a_run_that_one_joins_by_a_snapshot(release, hub, old_code, tmp_path, door, later):
-    if (version := version_in(old_code, tmp_path)) != disttrain.__version__:
-        pytest.skip(f"a run refuses workers of two versions, such as {version} and {disttrain.__version__}")
+def test_its_worker_and_todays_refuse_to_share_a_run_and_name_the_cure(release, hub, old_code, tmp_path, later):
     line = new_line(hub.address)
-    codes = {"first": old_code, "later": ROOT} if later == "today's" else {"first": ROOT, "later": old_code}
-    run_together(tmp_path, *((code, [str(SITE), door, line.text(), "200", role]) for role, code in codes.items()))
-    assert 12 <= int((tmp_path / "joined").read_text()) < 200
+    first, second = (old_code, ROOT) if later == "today's" else (ROOT, old_code)
+    run_together(tmp_path, (first, [str(SITE), "attach", line.text(), "16", "alone"]))
     rounds = contributors(line)
-    assert rounds[0] == {0}
-    assert rounds.count({0, 1}) >= 2
-    first, second = (load_file(tmp_path / f"{role}.safetensors") for role in codes)
-    assert {name: each.tolist() for name, each in first.items()} == {name: each.tolist() for name, each in second.items()}
+    with pytest.raises(AssertionError, match="install the same version of disttrain on all hosts"):
+        run_together(tmp_path, (second, [str(SITE), "attach", line.text(), "16", "alone"]))
+    assert contributors(line) == rounds

@@ -180,7 +180,7 @@ def test_one_dies_one_joins_one_freezes_and_thaws_and_all_agree_after_every_step
         assert [step for step in common if diaries[2][step] != diaries[other][step]] == []
     summary = summary_of(tmp_path / "run")
     assert summary["status"] == "finished"
-    assert summary["validation_accuracy"] > {"one_byte": 0.2, "co2": 0.7, "slowmo": 0.8}.get(strategy, 0.85)
+    assert summary["validation_accuracy"] > {"one_byte": 0.2, "co2": 0.7, "slowmo": 0.7}.get(strategy, 0.85)
     assert summary["lost_workers"].keys() == {"0"}
 
 

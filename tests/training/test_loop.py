@@ -171,7 +171,7 @@ def diverging(config, directory):
         session.prepare = prepare_and_poison
 
     try:
-        train(config, directory, "training.steps=100", before_fit=poison)
+        train(config, directory, "training.steps=100", "checkpoint.every=0", before_fit=poison)
     except RuntimeError as error:
         return str(error)
 

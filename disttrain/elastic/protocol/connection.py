@@ -75,6 +75,7 @@ class Connection:
         failures: the number of failed calls so far.
         lasting_failures: those of them in an outage, or of a call that keeps failing. They may also keep others from being heard.
         speaks: whether the user is told about long waits.
+        folder: stands before every name.
     """
 
     def __init__(self, store: Store, patience: Patience | None = None, clock: Clock | None = None) -> None:
@@ -85,6 +86,7 @@ class Connection:
         self.given_up = ""
         self.failures = self.lasting_failures = 0
         self.speaks = True
+        self.folder = ""
         self._is_out = False  # whether the user has been told of an outage that still lasts
         self._stuck_calls = self._answers = 0
         self._answered_at = self.clock.wall()
@@ -92,11 +94,11 @@ class Connection:
 
     def create(self, name: str, data: bytes, unless: Condition = never) -> bool:
         """Returns False also if an earlier attempt of this call has created the object."""
-        return self._repeat(lambda: self.store.create(name, data), unless)
+        return self._repeat(lambda: self.store.create(self.folder + name, data), unless)
 
     def get(self, name: str, wait: float = 0.0, unless: Condition = never, may_be_damaged: bool = False) -> bytes | None:
         """With ``may_be_damaged``, raises ``Damaged`` after some attempts. Otherwise that is a failure like any other."""
-        return self._repeat(lambda: self.store.get(name, wait), unless, may_be_damaged)
+        return self._repeat(lambda: self.store.get(self.folder + name, wait), unless, may_be_damaged)
 
     def await_object(self, name: str, unless: Condition = never, may_be_damaged: bool = False) -> bytes:
         while (data := self.get(name, self.patience.poll, unless, may_be_damaged)) is None:
@@ -104,7 +106,7 @@ class Connection:
         return data
 
     def delete(self, prefix: str) -> None:
-        self._repeat(lambda: self.store.delete(prefix), never)
+        self._repeat(lambda: self.store.delete(self.folder + prefix), never)
 
     def first_free(self, prefix: str, start: int) -> int:
         """Returns the first number from ``start`` on that no object has, in few calls. The numbers must have no gaps."""

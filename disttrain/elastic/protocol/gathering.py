@@ -6,19 +6,19 @@ are whole, and a sender's death no longer matters. Whoever loses the race, or ge
 Payloads travel from the moment a round is opened, also while earlier rounds are still open. Only the records follow each other.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
 from disttrain.elastic.protocol import rules
 from disttrain.elastic.protocol.connection import LOOKS, Connection
+from disttrain.elastic.protocol.guards import Payload as Payload
 from disttrain.elastic.protocol.messages import INLINE_BYTES, Contribution, Record
 from disttrain.elastic.protocol.pieces import STREAMS, Streams, Transfer
 from disttrain.elastic.protocol.run_state import RunState
 from disttrain.elastic.store.base import Damaged
 from disttrain.log import logger
 
-Payload = bytes | bytearray | memoryview
 DOWNLOADS = 2 * STREAMS
 """The most pieces that a worker fetches at a time, from all others together."""
 LOOKS_BEFORE_TELLING = 2
@@ -60,7 +60,8 @@ class Terms:
 
     previous: Record
     """Names the members."""
-    propose: Callable[[Sequence[Contribution]], Record]
+    propose: Callable[[Sequence[Contribution], Mapping[int, Payload]], Record]
+    """Takes the contributions that have arrived, and their payloads by worker."""
     least: int = 1
     waits_for_silent: bool = False
     has_moved_on: Callable[[int], bool] = lambda worker: False
@@ -165,10 +166,15 @@ class Gathering:
             if not connection.wait_for(self._may_close, connection.patience.beat):
                 if not self._missing() and self._headcount() < self._terms.least:
                     logger.info(f"step {self.own.step}: training waits until --min-workers {self._terms.least} are there")
-                connection.wait_for(self._may_close)
+                while not connection.wait_for(self._may_close, connection.patience.beat):
+                    if self._headcount() < self._terms.least:  # it is not stuck, and so goes on beating
+                        self._on_progress()
         if not self._is_closed():
             self._refuse_to_overrule()
-            connection.spawn(self._propose, self._terms.propose([self.own, *self._whole().values()]))
+            whole = self._whole()
+            payloads = {worker: self._parcels[worker].payload or head.inline for worker, head in whole.items()}
+            record = self._terms.propose([self.own, *whole.values()], {self.own.worker: self._payload, **payloads})
+            connection.spawn(self._propose, record)
 
     def _send_head(self) -> None:
         self._connection.create(self._name(self.own.worker, "head"), self.own.encode(), self._is_closed)
@@ -185,7 +191,7 @@ class Gathering:
             data = self._connection.await_object(self._name(worker, "head"), self._is_closed, may_be_damaged=True)
             parcel.head = Contribution.decode(data)
         except Damaged as error:
-            logger.warning(f"{error}; the round goes on without worker {worker}")
+            logger.warning(f"{error}; the round goes on without {self._run_state.label(worker)}")
             parcel.will_not_come = True
 
     def _signs(self, worker: int, round: int, beats: int) -> tuple[int, int, int, int]:
@@ -204,7 +210,7 @@ class Gathering:
             seen, pause = now, connection.patience.beat
             if is_to_tell and parcel.quiet_looks == LOOKS_BEFORE_TELLING and worker in self._missing():
                 is_to_tell = False
-                logger.info(f"step {self.own.step}: waiting for worker {worker}, of which nothing is heard")
+                logger.info(f"step {self.own.step}: waiting for {self._run_state.label(worker)}, of which nothing is heard")
             if parcel.head is None and self._terms.has_moved_on(worker):
                 parcel.will_not_come = True
             connection.wake()
@@ -250,7 +256,8 @@ class Gathering:
     def _check(self, part: Contribution) -> None:
         if not self._fits(part):
             there, here = (f"{each.size:,} bytes at step {each.step}" for each in (part, self.own))
-            raise OutOfStep(f"worker {part.worker} sends {there}, and this one {here}: all must run the same model and strategy")
+            other = self._run_state.label(part.worker)
+            raise OutOfStep(f"{other} sends {there}, and this one {here}: all must run the same model and strategy")
 
     def _propose(self, record: Record) -> None:
         if self._connection.create(self.venue.record_name, record.encode(), self._is_closed):

@@ -1,15 +1,17 @@
 """One worker's way through the log: round after round, also through those that have closed without it."""
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from disttrain.elastic.protocol import rules
+from disttrain.elastic.protocol import guards, rules
 from disttrain.elastic.protocol.connection import Cancelled, never
 from disttrain.elastic.protocol.gathering import Gathering, OutOfStep, Payload, Routes, Terms, Venue
+from disttrain.elastic.protocol.guards import Guard
 from disttrain.elastic.protocol.messages import INLINE_BYTES, Contribution, Progress, Record
 from disttrain.elastic.protocol.run_state import RunState
+from disttrain.elastic.protocol.telling import Teller
 from disttrain.log import logger
 
 ROUNDS_TO_GAIN = 8
@@ -24,6 +26,8 @@ class Outcome:
 
     contributors: list[int]
     payloads: list[Payload]
+    refusal: str = ""
+    """Why a guard has left out this worker's payload, if one has."""
 
 
 class Log:
@@ -38,6 +42,7 @@ class Log:
         last_sent: the last round for which it has begun an upload. It can never send another payload for that round.
         orders: the rounds that have ordered a snapshot from this worker, which is still to be written.
         state_bytes: about the size of a snapshot.
+        total_steps: the length of the run, for ``disttrain status``; 0 if it is unknown.
         on_record: is called with every record that this worker goes through.
     """
 
@@ -50,15 +55,16 @@ class Log:
         self._ahead: dict[int, Gathering] = {}
         self._routes = Routes(self.connection)
         self.orders: deque[int] = deque()
-        self.state_bytes = 0
+        self.state_bytes = self.total_steps = 0
         self.on_record: Callable[[Record], None] = lambda _: None
         self._progress_at = self.connection.clock.monotonic()
         self._ready_notice: float = -1  # the number of this worker's last "ready"; infinite while that is under way
         self._lags: deque[int] = deque(maxlen=ROUNDS_TO_GAIN)
-        self._was_in = self.is_founder
+        self._teller = Teller(run_state, worker)
         run_state.is_far_behind = lambda: run_state.newest.number > self.last.number + 1
-        run_state.on_notice = self._stop_if_abandoned
-        self._stop_if_abandoned()
+        run_state.answers_for = run_state.answers_for | {worker}
+        run_state.on_notice = self._stop_if_ended
+        self._stop_if_ended()
         self.connection.spawn(self._beat)
 
     @property
@@ -73,15 +79,19 @@ class Log:
     def note_progress(self) -> None:
         self._progress_at = self.connection.clock.monotonic()
 
-    def _stop_if_abandoned(self) -> None:
+    def _stop_if_ended(self) -> None:
         if self.run_state.is_abandoned:
             self.connection.give_up("the run's first host is lost, and its hub with it")
+        if (ending := self.run_state.ended.get(self.worker)) and ending.text == rules.REPLACED:
+            self.connection.give_up("another process has taken this site's place")
 
     # --- rounds ------------------------------------------------------------------------------------------------------
 
-    def exchange(self, step: int, payload: Payload, progress: Progress | None = None) -> Outcome | None:
+    def exchange(
+        self, step: int, payload: Payload, progress: Progress | None = None, guard: Guard | None = None
+    ) -> Outcome | None:
         """Takes part in the next round, or replays it if it has closed. Returns None if this worker is cut off."""
-        return self.receive(self.send(step, payload, progress))
+        return self.receive(self.send(step, payload, progress), guard)
 
     def send(self, step: int, payload: Payload, progress: Progress | None = None) -> Gathering | None:
         """Opens the next round, without waiting. ``payload`` must stay as it is until the round has been received."""
@@ -106,8 +116,8 @@ class Log:
     def _venue(self, number: int, is_closed: bool) -> Venue:
         return Venue(f"round/{number}/", f"record/{number}", self._routes, number, is_closed)
 
-    def receive(self, round: Gathering | None) -> Outcome | None:
-        """Waits for the outcome of the oldest open round. Returns None if this worker is cut off."""
+    def receive(self, round: Gathering | None, guard: Guard | None = None) -> Outcome | None:
+        """Waits for the outcome of the oldest open round; None if this worker is cut off. Deltas need a ``guard``."""
         previous, run_state = self.last, self.run_state
         number = previous.number + 1
         if round is None or self.is_cut_off:
@@ -115,8 +125,11 @@ class Log:
             return None
         assert round.venue.number == number
 
-        def propose(parts: Sequence[Contribution]) -> Record:
-            return rules.next_record(run_state.spec, previous, run_state.notices, parts, self.worker, self.state_bytes)
+        def propose(parts: Sequence[Contribution], payloads: Mapping[int, Payload]) -> Record:
+            verdict = guards.Verdict((), previous.usual) if guard is None else guards.judge(guard, previous, parts, payloads)
+            spec, notices = run_state.spec, run_state.notices
+            record = rules.next_record(spec, previous, notices, parts, self.worker, self.state_bytes, *verdict)
+            return record.model_copy(update={"steps": self.total_steps})
 
         record, payloads = self._gather(round, Terms(previous, propose, run_state.spec.least))
         if record is None:
@@ -129,21 +142,29 @@ class Log:
         if payloads is None:
             self.has_lost_track = True
             return None
+        try:
+            self._await_notices(record)
+        except Cancelled:
+            return None
         self._pass(previous, record)
         if (senior := rules.stray_from(previous, record, round.own)) is not None:
             logger.warning(
-                f"step {record.step}: this worker's model has drifted away from that of worker {senior}, and is replaced by it; "
-                "if that happens again, check the memory and the GPUs of both hosts"
+                f"step {record.step}: this site's model has drifted away from that of {run_state.label(senior)}, and is "
+                "replaced by it; if that happens again, check the memory and the GPUs of both hosts"
             )
             self.has_lost_track = True
-        return Outcome(record.contributors, payloads)
+        return Outcome(record.contributors, payloads, record.refusal_of(self.worker))
+
+    def _await_notices(self, record: Record) -> None:
+        """Waits for the notices that say who a record's workers are."""
+        self.connection.wait_for(lambda: len(self.run_state.notices) >= record.notices)
 
     def exchange_aside(self, name: str, step: int, payload: Payload, needs_all: bool = False) -> Outcome | None:
         """Exchanges what does not enter the model, such as a validation loss. Workers that skip ``step`` may skip this."""
         if self.is_cut_off:
             return None
 
-        def propose(parts: Sequence[Contribution]) -> Record:
+        def propose(parts: Sequence[Contribution], _: Mapping[int, Payload]) -> Record:
             return Record(number=0, author=self.worker, contributions=tuple(sorted(parts, key=lambda each: each.worker)))
 
         venue = Venue(f"aside/{name}/", f"agreed/{name}", Routes(self.connection))
@@ -194,7 +215,7 @@ class Log:
             self.orders.append(record.number)
         if record.author == self.worker:
             self.connection.spawn(self._clean_up, previous, record)
-        self._tell_changes(previous, record)
+        self._teller.tell(previous, record)
         self.on_record(record)
         self._ask_to_be_awaited()
 
@@ -205,27 +226,6 @@ class Log:
         for number in set(previous.loading.values()) - set(record.loading.values()):
             self.connection.delete(f"snapshot/{number}/")
 
-    def _tell_changes(self, previous: Record, record: Record) -> None:
-        is_in = self.worker in record.contributors
-        if is_in != self._was_in:
-            what = "takes part" if is_in else "was left out of a round, and catches up"
-            logger.info(f"step {record.step}: this worker ({self.worker}) {what}")
-        self._was_in = is_in
-        if not is_in or self.worker != self._speaker(record):
-            return
-        count = "1 takes part" if len(record.members) == 1 else f"{len(record.members)} take part"
-        for worker in previous.members:
-            if worker in record.lost:
-                logger.info(f"step {record.step}: worker {worker} is lost: {record.lost[worker]}; {count}")
-        for worker in record.members:
-            if worker not in previous.members and worker != self.worker:
-                verb = "is back" if worker in previous.lost else "joins"
-                logger.info(f"step {record.step}: worker {worker} {verb}; {count}")
-
-    def _speaker(self, record: Record) -> int | None:
-        """Returns the one of this host's members that speaks, for they share a terminal."""
-        return next((worker for worker in record.members if self.is_neighbour(worker)), None)
-
     def is_neighbour(self, worker: int) -> bool:
         places = rules.places(self.run_state.spec, self.run_state.notices)
         return worker < len(places) and places[worker] == places[self.worker]
@@ -234,7 +234,9 @@ class Log:
 
     def go_on_after(self, record: Record) -> None:
         """Continues after a round that this worker has not been through, because it has the state after it."""
-        self.last, self.has_lost_track, self._was_in = record, False, False
+        self._await_notices(record)
+        self.last = record
+        self.has_lost_track = self._teller.was_in = False
         self._last_opened = record.number
         while self._ahead:
             self._ahead.popitem()[1].end()

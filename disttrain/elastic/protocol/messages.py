@@ -2,6 +2,8 @@
 
 ::
 
+    terms                       RunTerms       what `disttrain new-run` was told, for whoever starts the run
+    attempt/K                   empty          K = 0, 1, 2, ...: the run has failed early; all below is in again/K/ from now on
     run                         RunSpec        once, by whoever starts the run
     start/TOPIC                 Facts          what the first workers told each other, for newcomers to compare
     notice/K                    Notice         K = 0, 1, 2, ...: a worker comes, is ready, or has gone
@@ -17,16 +19,23 @@
 """
 
 import hashlib
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Any, Literal, NamedTuple, Self
 
 from pydantic import BaseModel, ConfigDict, Field, NonNegativeInt, PositiveInt, ValidationError
 
 from disttrain.elastic.store.base import Refused
 
-PROTOCOL = 2
+PROTOCOL = 3
 """The version of these messages and of their rules."""
+READABLE = (2, PROTOCOL)
+"""Version 2 lacks only fields that have defaults. Its runs can be read, but its workers could not read ours."""
+NAME = r"\w[\w.@-]{0,63}"
+"""The form of a site's name."""
 INLINE_BYTES = 512
 """A payload up to this size has no pieces. It stands in its contribution, and so in the record."""
+
+
+SiteName = Annotated[str, Field(pattern=f"^({NAME})?$")]
 
 
 class WireMessage(BaseModel):
@@ -44,6 +53,10 @@ class WireMessage(BaseModel):
             raise Refused(f"the run's {what} cannot be read: install the same version of disttrain on all hosts") from None
 
 
+class RunTerms(WireMessage):
+    least: PositiveInt = 1
+
+
 class RunSpec(WireMessage):
     """The terms of a run. Its first workers, the founders, have the numbers from 0 and write to the folder ``place``."""
 
@@ -59,6 +72,10 @@ class RunSpec(WireMessage):
     """Whether the run stops once no worker of the first host is left."""
     serves_hub: bool = False
     """Whether the first host serves the hub, which then ends with it."""
+    names: tuple[SiteName, ...] = ()
+    """The founders' names as sites."""
+    claim: str = ""
+    """As in a hello."""
 
 
 class Facts(WireMessage):
@@ -69,16 +86,18 @@ class Notice(WireMessage):
     """News about one worker. The next record takes it into account.
 
     - hello: a new worker asks for a number. It gets the next one after the founders and all earlier hellos.
+      If it ``replaces`` a worker, it is that one's site again: see `sites.py`.
     - load: it needs a snapshot, and nobody should wait for it.
     - ready: it has caught up, and the others should wait for it again.
     - gone: its process has ended before the run, for the reason in ``text``.
     - done: it has reached the run's end, or the step at which all have agreed to stop.
     - halt: it has stopped the whole run, without time to agree on a step.
+    - call, here: a process asks whether the worker whose number is in ``text`` still lives, and that one answers.
     - heir: a host offers to continue the run if the hub is gone, under the join line in ``text``.
     - abandoned: the launcher that served the hub has died. Its own host says so, and no worker trains on.
     """
 
-    kind: Literal["hello", "load", "ready", "gone", "done", "halt", "heir", "abandoned"]
+    kind: Literal["hello", "load", "ready", "gone", "done", "halt", "call", "here", "heir", "abandoned"]
     nonce: str
     """Tells its author that it is its own, after a lost answer."""
     worker: NonNegativeInt | None = None
@@ -86,6 +105,20 @@ class Notice(WireMessage):
     """A hello's host, or a reason."""
     place: str = ""
     """In a hello: equal for workers that write to the same folder."""
+    name: SiteName = ""
+    replaces: NonNegativeInt | None = None
+    claim: str = ""
+    """In a hello: equal only for workers that cannot live at the same time, because they need the same lock."""
+
+
+class Validation(WireMessage):
+    """A site's latest figure on its own held-out data. Before the first, it has no samples."""
+
+    step: NonNegativeInt
+    samples: NonNegativeInt
+    loss: float | None = None
+    is_enough: bool = False
+    """Whether the site would stop early by it."""
 
 
 class Progress(WireMessage):
@@ -101,6 +134,15 @@ class Progress(WireMessage):
     """The norm and the sum of some entries of its anchor, which are the same entries for all."""
     effort: Annotated[tuple[NonNegativeInt, ...], Field(max_length=6)] | None = None
     """A measurement of its speed, in some rounds: see ``worlds/timer.py``."""
+    span: NonNegativeInt = 0
+    """The optimizer's steps that are in this payload."""
+    norm: float | None = None
+    """The length of its delta, if the payload does not show that and it is finite."""
+    non_finite: NonNegativeInt = 0
+    """Its steps so far that have changed nothing, because their gradients were not finite."""
+    epochs: float | None = None
+    """How often it goes through its own data in the whole run."""
+    validation: Validation | None = None
 
 
 class Contribution(WireMessage):
@@ -112,6 +154,22 @@ class Contribution(WireMessage):
     progress: Progress = Progress()
 
 
+class Refusal(WireMessage):
+    """A payload that has arrived and does not count. ``reason`` completes "its update is …"."""
+
+    worker: NonNegativeInt
+    step: NonNegativeInt
+    reason: Annotated[str, Field(pattern=r"^[ -~]{1,200}$")]
+
+
+class Usual(NamedTuple):
+    """The length of recent sound deltas of so many steps, and the greatest that it has had."""
+
+    norm: float
+    steps: int
+    peak: float
+
+
 class Record(WireMessage):
     """Closes a round. The first one that is created stands."""
 
@@ -121,6 +179,10 @@ class Record(WireMessage):
     """The digest of the record before."""
     contributions: tuple[Contribution, ...] = ()
     """The payloads that count, by their workers' numbers."""
+    refused: tuple[Refusal, ...] = ()
+    """The payloads that a guard has left out. Their workers stay members."""
+    usual: dict[int, Usual] = {}
+    """The guards' history, by fragment."""
     members: tuple[NonNegativeInt, ...] = ()
     """The workers that the next round waits for, the longest-serving first."""
     notices: NonNegativeInt = 0
@@ -134,6 +196,10 @@ class Record(WireMessage):
     """The payloads of earlier rounds may have been deleted."""
     tokens: NonNegativeInt = 0
     """The tokens of all contributions so far."""
+    held_out: dict[int, int] = {}
+    """The validation samples of every site that has had some, by the site's number."""
+    steps: NonNegativeInt = 0
+    """The length of the whole run, if its author knows it."""
     stop_at: NonNegativeInt | None = None
     finished: bool = False
     """Whether the run counts as finished at ``stop_at``."""
@@ -144,7 +210,12 @@ class Record(WireMessage):
 
     @property
     def step(self) -> int:
-        return self.contributions[0].step if self.contributions else 0
+        if self.contributions:
+            return self.contributions[0].step
+        return self.refused[0].step if self.refused else 0
+
+    def refusal_of(self, worker: int) -> str:
+        return next((each.reason for each in self.refused if each.worker == worker), "")
 
     @property
     def loss(self) -> float | None:

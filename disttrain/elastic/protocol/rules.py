@@ -3,9 +3,10 @@
 Workers may propose different records, because they have seen different things. Only the first one counts.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
-from disttrain.elastic.protocol.messages import Contribution, Notice, Record, RunSpec
+from disttrain.elastic.protocol import sites
+from disttrain.elastic.protocol.messages import Contribution, Notice, Record, Refusal, RunSpec, Usual, Validation
 
 FEWEST_KEPT, MOST_KEPT = 8, 512
 """Bounds for the number of rounds whose payloads are kept."""
@@ -14,6 +15,7 @@ LOADING_FACTOR = 16
 ANCHOR_TOLERANCE = 1e-3
 """Unlike GPUs round differently, so anchors may differ by this share of their norm."""
 SILENT = "it fell silent"
+REPLACED = "it was started again"
 
 
 def first_record(spec: RunSpec) -> Record:
@@ -64,9 +66,19 @@ def kept_rounds(state_bytes: int, round_bytes: int) -> int:
 
 
 def next_record(
-    spec: RunSpec, previous: Record, notices: Sequence[Notice], parts: Sequence[Contribution], author: int, state_bytes: int
+    spec: RunSpec,
+    previous: Record,
+    notices: Sequence[Notice],
+    parts: Sequence[Contribution],
+    author: int,
+    state_bytes: int,
+    refused: tuple[Refusal, ...] = (),
+    usual: dict[int, Usual] | None = None,
 ) -> Record:
-    """Returns the record that ``author`` proposes for the round after ``previous``, with the contributions ``parts``."""
+    """Returns the record that ``author`` proposes for the round after ``previous``, with the contributions ``parts``.
+
+    ``refused`` and ``usual`` are the guards' verdict on them, if the round has deltas.
+    """
     number, last = previous.number + 1, news(previous, notices)
     parts = sorted(parts, key=lambda each: each.worker)
     contributors = [each.worker for each in parts]
@@ -84,33 +96,61 @@ def next_record(
     loading = {worker: since for worker, since in loading.items() if worker not in settled}
     loading |= dict.fromkeys(asking, number)
 
-    stop_at, finished = _ending(spec, previous, notices, parts, members)
+    figures = _figures(spec, notices, parts)
+    held_out = previous.held_out | {site: each.samples for site, each in figures.items() if each.samples}
+    stop_at, finished = _ending(spec, previous, notices, parts, members, _has_learned_enough(figures, held_out))
+    sound = [each for each in parts if each.worker not in {refusal.worker for refusal in refused}]
     return Record(
         number=number,
         author=author,
         previous=previous.digest,
-        contributions=tuple(parts),
+        contributions=tuple(sound),
+        refused=refused,
+        usual=previous.usual if usual is None else usual,
         members=members,
         notices=len(notices),
         lost={worker: reason for worker, reason in lost.items() if worker not in members},
         loading=loading,
         snapshot_by=next(iter(members), author) if asking else None,
         kept_from=max(previous.kept_from, min([number + 1 - kept, *loading.values()])),
-        tokens=previous.tokens + sum(each.progress.tokens for each in parts),
+        tokens=previous.tokens + sum(each.progress.tokens for each in sound),
+        held_out=held_out,
         stop_at=stop_at,
         finished=finished,
     )
 
 
 def _ending(
-    spec: RunSpec, previous: Record, notices: Sequence[Notice], parts: Sequence[Contribution], members: Sequence[int]
+    spec: RunSpec,
+    previous: Record,
+    notices: Sequence[Notice],
+    parts: Sequence[Contribution],
+    members: Sequence[int],
+    is_enough: bool,
 ) -> tuple[int | None, bool]:
     """Returns the step at which all stop, if any, and whether the run is then finished."""
     if previous.stop_at is not None:
         return previous.stop_at, previous.finished
     wishes = {each.progress.wish for each in parts} - {None}
+    if is_enough:
+        wishes.add("finish")
     place_of = places(spec, notices)
     orphaned = spec.stops and all(place_of[worker] != spec.place for worker in members)
     if not wishes and not orphaned:
         return None, False
     return parts[0].step + max(each.progress.lag for each in parts), "finish" in wishes
+
+
+def _figures(spec: RunSpec, notices: Sequence[Notice], parts: Sequence[Contribution]) -> dict[int, Validation]:
+    """Returns the contributors' validations, by their sites' numbers."""
+    by_worker = {each.worker: each.progress.validation for each in parts if each.progress.validation is not None}
+    seats = sites.seats(spec, notices) if by_worker else []
+    return {seats[worker].number: figure for worker, figure in by_worker.items()}
+
+
+def _has_learned_enough(figures: Mapping[int, Validation], held_out: Mapping[int, int]) -> bool:
+    """Returns whether sites with more than half of all held-out samples would stop early. Absent ones would not."""
+    if any(site not in held_out and not figure.is_enough for site, figure in figures.items()):
+        return False  # it has yet to validate, and may have most samples
+    weights = dict.fromkeys(figures, 1) | dict(held_out)
+    return 2 * sum(weights[site] for site, figure in figures.items() if figure.is_enough) > sum(weights.values())

@@ -2,16 +2,20 @@
 
 import secrets
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any, Self
 
-from disttrain.elastic.protocol import rules
+from disttrain.elastic.protocol import rules, sites
 from disttrain.elastic.protocol.clock import Clock
 from disttrain.elastic.protocol.connection import LOOKS, Condition, Connection, Patience, as_user_errors
-from disttrain.elastic.protocol.messages import PROTOCOL, Notice, Record, RunSpec
+from disttrain.elastic.protocol.messages import PROTOCOL, READABLE, Notice, Record, RunSpec, RunTerms
 from disttrain.elastic.store.base import Store
 from disttrain.errors import UserError
+
+EARLY_STEPS = 32
+"""A run whose sites have all ended within so many steps begins again with the next one that comes."""
 
 
 def new_spec(founders: int, **terms: Any) -> RunSpec:
@@ -19,20 +23,33 @@ def new_spec(founders: int, **terms: Any) -> RunSpec:
     return RunSpec(protocol=PROTOCOL, founders=founders, place=secrets.token_hex(8), host=socket.gethostname(), **terms)
 
 
-def read_spec(store: Store, patience: Patience, proposal: RunSpec | None, clock: Clock | None) -> RunSpec:
-    """Returns the run's spec, which is ``proposal`` if it has had none. Raises a UserError soon if that fails."""
+def read_spec(
+    store: Store, patience: Patience, proposal: RunSpec | None, clock: Clock | None, only_reads: bool = False
+) -> tuple[RunSpec, int]:
+    """Returns the run's spec, which follows ``proposal`` if it has had none, and the number of attempts that have failed.
+
+    Raises a UserError soon if that fails.
+    """
     connection = Connection(store, Patience(patience.silence, patience.stuck, unreachable=patience.silence), clock)
     with as_user_errors():
+        failed = connection.first_free("attempt/", 0)
+        name = f"{_folder_after(failed)}run"
         if proposal is not None:
-            connection.create("run", proposal.encode())
-        data = connection.get("run")
+            if terms := connection.get("terms"):
+                proposal = proposal.model_copy(update={"least": RunTerms.decode(terms).least})
+            connection.create(name, proposal.encode())
+        data = connection.get(name)
         if data is None:
             raise UserError("there is no run for this line: copy the whole line that the run has printed when it last started")
         spec = RunSpec.decode(data)
-    if spec.protocol != PROTOCOL:
+    if spec.protocol not in (READABLE if only_reads else [PROTOCOL]):
         versions = f"the run speaks version {spec.protocol} of the protocol, and this host version {PROTOCOL}"
         raise UserError(f"{versions}: install the same version of disttrain on all hosts")
-    return spec
+    return spec, failed
+
+
+def _folder_after(failed_attempts: int) -> str:
+    return f"again/{failed_attempts - 1}/" if failed_attempts else ""
 
 
 class RunState:
@@ -41,10 +58,17 @@ class RunState:
     Attributes:
         notices: all notices so far, in order.
         newest: the newest record that is known. Records before it may have been skipped.
+        answers_for: the workers that this process is, or has started.
+        closing: what :meth:`close` lets go of.
     """
 
-    def __init__(self, connection: Connection, spec: RunSpec) -> None:
+    def __init__(self, connection: Connection, spec: RunSpec, failed_attempts: int = 0) -> None:
         self.connection, self.spec = connection, spec
+        self._failed_attempts = failed_attempts
+        connection.folder = _folder_after(failed_attempts)
+        self.closing = ExitStack()
+        self.answers_for: set[int] = set()
+        self._seats = (0, sites.seats(spec, []))  # after so many notices
         self.notices: list[Notice] = []
         self.newest = rules.first_record(spec)
         self.is_far_behind: Callable[[], bool] = lambda: True
@@ -52,11 +76,16 @@ class RunState:
 
     @classmethod
     def open(
-        cls, store: Store, patience: Patience | None = None, proposal: RunSpec | None = None, clock: Clock | None = None
+        cls,
+        store: Store,
+        patience: Patience | None = None,
+        proposal: RunSpec | None = None,
+        clock: Clock | None = None,
+        only_reads: bool = False,
     ) -> Self:
         """Reads all that there is, and goes on reading. With a ``proposal``, starts the run unless somebody else has."""
         connection = Connection(store, patience, clock)
-        run_state = cls(connection, read_spec(store, connection.patience, proposal, clock))
+        run_state = cls(connection, *read_spec(store, connection.patience, proposal, clock, only_reads))
         run_state.set_patience(connection.patience)
         with as_user_errors():
             run_state._skip_to_newest()
@@ -71,14 +100,44 @@ class RunState:
         self.connection.patience = replace(patience, refused=patience.stuck) if self.spec.serves_hub else patience
 
     def close(self) -> None:
-        self.connection.give_up("this process has left the run")
+        self.stop_following()
         self.connection.store.close()
+
+    def stop_following(self) -> None:
+        """Ends this view of the run, and leaves the store open."""
+        self.connection.give_up("this process has left the run")
+        self.closing.close()
+
+    @property
+    def may_begin_again(self) -> bool:
+        """Whether so little would be lost that the line may serve another attempt. A launcher makes a new line instead."""
+        is_early = self.newest.step <= EARLY_STEPS or (bool(self.newest.refused) and not self.newest.usual)
+        return is_early and not self.is_over and not self.spec.config
+
+    @property
+    def has_been_deserted(self) -> bool:
+        """Whether some worker has come when all earlier ones had ended. All who read the same notices answer alike."""
+        living = set(range(self.spec.founders))
+        number = len(living)
+        for notice in self.notices:
+            if notice.kind == "hello":
+                if not living:
+                    return True
+                living.add(number)
+                number += 1
+            elif notice.kind == "gone":
+                living -= {notice.worker}
+        return False
+
+    def end_attempt(self) -> None:
+        at_the_root = Connection(self.connection.store, self.connection.patience, self.connection.clock)
+        at_the_root.create(f"attempt/{self._failed_attempts}", b"")
 
     # --- notices -----------------------------------------------------------------------------------------------------
 
-    def post(self, kind: Any, worker: int | None = None, text: str = "", place: str = "") -> int:
+    def post(self, kind: Any, worker: int | None = None, text: str = "", place: str = "", **more: Any) -> int:
         """Appends a notice, exactly once; returns its number."""
-        notice = Notice(kind=kind, nonce=secrets.token_hex(8), worker=worker, text=text, place=place)
+        notice = Notice(kind=kind, nonce=secrets.token_hex(8), worker=worker, text=text, place=place, **more)
         number = len(self.notices)
         while True:
             if self.connection.create(f"notice/{number}", notice.encode()):
@@ -96,10 +155,25 @@ class RunState:
         with self.connection.changed:
             self.connection.changed.wait_for(lambda: posted or self.connection.given_up, self.connection.patience.poll)
 
-    def enrol(self, place: str) -> int:
-        """Returns the number of a new worker, which nobody else has had."""
-        number = self.post("hello", text=socket.gethostname(), place=place)
-        return len(rules.places(self.spec, self.notices[:number]))
+    def enrol(self, place: str, **site: Any) -> int:
+        """Returns the number of a new worker, which nobody else has had. ``site`` has further fields of its hello."""
+        number = self.post("hello", text=socket.gethostname(), place=place, **site)
+        worker = len(rules.places(self.spec, self.notices[:number]))
+        self.answers_for = self.answers_for | {worker}
+        return worker
+
+    @property
+    def seats(self) -> list[sites.Seat]:
+        """The site of every worker so far."""
+        notices = self.notices
+        if self._seats[0] != len(notices):
+            self._seats = (len(notices), sites.seats(self.spec, notices))
+        return self._seats[1]
+
+    def label(self, worker: int) -> str:
+        """Names a worker in a message. A record may be read before the hello of one of its workers."""
+        seats = self.seats
+        return seats[worker].label if worker < len(seats) else "a new site"
 
     @property
     def ended(self) -> dict[int, Notice]:
@@ -122,8 +196,8 @@ class RunState:
         return next((each.kind for each in self.notices if each.kind in ("done", "halt", "abandoned")), None)
 
     def is_deserted(self, but: int) -> bool:
-        """Whether all workers except one have ended."""
-        return len(self.ended.keys() | {but}) == len(rules.places(self.spec, self.notices))
+        """Whether all workers have ended, except one."""
+        return all(worker in self.ended or worker == but for worker in range(len(self.seats)))
 
     @property
     def present(self) -> list[int]:
@@ -146,6 +220,8 @@ class RunState:
                 self.notices = [*self.notices, notice]  # a new list, so that readers need no lock
                 self.connection.changed.notify_all()
                 self.on_notice()
+                if notice.kind == "call" and notice.text in map(str, self.answers_for - self.ended.keys()):
+                    self.connection.spawn(self.post, "here", None, notice.text)
 
     # --- records -----------------------------------------------------------------------------------------------------
 
@@ -165,6 +241,15 @@ class RunState:
 
     def count_beats(self, round: int, worker: int, known: int = 0) -> int:
         return self.connection.first_free(f"round/{round}/alive/{worker}/", known)
+
+    def is_answered_by(self, workers: Sequence[int]) -> bool:
+        """Calls some workers, and returns whether one answers within the time after which it would be lost."""
+        first = min(self.post("call", text=str(worker)) for worker in workers)
+
+        def has_answer() -> bool:
+            return any(each.kind == "here" and each.text in map(str, workers) for each in self.notices[first:])
+
+        return self.connection.wait_for(has_answer, self.connection.patience.silence)
 
     def wait_while_anybody_lives(self, condition: Condition, silences: int) -> bool:
         """Returns True once ``condition`` holds, or False if no member has shown life for so many times the grace."""

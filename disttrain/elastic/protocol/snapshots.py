@@ -19,6 +19,7 @@ UPLOADS = STREAMS // 4
 SAMPLE_BYTES = 4096
 SILENCES_UNTIL_DESERTED = 6
 DESERTED = "no worker trains in this run any more, so its line is used up; a new start needs a new line"
+FAILED_EARLY = "no site trains in this run, which had hardly begun: start all of its sites again, with the same line"
 
 
 class NobodyLeft(Exception):
@@ -113,7 +114,7 @@ def _await_round(log: Log, number: int) -> None:
 
     run_state.wait_while_anybody_lives(is_decided, SILENCES_UNTIL_DESERTED)
     if run_state.newest.number < number:
-        raise NobodyLeft("the run has ended" if run_state.is_over else DESERTED)
+        raise NobodyLeft("the run has ended" if run_state.is_over else FAILED_EARLY if run_state.may_begin_again else DESERTED)
 
 
 def _download(log: Log, order: Record) -> tuple[Record, bytearray] | None:

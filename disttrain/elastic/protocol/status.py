@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
-from disttrain.elastic.protocol import rules
+from disttrain.elastic.protocol import rules, sites
 from disttrain.elastic.protocol.clock import Clock
 from disttrain.elastic.protocol.connection import LOOKS, Patience, as_user_errors
-from disttrain.elastic.protocol.messages import Record
+from disttrain.elastic.protocol.messages import Contribution, Record
 from disttrain.elastic.protocol.pieces import STREAMS
 from disttrain.elastic.protocol.run_state import RunState
 from disttrain.elastic.store.base import Store
@@ -19,7 +19,7 @@ RECENT_ROUNDS = 50
 def status(store: Store, patience: Patience | None = None, clock: Clock | None = None) -> str:
     """Returns some lines about the run, and closes ``store``. Waits for a sign of life, at most ``patience.silence``."""
     patience = patience or Patience(unreachable=Patience.silence)
-    with store, closing(RunState.open(store, patience, clock=clock)) as run_state, as_user_errors():
+    with store, closing(RunState.open(store, patience, clock=clock, only_reads=True)) as run_state, as_user_errors():
         is_alive = _shows_life(run_state)
         newest = run_state.newest.number
         with ThreadPoolExecutor(STREAMS) as pool:
@@ -59,23 +59,35 @@ def _state(run_state: RunState, is_alive: bool) -> str:
 
 def _progress(recent: Sequence[Record]) -> list[str]:
     if not recent:
-        return ["No round has closed yet."]
+        return ["Nothing has been exchanged yet."]
     last = recent[-1]
-    facts = [f"Round {last.number:,}", f"step {last.step:,}"]
-    if last.tokens:
-        facts.append(f"{last.tokens:,} tokens or samples")
+    total = f" of {last.steps:,}" if last.steps else ""
+    facts = [f"Step {last.step:,}{total}", f"{last.number:,} exchanges"]
     if last.loss is not None:
         facts.append(f"loss {last.loss:.4f}")
     return [", ".join(facts) + "."]
 
 
 def _table(run_state: RunState, recent: Sequence[Record], is_alive: bool) -> list[str]:
-    rows = [("worker", "host", "recent rounds", "state")]
-    for worker, host in enumerate(rules.hosts(run_state.spec, run_state.notices)):
-        share = f"{sum(worker in record.contributors for record in recent)} of {len(recent)}"
-        rows.append((str(worker), _printable(host), share, _printable(_worker_state(run_state, worker, is_alive))))
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    seats, rows = run_state.seats, [("site", "name", "host", "recent exchanges", "validation loss", "state")]
+    for number, worker in sites.holders(seats).items():
+        workers = {each for each, seat in enumerate(seats) if seat.number == number}
+        parts = [part for record in recent for part in record.contributions if part.worker in workers]
+        state = _worker_state(run_state, worker, is_alive)
+        if worker not in run_state.ended and (reasons := [why for record in recent if (why := record.refusal_of(worker))]):
+            state += f"; {len(reasons)} left out, the last as {reasons[-1]}"
+        share = f"{len(parts)} of {len(recent)}"
+        rows.append((str(number), seats[worker].name, _printable(seats[worker].host), share, _figure(parts), _printable(state)))
+    columns = [column for column in zip(*rows, strict=True) if any(column[1:])]
+    widths = [max(map(len, column)) for column in columns]
+    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in zip(*columns, strict=True)]
+
+
+def _figure(parts: Sequence[Contribution]) -> str:
+    latest = parts[-1].progress.validation if parts else None
+    if latest is None or latest.loss is None:
+        return ""
+    return f"{latest.loss:.4f} on {latest.samples:,} sample{'s' * (latest.samples != 1)}"
 
 
 def _worker_state(run_state: RunState, worker: int, is_alive: bool) -> str:

@@ -73,6 +73,8 @@ def _lines(path: Path) -> Iterator[_Round]:
             number, step, workers = (line.get(key) for key in ("round", "step", "contributors"))
             if isinstance(line.get("hosts"), dict):
                 hosts |= line["hosts"]
+            if isinstance(line.get("names"), dict):  # a site's name says more than its host
+                hosts |= {site: name for site, name in line["names"].items() if name}
             if isinstance(workers, list) and all(type(each) is int and 0 <= each < _LARGEST for each in (number, step, *workers)):
                 named = tuple((worker, str(hosts.get(str(worker), ""))) for worker in dict.fromkeys(workers))
                 yield _Round(line["round"], line["step"], known.setdefault(named, named))

@@ -79,7 +79,7 @@ class Auto(ThinLink):
         self._has_told = self._has_skips = False
         self._longest_step = 1  # in common steps
         self._judged_workers = 0
-        self._has_beaten_one = False
+        self._verdicts: set[tuple[int, bool]] = set()  # each is told once, for near the limit they would take turns
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         self.averages_gradients = self.may_average_gradients and not world.elastic and world.size > 1
@@ -303,10 +303,10 @@ class Auto(ThinLink):
         if not self._speaks or workers == 1 or workers != len(self.world.members):
             return
         worth = self.worth
-        if (workers, worth.beats_one_machine) == (self._judged_workers, self._has_beaten_one):
-            return
         self._judged_workers = workers
-        self._has_beaten_one = worth.beats_one_machine
+        if (workers, worth.beats_one_machine) in self._verdicts:
+            return
+        self._verdicts.add((workers, worth.beats_one_machine))
         if worth.beats_one_machine:
             (self.tell or logger.info)(worth.verdict(workers))
         else:

@@ -68,6 +68,7 @@ class DPSGD(Gossip):
 
     def before_step(self) -> bool:
         """Adds the flow that is due now: that of the exchange during this forward and backward, or of an earlier one."""
+        self._note_the_start()
         self._mix(self.steps // self.period - self.config.delay)
         return True
 
@@ -98,6 +99,7 @@ class DPSGD(Gossip):
 
     def join(self) -> None:
         """Drops pending flows: the worker that handed over its state adds them itself."""
+        super().join()
         self._pending.drop()
 
     @property

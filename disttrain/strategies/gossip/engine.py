@@ -6,6 +6,7 @@ Mixing is the addition of flows, x_i ← x_i + Σ_j w_ij (x_j − x_i). Both end
 same two vectors. So the sum over all workers is preserved, up to rounding, even if one end adds its flow later.
 
 In an elastic run, the workers that are there take the places of a topology of their number. So it is always as well connected.
+Its guards measure each model's distance to the mean of the last round's.
 """
 
 from collections.abc import Iterable
@@ -16,7 +17,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from disttrain.compression.bounded_mean import bounded_mean, sent_entries
+from disttrain.compression.bounded_mean import bounded_mean, mean_between, sent_entries
 from disttrain.parameters import Layout
 from disttrain.strategies.base import StrategyConfig
 from disttrain.strategies.gossip.communication import (
@@ -31,8 +32,9 @@ from disttrain.strategies.gossip.communication import (
 from disttrain.strategies.groups import Groups
 from disttrain.strategies.rounds import InRounds
 from disttrain.topology import BaseGraphConfig, CompleteConfig, Mixing, Topology, TopologyConfig, check_keeps_mean, in_sites
+from disttrain.worlds.stacked_world import rank_ordered_mean
 from disttrain.worlds.traffic import all_reduce_wire_bytes
-from disttrain.worlds.world import InFlight, Lane, World
+from disttrain.worlds.world import InFlight, Lane, NothingSound, Update, World, length_of
 
 
 @lru_cache(maxsize=2)
@@ -62,6 +64,28 @@ class Gossip(InRounds):
         self.lane = world.lane("gossip")
         self._peer_distance = x.new_zeros(len(x), 1)
         self._sent_by_all = torch.zeros(1, 1, dtype=torch.int64)
+        self._common: Tensor | None = None
+
+    def before_step(self) -> bool:
+        self._note_the_start()
+        return super().before_step()
+
+    def _note_the_start(self) -> None:
+        """Waits for the first step, before which a checkpoint or a snapshot may be loaded."""
+        if self.world.elastic and self._common is None:
+            self._common = self.x.clone()
+
+    def _next_update(self) -> Update | None:
+        return None if self._common is None else self.soundness.next_update(0, self._common)[0]
+
+    def join(self) -> None:
+        self._common = None
+
+    def recover(self) -> None:
+        assert self._common is not None
+        self.settle()
+        self.x.copy_(self._common)
+        self.restart(self.x)
 
     def build_topology(self, size: int) -> Topology:
         return self.config.topology.build(size, self.seed)
@@ -103,11 +127,12 @@ class Gossip(InRounds):
         self.count(mixing)
         mixing = in_sites(mixing, self.group_size) if self.group_size > 1 else mixing
         if self.trigger is None:
-            return self.lane.start(self._flows, x, mixing, self.steps)
+            return self.lane.start(self._flows, x, mixing, self.steps, self._next_update())
         return self.lane.start(self._flows_called_for, x, mixing, self.trigger, self.trigger.known)
 
     def land(self, flight: InFlight) -> Tensor:
         flow, distance, *known = flight.take()
+        self.soundness.refusal = self.soundness.refusal or flight.refusal
         if self.trigger is not None:
             self.trigger.land(distance >= 0, *known)
         self.measured(distance)
@@ -121,22 +146,35 @@ class Gossip(InRounds):
 
     # --- on the lane -------------------------------------------------------------------------------------------------
 
-    def _flows(self, x: Tensor, mixing: Mixing, step: int) -> tuple[Tensor, Tensor]:
+    def _flows(self, x: Tensor, mixing: Mixing, step: int, update: Update | None) -> tuple[Tensor, Tensor]:
         """Returns the flows, and each worker's mean squared distance to its peers ``[L, 1]`` or −1."""
         if self.lane.elastic:
-            return self._flows_among_contributors(x, step)
+            return self._flows_among_contributors(x, step, update)
         part = self._own_part(x)
         return self.flows(part, self.lane.exchange_by_rows(part, mixing), mixing.weights[self.lane.positions])
 
-    def _flows_among_contributors(self, x: Tensor, step: int) -> tuple[Tensor, Tensor]:
+    def _flows_among_contributors(self, x: Tensor, step: int, update: Update | None) -> tuple[Tensor, Tensor]:
         """Like :meth:`_flows`, in an elastic run. That knows only after a gather who is there, and so who the peers are."""
-        everybody = self.lane.gather(x)[0]
+        everybody = self._gather_sound(x, update)
         topology = self.topology if len(everybody) == self.topology.size else self.build_topology(len(everybody))
         mixing = None if self.lane.left_out else self.mixing_after(step, topology)
         if mixing is None:
             return torch.zeros_like(x), x.new_full((len(x), 1), -1.0)
         heard = everybody[mixing.senders[self.lane.positions]]
         return self.flows(x, [(slice(None), heard)], mixing.weights[self.lane.positions])
+
+    def _gather_sound(self, x: Tensor, update: Update | None) -> Tensor:
+        """Returns the models ``[n, d]`` that the guards have let in, or the last common one if there are none."""
+        if (common := self._common) is None or update is None:
+            return self.lane.gather(x)[0]
+        self.lane.guard(update)
+        on_the_host = common[0].cpu()
+        try:
+            everybody = self.lane.gather_deltas(x, lambda model: length_of(model - on_the_host))[0]
+        except NothingSound:
+            return common.clone()
+        self._common = rank_ordered_mean(everybody)[None]
+        return everybody
 
     def _flows_called_for(self, x: Tensor, mixing: Mixing, trigger: Trigger, known: Known) -> tuple[Any, ...]:
         """Like :meth:`_flows`, for pairs that are far apart; also returns the trigger's new knowledge and estimate ``[L, 1]``."""
@@ -185,6 +223,8 @@ class Gossip(InRounds):
     def finish(self) -> Tensor:
         if not self.config.merge:
             return self.evaluation()
+        if self.world.elastic:
+            return mean_between(self.lane.start(self._gather_sound, self.x, self._next_update()).take())
         return self.lane.start(self._merged, self.x).take()
 
     def _merged(self, x: Tensor) -> Tensor:
@@ -231,7 +271,8 @@ class Gossip(InRounds):
         end = self._schedule.description + ("; merged at the end" if self.config.merge else "")
         inside = f"gradients inside groups of {self.group_size} in every step; between them " if self.group_size > 1 else ""
         share = self.share_of_ddp(sent)
-        return f"{inside}{self.topology.name}, after every {every} {sent:,} bytes per worker at most{share}{end}"
+        peers = f"with {'fixed' if self.topology.period == 1 else 'changing'} peers (topology {self.topology.name})"
+        return f"{inside}{peers}, after every {every} {sent:,} bytes per worker at most{share}{end}"
 
 
 class GossipConfig(StrategyConfig):

@@ -4,14 +4,10 @@ AdamW and Muon make steps of a fixed length, most of which is noise. The mean of
 so the outer learning rate is a power of n.
 """
 
-from enum import Enum, auto
-
-from torch.optim import Optimizer
-
 from disttrain.compression import EF14
-from disttrain.optim import MatrixOptimizer
 from disttrain.parameters import Layout
 from disttrain.strategies.local_updates.outer import OuterStep
+from disttrain.strategies.optimizer_kind import Steps as Steps
 
 DECAYING = EF14(decay=0.95)
 DECAYING_IN_FRAGMENTS = EF14(decay=0.5)
@@ -23,24 +19,6 @@ FEW_ROUNDS = 24
 """A run with fewer rounds has no time to correct long outer steps."""
 GROWTH_IN_FRAGMENTS, GROWTH_IF_ISOTROPIC, MOST_OUTER_LR_IN_FRAGMENTS = 0.27, 0.6, 1.8
 MOMENTUM = 0.5
-
-
-class Steps(Enum):
-    """The kinds of an optimizer's steps."""
-
-    PROPORTIONAL = auto()
-    """To the gradient, as SGD's. Their mean is DDP's step already, and a longer one could diverge."""
-    NORMALISED = auto()
-    """Entry by entry, as Adam's."""
-    ISOTROPIC = auto()
-    """Matrix by matrix, as those of Muon, SOAP and COSMOS."""
-
-    @classmethod
-    def of(cls, optimizer: Optimizer) -> "Steps":
-        if isinstance(optimizer, MatrixOptimizer):
-            return cls.ISOTROPIC
-        is_adaptive = any("betas" in group or "eps" in group for group in optimizer.param_groups)
-        return cls.NORMALISED if is_adaptive else cls.PROPORTIONAL
 
 
 def for_whole_models(senders: float, pulls: bool) -> OuterStep:

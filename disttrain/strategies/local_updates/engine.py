@@ -12,39 +12,32 @@ Most methods have one fragment, with all parameters.
 """
 
 from collections.abc import Sequence
-from typing import Literal, NamedTuple
+from functools import partial
 
 import torch
-from pydantic import Field
 from torch import Tensor
 
 from disttrain import random
-from disttrain.compression import EF14, Compressor, Identity
-from disttrain.compression.mean import CompressedMean, CompressedMeanConfig
-from disttrain.compression.reducers import AllReduce, Gather
+from disttrain.compression import EF14
+from disttrain.compression.mean import CompressedMean
 from disttrain.compression.sweeps import fresh_zeros, in_pieces
 from disttrain.parameters import Layout
-from disttrain.strategies.base import Cadence, StrategyConfig
-from disttrain.strategies.groups import Groups, check_division
+from disttrain.strategies.base import Cadence
+from disttrain.strategies.groups import Groups
+from disttrain.strategies.local_updates.config import Landing as Landing, LocalUpdatesConfig as LocalUpdatesConfig
 from disttrain.strategies.local_updates.fragments import Fragment, fragments_of
-from disttrain.strategies.local_updates.outer import OuterStep
 from disttrain.strategies.local_updates.timetable import DELAY, PERIOD, SINCE, Timetable
 from disttrain.strategies.rounds import InRounds, Pending
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 from disttrain.worlds.weighing import EQUAL, Weighing
-from disttrain.worlds.world import InFlight, Lane, World
+from disttrain.worlds.world import InFlight, Lane, NothingSound, Update, World, length_of
 
 NOTING_STEPS = 2
-
-
-class Landing(NamedTuple):
-    """When and how a round's exchange reaches the workers."""
-
-    delay: int = 0
-    """Local steps after the round."""
-    fragments: int = 1
-    mix: float = 0.0
-    """The share of a worker's own parameters that stays, where a method resets them to the anchor."""
+NOT_FINITE = "some worker's parameters are not finite any more"
+TOO_LARGE = (
+    "the mean update is over 1,000 times as large as the weights; check every worker's learning rate, or set the strategy's "
+    "guard=false if that is meant"
+)
 
 
 class LocalUpdates(InRounds):
@@ -55,7 +48,7 @@ class LocalUpdates(InRounds):
     home: torch.device | None = None
     """The device of the anchor and all other state, and of the exchanges; None: that of the parameters."""
 
-    def __init__(self, config: "LocalUpdatesConfig") -> None:
+    def __init__(self, config: LocalUpdatesConfig) -> None:
         super().__init__(config)
         self.outer = config.outer
         self.group_size, self.sharded = config.group_size, config.inner == "fsdp"
@@ -79,6 +72,8 @@ class LocalUpdates(InRounds):
             key = random.key(seed, random.Stream.COMPRESSION, fragment.number)
             mean.begin(fragment.layout, self._between or world, self.dtype, self.anchor.device, key, may_drop=world.elastic)
         self._weighings = [EQUAL] * len(self.fragments)  # of each fragment's latest exchange
+        self._updates: dict[int, Update] = {}  # likewise, in an elastic run
+        self.soundness.lay_out_anew()
         self._pending = Pending([fragment.layout.d for fragment in self.fragments], self.anchor, self._receive)
         self._seconds_in_flight = self._seconds_waited = 0.0
 
@@ -206,13 +201,27 @@ class LocalUpdates(InRounds):
 
     def post(self, fragment: Fragment, delta: Tensor) -> None:
         """Starts to average a fragment's deltas ``[L, d_f]``, which are lent until :meth:`take`."""
-        self._weighings[fragment.number] = EQUAL if self.work is None else Weighing(self.work.clone())
-        gathers_once = self.groups is None and (not self._means or isinstance(self._means[0].exchange, Gather | AllReduce))
+        share = 1.0
+        if self.world.elastic:
+            self._updates[fragment.number], share = self.soundness.next_update(fragment.number, fragment.of(self.anchor))
+        self._weighings[fragment.number] = EQUAL if self.work is None else Weighing(self.work * share)
+        gathers_once = self.groups is None and (not self._means or self._means[0].shows_deltas)
         start = self.lane.start_beside if gathers_once else self.lane.start
         self._pending.post(fragment.number, start(self.average, self.lane, fragment, delta))
 
     def average(self, lane: World, fragment: Fragment, delta: Tensor) -> tuple[Tensor, Tensor, int]:
         """Runs on the lane: returns the mean ``[1, d_f]`` of ``[L, d_f]``, whether all were finite, and the fragment's number."""
+        compressed = self._means[fragment.number] if self._means else None
+        if (update := self._updates.get(fragment.number)) is not None:
+            lane.guard(update if compressed is None or compressed.shows_deltas else update._replace(norm=length_of(delta)))
+        try:
+            return self._mean_of(lane, fragment, delta)
+        except NothingSound:
+            if compressed is not None:
+                compressed.cancel()
+            return fresh_zeros(delta[:1], self.dtype), torch.tensor(True), fragment.number
+
+    def _mean_of(self, lane: World, fragment: Fragment, delta: Tensor) -> tuple[Tensor, Tensor, int]:
         weighing = self._weighings[fragment.number]
         if self.groups is not None:
             delta = weighing.scaled(lane, delta, self.group_size)
@@ -235,8 +244,10 @@ class LocalUpdates(InRounds):
 
     def _receive(self, flight: InFlight) -> Tensor:
         mean, finite, number = flight.take()
-        if not finite:
-            raise RuntimeError(f"diverged: after {int(self._steps)} steps some worker's parameters are not finite any more")
+        common = partial(self.fragments[number].of, self.anchor)
+        if not finite & (self.world.elastic or self.soundness.is_bounded(number, common, mean, self.period)):
+            raise RuntimeError(f"diverged: after {int(self._steps)} steps {TOO_LARGE if finite else NOT_FINITE}")
+        self.soundness.refusal = self.soundness.refusal or flight.refusal
         if self._means:
             self._means[number].advance(flight.left_out)
         self.note_arrival(self.fragments[number], flight.left_out)
@@ -308,6 +319,10 @@ class LocalUpdates(InRounds):
         for state in self.local.values():
             state.zero_()
 
+    def recover(self) -> None:
+        self.settle()  # so that no exchange holds this worker's tensors
+        self.join()
+
     @property
     def shared(self) -> dict[str, Tensor]:
         return {} if self.sharded else self._everything()
@@ -337,69 +352,9 @@ class LocalUpdates(InRounds):
     def description(self) -> str:
         sent, compressed = self._round_bytes, f"{self._means[0].description}, " if self._means else ""
         share = self.share_of_ddp(sent, shards=self.group_size if self.sharded else 1)
-        how = "waited for" if self.delay == 0 else f"landing {self.delay} local steps later"
+        how = "waited for" if self.delay == 0 else f"applied {self.delay} steps later"
         inside = f"gradients inside groups of {self.group_size} in every step; " if self.group_size > 1 else ""
         parts = f"{len(self.fragments)} fragments in turn, each " if len(self.fragments) > 1 else ""
         between = f"{inside}{parts}every {self.period} local steps, {compressed}{how}"
         sender = "group" if self._means and self.groups is not None and not self.sharded else "worker"
         return f"{between}: {sent:,} bytes per round and {sender}{share}"
-
-
-class LocalUpdatesConfig(CompressedMeanConfig, StrategyConfig):
-    """Base of all methods' configs; a ``compressor`` other than ``identity`` compresses the deltas."""
-
-    period: int = Field(12, ge=1)
-    """Local steps in a round."""
-    warmup_steps: int = Field(0, ge=0)
-    """Steps at the start in which gradients are averaged, as under ddp."""
-    compressor: Compressor = Identity()
-    """The compressor for what workers exchange after a round."""
-    group_size: int = Field(1, ge=1)
-    """Workers in a group. Consecutive ranks average gradients in every step, and the groups exchange what a round has changed. 1:
-    no groups."""
-    inner: Literal["ddp", "zero1", "fsdp"] = "ddp"
-    """What the members of a group divide among them. ddp: only the batch. zero1: also the optimizer's state (arXiv 1910.02054).
-    fsdp: also parameters and gradients (arXiv 2304.11277).
-    With training.precision=bf16, fsdp then computes with all parameters of a block rounded to bf16."""
-    find_unused_parameters: bool = False
-    """Set this if some parameters get no gradient in some steps of the warm-up or of a group."""
-
-    @property
-    def outer(self) -> OuterStep:
-        """The outer step. This one averages the workers' parameters; a method with settings for it overrides this."""
-        return OuterStep()
-
-    @property
-    def landing(self) -> Landing:
-        """This one is at once, and of the whole model."""
-        return Landing()
-
-    @property
-    def compresses(self) -> bool:
-        """Whether deltas need more than a plain all-reduce."""
-        nothing_left = isinstance(self.compressor, Identity) and not self.feedback.shared  # estimates, as EF21 has them
-        return not (nothing_left and self.reducer in ("auto", "all_reduce"))
-
-    def check_settings(self) -> None:
-        if self.inner != "ddp" and self.group_size == 1:
-            raise ValueError(f"inner={self.inner} shards inside replica groups, and group_size=1 has none: set group_size")
-        if self.inner == "fsdp" and self.warmup_steps:
-            raise ValueError(f"inner=fsdp averages gradients inside groups only: warmup_steps={self.warmup_steps} must be 0")
-        if self.find_unused_parameters and not (self.warmup_steps or (self.group_size > 1 and self.inner != "fsdp")):
-            raise ValueError("find_unused_parameters=true is for gradients that DDP averages, in warmup_steps or in groups")
-
-    def check_world(self, world_size: int) -> None:
-        check_division(world_size, self.group_size)
-
-    def check_elastic(self) -> None:
-        if self.warmup_steps or self.group_size > 1:
-            raise ValueError("some steps need all workers: set warmup_steps=0 and group_size=1")
-        if self.compresses and (self.feedback.shared or self.reducer == "two_phase"):
-            raise ValueError("feedback must be ef14 or none, and reducer auto or gather: others divide their state among workers")
-
-    def check_steps(self, steps: int) -> None:
-        if steps < self.warmup_steps + self.period:
-            warmup = f" after strategy.warmup_steps={self.warmup_steps}" if self.warmup_steps else ""
-            raise ValueError(
-                f"steps={steps} is less than a round: shorten strategy.period={self.period}{warmup}, or take strategy.name=local"
-            )

@@ -42,6 +42,7 @@ from disttrain.strategies.local_updates.fragments import Fragment, equal_fragmen
 from disttrain.strategies.local_updates.offload import is_short_of_memory
 from disttrain.strategies.local_updates.outer import OuterStep, isotropic
 from disttrain.strategies.local_updates.overshoot import Overshoot
+from disttrain.strategies.optimizer_kind import OptimizerKind
 from disttrain.worlds.world import CPU, World
 
 LAST_EXCHANGES, LAST_EXCHANGES_IN_16_BITS = 3, 8
@@ -54,6 +55,7 @@ MOST_MISSES = 2
 
 class ThinLink(LocalUpdates):
     temporary_copies = 2.0
+    optional_state = ("senders",)
     may_retime = False
     """Whether :meth:`retime` may be called; set it before :meth:`begin`."""
 
@@ -66,6 +68,7 @@ class ThinLink(LocalUpdates):
         self._senders = torch.full((1, self.num_fragments), world.size // self.group_size, dtype=torch.float64)
         self._muons: list[tuple[Muon, dict[Tensor, tuple[int, Unit]]]] = []  # with each parameter's row and place in x
         self._pull = 0.0
+        self._run_pulls = False  # whether the run's first worker does, which decides the outer step of all
         self._steps_are = defaults.Steps.PROPORTIONAL
         self._has_adapters = defaults.has_adapters(layout)
         self._ending: set[int] = set()  # the fragments whose exchanges are no rounds any more, and get a plain mean
@@ -85,11 +88,13 @@ class ThinLink(LocalUpdates):
         return equal_fragments(layout, self.num_fragments, self.period)
 
     def follow(self, optimizer: Optimizer) -> None:
-        self._steps_are = defaults.Steps.of(optimizer)
+        kind = self.soundness.optimizer or OptimizerKind.of(optimizer)
+        self._steps_are = kind.steps
+        self._run_pulls = kind.is_muon and self.config.momentum_pull != 0
         if not isinstance(optimizer, Muon):
-            if self.config.momentum_pull:
-                kind = f"{type(optimizer).__module__}.{type(optimizer).__name__}"
-                raise ValueError(f"strategy.momentum_pull is for disttrain's Muon, not for {kind}: remove it")
+            if self.config.momentum_pull and not kind.is_muon:
+                name = f"{type(optimizer).__module__}.{type(optimizer).__name__}"
+                raise ValueError(f"strategy.momentum_pull is for disttrain's Muon, not for {name}: remove it")
         elif self.config.momentum_pull != 0:
             parameters = (each for group in optimizer.param_groups for each in group["params"])
             self._muons.append((optimizer, self.layout.places(parameters, self.x)))
@@ -104,7 +109,7 @@ class ThinLink(LocalUpdates):
         elif self._chooses_long_steps:
             self.outer = defaults.for_fragments(senders, self._steps_are, self.period, self.total_steps, self._has_adapters)
         else:
-            self.outer = config.outer if config.sets_outer_step else defaults.for_whole_models(senders, bool(self._pull))
+            self.outer = config.outer if config.sets_outer_step else defaults.for_whole_models(senders, self._run_pulls)
 
     @property
     def _chooses_long_steps(self) -> bool:
@@ -135,7 +140,7 @@ class ThinLink(LocalUpdates):
     def average(self, lane: World, fragment: Fragment, delta: Tensor) -> tuple[Tensor, Tensor, int]:
         averaged = super().average(lane, fragment, delta)
         senders = self._weighings[fragment.number].effective_number(lane.size // self.group_size)
-        self._senders[0, fragment.number] = senders  # only now does an elastic run know them
+        self._senders[0, fragment.number] = max(1.0, senders)  # only now does an elastic run know them
         return averaged
 
     def note_arrival(self, fragment: Fragment, left_out: bool) -> None:
@@ -233,7 +238,7 @@ class ThinLink(LocalUpdates):
     def description(self) -> str:
         notes = [super().description]
         chosen = [f"momentum_pull {self._pull:g}"] if self._pull else []
-        if self._pull or self.num_fragments > 1:
+        if self._pull or self._run_pulls or self.num_fragments > 1:
             notes.append(", ".join([*chosen, self.outer.description]))
         if self._means and self._in_16_bits and self.config.feedback == EF14():
             notes.append("errors do not decay, for the weights have 16 bits")
@@ -252,7 +257,7 @@ class ThinLink(LocalUpdates):
     @property
     def shared(self) -> dict[str, Tensor]:
         largest = {"largest": self._largest} if self._means else {}
-        senders = {"senders": self._senders} if self._muons or self.num_fragments > 1 else {}
+        senders = {"senders": self._senders} if self._run_pulls or self.num_fragments > 1 else {}
         timetable = {"timetable": self.timetable.state} if self.may_retime else {}
         overshoot = {"last_means": self._overshoot.state} if self.num_fragments > 1 else {}
         return super().shared | largest | senders | timetable | overshoot

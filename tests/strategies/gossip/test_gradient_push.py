@@ -130,7 +130,7 @@ def test_what_is_sent_is_model_and_weight_to_each_that_is_pushed_to():
     assert strategy.world.traffic.payload_bytes == 8 * 28
     assert strategy.world.traffic.wire_bytes == 8 * 28 * 2
     assert strategy.metrics["sent_by_all"] == 8 * 6 * 2
-    assert "random_push, after every step 56 bytes per worker" in strategy.description
+    assert "random_push), after every step 56 bytes per worker" in strategy.description
 
 
 def test_now_and_then_links_are_drawn_one_by_one():

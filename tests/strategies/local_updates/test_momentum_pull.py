@@ -112,7 +112,9 @@ def test_the_run_says_what_it_has_chosen():
     assert trained(ThinLinkConfig(), 2, steps=0).strategy.description.endswith("; momentum_pull 0.8, outer_lr 1.27")
 
 
-@pytest.mark.parametrize(("workers", "how"), [(3, "gathered"), (4, "in two phases, the second by low_bit(block=1024, bits=2)")])
+@pytest.mark.parametrize(
+    ("workers", "how"), [(3, "sign(block=1024), what"), (4, "in two phases, the second by low_bit(block=1024, bits=2)")]
+)
 def test_signs_are_gathered_unless_two_phases_save_bytes(workers, how):
     engine = Engine(Replicas(nn.Linear(256, 256), workers), ThinLinkConfig().build(), StackedWorld(workers), MUON.build)
     assert how in engine.strategy.description

@@ -1,0 +1,104 @@
+"""Gives a process a site's name, which it holds by the lock of a file in ``.disttrain/`` below the working folder.
+
+So living sites in one folder have different names, and a restart finds the one that has become free, also on another host.
+"""
+
+import fcntl
+import hashlib
+import os
+import re
+import secrets
+import socket
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from weakref import WeakSet
+
+from disttrain.elastic.protocol.messages import NAME
+from disttrain.errors import UserError
+
+FOLDER = ".disttrain"
+LONGEST_NAME = 48
+"""Leaves room for the endings that tell equal names apart."""
+
+
+class Claim:
+    """A name that no other living process in this folder has. Raises BlockingIOError if one has.
+
+    Attributes:
+        token: equal only for claims of the same file on the same host. If the folder cannot hold a lock, it is random.
+    """
+
+    def __init__(self, name: str, file: Path) -> None:
+        self.name = name
+        self.token = secrets.token_hex(8)
+        self._descriptor: int | None = None
+        try:
+            self._lock(file)
+        except OSError as error:
+            self.release()
+            if isinstance(error, BlockingIOError):
+                raise
+
+    def _lock(self, file: Path) -> None:
+        file.parent.mkdir(parents=True, exist_ok=True)
+        (file.parents[1] / ".gitignore").write_text("*\n")
+        self._descriptor = descriptor = os.open(file, os.O_RDWR | os.O_CREAT, 0o666)
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        _held.add(self)
+        if not os.fstat(descriptor).st_size:
+            os.write(descriptor, self.token.encode())
+        identity = os.pread(descriptor, 64, 0), socket.gethostname(), os.fstat(descriptor).st_ino  # a copy is another file
+        self.token = hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
+
+    def release(self) -> None:
+        descriptor, self._descriptor = self._descriptor, None
+        if descriptor is not None:
+            os.close(descriptor)
+
+    def of_workers(self, number: int) -> list[str]:
+        """Returns the names of so many workers that share this claim."""
+        return [self.name, *(f"{self.name}.{place}" for place in range(2, number + 1))]
+
+
+_held: WeakSet[Claim] = WeakSet()
+
+
+def _release_all() -> None:
+    for claim in list(_held):
+        claim.release()
+
+
+os.register_at_fork(after_in_child=_release_all)  # a DataLoader's processes would keep the name of a site that is dead
+
+
+def check_name(name: object) -> None:
+    if name is not None and not (isinstance(name, str) and len(name) <= LONGEST_NAME and re.fullmatch(NAME, name)):
+        raise UserError(f"a site's name has 1 to {LONGEST_NAME} letters, digits and signs of _.@-, and does not begin with one "
+                        f"of .@-; got {name!r:.80}")  # fmt: skip
+
+
+def claims(given: str | None, known: Collection[str] = ()) -> Iterator[Claim]:
+    """Yields the names that this process could have: the ``given`` one alone, or else first those that the run has ``known``."""
+    check_name(given)
+    if given is not None:
+        try:
+            yield Claim(given, Path(FOLDER, "given", given))
+        except BlockingIOError:
+            raise UserError(f"another process in this folder is site {given}: end it, or give this one another name") from None
+        return
+    folder = Path(FOLDER, "sites")
+    earlier = [name for name in known if name and os.path.isfile(folder / name)]
+    for name in earlier:
+        with suppress(BlockingIOError):
+            yield Claim(name, folder / name)
+    usual = f"{_plain(Path.cwd().name) or 'root'}@{_plain(socket.gethostname().partition('.')[0])}"
+    for number in count(1):
+        if (name := usual if number == 1 else f"{usual}-{number}") not in earlier:
+            with suppress(BlockingIOError):
+                yield Claim(name, folder / name)
+
+
+def _plain(text: str) -> str:
+    return re.sub(r"[^\w-]+", "-", text).strip("-")[:20]

@@ -1,0 +1,92 @@
+"""Lets Lightning's Trainer stop early, and name its best checkpoint, together with all other sites of its run."""
+
+import inspect
+from collections.abc import Callable
+from contextlib import suppress
+from importlib import import_module
+from os.path import join
+from typing import Any
+
+import torch
+
+from disttrain.integrations.hosted import HostedTraining, overwrite, saved_tensors
+from disttrain.integrations.one_result import conclude
+from disttrain.integrations.site import Site
+from disttrain.integrations.wrapping import wrapped
+
+
+class LightningValidation:
+    """Wraps the trainer's callbacks for early stopping until ``training`` is closed."""
+
+    def __init__(self, package: str, trainer: Any, training: HostedTraining, site: Site) -> None:
+        self._trainer, self._training, self._site = trainer, training, site
+        self._data = import_module(f"{package}.utilities.data")
+        self._keeper = next((each for each in trainer.checkpoint_callbacks if getattr(each, "monitor", None)), None)
+        self._scores: dict[int, float] = {}
+        self._steps_of_files: dict[str, int] = {}
+        self._samples = 0
+        if trainer.enable_validation:
+            training.account.expect_validation()
+        for callback in trainer.early_stopping_callbacks:
+            training.undo.enter_context(wrapped(callback, "_run_early_stopping_check", self._check_for_the_end))
+
+    def count_batch(self, batch: Any) -> None:
+        size = 1
+        with suppress(self._data.MisconfigurationException):  # it has no tensors
+            size = self._data.extract_batch_size(batch)
+        self._samples += size * self._trainer.world_size
+
+    def end_validation(self, loss: float | None) -> None:
+        self._training.account.note_validation(loss, self._samples)
+        self._samples = 0
+        self._note_score()
+
+    def note_checkpoint(self, path: str) -> None:
+        self._steps_of_files[path] = self._trainer.global_step
+        self._note_score()
+
+    def _note_score(self) -> None:
+        if self._keeper is not None and (score := self._trainer.callback_metrics.get(self._keeper.monitor)) is not None:
+            self._scores[self._trainer.global_step] = self._sign * float(score)
+
+    @property
+    def _sign(self) -> int:
+        return -1 if self._keeper is not None and self._keeper.mode == "max" else 1
+
+    def _check_for_the_end(self, check: Callable[..., None], trainer: Any) -> None:
+        """Turns the wish to stop early into this site's vote."""
+        was_to_stop, trainer.should_stop = trainer.should_stop, False
+        check(trainer)
+        self._training.vote(trainer.should_stop)
+        trainer.should_stop = was_to_stop
+
+    def conclude(self) -> None:
+        """Points ``best_model_path`` at the run's best weights. Like Lightning, it leaves the last ones in the module."""
+        if not self._site.has_the_result:
+            return
+        keeper, module = self._keeper, self._trainer.lightning_module
+        kept = {} if keeper is None else keeper.best_k_models
+        files = {step: path for path, step in self._steps_of_files.items() if path in kept}
+        best = conclude(self._site, self._training.account, self._scores, list(files), wants_the_best=bool(files))
+        if best is None:
+            return
+        has_it = best.step in files
+        live = saved_tensors(module)
+        last = {name: each.to("cpu", copy=True) for name, each in live.items()}
+        stored = self._weights_in(files[best.step]) if has_it else {}
+        weights = {name: stored.get(name, each).to("cpu", each.dtype, copy=True) for name, each in last.items()}
+        self._site.hand_over(weights, has_it)
+        if keeper is None:
+            return
+        keeper.best_model_path = files.get(best.step) or join(keeper.dirpath, f"best-of-the-run-step={best.step}.ckpt")
+        keeper.best_model_score = torch.tensor(self._sign * best.score)
+        if not has_it:
+            overwrite(live, weights)
+            self._trainer.save_checkpoint(keeper.best_model_path, weights_only=True)
+            overwrite(live, last)
+
+    def _weights_in(self, path: str) -> dict[str, Any]:
+        """Reads a file that this very trainer has written, as Lightning does for ``ckpt_path="best"``."""
+        load = self._trainer.strategy.load_checkpoint
+        options = {"weights_only": False} if "weights_only" in inspect.signature(load).parameters else {}
+        return dict(load(path, **options)["state_dict"])

@@ -1,0 +1,81 @@
+"""The settings that all methods of local updates share."""
+
+from typing import Literal, NamedTuple
+
+from pydantic import Field
+
+from disttrain.compression import Compressor, Identity
+from disttrain.compression.mean import CompressedMeanConfig
+from disttrain.strategies.base import StrategyConfig
+from disttrain.strategies.groups import check_division
+from disttrain.strategies.local_updates.outer import OuterStep
+
+
+class Landing(NamedTuple):
+    """When and how a round's exchange reaches the workers."""
+
+    delay: int = 0
+    """Local steps after the round."""
+    fragments: int = 1
+    mix: float = 0.0
+    """The share of a worker's own parameters that stays, where a method resets them to the anchor."""
+
+
+class LocalUpdatesConfig(CompressedMeanConfig, StrategyConfig):
+    """Base of all methods' configs; a ``compressor`` other than ``identity`` compresses the deltas."""
+
+    period: int = Field(12, ge=1)
+    """Local steps in a round."""
+    warmup_steps: int = Field(0, ge=0)
+    """Steps at the start in which gradients are averaged, as under ddp."""
+    compressor: Compressor = Identity()
+    """The compressor for what workers exchange after a round."""
+    group_size: int = Field(1, ge=1)
+    """Workers in a group. Consecutive ranks average gradients in every step, and the groups exchange what a round has changed. 1:
+    no groups."""
+    inner: Literal["ddp", "zero1", "fsdp"] = "ddp"
+    """What the members of a group divide among them. ddp: only the batch. zero1: also the optimizer's state (arXiv 1910.02054).
+    fsdp: also parameters and gradients (arXiv 2304.11277).
+    With training.precision=bf16, fsdp then computes with all parameters of a block rounded to bf16."""
+    find_unused_parameters: bool = False
+    """Set this if some parameters get no gradient in some steps of the warm-up or of a group."""
+
+    @property
+    def outer(self) -> OuterStep:
+        """The outer step. This one averages the workers' parameters; a method with settings for it overrides this."""
+        return OuterStep()
+
+    @property
+    def landing(self) -> Landing:
+        """This one is at once, and of the whole model."""
+        return Landing()
+
+    @property
+    def compresses(self) -> bool:
+        """Whether deltas need more than a plain all-reduce."""
+        nothing_left = isinstance(self.compressor, Identity) and not self.feedback.shared  # estimates, as EF21 has them
+        return not (nothing_left and self.reducer in ("auto", "all_reduce"))
+
+    def check_settings(self) -> None:
+        if self.inner != "ddp" and self.group_size == 1:
+            raise ValueError(f"inner={self.inner} shards inside replica groups, and group_size=1 has none: set group_size")
+        if self.inner == "fsdp" and self.warmup_steps:
+            raise ValueError(f"inner=fsdp averages gradients inside groups only: warmup_steps={self.warmup_steps} must be 0")
+        if self.find_unused_parameters and not (self.warmup_steps or (self.group_size > 1 and self.inner != "fsdp")):
+            raise ValueError("find_unused_parameters=true is for gradients that DDP averages, in warmup_steps or in groups")
+
+    def check_world(self, world_size: int) -> None:
+        check_division(world_size, self.group_size)
+
+    def check_elastic(self) -> None:
+        if self.warmup_steps or self.group_size > 1:
+            raise ValueError("some steps need all workers: set warmup_steps=0 and group_size=1")
+        if self.compresses and (self.feedback.shared or self.reducer == "two_phase"):
+            raise ValueError("feedback must be ef14 or none, and reducer auto or gather: others divide their state among workers")
+
+    def check_steps(self, steps: int) -> None:
+        if steps < self.warmup_steps + self.period:
+            warmup = f" after strategy.warmup_steps={self.warmup_steps}" if self.warmup_steps else ""
+            raise ValueError(
+                f"steps={steps} is less than a round: shorten strategy.period={self.period}{warmup}, or take strategy.name=local"
+            )

@@ -1,0 +1,76 @@
+"""A strategy's side of the guards, which are in `elastic/protocol/guards.py`."""
+
+import math
+from collections.abc import Callable
+
+import torch
+from torch import Tensor
+
+from disttrain.elastic.protocol.guards import BOUND_STEPS, bound_for, scale_of
+from disttrain.strategies.optimizer_kind import OptimizerKind, Steps
+from disttrain.worlds.world import Refusal, Update, length_of
+
+LEEWAY_OF_SGD = 1000.0
+"""Steps that follow the gradient may be long and yet stable. Unstable ones grow so fast that they pass any bound."""
+LEEWAY_OF_FIXED_RUNS = 100.0
+"""These cannot leave a worker out, and end instead."""
+
+
+class Soundness:
+    """Counts a worker's steps, and describes its deltas.
+
+    Attributes:
+        non_finite: the steps so far in which gradients were not finite, so that the optimizer did not move.
+        refusal: why a delta was left out, until the worker has gone back to the common model.
+        optimizer: the kind of the run's first worker's optimizer; None until the driver knows it.
+    """
+
+    def __init__(self, has_limits: bool) -> None:
+        self.non_finite = 0
+        self.refusal: Refusal | None = None
+        self.optimizer: OptimizerKind | None = None
+        self._has_limits = has_limits
+        self._finite = 0
+        self._counts_at_last_delta: dict[int, tuple[int, int]] = {}
+        self._scales: dict[int, float] = {}
+        self._fixed_scales: dict[int, Tensor] = {}
+
+    def count_step(self, is_finite: bool) -> None:
+        self._finite += is_finite
+        self.non_finite += not is_finite
+
+    def next_update(self, fragment: int, common: Tensor) -> tuple[Update, float]:
+        """Describes the delta of a fragment of the ``common`` model. Also returns the share of its steps that have counted."""
+        before = self._counts_at_last_delta.get(fragment, (0, 0))
+        self._counts_at_last_delta[fragment] = self._finite, self.non_finite
+        finite, non_finite = self._finite - before[0], self.non_finite - before[1]
+        update = Update(fragment, finite, self._scale(fragment, common), self._leeway)
+        return update, finite / (finite + non_finite) if non_finite else 1.0
+
+    def forget_steps(self) -> None:
+        """Notes that the next deltas lack all steps so far."""
+        self._counts_at_last_delta = dict.fromkeys(self._counts_at_last_delta, (self._finite, self.non_finite))
+
+    def is_bounded(self, fragment: int, common: Callable[[], Tensor], mean: Tensor, steps: int) -> Tensor | bool:
+        """Returns whether a run with fixed workers may go on with a mean delta. It does not wait for a GPU."""
+        if self.optimizer is None or not self._has_limits:  # a simulation may study what diverges
+            return True
+        if fragment not in self._fixed_scales:
+            self._fixed_scales[fragment] = torch.linalg.vector_norm(common()).clamp(min=scale_of(0.0, mean.numel()))
+        factor = LEEWAY_OF_FIXED_RUNS * self._leeway * bound_for(1.0, max(steps, BOUND_STEPS))
+        is_bounded: Tensor = torch.linalg.vector_norm(mean) <= factor * self._fixed_scales[fragment]
+        return is_bounded
+
+    def lay_out_anew(self) -> None:
+        self._scales.clear()
+        self._fixed_scales.clear()
+
+    def _scale(self, fragment: int, common: Tensor) -> float:
+        """That of the first round stays, or a model that blows up slowly would take the bound with it."""
+        if fragment not in self._scales:
+            self._scales[fragment] = scale_of(length_of(common), common.numel()) if self._has_limits else math.inf
+        return self._scales[fragment]
+
+    @property
+    def _leeway(self) -> float:
+        return LEEWAY_OF_SGD if self.optimizer is None or self.optimizer.steps is Steps.PROPORTIONAL else 1.0

@@ -1,0 +1,40 @@
+"""Hosts that train on data of their own, which the others never see: ``training.own_data``."""
+
+from torch import Tensor, tensor
+
+from disttrain import random
+from disttrain.balance.balancer import Balancer
+from disttrain.data import Dataset, Order, make_order
+from disttrain.data.order import DERIVED
+from disttrain.data.partitions import NoneConfig
+from disttrain.worlds import ElasticWorld, World
+
+
+class OwnOrder(Order):
+    """One worker's way through all of its host's samples, in a run that ``size`` workers have begun."""
+
+    report = ""
+
+    def __init__(self, dataset: Dataset, size: int, seed: int) -> None:
+        self._order, self._size = make_order(NoneConfig(), dataset, 1, seed), size
+
+    def batch(self, step: int, batch_size: int, workers: Tensor) -> Tensor:
+        return self._order.batch(step, batch_size // self._size, tensor([0]))
+
+
+def own_seed(seed: int, worker: int) -> int:
+    return random.key(seed, random.Stream.ORDER, DERIVED, worker)
+
+
+def count_by_samples(balancer: Balancer, world: World, samples: int, identity: str) -> None:
+    """Lets every host count by its ``samples``. All workers must call it. Those with the same ``identity`` have the same data."""
+    balancer.keep_own_batches()
+    if isinstance(world, ElasticWorld):
+        sharing = sum(seat.place == world.seat.place for seat in world.seats.values())
+        importance = {world.rank: samples / sharing}
+    else:
+        everybody = world.exchange_facts({"samples": samples, "identity": identity})
+        identities = [each["identity"] for each in everybody]
+        importance = {worker: each["samples"] / identities.count(each["identity"]) for worker, each in enumerate(everybody)}
+        sharing = identities.count(identity)
+    balancer.count_by_data(importance, samples, balancer.table.slot * sharing)

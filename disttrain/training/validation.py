@@ -1,0 +1,78 @@
+"""Validates the model that the strategy would export now, for disttrain's own loop."""
+
+import torch
+from torch import Tensor
+
+from disttrain.balance.allocation import divide
+from disttrain.data import Dataset
+from disttrain.objectives.base import Objective
+from disttrain.recording.sites import figures_text
+from disttrain.training.reading import to_device
+from disttrain.training.session import Session
+
+
+def validate(session: Session, dataset: Dataset, objective: Objective) -> dict[str, float]:
+    """Returns the means of the objective's measurements, such as ``validation_loss``, over the first validation batches.
+
+    A worker's samples count by their number of tokens, or of whatever the loss is the mean over. They are divided into passes
+    like a step's.
+    """
+    training, shares = session.config.training, session.attached.balancer.table.usual(session.step)
+    own = _own_batches(session, len(dataset))
+    size = min(-(-len(own[0]) // training.gradient_accumulation), session.pass_size.most or training.batch_size)
+    if not shares.is_even or training.own_data:
+        size = min(size, shares.slot // training.gradient_accumulation)
+    weights = []
+
+    def read(indices: Tensor) -> tuple[Tensor, Tensor]:
+        batch = dataset.batch(indices)
+        weights.append(objective.weight(batch[1]))
+        return to_device(session.device, batch)
+
+    parts = (part for indices in own for part in indices.split(size))
+    with session.evaluating() as module, training.autocast(session.device.type):
+        measured = objective.evaluate_all(module, map(read, parts))
+    row = sum(weights) * torch.tensor([[*measured.values(), 1.0]], dtype=torch.float64)
+    if training.own_data:
+        totals = of_all_sites(session, row, measured["loss"], sum(map(len, own)))
+    else:
+        totals = session.strategy.agree(row)[0]
+    means = (totals[:-1] / totals[-1]).tolist()
+    return {f"validation_{name}": mean for name, mean in zip(measured, means, strict=True)}
+
+
+def _own_batches(session: Session, num_samples: int) -> list[Tensor]:
+    """If all workers hold the same model and data, each takes its share of every batch, as in training, if that is possible."""
+    training, world = session.config.training, session.world
+    if training.own_data:
+        return list(torch.arange(min(num_samples, training.validation_batches * training.batch_size)).split(training.batch_size))
+    batch_size = min(training.batch_size, num_samples - num_samples % world.size) or num_samples
+    batches = min(training.validation_batches, num_samples // batch_size)
+    whole = torch.arange(batches * batch_size).split(batch_size)
+    members, shares = world.members, session.attached.balancer.table.usual(session.step)
+    divides = batch_size % len(members) == 0 if shares.is_even else batch_size >= len(members)
+    if not (divides and (session.strategy.replicated or session.strategy.one_result)):
+        return list(whole)
+    sizes = divide(batch_size, [1 / shares.of(member) for member in members])
+    return [indices.split(sizes)[members.index(world.rank)] for indices in whole]
+
+
+def of_all_sites(session: Session, row: Tensor, loss: float, samples: int) -> Tensor:
+    """Tells every site's figure, and returns the sum of their rows ``[1, k]``. One that is not finite spoils no other.
+
+    An absent site counts with its last row, and a new one begins the search for the best anew. So the sums can be compared.
+    """
+    account, world = session.account, session.world
+    account.note_validation(loss, samples)
+    own = torch.cat([row, torch.tensor([[world.rank, loss, samples]], dtype=torch.float64)], dim=1)
+    everybody = world.gather(own)[0] if session.strategy.lockstep else own
+    for site, its_loss, its_samples in everybody[:, -3:].tolist():
+        account.figures[int(site)] = {"step": session.step, "loss": its_loss, "samples": int(its_samples)}
+    if not session.completed:
+        figures = {int(site): account.figures[int(site)] for site in everybody[:, -3].tolist()}
+        session.display.say(f"step {session.step}: validation loss {figures_text(figures, world.label)}")
+    heard = {int(each[-3]): each[:-3] for each in everybody if each.isfinite().all()}
+    if session.site_rows and heard.keys() - session.site_rows.keys():
+        session.forget_the_best()
+    session.site_rows |= heard
+    return torch.stack([each for _, each in sorted(session.site_rows.items())]).sum(0) if heard else row[0]

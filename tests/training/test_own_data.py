@@ -1,0 +1,111 @@
+"""Hosts with data of their own count by their samples, and all see each one's validation. No run keeps a spoilt checkpoint."""
+
+import json
+import os
+
+import pytest
+import torch
+
+from disttrain.checkpoint.store import CheckpointStore
+from disttrain.config import ConfigError, load_config
+from disttrain.driver.member import Diverged
+from disttrain.errors import UserError
+from disttrain.recording.summary import summary_lines
+from tests.training.small_run import train, write_config
+
+CONFIG = """
+model: {name: gpt, width: 16, layers: 1, heads: 2}
+data: {name: answers, paths: [rows.jsonl], sequence_length: 32, validation_ratio: 0.2}
+optimizer: {name: adamw, lr: 0.01}
+training: {steps: 16, batch_size: 4, validate_every: 8, own_data: true, pace: equal}
+recording: {report: false}
+"""
+ROWS = (120, 20)
+
+
+@pytest.fixture
+def hosts(tmp_path):
+    (tmp_path / "run.yaml").write_text(CONFIG)
+    for host, count in enumerate(ROWS):
+        rows = (json.dumps({"prompt": f"case {host} {n}:", "completion": ("heart", "skin")[host]}) for n in range(count))
+        (tmp_path / f"{host}.jsonl").write_text("\n".join(rows))
+    return tmp_path
+
+
+def with_its_own_file(folder, *overrides):
+    rank, sessions = os.environ["RANK"], []
+    paths = f"data.paths=[{folder / rank}.jsonl]"
+    try:
+        digest, summary = train(folder / "run.yaml", folder / f"run{rank}", paths, *overrides, before_fit=sessions.append)
+    except UserError as error:
+        return str(error)
+    strategy = sessions[0].strategy
+    weights = strategy.gradient_weights if strategy.replicated else strategy.work
+    return digest, summary or {"site_validation": sessions[0].account.figures}, float(weights)
+
+
+@pytest.mark.parametrize("strategy", ["ddp", "thin_link"])
+def test_hosts_count_by_their_samples_and_all_have_every_figure(launched, hosts, strategy):
+    (digest, summary, weight), (other_digest, other, other_weight) = launched(
+        2, with_its_own_file, hosts, f"strategy.name={strategy}"
+    )
+    assert digest == other_digest
+    figures = summary["site_validation"]
+    assert figures == other["site_validation"]
+    held_out = [figures[host]["samples"] for host in (0, 1)]
+    assert weight / other_weight == pytest.approx((ROWS[0] - held_out[0]) / (ROWS[1] - held_out[1]))
+    assert figures[0]["loss"] < summary["validation_loss"] < figures[1]["loss"]
+    assert f"validation at    worker 1: loss {figures[1]['loss']:.4f} on {held_out[1]} samples" in summary_lines(summary, "byte")
+
+
+def test_the_refusal_of_other_data_names_the_setting(launched, hosts):
+    assert all("training.own_data=true" in each for each in launched(2, with_its_own_file, hosts, "training.own_data=false"))
+
+
+def with_its_own_template(folder):
+    (folder / "other.jinja").write_text("{% for each in messages %}{{ each.content }}{% endfor %}")
+    return with_its_own_file(folder, *[f"data.chat_template={folder / 'other.jinja'}"] * int(os.environ["RANK"]))
+
+
+@pytest.mark.slow
+def test_hosts_with_their_own_data_must_encode_them_alike(launched, hosts):
+    assert all("differ in the chat template" in each for each in launched(2, with_its_own_template, hosts))
+
+
+def test_own_data_cannot_be_partitioned(hosts):
+    with pytest.raises(ConfigError, match="own_data=true leaves each host its own data"):
+        load_config(hosts / "run.yaml", ["partition.name=iid"])
+
+
+def blows_up(config, folder, *overrides):
+    def from_step_7(session):
+        record = session.record
+
+        def record_and_spoil(*arguments, **options):
+            record(*arguments, **options)
+            if session.step >= 7:
+                next(session.attached.module.parameters()).data.fill_(torch.nan)
+
+        session.record = record_and_spoil
+
+    try:
+        train(config, folder, "training.steps=40", "training.validate_every=0", *overrides, before_fit=from_step_7)
+    except RuntimeError as error:
+        return type(error), str(error)
+
+
+def test_a_run_whose_weights_are_lost_says_so_and_keeps_its_last_sound_checkpoint(launched, tmp_path):
+    ((_, message),) = launched(1, blows_up, write_config(tmp_path), tmp_path / "run")
+    assert message == "diverged: after 10 steps the weights are not finite any more; the checkpoint of step 5 is kept"
+
+
+def test_an_elastic_run_that_diverges_saves_its_last_common_model(elastic, tmp_path):
+    (tmp_path / "run").mkdir()
+    run = elastic(1, blows_up, write_config(tmp_path), tmp_path / "run", "strategy.name=local_sgd", "strategy.period=4")
+    kind, message = run.results()[0]
+    assert kind is Diverged
+    assert "the run has diverged" in message
+    store = CheckpointStore(tmp_path / "run" / "checkpoints", 0, lambda: [0], token="t")
+    assert store.steps()[0] == 16
+    assert store.load(16).shared["strategy"]["anchor"].isfinite().all()
+    assert all(each.isfinite().all() for each in store.load(16).own["model"].values())
