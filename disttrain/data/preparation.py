@@ -84,6 +84,7 @@ def prepare(
 def _tidy(output: Path) -> None:
     for name in (RECIPE, PROGRESS):  # only an unfinished folder needs them
         (output / name).unlink(missing_ok=True)
+        remove_halves(output / name)
 
 
 def _already_done(output: Path, encoder: Encoder, inputs: list[Document]) -> int:

@@ -393,7 +393,8 @@ def test_what_a_kill_has_left_of_a_small_file_is_removed(folder):
         Path("out", half).write_text("{")
     for output in ("out", "straight"):
         assert prepare(["text.txt"], Path(output), lambda: False) == 0
-    Path("out/progress.json").write_text("{}")  # the kill came after the manifest
+    for name in ("progress.json", ".progress.json.ede9d0df"):  # the kill came after the manifest
+        Path("out", name).write_text("{}")
     assert prepare(["text.txt"], Path("out"), lambda: False) == 0
     assert content() == content("straight")
 
