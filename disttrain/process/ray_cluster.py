@@ -27,6 +27,9 @@ CLEAN_UP = f"""
 cat
 for attempt in $(seq 20); do
     left=$(grep -slFxz "{MARK}=$0" /proc/[0-9]*/environ | cut -d / -f 3)
+    for pid in $(find /proc/[0-9]*/fd -lname "$0/*" 2>/dev/null | cut -d / -f 3 | uniq); do
+        grep -qsz "^ray::" /proc/$pid/cmdline && left="$left $pid"
+    done
     [ "$left" ] || break
     kill -9 $left
     sleep 0.1
@@ -35,7 +38,8 @@ rm -rf "$0"
 """
 """Waits until the driver ends, then kills the processes with its mark in their environment, and removes Ray's folder.
 
-Ray's servers die with their driver, but its agents then try for minutes to report that to the servers."""
+Ray's servers die with their driver, but its agents then try for minutes to report that to the servers. They overwrite
+their environment with their title, so they are found by the logs that they have open in the folder."""
 AUTHENTICATION = "RAY_AUTH_MODE"
 """Whether a cluster wants a token. Ray finds that out by itself for ``auto`` only, not for an explicit address."""
 

@@ -202,8 +202,8 @@ def running(config, folder):
 
 
 def gone(mark):
-    """Whether nothing is left before long."""
-    end = time.monotonic() + 60
+    """Whether nothing is left before long. Ray's agents would end by themselves after about a minute."""
+    end = time.monotonic() + 40
     while descendants(mark) and time.monotonic() < end:
         time.sleep(0.5)
     return not descendants(mark)
