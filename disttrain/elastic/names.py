@@ -3,7 +3,6 @@
 So living sites in one folder have different names, and a restart finds the one that has become free, also on another host.
 """
 
-import fcntl
 import hashlib
 import os
 import re
@@ -36,12 +35,14 @@ class Claim:
         self._descriptor: int | None = None
         try:
             self._lock(file)
-        except OSError as error:
+        except (OSError, ImportError) as error:
             self.release()
             if isinstance(error, BlockingIOError):
                 raise
 
     def _lock(self, file: Path) -> None:
+        import fcntl  # Windows has none
+
         file.parent.mkdir(parents=True, exist_ok=True)
         (file.parents[1] / ".gitignore").write_text("*\n")
         self._descriptor = descriptor = os.open(file, os.O_RDWR | os.O_CREAT, 0o666)
@@ -70,7 +71,8 @@ def _release_all() -> None:
         claim.release()
 
 
-os.register_at_fork(after_in_child=_release_all)  # a DataLoader's processes would keep the name of a site that is dead
+if hasattr(os, "fork"):  # a DataLoader's processes would keep the name of a site that is dead
+    os.register_at_fork(after_in_child=_release_all)
 
 
 def check_name(name: object) -> None:

@@ -115,7 +115,8 @@ def enter_run(line: str, timeout_seconds: float, worker: int | None = None, name
 
 
 _entered: dict[tuple[str, str | None], Callable[[], None]] = {}
-os.register_at_fork(after_in_child=_entered.clear)
+if hasattr(os, "fork"):
+    os.register_at_fork(after_in_child=_entered.clear)
 
 
 def end_earlier_entry(line: str, name: str | None, end: Callable[[], None]) -> None:

@@ -35,7 +35,10 @@ def with_faults(seed):
         return Faults(*(draw.choice([0, 0.03, 0.1]) for _ in range(4)), crash=crash, sleep_seconds=draw.choice([0.002, 0.06]))
 
     run.workers = [Worker(run, each.number, faults(0.004 * bool(each.number)), draw.random()) for each in run.workers]
-    run.start()
+    first = run.workers[0]
+    later, first.store.faults = first.store.faults, Faults()  # whoever cannot reach the store at its start gives up at once
+    run.start().wait_until(lambda: first.log)
+    first.store.faults = later
     for _ in range(4):
         time.sleep(draw.uniform(0, 0.05))
         if draw.random() < 0.5:

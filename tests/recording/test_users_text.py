@@ -113,12 +113,13 @@ def test_peak_memory_is_unknown_without_the_module_resource(monkeypatch):
 
 
 LIKE_WINDOWS = """
-import signal, sys
+import os, signal, sys
 import psutil, torch.distributed, torch.optim  # which look at sys.platform, not at what is missing
 for name in ("resource", "fcntl", "pwd", "termios"):
     sys.modules[name] = None
 for name in ("SIGHUP", "SIGUSR1", "SIGKILL", "SIGSTOP"):
     delattr(signal, name)
+del os.fork, os.register_at_fork
 import disttrain.cli
 from disttrain import Run, attach
 from disttrain.process.shutdown import StopRequest
