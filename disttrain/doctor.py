@@ -105,6 +105,7 @@ def _conclude(found: list[Finding], links: list[Any], can_train: bool, as_json: 
     print(f"\n{verdict}", file=sys.stdout if can_train else sys.stderr, flush=True)
 
 
+SELF_TEST = "; `disttrain doctor --gpu` tries it"
 SHARED_MEMORY = Path("/dev/shm")
 SHARED_BYTES, DISK_BYTES = 2**28, 2**30
 """Less free space is reported: nccl and loaders with several workers use shared memory, checkpoints need a disk."""
@@ -159,13 +160,16 @@ def _backends() -> Iterator[Finding]:
 def _gpu() -> Finding:
     import torch
 
-    if count := torch.cuda.device_count():
+    from disttrain.process.start import num_gpus
+
+    if count := num_gpus():
         names = [torch.cuda.get_device_properties(index) for index in range(count)]
-        return Finding("gpu", True, ", ".join(f"{each.name} ({each.total_memory / 2**30:.0f} GiB)" for each in names))
+        return Finding("gpu", True, ", ".join(f"{each.name} ({each.total_memory / 2**30:.0f} GiB)" for each in names) + SELF_TEST)
     if shutil.which("nvidia-smi") is None:
         return Finding("gpu", False, "none: training runs on CPUs")
     why = "this torch is a CPU build" if torch.version.cuda is None else "the driver does not answer to this torch's CUDA"
-    return Finding("gpu", False, f"nvidia-smi is here, but {why}", "install the CUDA build of torch that pytorch.org names")
+    cure = ("" if torch.version.cuda is None else "update the driver, or ") + "install the build of torch that pytorch.org names"
+    return Finding("gpu", False, f"nvidia-smi is here, but {why}", cure)
 
 
 def _mpi() -> Iterator[Finding]:

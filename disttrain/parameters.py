@@ -20,6 +20,11 @@ from torch import Tensor, nn
 from disttrain.errors import UserError, did_you_mean
 
 CACHE_LINE_BYTES = 64  # torch's own CPU allocations are aligned like this: kernels take the same path
+CONVERT = "convert the module, or freeze the odd ones out"
+ONE_GPU_EACH = (
+    "start one process for each GPU by torchrun, or choose one by CUDA_VISIBLE_DEVICES=0. If a Trainer of TRL has loaded the "
+    'model, give it model_init_kwargs={"device_map": None}'
+)
 
 
 @dataclass(frozen=True)
@@ -72,7 +77,8 @@ class ParameterVector:
     The parameters keep their identity, so existing optimizers stay valid. By default, they are aligned to cache lines.
 
     With several dtypes, the vector has the widest. A parameter of another dtype cannot be a view, so the vector has a copy of it:
-    see :meth:`read` and :meth:`write`. ``remainders`` keeps what these parameters have rounded off, by their names.
+    see :meth:`read` and :meth:`write`. ``remainders`` keeps what these parameters have rounded off, by their names. It also has copies
+    of parameters whose device is not their :func:`exchange_device`.
     """
 
     def __init__(self, parameters: Mapping[str, nn.Parameter], alignment: int | None = None) -> None:
@@ -81,9 +87,11 @@ class ParameterVector:
         check_alike(named, dtypes=False)
         dtype = reduce(torch.promote_types, {p.dtype for _, p in named})
         self.layout = lay_out(named, alignment or max(1, CACHE_LINE_BYTES // dtype.itemsize))
-        self.x = torch.zeros(1, self.layout.d, dtype=dtype, device=named[0][1].device)
+        self.x = torch.zeros(1, self.layout.d, dtype=dtype, device=exchange_device(named[0][1].device))
         self._places = dict(self.layout.named(self.x[0]))
-        self._homes = {name: self._home(self._places[name]) if p.dtype == dtype else p.data for name, p in named}
+        self._abroad = [name for name, p in named if p.dtype == dtype and p.device != self.x.device]
+        views = {name for name, p in named if p.dtype == dtype and p.device == self.x.device}
+        self._homes = {name: self._home(self._places[name]) if name in views else p.data for name, p in named}
         self.remainders = {name: torch.zeros_like(self._places[name]) for name, p in named if p.dtype != dtype}
         self.reclaim()
         self.read()
@@ -114,14 +122,18 @@ class ParameterVector:
 
     def read(self) -> None:
         """Brings the vector's copies up to date with their parameters."""
+        for name in self._abroad:
+            self._places[name].copy_(self._homes[name])
         for name, remainder in self.remainders.items():
-            torch.add(remainder, self._homes[name], out=self._places[name])
+            torch.add(remainder, self._homes[name].to(self.x.device), out=self._places[name])
 
     def write(self) -> None:
         """Rounds the vector's copies into their parameters."""
+        for name in self._abroad:
+            self._homes[name].copy_(self._places[name])
         for name, remainder in self.remainders.items():
             self._homes[name].copy_(self._places[name])
-            torch.sub(self._places[name], self._homes[name], out=remainder)
+            torch.sub(self._places[name], self._homes[name].to(self.x.device), out=remainder)
 
     @contextmanager
     def live(self) -> Iterator[None]:
@@ -159,6 +171,20 @@ class FlatParameters(ParameterVector):
         return place
 
 
+def exchange_device(device: torch.device) -> torch.device:
+    """Returns where a strategy computes for a model on ``device``: on the host, unless it is a GPU with CUDA.
+
+    A Mac's GPU has no float64, takes kernels from one thread only, and no backend can send from it.
+    """
+    return device if device.type in ("cuda", "meta") else torch.device("cpu")
+
+
+def in_dtypes_of(live: Mapping[str, Tensor], saved: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Converts saved floats to the dtypes of the live ones. transformers loads buffers in the dtype of each host's base."""
+    floats = {name for name in live.keys() & saved.keys() if live[name].is_floating_point() and saved[name].is_floating_point()}
+    return {name: each.to(live[name].dtype) if name in floats else each for name, each in saved.items()}
+
+
 def _kind(tensor: Tensor | None) -> str:
     return "missing" if tensor is None else f"{str(tensor.dtype).removeprefix('torch.')} {list(tensor.shape)}"
 
@@ -180,9 +206,10 @@ def check_alike(named: list[tuple[str, nn.Parameter]], dtypes: bool = True) -> N
     for name, parameter in named:
         if parameter.device != first.device or (dtypes and parameter.dtype != first.dtype):
             common = "dtype and device" if dtypes else "device"
+            cure = ONE_GPU_EACH if first.is_cuda and parameter.device != first.device else CONVERT
             raise ValueError(
                 f"trainable parameters must share one {common}: {first_name} is {first.dtype} on {first.device}, "
-                f"{name} is {parameter.dtype} on {parameter.device}; convert the module, or freeze the odd ones out"
+                f"{name} is {parameter.dtype} on {parameter.device}; {cure}"
             )
 
 

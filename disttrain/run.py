@@ -129,26 +129,27 @@ class Run(Session):
         """Connects the config's strategy to ``module`` and its optimizer: the config's, or the given one.
 
         Every worker starts from worker 0's weights or, with ``training.resume=auto``, from the newest complete checkpoint. Call
-        the returned module, which may be torch's DDP around ``module``. If a ``scaler`` multiplies the loss, pass it here:
-        strategies that keep gradients need it. A step whose gradients overflow counts as a step, too. The vocabulary and the
-        chat template of a ``tokenizer`` of transformers are compared with the other workers'.
+        the returned module, which may be torch's DDP around ``module``. If a ``scaler`` multiplies the loss, pass it here. A step
+        whose gradients overflow counts as a step, too. The vocabulary and the chat template of a ``tokenizer`` of transformers
+        are compared with the other workers'.
         """
         if optimizer is not None and self._optimizer_origin:
             raise UserError(f"{self._optimizer_origin}: optimizer: prepare() was given one, and only one can be used")
         if self.world.elastic or self.world.size > 1:
             refuse_other_function(self.world, tokenizer_facts(tokenizer), "tokenizer")
         expect_samples(module, self.config.training, self.world.size)
-        if scaler is not None and scaler.is_enabled():
-            self.keep(GradScaler=scaler)
         prepared = super().prepare(module, optimizer, scaler)
-        passes, scale = self.config.training.gradient_accumulation, self.strategy.loss_scale or (lambda: 1.0)
+        passes = self._summed_passes
         self.attached.passes, self.attached.completes = passes, passes == 1  # one pass needs no accumulate()
-        self.strategy.loss_scale = lambda: passes * scale()
         self.attached.allow_uneven_ends(self._checkpoints.saving.due)
         self.display.announce(strategy_lines(self))
         self.begin()
         self._name_own(model=f"{type(module).__name__}, {sum(p.numel() for p in module.parameters()):,} parameters")
         return prepared
+
+    @property
+    def _summed_passes(self) -> int:
+        return self.config.training.gradient_accumulation
 
     def _name_own(self, **own: str) -> None:
         """Names the script's own parts in ``config.yaml``, in place of the sections that it does not use."""
@@ -159,14 +160,14 @@ class Run(Session):
 
     def mean(self, value: Tensor | float) -> float:
         """The mean of a number over the workers. All of them must call this, and get the same."""
-        return float(self.world.mean(torch.tensor([[float(value)]], dtype=torch.float64)))
+        return float(self.world.mean(torch.tensor([[float(value)]], dtype=torch.float64, device="cpu")))
 
     def validated(self, loss: Tensor | float, samples: int) -> float:
         """Takes this host's loss on its own held-out ``samples``, and returns the loss on those of all. All must call it.
 
         Every host's figure is shown, here and in the closing lines.
         """
-        row = torch.tensor([[float(loss) * samples, samples]], dtype=torch.float64)
+        row = torch.tensor([[float(loss) * samples, samples]], dtype=torch.float64, device="cpu")
         total, count = of_all_sites(self, row, float(loss), samples).tolist()
         return total / count if count else math.nan
 

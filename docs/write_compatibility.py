@@ -7,11 +7,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import torch
-
 from disttrain.checkpoint.resume import refuse_other_number
 from disttrain.config import RunConfig
-from disttrain.driver.attachment import use_scaler
 from disttrain.strategies import StrategyConfig, strategies
 
 PAGE = Path(__file__).with_name("compatibility.md")
@@ -29,6 +26,7 @@ NOTES = """
 - **Groups:** `group_size`, for workers with a fast network between them. Groups cannot be elastic.
 - **Other workers:** resuming with more or fewer workers, without a partition. Elastic runs may always do so, and a Trainer then
   begins the strategy anew.
+- **float16:** every strategy takes a GradScaler, except with `inner: fsdp`.
 - **Optimizers:** [any of them](how-to/choose_an_optimizer.md), except that `inner: fsdp` refuses `muon`, `soap` and `cosmos`.
 - **`auto`** is `thin_link` with rounds that fit the link. On a fast link it averages gradients instead, but not in elastic runs.
 """
@@ -43,7 +41,6 @@ COLUMNS: dict[str, Callable[[StrategyConfig], object]] = {
     "`--elastic`": lambda config: config.check_elastic(),
     "compressor": lambda config: _with(config, compressor={"name": "int8"}),
     "groups": lambda config: _with(config, group_size=2),
-    "GradScaler": lambda config: use_scaler(config.build(), torch.amp.GradScaler("cpu")),
     "other workers": lambda config: refuse_other_number(RunConfig(), config.build(), 2, 3),
 }
 

@@ -9,7 +9,9 @@
 An operation that mixes devices raises a RuntimeError, as on a GPU. ``kernels`` counts launches by the operation's name. ``waits``
 lists the operations for which the host would wait for the GPU, with their place in our code.
 
-Not there: backward (set ``grad`` yourself), streams, and DDP. All of them need the C++ side of a CUDA build.
+From Ampere on, products round their factors to TF32 if torch's switch says so. ``FakeCuda(device=MPS)`` is a Mac's GPU.
+
+Backward, streams and all that a Trainer asks about are in ``fake_machine.py``. DDP needs the C++ side of a CUDA build.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ from torch.utils._pytree import tree_flatten, tree_map_only, tree_unflatten
 from disttrain.worlds.world import LaneThread
 
 aten = torch.ops.aten
-CUDA = torch.device("cuda:0")
+CUDA, MPS = torch.device("cuda:0"), torch.device("mps:0")
 ROOT = Path(__file__).parents[1]
 OURS = tuple(str(ROOT / folder) for folder in ("disttrain", "tests", "simulations"))
 ANSWERS = {
@@ -49,7 +51,15 @@ NO_KERNEL = {
     "empty_strided", "expand", "new_empty", "new_empty_strided", "permute", "resize_", "select", "slice", "split",
     "split_with_sizes", "squeeze", "t", "transpose", "unbind", "unfold", "unsqueeze", "view"
 }  # fmt: skip
+NAMES = {(9, 0): "NVIDIA H100", (7, 5): "Tesla T4"}
 INDEXING = {"index", "index_put", "index_put_", "_index_put_impl_"}
+FACTORS = {"mm": (0, 1), "bmm": (0, 1), "addmm": (1, 2), "addmm_": (1, 2), "baddbmm": (1, 2), "baddbmm_": (1, 2)}
+"""The products that cuBLAS computes in TF32, and the places of their factors."""
+
+
+def in_tf32(x: Tensor) -> Tensor:
+    """Rounds float32 to ten bits of mantissa."""
+    return ((x.view(torch.int32) + 0x1000) & -0x2000).view(torch.float32)
 
 
 class CudaTensor(Tensor):
@@ -62,7 +72,7 @@ class CudaTensor(Tensor):
     @staticmethod
     def __new__(cls, host: Tensor, gpu: FakeCuda) -> CudaTensor:
         layout: dict[str, Any] = {"strides": host.stride(), "storage_offset": host.storage_offset(), "dtype": host.dtype}
-        made: CudaTensor = Tensor._make_wrapper_subclass(cls, host.shape, device=CUDA, **layout)
+        made: CudaTensor = Tensor._make_wrapper_subclass(cls, host.shape, device=gpu.device, **layout)
         made.host, made.gpu = host, gpu
         if gpu.counts_memory:
             gpu.hold(made)
@@ -103,6 +113,12 @@ class CudaTensor(Tensor):
         memo[id(self)] = copied = torch.nn.Parameter(copied, self.requires_grad) if hasattr(self, "_is_param") else copied
         return copied
 
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return self.host.detach().__reduce_ex__(protocol)  # torch.save copies one storage after the other to the host
+
+    def record_stream(self, stream: Any) -> None:
+        """There is no allocator to tell."""
+
     def __repr__(self) -> str:  # type: ignore[override]
         return f"CudaTensor({self.host})"
 
@@ -113,8 +129,15 @@ class FakeCuda(TorchDispatchMode):
     ``dtypes`` has those of its tensors with two axes or more.
     """
 
-    def __init__(self, capability: tuple[int, int] = (9, 0), free_bytes: int = 80 * 2**30, counts_memory: bool = False) -> None:
+    def __init__(
+        self,
+        capability: tuple[int, int] = (9, 0),
+        free_bytes: int = 80 * 2**30,
+        counts_memory: bool = False,
+        device: torch.device = CUDA,
+    ) -> None:
         super().__init__()
+        self.device, self._thread = device, threading.current_thread()
         self.free_bytes, self.counts_memory = free_bytes, counts_memory
         self.peak_bytes = 0
         self._measures = False
@@ -126,6 +149,8 @@ class FakeCuda(TorchDispatchMode):
     def __enter__(self) -> FakeCuda:
         self._patches.enter_context(patch("torch.cuda._lazy_init", lambda: None))
         self._patches.enter_context(patch("torch.cuda.get_device_capability", lambda device=None: self.capability))
+        name = NAMES.get(self.capability, "a GPU")
+        self._patches.enter_context(patch("torch.cuda.get_device_name", lambda device=None: name))
         self._patches.enter_context(patch("torch.cuda.mem_get_info", lambda device=None: (self.free_bytes, self.free_bytes)))
         for where in ("torch.utils._foreach_utils", "torch.optim.optimizer"):  # else optimizers loop over our tensors
             self._patches.enter_context(patch(f"{where}._foreach_supported_types", [Tensor, torch.nn.Parameter, CudaTensor]))
@@ -135,7 +160,7 @@ class FakeCuda(TorchDispatchMode):
         lifted = torch._C._only_lift_cpu_tensors()
         torch._C._set_only_lift_cpu_tensors(True)  # torch.tensor(…, device="cuda") makes a CPU tensor, and copies it in our sight
         self._patches.callback(torch._C._set_only_lift_cpu_tensors, lifted)
-        self._patches.enter_context(_device_guard())
+        self._patches.enter_context(_device_guard(self.device))
         super().__enter__()
         return self
 
@@ -162,6 +187,11 @@ class FakeCuda(TorchDispatchMode):
             yield
         finally:
             self._measures = False
+
+    @property
+    def allocated_bytes(self) -> int:
+        gc.collect()
+        return sum(self._held.values())
 
     def hold(self, tensor: CudaTensor) -> None:
         """Counts a tensor's memory until the last view of it is gone."""
@@ -195,7 +225,7 @@ class FakeCuda(TorchDispatchMode):
         flat, spec = tree_flatten((args, kwargs))
         ours = [each for each in flat if isinstance(each, CudaTensor)]
         device = kwargs.get("device")
-        lands_here = bool(ours) if device is None else torch.device(device).type == "cuda"
+        lands_here = bool(ours) if device is None else torch.device(device).type == self.device.type
         if not ours and not lands_here:
             return function(*args, **kwargs)
         name = function.overloadpacket.__name__
@@ -205,15 +235,25 @@ class FakeCuda(TorchDispatchMode):
         host_args, host_kwargs = tree_unflatten([each.host if isinstance(each, CudaTensor) else each for each in flat], spec)
         if device is not None:
             host_kwargs["device"] = torch.device("cpu")
+        if name in FACTORS and self._has_tf32 and host_args[FACTORS[name][0]].dtype == torch.float32:
+            host_args = [in_tf32(each) if place in FACTORS[name] else each for place, each in enumerate(host_args)]
         result = function(*host_args, **host_kwargs)
         if not lands_here or name == "_local_scalar_dense" or (name == "copy_" and not isinstance(args[0], CudaTensor)):
             return result
         known = {id(each.host): each for each in ours}  # what is changed in place stays the same tensor
         return tree_map_only(Tensor, lambda host: known[id(host)] if id(host) in known else CudaTensor(host, self), result)
 
+    @property
+    def _has_tf32(self) -> bool:
+        return self.device == CUDA and self.capability >= (8, 0) and torch.backends.cuda.matmul.fp32_precision == "tf32"
+
     def _check(self, name: str, args: Any, kwargs: dict[str, Any], flat: list[Any], lands_here: bool) -> None:
         """Notes what makes the host wait; raises a RuntimeError for mixed devices."""
         plain = [each for each in flat if isinstance(each, Tensor) and not isinstance(each, CudaTensor)]
+        if self.device == MPS and lands_here and kwargs.get("dtype") == torch.float64:
+            raise TypeError(f"MPS has no float64, in {' '.join(_place())}")
+        if self.device == MPS and threading.current_thread() is not self._thread:
+            raise RuntimeError(f"MPS takes kernels from one thread only, in {' '.join(_place())}")
         if name in ANSWERS:
             self.wait(name)
         if name in ("_to_copy", "copy_"):
@@ -235,24 +275,26 @@ class FakeCuda(TorchDispatchMode):
 
 
 @contextmanager
-def _device_guard() -> Iterator[None]:
+def _device_guard(device: torch.device) -> Iterator[None]:
     """Lets torch's C++ code switch to a CUDA device, as it does before some operations; a build for CPUs refuses.
 
     Torch has a guard for CUDA that does nothing. It puts that into its table of guards, where CUDA's is the second, if the one
     there finds no GPU. So we put one there that finds none: an object of C++ whose every method returns 0.
     """
     library = ctypes.CDLL(str(Path(torch.__file__).with_name("lib") / "libc10.so"))
-    guards = (ctypes.c_void_p * 2).in_dll(library, "_ZN3c104impl26device_guard_impl_registryE")
-    before = guards[1]
+    guards = (ctypes.c_void_p * 14).in_dll(library, "_ZN3c104impl26device_guard_impl_registryE")
+    before, before_for_mps = guards[1], guards[13]
     zero = ctypes.CFUNCTYPE(ctypes.c_int8, ctypes.c_void_p)(lambda _: 0)
     methods = (ctypes.c_void_p * 64)(*[ctypes.cast(zero, ctypes.c_void_p).value] * 64)
     finds_none = ctypes.c_void_p(ctypes.addressof(methods))
     guards[1] = before or ctypes.addressof(finds_none)
     torch._C._ensureCUDADeviceGuardSet()
+    if device == MPS:  # its place is the fourteenth
+        guards[13] = guards[1]
     try:
         yield
     finally:
-        guards[1] = before
+        guards[1], guards[13] = before, before_for_mps
 
 
 def _place() -> tuple[str, str]:

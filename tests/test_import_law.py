@@ -12,7 +12,7 @@ ORDER = [  # from the top to the bottom; a room imports from its own and lower l
     {"__main__"},
     {"cli"},
     {"templates"},
-    {"doctor"},
+    {"doctor", "selftest"},
     {"emulation"},
     {"launch"},
     {"run", "merging", "exporting", "integrations", "planning"},
@@ -29,10 +29,10 @@ ORDER = [  # from the top to the bottom; a room imports from its own and lower l
     {"process", "frozen"},
     {"worlds"},
     {"elastic"},
-    {"parameters", "random", "consensus"},
+    {"parameters", "random", "consensus", "products"},
     {"versions"},
     {"component"},
-    {"import_path", "batching", "quantities"},
+    {"import_path", "batching", "quantities", "wrapping"},
     {"errors", "log", "forwarding", "disk"},
 ]
 HEIGHT = {name: -level for level, names in enumerate(ORDER) for name in names}
@@ -75,3 +75,13 @@ def test_no_two_files_import_each_other():
         names = {part for used in imports(path) for part in (used, used.rpartition(".")[0])}
         uses[name] = names & files.keys()
     assert not [(one, other) for one, its in uses.items() for other in its if one < other and one in uses[other]]
+
+
+def test_what_runs_inside_a_users_loop_names_the_device_of_every_new_tensor():
+    """A script may have called ``torch.set_default_device("cuda")``."""
+    factories = {"tensor", "zeros", "ones", "empty", "full", "arange", "rand", "randn", "randint", "randperm", "eye", "linspace"}
+    rooms = ("driver", "worlds", "strategies", "balance", "compression", "topology", "integrations", "training", "checkpoint")
+    for path in [PACKAGE / "run.py", *(path for room in (*rooms, "optim") for path in (PACKAGE / room).rglob("*.py"))]:
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.Call) and ast.unparse(node.func) in {f"torch.{name}" for name in factories}:
+                assert {"device", None} & {each.arg for each in node.keywords}, f"{path}:{node.lineno}"

@@ -319,11 +319,11 @@ def test_two_optimizers_are_refused(launched, tmp_path):
     assert "only one can be used" in launched(1, functools.partial(refused, optimizer=True), config)[0]
 
 
-def test_a_scaler_that_would_make_rounds_unequal_is_refused(launched, tmp_path):
+def test_a_scaler_that_would_see_only_shards_is_refused(launched, tmp_path):
     config = tmp_path / "own.yaml"
-    config.write_text(f"strategy: {{name: co2}}\nrun: {{directory: {tmp_path / 'run'}}}\n")
+    config.write_text(f"strategy: {{name: co2, group_size: 2, inner: fsdp}}\nrun: {{directory: {tmp_path / 'run'}}}\n")
     scaler = torch.amp.GradScaler("cpu")
-    assert "use bfloat16" in launched(1, functools.partial(refused, optimizer=True, scaler=scaler), config)[0]
+    assert "only a part of the gradients" in launched(2, functools.partial(refused, optimizer=True, scaler=scaler), config)[0]
 
 
 def squares(directory, config, *overrides, after_step=lambda run: {}, data=None):

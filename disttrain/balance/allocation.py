@@ -77,7 +77,7 @@ class Row:
     def indices(self, worker: int, slot_of: Callable[[int], Tensor]) -> Tensor:
         """Returns a worker's samples, int64 ``[its share]``; ``slot_of`` returns those in any worker's slot."""
         if not (size := self.of(worker)):
-            return torch.zeros(0, dtype=torch.int64)
+            return torch.zeros(0, dtype=torch.int64, device="cpu")
         if worker not in self.samples:
             return slot_of(worker)
         start = sum(share for other, share in self.samples.items() if other < worker)

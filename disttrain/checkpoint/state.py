@@ -26,7 +26,7 @@ from disttrain.driver.schedulers import KeptSchedulers
 from disttrain.errors import UserError
 from disttrain.frozen import before_loading, left_out, sha256_of_base, stands_for
 from disttrain.optim import MatrixOptimizer
-from disttrain.parameters import as_shard, first_difference, is_sharded, shard_of
+from disttrain.parameters import as_shard, first_difference, in_dtypes_of, is_sharded, shard_of
 from disttrain.recording.weights import BASE
 
 
@@ -37,7 +37,11 @@ def generator_state(device: torch.device) -> dict[str, Any]:
         "cpu": torch.get_rng_state(),
         "cuda": torch.cuda.get_rng_state(device) if device.type == "cuda" else None,
         "numpy": (torch.from_numpy(np.asarray(keys, dtype=np.int64)), *map(float, numpy_rest)),
-        "python": (version, torch.tensor(internal), next_gauss),  # as tensors: 1,249 numbers would be pickled one by one
+        "python": (
+            version,
+            torch.tensor(internal, device="cpu"),
+            next_gauss,
+        ),  # as tensors: 1,249 numbers would be pickled one by one
     }
 
 
@@ -137,7 +141,7 @@ class TrainingState:
         self.optimizer_state.restore(replica["optimizer"], [each["dealt_out"] for each in everybody or [own]])
         self._kept.restore(own["kept"], self._attached.optimizer)
         self._attached.counts.restore(replica["counts"])
-        _copy_into(buffers, own["buffers"], "buffer", OTHER_MODEL)
+        _copy_into(buffers, in_dtypes_of(buffers, own["buffers"]), "buffer", OTHER_MODEL)
         if adopts:
             strategy.adopt([each["strategy"] for each in everybody])
         else:

@@ -78,7 +78,7 @@ def _pieces(storage: torch.UntypedStorage) -> Iterator[memoryview]:
     """Yields the bytes of a storage. Those on a GPU pass through one pinned buffer."""
     whole = torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage)  # type: ignore[call-overload]
     on_host = storage.device.type == "cpu"
-    buffer = whole if on_host else torch.empty(min(PIECE_BYTES, len(whole)), dtype=torch.uint8, pin_memory=True)
+    buffer = whole if on_host else torch.empty(min(PIECE_BYTES, len(whole)), dtype=torch.uint8, pin_memory=True, device="cpu")
     for piece in whole.split(PIECE_BYTES):
         yield (piece if on_host else buffer[: len(piece)].copy_(piece)).numpy().data
 

@@ -24,7 +24,7 @@ def init(name: Annotated[str, Parameter(name="NAME")], /) -> None:
     write_template(name, Path())
 
 
-def doctor(*, json: bool = False) -> int:
+def doctor(*, json: bool = False, gpu: bool = False) -> int:
     """Look at what training and its options need, and say for each thing missing the command that mends it.
 
     Exits with 0 when training can run. Under torchrun or mpirun, also measures latency and bandwidth between ranks, on every
@@ -32,7 +32,12 @@ def doctor(*, json: bool = False) -> int:
 
     Args:
         json: Print one JSON object.
+        gpu: Instead, make short runs on this machine's GPU, and compare each with the CPU. This takes about two minutes.
     """
+    if gpu:
+        from disttrain.selftest.running import self_test
+
+        return self_test(json)
     from disttrain.doctor import doctor
 
     return doctor(json)

@@ -122,7 +122,7 @@ def weighted_(values: Tensor, weights: Sequence[float] | None) -> Tensor:
     """Multiplies the ``values [..., n, m]`` of n senders by their weights, in place; None: by 1 / n."""
     if weights is None:
         return values.mul_(1 / values.shape[-2])
-    return values.mul_(torch.tensor(weights, dtype=values.dtype)[:, None].to(values.device, non_blocking=True))
+    return values.mul_(torch.tensor(weights, dtype=values.dtype, device="cpu")[:, None].to(values.device, non_blocking=True))
 
 
 def to_bytes(x: Tensor) -> Tensor:

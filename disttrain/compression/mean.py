@@ -128,7 +128,7 @@ class CompressedMean:
         sizes = [dict.fromkeys(own, unit.numel) | dict(self.exchange.sizes(unit, world.size)) for unit in layout.units]
         in_place = not may_drop and isinstance(self.feedback, EF14)  # which reads an error before it writes the new one
         self.memory = Memory(layout, sizes, rows, like, in_place)
-        self.exchanges = torch.zeros(1, 1, dtype=torch.int64)  # that were committed
+        self.exchanges = torch.zeros(1, 1, dtype=torch.int64, device="cpu")  # that were committed
         self._numbers = {unit.name: number for number, unit in enumerate(layout.units)}
         for unit in layout.units:
             self.exchange.start(self._numbers[unit.name], self.memory.of(unit), seed)
@@ -298,11 +298,15 @@ Group = tuple[list[Unit], Tensor]
 
 
 def alike(units: Sequence[Unit], vectors: Sequence[Tensor]) -> list[Group]:
-    groups: dict[object, list[int]] = {}
-    for number, (unit, x) in enumerate(zip(units, vectors, strict=True)):
-        alone = x.numel() > ALONE.get(x.device.type, sys.maxsize)
-        groups.setdefault(number if alone else unit.shape, []).append(number)
-    return [([units[n] for n in numbers], stack([vectors[n] for n in numbers])) for numbers in groups.values()]
+    """Groups parameters by shape. Their order is that of a message, and so the same on every device."""
+    by_shape: dict[tuple[int, ...], list[int]] = {}
+    for number, unit in enumerate(units):
+        by_shape.setdefault(unit.shape, []).append(number)
+    groups: list[list[int]] = []
+    for numbers in by_shape.values():
+        x = vectors[numbers[0]]
+        groups += [[number] for number in numbers] if x.numel() > ALONE.get(x.device.type, sys.maxsize) else [numbers]
+    return [([units[n] for n in numbers], stack([vectors[n] for n in numbers])) for numbers in groups]
 
 
 def stack(parts: Sequence[Tensor]) -> Tensor:

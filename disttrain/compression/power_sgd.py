@@ -28,6 +28,7 @@ from disttrain.compression.feedback import Exchanged
 from disttrain.compression.reducers import Exchange, Proposal, all_reduced, as_sent, cut
 from disttrain.compression.zeros import may_have_zeros
 from disttrain.parameters import Unit
+from disttrain.products import product
 from disttrain.random import Stream, generator
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 from disttrain.worlds.weighing import EQUAL, Weighing
@@ -57,7 +58,7 @@ class PowerSGD(Compressor, Exchange):
 
     def start(self, number: int, state: Mapping[str, Tensor], seed: int) -> None:
         if "factor" in state:
-            draw = torch.randn(state["factor"].shape, generator=generator(seed, Stream.COMPRESSION, worker=number))
+            draw = torch.randn(state["factor"].shape, generator=generator(seed, Stream.COMPRESSION, worker=number), device="cpu")
             state["factor"].copy_(draw)
 
     def wire_bytes(self, units: Sequence[Unit], num_workers: int) -> int:
@@ -102,8 +103,7 @@ class PowerSGD(Compressor, Exchange):
         if factors is None:
             return x.clone()
         rows, columns, rank = factors
-        product: Tensor = x.unflatten(-1, (rows, columns)) @ each.old["factor"].unflatten(-1, (columns, rank))
-        return product.flatten(-2)
+        return (x.unflatten(-1, (rows, columns)) @ each.old["factor"].unflatten(-1, (columns, rank))).flatten(-2)
 
     def _second(self, each: Proposal, mean: Tensor) -> tuple[Tensor, Tensor]:
         """P ``[c, 1, rows, rank]``, and MᵢᵀP of every worker here, flat."""
@@ -111,7 +111,9 @@ class PowerSGD(Compressor, Exchange):
         tall = mean.unflatten(-1, (rows, -1)).nan_to_num()
         moving = tall.ne(0).any(-1, keepdim=True)
         # QR does not keep rows of zeros. But a P of zeros would make the next factor zero, and all later ones.
-        p = torch.linalg.qr(tall).Q * (moving | ~moving.any(-2, keepdim=True))
+        q, r = torch.linalg.qr(tall)
+        signs = 1 - 2 * (r.diagonal(dim1=-2, dim2=-1)[..., None, :] < 0)  # each device's QR may choose its own
+        p = q * (signs * (moving | ~moving.any(-2, keepdim=True)))
         own = each.x.to(p.dtype).unflatten(-1, (rows, -1)).mT @ p
         return p, own.flatten(-2)
 
@@ -139,8 +141,8 @@ def _zero_on_all(world: World, x: Tensor) -> Tensor:
 
 def _product(p: Tensor, factor: Tensor, unchanged: Tensor | None) -> Tensor:
     """PQᵀ of ``[c, 1, rows, rank]`` and ``[c, L, columns · rank]``, flat: ``[c, L, rows · columns]``; 0 where ``unchanged``."""
-    product: Tensor = (p @ factor.unflatten(-1, (-1, p.shape[-1])).mT).flatten(-2)
-    return product if unchanged is None else product.mul_(~unchanged)
+    whole = product(p, factor.unflatten(-1, (-1, p.shape[-1])).mT).flatten(-2)  # which all workers must compute alike
+    return whole if unchanged is None else whole.mul_(~unchanged)
 
 
 def _add_product_(p: Tensor, own: Tensor, unchanged: Tensor | None, out: Tensor, scale: float) -> None:

@@ -23,6 +23,7 @@ from disttrain import huggingface_files
 from disttrain.balance.settings import LEAST_RATIO, MOST_RATIO, by_worker
 from disttrain.component import Config, PathText
 from disttrain.config.errors import ConfigError
+from disttrain.config.precision import Precision, fastest_on
 from disttrain.data import Corpus, DataConfig
 from disttrain.data.configs import FilesConfig
 from disttrain.data.partitions import NoneConfig, PartitionConfig
@@ -52,7 +53,7 @@ class TrainingConfig(Config):
     batch_size: Count = 16
     """Samples per step, of all workers together; in an elastic run, of the first host's. A sample of text is a sequence."""
     gradient_accumulation: Count = 1
-    """Forward and backward passes per step. More passes need less memory."""
+    """Forward and backward passes per step. More passes need less memory. Hosts may differ in it."""
     shares: Literal["auto", "equal"] | tuple[Ratio, ...] | tuple[tuple[Count, tuple[CountOrZero, ...]], ...] = "auto"
     """Each worker's part of the batch. auto: equal, until workers prove to differ in speed; then in proportion to it. [3, 1]: in
     this ratio. A run's folder: as in that run. [[1, [16, 16]], [9, [24, 8]]]: so many samples from these steps on."""
@@ -62,10 +63,10 @@ class TrainingConfig(Config):
     own_data: bool = False
     """Each host trains and validates on data of its own, and counts by its number of training samples. false: all hosts must have
     the same data, which they divide."""
-    precision: Literal["fp32", "bf16"] = "fp32"
-    """The format in which forward and backward compute. Parameters and optimizer state are always fp32. GPUs multiply fp32
-    matrices in TF32, with a mantissa of 10 bits, unless NVIDIA_TF32_OVERRIDE=0 is set. On a CPU without AMX, bf16 is
-    slower than fp32."""
+    precision: Literal["auto", "fp32", "bf16", "fp16"] = "auto"
+    """The format in which forward and backward compute. Parameters and optimizer state are always fp32. auto: bf16 on GPUs from
+    Ampere on, fp16 with a GradScaler on a T4, V100 or RTX 20, and otherwise fp32. Hosts may differ in it. GPUs multiply fp32
+    matrices in TF32, with a mantissa of 10 bits, unless NVIDIA_TF32_OVERRIDE=0 is set."""
     compile: bool = False
     """Compile the model with torch.compile. Steps are faster, after a first one of some minutes. This needs a C++ compiler."""
     clip_norm: Annotated[float, Field(gt=0)] | None = 1.0
@@ -89,7 +90,10 @@ class TrainingConfig(Config):
     """Save and stop after this step, as if the run had been interrupted there. null: do not."""
 
     def autocast(self, device: str) -> torch.autocast:
-        return torch.autocast(device, torch.bfloat16, enabled=self.precision == "bf16")
+        return self.precision_on(torch.device(device)).autocast(device)
+
+    def precision_on(self, device: torch.device, may_scale: bool = True) -> Precision:
+        return fastest_on(device, may_scale) if self.precision == "auto" else Precision(self.precision)
 
     @field_validator("shares", "pace", mode="before")
     @classmethod
@@ -305,6 +309,12 @@ class RunConfig(Config):
         if self.schedule == ConstantConfig():
             return None
         return partial(self.schedule.multiplier, total_updates=self.training.steps)
+
+    def precision_on(self, device: torch.device) -> Precision:
+        """Returns the format in which a worker computes, if its model's values fit."""
+        if self.training.precision == "auto" and self.strategy.build().forward_only:
+            return Precision("fp32", "this strategy compares losses that 16 bits cannot tell apart")
+        return self.training.precision_on(device, may_scale=getattr(self.strategy, "inner", None) != "fsdp")
 
     def build_strategy(self) -> Strategy:
         strategy = self.strategy.build()

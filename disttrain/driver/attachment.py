@@ -19,15 +19,16 @@ from disttrain.driver.ddp_hook import in_ddp
 from disttrain.driver.ddp_join import CatchUpHook
 from disttrain.driver.rates import WARM_UP_STEPS as WARM_UP_STEPS
 from disttrain.driver.stepping import PassesMissing as PassesMissing, StepCounts as StepCounts, Stepping, followed as followed
-from disttrain.driver.trained import in_16_bits, rounding_warning
+from disttrain.driver.trained import in_16_bits, is_quantized, rounding_warning
 from disttrain.log import logger
 from disttrain.parameters import ParameterVector, first_difference
 from disttrain.strategies.base import Strategy
 from disttrain.versions import ATTACH_STATE
+from disttrain.worlds.rules import tensors_in
 from disttrain.worlds.same_start import speaks, start_alike
 from disttrain.worlds.stacked_world import StackedWorld
 from disttrain.worlds.torch_world import TorchWorld
-from disttrain.worlds.world import World
+from disttrain.worlds.world import CPU, World
 
 
 class Attachment(Stepping):
@@ -151,6 +152,10 @@ class Attachment(Stepping):
 
     # --- checkpoints ---------------------------------------------------------------------------------------------------------
 
+    def saving(self) -> AbstractContextManager[None]:
+        """Context in which the module's ``state_dict()`` is only written to a file, and so needs no memory of a GPU."""
+        return nullcontext() if self._weights is None else self._weights.saving()
+
     def own_state(self) -> dict[str, Any]:
         """Returns what the driver itself must remember. :meth:`make_room` and :meth:`restore_own` take it."""
         weights = {} if self._weights is None else self._weights.state(self._num_first_groups)
@@ -171,13 +176,14 @@ class Attachment(Stepping):
         self.listen()
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns this worker's state. Save it beside the loop's own checkpoint, which has worker 0's model and optimizer."""
+        """Returns a copy of this worker's state, in the host's memory. The loop's own checkpoint has worker 0's model."""
         self.reclaim()
         self.strategy.settle()
         with self.live():
             own = {} if self.strategy.replicated else {"parameters": self.strategy.x, "optimizer": self.optimizer.state_dict()}
         state = {"strategy": self.strategy.shared | self.strategy.local, "worker": self._worker(), "driver": self.own_state()}
-        return copy.deepcopy(own | state) | ATTACH_STATE.stamp
+        on_the_host = {id(each): each.detach().to(CPU, copy=True) for each in tensors_in(own | state)}
+        return copy.deepcopy(own | state, on_the_host) | ATTACH_STATE.stamp
 
     @torch.no_grad()
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -208,15 +214,6 @@ class Attachment(Stepping):
         return [int(self.strategy.world.positions[0]), self.strategy.world.size]
 
 
-def use_scaler(strategy: Strategy, scaler: torch.amp.GradScaler | None) -> None:
-    """Tells a strategy of the GradScaler that multiplies the loss. Raises ValueError if it cannot work with one."""
-    if scaler is None or not scaler.is_enabled():
-        return
-    if strategy.lockstep and not strategy.replicated:
-        raise ValueError("each worker's GradScaler would overflow in different steps: use bfloat16, which needs no scaler")
-    strategy.loss_scale = scaler.get_scale
-
-
 def attach(
     module: nn.Module,
     strategy: Strategy,
@@ -224,18 +221,19 @@ def attach(
     seed: int = 0,
     scaler: torch.amp.GradScaler | None = None,
     uneven: bool = False,
+    passes: int = 1,
 ) -> Attachment:
     """Begins ``strategy`` on ``module``, which may be in DDP already. If workers differ, all get worker 0's weights.
 
-    ``uneven`` is for a loop that is not ours: see :meth:`Attachment.allow_uneven_ends`.
+    ``uneven`` is for a loop that is not ours: see :meth:`Attachment.allow_uneven_ends`. Its gradients are the sum of so many
+    ``passes``, and multiplied by the ``scaler``.
     """
-    use_scaler(strategy, scaler)
     ddp = module if isinstance(module, DistributedDataParallel) else None
     module = module if ddp is None else ddp.module
     ignored = () if ddp is None else ddp.parameters_to_ignore
     start_alike(module, world, ignored)
     vector = ParameterVector({name: p for name, p in module.named_parameters() if p.requires_grad and name not in ignored})
-    if (warning := rounding_warning(vector.parameters.values())) and speaks(world):
+    if (warning := rounding_warning(vector.parameters.values(), is_quantized(module))) and speaks(world):
         logger.warning(warning)
     if ddp is not None:
         ddp.broadcast_buffers = False  # otherwise every forward waits for worker 0's
@@ -250,6 +248,7 @@ def attach(
     if ddp is None and strategy.reduces_gradients and isinstance(world, TorchWorld):
         ddp = in_ddp(module, strategy, world)
     attached = Attachment(module, strategy, vector, ddp)
+    attached.scaling.begin(scaler, passes, exchanges_gradients=ddp is not None and strategy.reduces_gradients)
     if uneven:
         attached.allow_uneven_ends()
     return attached

@@ -28,7 +28,7 @@ class Constraints:
     def __init__(self, strategy: Strategy) -> None:
         self._strategy = strategy
         self._sums: Tensor | None = None
-        self._steps_left = torch.zeros(0)  # for each block, in which its last write still counts
+        self._steps_left = torch.zeros(0, device="cpu")  # for each block, in which its last write still counts
 
     def after_step(self) -> None:
         if self._strategy.merge_lane is not None:

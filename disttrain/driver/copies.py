@@ -67,7 +67,7 @@ class OptimizerCopies:
     def equal_to_the_weights(self) -> Iterator[None]:
         """Context in which the copies are the vector's present weights. ``optimizer.eval()`` then mixes in nothing local."""
         copies = list(self.found().values())
-        kept = [copy.clone() for _, copy in copies]
+        kept = [copy.to("cpu", copy=True) for _, copy in copies]
         groups = [group for each in self._optimizers for group in each.param_groups]
         modes = [(group, group["train_mode"]) for group in groups if "train_mode" in group]  # of schedule-free optimizers
         for unit, copy in copies:

@@ -4,7 +4,7 @@ Without ``from __future__ import annotations``: DDP checks the hook's annotation
 """
 
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from inspect import signature
 from types import SimpleNamespace
@@ -31,12 +31,20 @@ class GradientHook:
     It starts torch's all-reduce or a job on the strategy's lane, which runs while backward computes the next bucket.
     Exposed communication is the time from the last bucket's call, when this worker has nothing left to compute, to the
     arrival of the last mean.
+
+    ``own_factor`` returns a factor of this worker's gradients that the others' may not have.
     """
 
     called = False
 
-    def __init__(self, strategy: Strategy, parameters: dict[str, nn.Parameter], world: TorchWorld) -> None:
-        self._strategy, self._world = strategy, world
+    def __init__(
+        self,
+        strategy: Strategy,
+        parameters: dict[str, nn.Parameter],
+        world: TorchWorld,
+        own_factor: Callable[[torch.device], Tensor | None] = lambda device: None,
+    ) -> None:
+        self._strategy, self._world, self._own_factor = strategy, world, own_factor
         self.lay_out(parameters)
         self._optimizer: Optimizer | None = None
         self._known: list[Tensor] = []  # the parameters that DDP reduces or was told to ignore
@@ -71,7 +79,10 @@ class GradientHook:
         self._last_called = time.perf_counter() if bucket.is_last() and not on_gpu else None
         self._idle_since = timed_event(self._world.device) if bucket.is_last() and on_gpu else None
         self._exposed = 0.0
-        future = self._start(bucket).then(self._land)
+        factor = self._own_factor(self._world.device)
+        if factor is not None:
+            bucket.buffer().div_(factor)
+        future = self._start(bucket).then(partial(self._land, factor))
         if self._optimizer is not None and self._others is None:
             self._known += bucket.parameters()
             if bucket.is_last():
@@ -91,12 +102,12 @@ class GradientHook:
             self._idle_since = None
         return called
 
-    def _land(self, future: torch.futures.Future[Tensor]) -> Tensor:
+    def _land(self, factor: Tensor | None, future: torch.futures.Future[Tensor]) -> Tensor:
         if self._last_called is not None:  # self._exposed is the part of the wait that was counted for earlier buckets
             waited = time.perf_counter() - self._last_called
             self._world.traffic.expose(waited - self._exposed)
             self._exposed = waited
-        return future.value()
+        return future.value() if factor is None else future.value().mul_(factor)
 
     @property
     def _lane(self) -> TorchWorld:
@@ -148,11 +159,14 @@ class GradientHook:
         if not chosen:
             return
         gradients = [torch.zeros_like(p) if gradient is None else gradient.to_dense() for p, gradient in chosen]
+        if (factor := self._own_factor(self._world.device)) is not None:
+            gradients = [gradient / factor for gradient in gradients]
         self._weigh(gradients)
         if lane is None:
             flat = self._lane.mean(torch.cat([gradient.reshape(1, -1) for gradient in gradients], dim=1))[0]
         else:
             flat = lane.start(self._reduce_units, [self._units.get(id(p)) for p, _ in chosen], gradients).take()
+        flat = flat if factor is None else flat * factor
         for (parameter, gradient), mean in zip(chosen, flat.split([p.numel() for p, _ in chosen]), strict=True):
             if has_data and (gradient is not None or mean.any()):
                 parameter.grad = torch.empty_like(parameter).copy_(mean.view(parameter.shape))

@@ -4,8 +4,8 @@
 training they are progress, as clamped weights must be: see ``constraints.py``.
 """
 
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from enum import IntEnum
 from typing import Any
 
@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from disttrain.parameters import ParameterVector, checksum
-from disttrain.worlds.world import MixingRound, World
+from disttrain.worlds.world import CPU, MixingRound, World
 
 
 class Written(IntEnum):
@@ -37,6 +37,7 @@ class LoadWatch:
         self._before_load = before_load
         self._checksum_before: int | None = None
         self.loaded = False
+        self._device_of_copies: torch.device | None = None
         self._hooks = ExitStack()
         self._hooks.callback(module.register_state_dict_post_hook(_Hook(self._give_own_memory)).remove)
         watched = {id(parameter) for parameter in vector.parameters.values()}
@@ -64,6 +65,14 @@ class LoadWatch:
         self._checksum_before = None
         self.loaded = False
 
+    @contextmanager
+    def copying_to_the_host(self) -> Iterator[None]:
+        before, self._device_of_copies = self._device_of_copies, CPU
+        try:
+            yield
+        finally:
+            self._device_of_copies = before
+
     def _note_load(self, *_: Any) -> None:
         if self._checksum_before is None:
             self._before_load()
@@ -76,11 +85,12 @@ class LoadWatch:
 
     def _give_own_memory(self, module: nn.Module, state_dict: dict[str, Any], *_: Any) -> None:
         live = {parameter.data_ptr() for parameter in self._vector.parameters.values()}
+        kinds = {type(parameter.detach()) for parameter in self._vector.parameters.values()}
         copies: dict[int, Tensor] = {}  # tied parameters stay tied
         for name, value in state_dict.items():
-            if type(value) is Tensor and value.layout == torch.strided and value.numel() and value.data_ptr() in live:
+            if type(value) in kinds and value.layout == torch.strided and value.numel() and value.data_ptr() in live:
                 if value.data_ptr() not in copies:
-                    copies[value.data_ptr()] = value.clone()
+                    copies[value.data_ptr()] = value.to(self._device_of_copies or value.device, copy=True)
                 state_dict[name] = copies[value.data_ptr()]
 
 

@@ -25,14 +25,15 @@ from disttrain.elastic.protocol.connection import Cancelled
 from disttrain.elastic.protocol.entering import TOO_LATE
 from disttrain.elastic.protocol.messages import Progress, Record, Validation
 from disttrain.errors import UserError
+from disttrain.frozen import sha256_of_values
 from disttrain.log import logger
-from disttrain.parameters import first_difference, sha256_of
+from disttrain.parameters import first_difference, in_dtypes_of, sha256_of
 from disttrain.process.differences import refuse_differences
 from disttrain.recording.output import RunFolder
 from disttrain.recording.rounds import RoundsFile
+from disttrain.worlds.by_value import has_the_first_ones_base, is_frozen
 from disttrain.worlds.elastic_world import LEFT, ElasticWorld
 from disttrain.worlds.gathering_world import Participant
-from disttrain.worlds.same_start import sha256_of_frozen
 
 SILENCES_TO_AGREE = 2
 """The time for agreeing on a step at which all stop, in units of ``Patience.silence``. Batch systems kill after 30 seconds."""
@@ -122,9 +123,13 @@ class ElasticMember(Participant):
     def _model_facts(self) -> dict[str, str]:
         units = self._strategy.layout.units
         shapes = hashlib.sha256(" ".join(f"{unit.name} {list(unit.shape)}" for unit in units).encode()).hexdigest()
+        module = self.attached.module
+        frozen = sha256_of_values({name: each for name, each in module.named_parameters() if is_frozen(each)})
+        first = self.world.exchange_facts({"frozen": frozen})[0]["frozen"]
+        frozen = first if has_the_first_ones_base(module, self.world) else frozen
         return {
             "the trained parameters": f"{len(units)} with {self._strategy.layout.numel:,} entries, hash {shapes[:8]}",
-            "the frozen weights": f"hash {sha256_of_frozen(self.attached.module)[:16]}",
+            "the frozen weights": f"hash {frozen[:16]}",
         }
 
     def _join(self, has_origin: bool) -> None:
@@ -203,6 +208,7 @@ class ElasticMember(Participant):
             return
         self.world.note_members(self.log.last)
         received = unpack(bytes(data))
+        received["state"] = in_dtypes_of({name: live[name] for name in live if name.startswith("buffer ")}, received["state"])
         if found := first_difference(live, received["state"]):
             raise UserError("the run has another model or strategy: {0} is {2} there, and {1} here".format(*found))
 

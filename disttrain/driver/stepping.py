@@ -23,6 +23,7 @@ from disttrain.driver.buffers import RunningStatistics
 from disttrain.driver.ddp_hook import GradientHook
 from disttrain.driver.rates import WARM_UP_STEPS, Rates
 from disttrain.driver.riding_status import RidingStatus
+from disttrain.driver.scaling import Scaling
 from disttrain.driver.status import StatusExchange
 from disttrain.driver.weights import Weights
 from disttrain.errors import UserError
@@ -92,10 +93,12 @@ class Stepping:
         self._drift: Drift | None = None
         self._statistics = RunningStatistics(module)
         self._ends, self._stepping = ExitStack(), ExitStack()
+        self.scaling = Scaling(strategy, self._ends)
+        self._has_told_of_nan = False
         if ddp is not None and strategy.reduces_gradients:
             assert vector is not None
             assert isinstance(strategy.world, TorchWorld)
-            self._hook = GradientHook(strategy, vector.parameters, strategy.world)
+            self._hook = GradientHook(strategy, vector.parameters, strategy.world, self.scaling.own_factor)
             ddp.register_comm_hook(None, self._hook.reduce)
             if strategy.replicated and strategy.world.size > 1:
                 self._drift = Drift(strategy.world, vector.parameters.values())
@@ -141,6 +144,7 @@ class Stepping:
         self.strategy.soundness.optimizer = self.strategy.soundness.optimizer or OptimizerKind.of(optimizer)
         self.strategy.follow(optimizer)
         self.optimizer, self._wrappers = optimizer, wrappers
+        self.scaling.optimizers = [optimizer, *wrappers]
         self._clip_norm = clip_norm
         self._num_first_groups = len(optimizer.param_groups)
         if self._weights is not None:
@@ -263,8 +267,9 @@ class Stepping:
         strategy = self.strategy
         strategy.soundness.count_step(is_finite)
         self._statistics.after_step(is_finite, memory=2 * strategy.period * strategy.world.elastic)
-        is_the_first = not is_finite and strategy.soundness.non_finite == 1
-        if is_the_first and strategy.lockstep and not strategy.replicated:
+        is_news = not (is_finite or self._has_told_of_nan or self.scaling.explains_overflows)
+        if is_news and strategy.lockstep and not strategy.replicated:
+            self._has_told_of_nan = True
             logger.warning(f"step {self.counts.steps}: the gradients of {strategy.world.own_label} are not finite, so it leaves "
                            "out this step; the closing lines count such steps. Look for NaN in its data")  # fmt: skip
 
@@ -277,7 +282,7 @@ class Stepping:
                 self._close_step()
         self._rates.give_back()
         self._end_step()
-        if self.counts.consecutive_skips >= MOST_NON_FINITE:
+        if self.counts.consecutive_skips >= MOST_NON_FINITE and not self.scaling.explains_overflows:
             reason = f"the gradients have not been finite for {MOST_NON_FINITE} steps, up to step {self.counts.steps}"
             self.strategy.world.give_up(reason)
             raise RuntimeError(f"diverged: {reason}")
@@ -322,7 +327,7 @@ class Stepping:
         """Skips a step in which only other workers have trained. The strategy and the schedule go on, the optimizer does not."""
         if self.strategy.forward_only:
             with self.live():
-                self.strategy.probe(lambda: torch.zeros(1))  # it rounds the parameters as the others' does
+                self.strategy.probe(lambda: torch.zeros(1, device="cpu"))  # it rounds the parameters as the others' does
         self.counts.steps += 1
         self.balancer.open_step(has_gradients=False, skips=True)
         if self._open_step():
@@ -362,17 +367,13 @@ class Stepping:
 
     def _clip(self, parameters: list[Tensor]) -> float:
         gradients: list[Any] = [p.grad for p in parameters]
-        optimizer: Any = self.optimizer
-        if gradients and getattr(optimizer, "grad_scale", None) is not None:
-            torch._foreach_div_(gradients, optimizer.grad_scale)
-        if hasattr(optimizer, "found_inf"):  # otherwise a fused kernel divides again, and others refuse to step
-            optimizer.grad_scale = optimizer.found_inf = None
+        overflow = self.scaling.unscale(gradients)
         if gradients and self.passes > 1:
             torch._foreach_div_(gradients, self.passes)
         norm = self.norm([g.coalesce().values() if g.is_sparse else g for g in gradients])
         if self._clip_norm is not None:
             nn.utils.clip_grads_with_norm_(parameters, self._clip_norm, norm)
-        return float(norm)
+        return float(norm + overflow)
 
 
 def _keep_gradients(set_to_none: bool = True) -> None:

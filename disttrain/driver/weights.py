@@ -6,7 +6,7 @@ This file decides what the strategy is told then.
 """
 
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -23,7 +23,7 @@ from disttrain.log import logger
 from disttrain.parameters import ParameterVector, checksum
 from disttrain.strategies.base import Strategy
 from disttrain.worlds.same_start import make_equal, speaks
-from disttrain.worlds.world import World
+from disttrain.worlds.world import CPU, World
 
 
 class Weights:
@@ -105,8 +105,8 @@ class Weights:
     @contextmanager
     def holding(self, parameters: Tensor) -> Iterator[None]:
         """Context in which the module holds other ``parameters [1, d]``. Weights that the script loads inside it stay."""
-        memory = [self.vector.x, *self.vector.rounded]
-        kept = [tensor.to(parameters.device, copy=True) for tensor in memory]  # on the host, if the strategy spares the GPU
+        self.vector.read()
+        own, *rounded = (tensor.to(CPU, copy=True) for tensor in (self.vector.x, *self.vector.rounded))
         with self.vector.live():
             self.vector.x.copy_(parameters)
         try:
@@ -114,8 +114,13 @@ class Weights:
                 yield
         finally:
             if not self.reclaim():
-                for tensor, values in zip(memory, kept, strict=True):
+                self.vector.x.copy_(own)
+                self.vector.write()
+                for tensor, values in zip(self.vector.rounded, rounded, strict=True):
                     tensor.copy_(values)
+
+    def saving(self) -> AbstractContextManager[None]:
+        return self._loads.copying_to_the_host()
 
     # --- weights that the script loads ---------------------------------------------------------------------------------------
 

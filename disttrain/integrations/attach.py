@@ -19,13 +19,14 @@ from disttrain.config import load_config
 from disttrain.config.load import Settings, validate
 from disttrain.config.yaml import Origin
 from disttrain.driver.attachment import Attachment, followed
-from disttrain.errors import UserError
+from disttrain.errors import UserError, users_mistakes
 from disttrain.integrations.beginning import Request, begin_alone, begin_among
 from disttrain.integrations.first_broadcast import tell_the_cost
 from disttrain.integrations.handle import Handle, Training
 from disttrain.integrations.site import Site, check_for_sites
 from disttrain.log import logger
 from disttrain.optim import OptimizerConfig
+from disttrain.parameters import check_alike, exchange_device
 from disttrain.process.rendezvous import prepare_gloo
 from disttrain.strategies import LocalConfig, OneByteConfig, StrategyConfig
 from disttrain.training.accounts import Account
@@ -75,7 +76,7 @@ def attach(
         strategy: a strategy's name, its config, or a YAML file with a ``strategy`` section.
         steps: the length of the run in optimizer steps, which some strategies use. A Trainer knows it.
         seed: for the strategy's random numbers. For a Trainer of transformers, 0 stands for the Trainer's own seed.
-        scaler: the GradScaler that multiplies the loss, if any. A Trainer has its own.
+        scaler: the GradScaler that multiplies the loss, if any. Those of a Trainer and of Accelerate are found.
         join: the line of an elastic run, from ``disttrain new-run``. The script is then one site of that run, which it starts
             if nobody has. It needs ``steps``, and no process group. End the loop once ``exchange.should_stop`` is true.
         scheduler: with ``join``, the scheduler that the loop steps after every step, or a list of them. It is moved on when the
@@ -148,7 +149,7 @@ def connect(model: nn.Module) -> TorchWorld | StackedWorld:
     model = _innermost(model)
     group = getattr(model, "process_group", None)
     prepare_gloo(group)
-    return TorchWorld(group, device=next(model.parameters()).device)
+    return TorchWorld(group, device=exchange_device(next(model.parameters()).device))
 
 
 def begin(
@@ -158,9 +159,12 @@ def begin(
     model = _innermost(model)
     module = model.module if isinstance(model, DistributedDataParallel) else model
     optimizers = _nested_optimizers(optimizer)
+    request = replace(request, scaler=request.scaler or getattr(optimizers[0], "scaler", None))  # Accelerate's has one
     optimizer = optimizers[-1]
     if SHARDS & {type(each).__name__ for each in (*model.modules(), *model.parameters())}:
         raise UserError(SHARDED)
+    with users_mistakes():
+        check_alike([(name, p) for name, p in module.named_parameters() if p.requires_grad], dtypes=False)
     if optimizer in followed:
         raise UserError("this optimizer already has a strategy: call finish() on it first")
     if site is not None:
@@ -200,9 +204,10 @@ def _home(kind: type) -> str:
 
 
 def _innermost(model: Any) -> nn.Module:
-    """The module behind Fabric's wrapper and torch.compile's, down to its DDP."""
+    """The module behind Fabric's wrapper, torch.compile's and ``DataParallel``, down to its DDP."""
     while not isinstance(model, DistributedDataParallel):
         inner = getattr(model, "_forward_module", None) or getattr(model, "_orig_mod", None)
+        inner = model.module if isinstance(model, nn.DataParallel) else inner
         if inner is None or inner is model:
             break
         model = inner

@@ -13,9 +13,9 @@ from weakref import WeakSet
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from disttrain.integrations.wrapping import replaced, wrapped
 from disttrain.log import logger
 from disttrain.recording.display import readable_bytes
+from disttrain.wrapping import replaced, wrapped
 
 WORTH_SAYING_BYTES = 1_000_000
 FIRST_COLLECTIVES = 3

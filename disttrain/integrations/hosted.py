@@ -91,7 +91,8 @@ class HostedTraining(Training):
         self._explain_lag()
         self._paused = True
         try:
-            with nullcontext() if was_paused else self.account.clock.during(what):
+            saving = self.attached.saving() if what == "checkpoint" else nullcontext()
+            with nullcontext() if was_paused else self.account.clock.during(what), saving:
                 yield
         finally:
             self._paused = was_paused

@@ -28,11 +28,11 @@ from disttrain.integrations.lightning_skips import LightningSkips, batch_size_of
 from disttrain.integrations.lightning_validation import LightningValidation
 from disttrain.integrations.site import Site
 from disttrain.integrations.worker_files import Saved
-from disttrain.integrations.wrapping import wrapped
 from disttrain.log import logger
 from disttrain.process.rendezvous import prepare_gloo
 from disttrain.training.function import tokenizer_facts
 from disttrain.worlds.same_start import start_alike
+from disttrain.wrapping import wrapped
 
 IGNORED = "_ddp_params_and_buffers_to_ignore"
 """The attribute of a module that names the tensors which DDP and Lightning do not broadcast."""

@@ -10,7 +10,7 @@ from typing import Any
 from torch import nn
 
 from disttrain.integrations.hosted import HostedTraining
-from disttrain.integrations.wrapping import wrapped
+from disttrain.wrapping import wrapped
 
 ENDINGS = ("_copy_average_to_current", "transfer_weights")
 """The methods by which these callbacks end training: they overwrite the model with the average."""

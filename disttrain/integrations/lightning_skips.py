@@ -7,7 +7,7 @@ from torch import Tensor
 from torch.utils.data import RandomSampler
 
 from disttrain.integrations.hosted import HostedTraining
-from disttrain.integrations.wrapping import wrapped
+from disttrain.wrapping import wrapped
 
 
 class LightningSkips:

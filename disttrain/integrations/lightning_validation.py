@@ -12,7 +12,7 @@ import torch
 from disttrain.integrations.hosted import HostedTraining, overwrite, saved_tensors
 from disttrain.integrations.one_result import conclude
 from disttrain.integrations.site import Site
-from disttrain.integrations.wrapping import wrapped
+from disttrain.wrapping import wrapped
 
 
 class LightningValidation:
@@ -79,7 +79,7 @@ class LightningValidation:
         if keeper is None:
             return
         keeper.best_model_path = files.get(best.step) or join(keeper.dirpath, f"best-of-the-run-step={best.step}.ckpt")
-        keeper.best_model_score = torch.tensor(self._sign * best.score)
+        keeper.best_model_score = torch.tensor(self._sign * best.score, device="cpu")
         if not has_it:
             overwrite(live, weights)
             self._trainer.save_checkpoint(keeper.best_model_path, weights_only=True)

@@ -26,6 +26,7 @@ from disttrain.integrations.beginning import Request, begin_alone, begin_among
 from disttrain.integrations.drawing import seed_of
 from disttrain.log import logger
 from disttrain.optim import Muon
+from disttrain.parameters import exchange_device
 from disttrain.process.rendezvous import prepare_gloo
 from disttrain.process.start import end_earlier_entry, enter_run
 from disttrain.strategies import LocalConfig, OneByteConfig, StrategyConfig
@@ -161,7 +162,7 @@ class Site:
 
         def begin() -> None:
             assert self.world is not None
-            self.world.device = next(module.parameters()).device
+            self.world.device = exchange_device(next(module.parameters()).device)
             self._account = begin_among(self.world, module, optimizers, request)
             if not self.is_newcomer:
                 self._announce("has started the run")
@@ -169,6 +170,7 @@ class Site:
         self._on_the_first(begin)
         if self.world is None:
             self._account = begin_alone(module, optimizers, LocalConfig(), request.strategy.name)
+            self.attached.scaling.count_overflows(request.scaler)
         self._hooks.append(optimizers[-1].register_step_post_hook(self._after_step))
         return self._account
 
@@ -213,7 +215,7 @@ class Site:
     def trains(self) -> bool:
         """Returns whether this site trains in the next step. Its first process decides for all."""
         if self._trains is None:
-            own = torch.tensor([[self.attached.balancer.trains()]])
+            own = torch.tensor([[self.attached.balancer.trains()]], device="cpu")
             self._trains = bool(own if self._processes is None else self._news.broadcast(own))
         return self._trains
 
@@ -267,7 +269,7 @@ class Site:
         own = _News(
             attached.counts.steps, attached.fresh_steps, self._steps, self.count, self._recoveries, changed, self.cut_off != ""
         )
-        news = _News(*self._news.broadcast(torch.tensor([own]))[0].tolist())
+        news = _News(*self._news.broadcast(torch.tensor([own], device="cpu"))[0].tolist())
         if news.recoveries != self._recoveries:
             attached.forget_the_optimizers_state()
         attached.counts.steps, attached.fresh_steps = news.step, news.fresh_steps

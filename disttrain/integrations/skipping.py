@@ -11,8 +11,8 @@ import torch
 
 from disttrain.driver.attachment import Attachment
 from disttrain.errors import UserError
-from disttrain.integrations.wrapping import replaced
 from disttrain.random import Stream, key
+from disttrain.wrapping import replaced
 
 COLLECTIVES = (
     "the training step itself exchanges something among the workers, as SyncBatchNorm, GRPO and self.log(sync_dist=True) do"

@@ -31,13 +31,13 @@ from disttrain.integrations.site import Site
 from disttrain.integrations.trainer_skips import TrainerSkips
 from disttrain.integrations.trainer_validation import TrainerValidation
 from disttrain.integrations.worker_files import Saved
-from disttrain.integrations.wrapping import replaced, wrap, wrapped
 from disttrain.log import logger
 from disttrain.optim import OptimizerConfig
 from disttrain.process.differences import refuse_differences
 from disttrain.training.function import tokenizer_facts
 from disttrain.worlds.same_start import speaks
 from disttrain.worlds.world import World
+from disttrain.wrapping import replaced, wrap, wrapped
 
 DEFAULT_TIMEOUT_SECONDS = 1800
 RECORDED = {"loss": "loss", "grad_norm": "gradient_norm", "learning_rate": "learning_rate"}

@@ -8,7 +8,7 @@ import transformers.trainer
 from torch import Tensor
 
 from disttrain.integrations.hosted import HostedTraining
-from disttrain.integrations.wrapping import wrapped
+from disttrain.wrapping import wrapped
 
 
 class TrainerSkips:

@@ -7,8 +7,8 @@ from typing import Any
 from disttrain.integrations.hosted import HostedTraining, saved_tensors
 from disttrain.integrations.one_result import conclude
 from disttrain.integrations.site import Site
-from disttrain.integrations.wrapping import wrapped
 from disttrain.log import logger
+from disttrain.wrapping import wrapped
 
 
 class TrainerValidation:

@@ -148,7 +148,7 @@ class MatrixOptimizer(Optimizer):
         like: dict[str, Any] = {"dtype": _state_dtype(block.parameter), "device": block.parameter.device}
         shapes = self.state_shapes(block.shape, group)
         entries = {f"{entry}{block.suffix}": torch.zeros(shape, **like) for entry, shape in shapes.items()}
-        return {f"step{block.suffix}": torch.tensor(0.0), **entries}
+        return {f"step{block.suffix}": torch.tensor(0.0, device="cpu"), **entries}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restores the result of ``state_dict()`` in float32; torch alone would round it to the parameters' dtypes.

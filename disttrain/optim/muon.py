@@ -14,7 +14,7 @@ Frobenius norm all σ are in [0, 1].
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, ClassVar, Literal
 
 import torch
@@ -24,6 +24,7 @@ from torch import Tensor
 from disttrain.optim.base import optimizers
 from disttrain.optim.matrices import MatrixOptimizerConfig, NSDtype, blocks
 from disttrain.optim.matrix_optimizer import MatrixOptimizer, State
+from disttrain.products import add_product, product
 
 COEFFICIENTS = (3.4445, -4.7750, 2.0315)
 """a, b and c, by Jordan. Five iterations multiply small σ by 485, and bring the largest to at most 1.2."""
@@ -41,36 +42,41 @@ def newton_schulz(x: Tensor, dtype: torch.dtype = torch.bfloat16, norm: Tensor |
     In float32 and float64 the result for a matrix is the same alone and in a stack. In bfloat16 on a CPU, oneDNN chooses its
     kernels by the stack's size, and in about 1 of 100 matrices some last bits differ.
     """
+    return iterated(x, dtype, norm, _is_for_gram)
+
+
+def iterated(x: Tensor, dtype: torch.dtype, norm: Tensor | None, is_for_gram: Callable[[Tensor], bool]) -> Tensor:
+    """Does :func:`newton_schulz`, on the Gram matrix if ``is_for_gram`` says so of the wide matrices ``[k, a, b]``."""
     transposed = x.shape[-2] > x.shape[-1]
     x = x.mT if transposed else x  # so that XXᵀ has the size of the smaller side
     norm = torch.linalg.vector_norm(x, dim=(-2, -1), keepdim=True) if norm is None else norm
     x = (x / norm.clamp(min=LEAST_NORM)).to(dtype).contiguous()
     shape = x.shape
     x = x.flatten(0, -3) if x.ndim > 2 else x[None]
-    x = (_on_gram if _is_for_gram(x) else _directly)(x).view(shape)
+    x = (_on_gram if is_for_gram(x) else _directly)(x).view(shape)
     return x.mT if transposed else x
 
 
 def _directly(x: Tensor) -> Tensor:
     a, b, c = COEFFICIENTS
     for _ in range(ITERATIONS):
-        gram = torch.bmm(x, x.mT)
-        gram = torch.baddbmm(gram, gram, gram, beta=b, alpha=c)
-        x = torch.baddbmm(x, gram, x, beta=a)
+        gram = product(x, x.mT)
+        gram = add_product(gram, gram, gram, beta=b, alpha=c)
+        x = add_product(x, gram, x, beta=a)
     return x
 
 
 def _on_gram(x: Tensor) -> Tensor:
     """Iterates the polynomial Q with X = Q(XXᵀ)·X₀ instead of X, so that the products have the size of the smaller side."""
-    (a, b, c), gram, q = COEFFICIENTS, torch.bmm(x, x.mT), None
+    (a, b, c), gram, q = COEFFICIENTS, product(x, x.mT), None
     for number in range(1, ITERATIONS + 1):
-        p = torch.baddbmm(gram, gram, gram, beta=b, alpha=c)
+        p = add_product(gram, gram, gram, beta=b, alpha=c)
         p.diagonal(dim1=-2, dim2=-1).add_(a)
-        q = p if q is None else torch.bmm(p, q)
+        q = p if q is None else product(p, q)
         if number < ITERATIONS:
-            gram = torch.bmm(torch.bmm(p, gram), p)
+            gram = product(product(p, gram), p)
     assert q is not None
-    return torch.bmm(q, x)
+    return product(q, x)
 
 
 def _is_for_gram(x: Tensor) -> bool:

@@ -19,7 +19,7 @@ L40S, RTX and B300, have a 32nd or 64th."""
 
 def initial_basis(g: Tensor, rank: int) -> Tensor:
     """Approximates the ``rank`` ≤ n leading right singular vectors of ``g [..., m, n]``: ``[..., n, rank]``, orthonormal."""
-    start = torch.randn(g.shape[-1], rank, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+    start = torch.randn(g.shape[-1], rank, generator=torch.Generator().manual_seed(0), dtype=torch.float64, device="cpu")
     basis = orthonormalise(start.to(g.dtype).to(g.device)).expand(*g.shape[:-2], -1, -1)
     for _ in range(ROUNDS):
         basis = orthonormalise(g.mT @ (g @ basis))

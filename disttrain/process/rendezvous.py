@@ -23,7 +23,7 @@ from torch.distributed import ProcessGroup
 from disttrain.errors import UserError
 from disttrain.log import logger
 from disttrain.process import waiting
-from disttrain.process.network import GLOO, Route, interface_of, let_gloo_use, route_to
+from disttrain.process.network import GLOO, NCCL, Route, interface_of, let_gloo_use, route_to
 from disttrain.process.probe import unreachable
 from disttrain.process.rank_info import RankInfo
 from disttrain.worlds.store import PrefixStore, Store, TCPStore, default_store
@@ -124,10 +124,12 @@ def _launcher_serves() -> bool:
     return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
 
 
-def connect_hosts(rendezvous: Rendezvous) -> str | None:
-    """Makes gloo listen where the other hosts reach this one, unless the user has named an interface.
+def connect_hosts(rendezvous: Rendezvous) -> None:
+    """Makes gloo and nccl listen where the other hosts reach this one, unless the user has named an interface.
 
-    Returns the interface that leads to them, if it is known. If a host cannot reach another one, all workers raise a UserError.
+    nccl would otherwise choose by the interfaces' names, whatever the route.
+
+    If a host cannot reach another one, all workers raise a UserError.
     """
     first_host = _host_of(rendezvous.store)
     own = route_to(first_host) if first_host else None
@@ -138,7 +140,8 @@ def connect_hosts(rendezvous: Rendezvous) -> str | None:
         let_gloo_use(address)
     if fault := unreachable(rendezvous.gather, os.environ.get(GLOO)):
         raise rendezvous.refuse(fault)
-    return None if address is None else interface_of(address)
+    if address is not None and (name := interface_of(address)):
+        os.environ.setdefault(NCCL, os.environ.get(GLOO, name))
 
 
 def own_address(own: Route | None, routes: Sequence[Route], one_host: bool) -> str | None:

@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 
 from disttrain.errors import UserError
-from disttrain.process.network import NCCL, gloo_on, listen_on, loopback
+from disttrain.process.network import gloo_on, listen_on, loopback
 from disttrain.process.rank_info import RankInfo
 from disttrain.process.rendezvous import at_the_launcher, connect_hosts, prepare_gloo
 from disttrain.worlds import ElasticWorld, TorchWorld
@@ -37,9 +37,14 @@ def start_cpu(threads: int | None, local_world_size: int) -> int:
     return torch.get_num_threads()
 
 
+def num_gpus() -> int:
+    """Counts the GPUs that torch can use. ``device_count()`` alone also counts those whose driver is too old for it."""
+    return torch.cuda.device_count() if torch.cuda.is_available() else 0
+
+
 def own_gpu(info: RankInfo) -> torch.device | None:
     """The GPU that this worker would take; None if it sees none. Some launchers show every process only its own."""
-    count = torch.cuda.device_count()
+    count = num_gpus()
     return torch.device("cuda", info.local_rank % count) if count else None
 
 
@@ -99,8 +104,8 @@ def start_world(info: RankInfo, backend: str, may_use_gpus: bool, interface: str
     else:
         rendezvous = at_the_launcher(info, timeout)
         store = rendezvous.store
-        if not info.one_host and (name := connect_hosts(rendezvous)):
-            os.environ.setdefault(NCCL, name)
+        if not info.one_host:
+            connect_hosts(rendezvous)
         by_nccl = all(each["nccl"] for each in rendezvous.gather({"nccl": by_nccl}))  # a host may have torch's build for CPUs
     os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")  # several groups then never wait for each other's kernels
     dist.init_process_group(BOTH if by_nccl else "gloo", timeout=timeout, store=store, rank=info.rank, world_size=info.world_size)

@@ -51,6 +51,8 @@ def check(loaded: LoadedConfig, workers: int) -> None:
     if config.training.resume == "auto" or config.training.stop_after is not None:
         problems.append("training: resume=auto and stop_after need checkpoints, and a simulation writes none: remove them")
     problems += cpu_only(config.launch, "a simulation runs")
+    if config.training.precision == "fp16":
+        problems.append("training.precision=fp16: simulated workers have no GradScaler: take bf16 or fp32")
     if config.checkpoint.best:
         problems.append("checkpoint.best: a simulation keeps only its last weights: set it to null")
     if config.training.own_data:

@@ -58,7 +58,7 @@ class Groups:
 
     def own_part(self, x: Tensor) -> Tensor:
         """Returns the part ``[L, ⌈d/size⌉]`` that each worker carries of vectors ``[L, d]`` that are equal inside each group."""
-        return cut(x, self.size)[torch.arange(len(x)), self._places]
+        return cut(x, self.size)[torch.arange(len(x), device="cpu"), self._places]
 
     def gather(self, x: Tensor) -> Tensor:
         """Gathers ``[L, b]`` inside each group, in member order: ``[L, size, b]``."""

@@ -16,15 +16,15 @@ from disttrain.worlds.world import InFlight, World
 class Pending:
     """Exchanges in flight, each in a slot of its own until its result is due.
 
-    A checkpoint cannot hold what is in flight. So :meth:`settle` waits for it, and keeps the results in :attr:`state`. ``land``
-    waits for an exchange, and returns its result ``[R, size]``, with the rows, dtype and device of ``like``.
+    A checkpoint cannot hold what is in flight. So :meth:`settle` waits for it, and keeps the results in :attr:`state`, on the
+    host. ``land`` waits for an exchange, and returns its result ``[R, size]``, with the rows, dtype and device of ``like``.
     """
 
     def __init__(self, sizes: Sequence[int], like: Tensor, land: Callable[[InFlight], Tensor]) -> None:
         self._sizes, self._like, self._land = list(sizes), like, land
         self._flights: dict[int, InFlight] = {}
         self._landed: Tensor | None = None
-        self._has_landed = torch.zeros(len(like), len(sizes), dtype=torch.bool)
+        self._has_landed = torch.zeros(len(like), len(sizes), dtype=torch.bool, device="cpu")
 
     def post(self, slot: int, flight: InFlight) -> None:
         assert slot not in self._flights, "the last exchange of a slot is taken before the next one is posted"
@@ -36,13 +36,13 @@ class Pending:
         """Returns the slot's result once, as a tensor of its own, and waits for it if necessary; None if there is none."""
         if self._has_landed[0, slot]:
             self._has_landed[:, slot] = False
-            return self._part(slot).clone()
+            return self._part(slot).to(self._like.device, copy=True)
         flight = self._flights.pop(slot, None)
         return None if flight is None else self._land(flight)
 
     def settle(self) -> None:
         if self._landed is None:
-            self._landed = self._like.new_zeros(len(self._like), sum(self._sizes))
+            self._landed = self._like.new_zeros(len(self._like), sum(self._sizes), device="cpu")
         for slot, flight in self._flights.items():
             self._part(slot).copy_(self._land(flight))
             self._has_landed[:, slot] = True
@@ -75,7 +75,7 @@ class InRounds(Strategy):
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         super().begin(x, layout, world, seed)
         self._facts = world.lane("facts")
-        self._steps = torch.zeros(1, 1, dtype=torch.int64)
+        self._steps = torch.zeros(1, 1, dtype=torch.int64, device="cpu")
 
     @property
     def steps(self) -> int:

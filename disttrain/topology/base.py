@@ -114,7 +114,7 @@ class Mixing(MixingRound):
 
     def only(self, kept: Tensor) -> "Mixing":
         """The round with the links in the mask ``kept [size, k]``. The weight of a cut link returns to whoever gave it."""
-        themselves = torch.arange(self.size)[:, None]
+        themselves = torch.arange(self.size, device="cpu")[:, None]
         return Mixing(torch.where(kept, self.senders, themselves), torch.where(kept, self.weights, 0.0))
 
     def matrix(self) -> Floats:
@@ -127,7 +127,7 @@ class Mixing(MixingRound):
 
 def in_sites(mixing: Mixing, members: int) -> Mixing:
     """Expand a round of groups to their consecutive ``members``: each hears from those at its own place in other groups."""
-    places = torch.arange(members)[None, :, None]
+    places = torch.arange(members, device="cpu")[None, :, None]
     senders = (mixing.senders[:, None] * members + places).flatten(0, 1)
     return Mixing(senders, mixing.weights.repeat_interleave(members, 0))
 

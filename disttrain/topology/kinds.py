@@ -173,7 +173,7 @@ class RandomMatching(Topology):
     """Pairs that depend on seed and round alone; all matchings are equally likely. One worker is idle if their number is odd."""
 
     def round(self, t: int) -> Mixing:
-        key = torch.tensor(random.key(self.seed, random.Stream.TOPOLOGY, t))
+        key = torch.tensor(random.key(self.seed, random.Stream.TOPOLOGY, t), device="cpu")
         order = random.bits(key, self.size).argsort(stable=True).numpy()
         return Mixing.of(self.size, both_ways(order[: self.size // 2 * 2].reshape(-1, 2), 0.5))
 
@@ -206,7 +206,7 @@ class RandomPush(Topology):
         self.k = min(k, size - 1)
 
     def round(self, t: int) -> Mixing:
-        workers = torch.arange(self.size)
+        workers = torch.arange(self.size, device="cpu")
         others = drawn(random.key(self.seed, random.Stream.TOPOLOGY, t, workers), self.k, self.size - 1)
         receivers = others + (others >= workers[:, None])
         senders, weights = np.arange(self.size).repeat(self.k), np.full(self.size * self.k, 1 / (1 + self.k))
@@ -218,7 +218,7 @@ def drawn(keys: Tensor, k: int, m: int) -> Tensor:
 
     R. W. Floyd's algorithm (Bentley, "Programming pearls: a sample of brilliance", 1987): k draws, and no list of all m.
     """
-    draws, chosen = random.bits(keys, k), torch.empty(len(keys), k, dtype=torch.int64)
+    draws, chosen = random.bits(keys, k), torch.empty(len(keys), k, dtype=torch.int64, device="cpu")
     for place, last in enumerate(range(m - k, m)):
         one = draws[:, place] % (last + 1)
         taken = (chosen[:, :place] == one[:, None]).any(1)

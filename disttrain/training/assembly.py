@@ -8,10 +8,11 @@ from torch.optim import Optimizer
 from disttrain.balance.settings import BatchRules
 from disttrain.config import RunConfig
 from disttrain.config.schema import TrainingConfig
-from disttrain.driver.attachment import Attachment, attach, use_scaler
+from disttrain.driver.attachment import Attachment, attach
 from disttrain.errors import UserError, users_mistakes
 from disttrain.optim import MatrixOptimizer
 from disttrain.optim.matrices import MatrixOptimizerConfig
+from disttrain.process.differences import refuse_differences
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.local_updates.engine import LocalUpdates, LocalUpdatesConfig
 from disttrain.training.meeting import meet_optimizers
@@ -25,24 +26,25 @@ def assemble(
     module: nn.Module,
     optimizer: Optimizer | None,
     scaler: torch.amp.GradScaler | None = None,
+    passes: int = 1,
 ) -> Attachment:
     """Moves the module to its device, begins the strategy, and lets it follow the optimizer: the user's own, or the config's."""
     training, ours = config.training, optimizer is None
     inner = config.strategy.inner if isinstance(config.strategy, LocalUpdatesConfig) else None
-    with users_mistakes(f"strategy.name={config.strategy.name}: "):
-        use_scaler(strategy, scaler)
     with users_mistakes():
         if inner == "fsdp":
             from disttrain.driver.fsdp import attach_sharded  # takes half a second to import
 
-            refuse_to_shard(config, optimizer)
+            refuse_to_shard(config, optimizer, scaler)
             assert isinstance(strategy, LocalUpdates)
-            attached: Attachment = attach_sharded(module, strategy, world, training.seed, training.precision == "bf16")
+            is_rounded = config.precision_on(world.device).name == "bf16"
+            refuse_differences(world, "shards", {"computing in bf16": is_rounded}, "Set training.precision=fp32 on every host")
+            attached: Attachment = attach_sharded(module, strategy, world, training.seed, is_rounded)
             optimizer = config.optimizer.build(module)
         else:
             module.to(world.device)
             optimizer = optimizer or config.optimizer.build(module)
-            attached = attach(module, strategy, world, training.seed)
+            attached = attach(module, strategy, world, training.seed, scaler, passes=passes)
             if inner == "zero1":
                 optimizer = deal_out(config, strategy, optimizer, ours)
             elif ours:
@@ -72,7 +74,10 @@ def deal_out(config: RunConfig, strategy: Strategy, optimizer: Optimizer, ours: 
     return ZeroOptimizer(optimizer, lane)
 
 
-def refuse_to_shard(config: RunConfig, optimizer: Optimizer | None) -> None:
+def refuse_to_shard(config: RunConfig, optimizer: Optimizer | None, scaler: torch.amp.GradScaler | None = None) -> None:
+    if scaler is not None and scaler.is_enabled():
+        raise ValueError("strategy.inner=fsdp shows a GradScaler only a part of the gradients: compute in bfloat16 or float32, "
+                         "or set strategy.inner=zero1")  # fmt: skip
     if optimizer is not None:
         raise ValueError(
             f"strategy.inner=fsdp replaces the module's parameters by shards, and the {type(optimizer).__name__} that prepare() "
@@ -93,7 +98,11 @@ def batch_rules(config: RunConfig, module: nn.Module, strategy: Strategy) -> Bat
     """Returns how the batches may be divided. BatchNorm may need 2 samples in a pass, unless equal shares have fewer."""
     slot = config.training.batch_size // strategy.world.size
     has_norm = any(isinstance(layer, _BatchNorm) for layer in module.modules())
-    least = min(1 + has_norm, slot // config.training.gradient_accumulation)
+    passes = {"training.gradient_accumulation": config.training.gradient_accumulation}
+    if strategy.sharded or any(isinstance(layer, nn.SyncBatchNorm) for layer in module.modules()):
+        refuse_differences(strategy.world, "passes", passes, "Under inner=fsdp or SyncBatchNorm, give every host the same")
+    everybody = strategy.world.exchange_facts(passes)[: strategy.world.size] if has_norm else [passes]
+    least = min(1 + has_norm, slot // max(each["training.gradient_accumulation"] for each in everybody))
     return BatchRules(config.training.shares, slot, least, _why_equal(config, module, strategy))
 
 

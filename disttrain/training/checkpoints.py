@@ -90,7 +90,7 @@ class Checkpoints:
         self._restore_account(snapshot.shared, snapshot.own)
         self.saving.last = self._account.step
         # Workers without lockstep may have stopped at different steps.
-        self.saving.not_until = int(self._world.gather(torch.tensor([[self._account.step]])).max())
+        self.saving.not_until = int(self._world.gather(torch.tensor([[self._account.step]], device="cpu")).max())
         self._results.say(f"continuing from step {step} of {self._store.directory}")
 
     def _restore_training(self, snapshot: Snapshot, step: int) -> None:

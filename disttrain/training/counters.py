@@ -25,7 +25,7 @@ class RunClock:
 
     def start(self, step: int) -> None:
         """Starts the clock after ``step``. Earlier waiting for other workers does not count."""
-        self._traffic.exposed_seconds = self._exposed_before
+        self._traffic.forget_waiting(self._exposed_before)
         self._started = self._logged_at = self._timer.clock()
         self._logged_step, self._logged_tokens = step, self.tokens
 
@@ -44,11 +44,13 @@ class RunClock:
     @contextmanager
     def during(self, what: Literal["evaluation", "checkpoint"]) -> Iterator[None]:
         """Counts the time inside the context as time spent aside."""
+        self._traffic.count_stalls()
         start, waited = self._timer.clock(), self._traffic.exposed_seconds
         try:
             with self._traffic.during("validation and checkpoints", what):
                 yield
         finally:
+            self._traffic.count_stalls()
             seconds = self._timer.clock() - start
             aside = seconds - (self._traffic.exposed_seconds - waited)
             self.aside[f"{what}_seconds"] += aside

@@ -23,6 +23,7 @@ from disttrain.training.function import data_facts, refuse_other_function
 from disttrain.training.meeting import refuse_other_data
 from disttrain.training.own_data import OwnOrder, count_by_samples, own_seed
 from disttrain.training.passes import Backward, Loss
+from disttrain.training.precision import precision_line, safe_precision
 from disttrain.training.reading import Reader, slot_of, to_device
 from disttrain.training.session import Session
 from disttrain.training.validation import validate
@@ -45,10 +46,13 @@ def fit(session: Session) -> dict[str, Any]:
             emulate_compute(module, seconds, config.training.batch_size // session.world.size)
             objective = EmulatedObjective()
     expect_samples(module, config.training, session.world.size)
-    session.prepare(module)
+    session.scaler = torch.amp.GradScaler(session.device.type, enabled=session.precision.name == "fp16")
+    session.prepare(module, scaler=session.scaler)
     leave_out_frozen(session.attached.module)
     objective = objective.begin(session.attached.module)
     session.kept.add({"objective": objective})
+    first = to_device(session.device, corpus.train.batch(torch.arange(1, device="cpu")))
+    session.precision = safe_precision(session.precision, session.attached.module, objective, first)
     if session.device.type == "cuda":
         torch.set_float32_matmul_precision("high")  # TF32
     if config.training.compile:
@@ -84,7 +88,7 @@ def steps(session: Session, corpus: Corpus, objective: Objective, order: Order) 
     training = session.config.training
     validate_every = 0 if session.emulated else training.validate_every
     reader, loss_of = Reader(session, corpus.train, order, objective), _loss(session, objective)
-    backward = Backward(session.attached, loss_of, objective.weight, session.pass_size)
+    backward = Backward(session.attached, loss_of, objective.weight, session.pass_size, session.scaler.scale)
     if not training.own_data:
         session.attached.balancer.divide_batches(fills_gaps=True)
     while not session.should_stop:
@@ -107,7 +111,8 @@ def _step(session: Session, reader: Reader, backward: Backward, loss_of: Loss) -
         if session.strategy.forward_only:
             return optimizer.step(_probe(session, reader, loss_of))
         loss = _forward_backward(session, reader, backward)
-    optimizer.step()
+    session.scaler.step(optimizer)
+    session.scaler.update()
     optimizer.zero_grad()
     return loss
 
@@ -152,9 +157,7 @@ def _announce(session: Session, corpus: Corpus, order: Order, objective: Objecti
     epochs = _steps_line(session, len(corpus.train))
     lines = {"data": corpus.description, "steps": epochs, "partition": order.report, "model": model}
     lines |= config.model.choices_made(module) | strategy_lines(session)
-    in_float32 = config.training.precision == "fp32" and all(p.dtype == torch.float32 for p in module.parameters())
-    if session.device.type == "cuda" and in_float32:
-        lines["precision"] = "fp32, with matrix products in TF32: training.precision=bf16 is up to twice as fast"
+    lines["precision"] = precision_line(session.precision, session.device)
     if config.launch.emulated_step_time is not None:
         seconds = format_duration(config.launch.emulated_step_time)
         lines["compute"] = f"emulated, {seconds} per step: nothing is learned, no loss is recorded, no weights are exported"
@@ -164,7 +167,7 @@ def _announce(session: Session, corpus: Corpus, order: Order, objective: Objecti
 
 def _loss(session: Session, objective: Objective) -> Loss:
     def loss(model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
-        with session.config.training.autocast(session.device.type):
+        with session.precision.autocast(session.device.type):
             return objective(model, inputs, targets)
 
     return loss

@@ -31,6 +31,9 @@ OF_THE_HOST = (
     "launch.emulated_sample_time",
     "launch.emulated_speeds",
     "training.compile",
+    "training.precision",
+    "training.gradient_accumulation",
+    "strategy.offload",
     "checkpoint.keep",
     "recording.report",
     "recording.wandb",
@@ -40,6 +43,7 @@ OF_THE_HOST = (
     "data.tokenizer",
     "data.chat_template",
     "model.gradient_checkpointing",
+    "model.lora.base_dtype",
 )
 """The beginnings of keys in which hosts may differ. Data may lie anywhere, because the samples themselves are compared."""
 OF_ALL_DATA = ("data.name", "data.sequence_length")
@@ -101,7 +105,7 @@ def meet_attached(world: TorchWorld, optimizer: Optimizer, strategy: StrategyCon
     """
     everybody = _introduce(world, seed=seed)
     refuse_other_versions(world)
-    settings = _by_key({"strategy": strategy.model_dump(mode="json"), "steps": steps})
+    settings = _by_key({"strategy": strategy.model_dump(mode="json", exclude={"offload"}), "steps": steps})
     if strategy.build().replicated:  # otherwise every worker may step in its own way
         settings |= _optimizer_settings(optimizer)
     length = {"steps": settings.pop("steps")}
@@ -160,6 +164,8 @@ def shared_settings(config: RunConfig, elastic: bool = False) -> dict[str, Any]:
     settings = {key: value for key, value in _by_key(config.model_dump(mode="json")).items() if not key.startswith(OF_THE_HOST)}
     if config.training.own_data:
         settings = {key: value for key, value in settings.items() if not key.startswith("data.") or key in OF_ALL_DATA}
+    if elastic:  # the workers of other runs choose together
+        del settings["launch.device"]
     if elastic and not config.strategy.build().replicated:
         settings = {key: value for key, value in settings.items() if not key.startswith("optimizer.")}
     if config.training.initial_weights is not None:  # all workers start from worker 0's

@@ -88,7 +88,15 @@ class Backward:
     others are computed aside, and handed to them at once. So every worker still takes part in each exchange exactly once.
     """
 
-    def __init__(self, attached: Attachment, loss: Loss, weight: Callable[[Tensor], float], size: PassSize) -> None:
+    def __init__(
+        self,
+        attached: Attachment,
+        loss: Loss,
+        weight: Callable[[Tensor], float],
+        size: PassSize,
+        scaled: Callable[[Tensor], Tensor] = lambda loss: loss,
+    ) -> None:
+        self._scaled = scaled
         self._attached, self._loss, self._weight, self._size = attached, loss, weight, size
         self._world = attached.strategy.world
         self._may_repeat = not attached.strategy.sharded  # shards are gathered in every pass
@@ -118,7 +126,7 @@ class Backward:
         with self._world.traffic.during("compute", "forward"):
             loss = self._loss(self._attached.model, inputs, targets) / divisor
         with self._world.traffic.during("compute", "backward"):
-            loss.backward()  # type: ignore[no-untyped-call]
+            self._scaled(loss).backward()  # type: ignore[no-untyped-call]
         return loss.detach()
 
     def _pieces(self, inputs: Tensor, targets: Tensor, divisor: float) -> Iterator[tuple[Tensor, Tensor, float]]:
@@ -145,7 +153,7 @@ class Backward:
         self, sums: dict[Tensor, Tensor], missing: Sequence[Tensor], inputs: Tensor, targets: Tensor, divisor: float
     ) -> Tensor:
         loss = self._loss(self._attached.module, inputs, targets) / divisor
-        gradients = torch.autograd.grad(loss, missing, allow_unused=True) if missing else ()
+        gradients = torch.autograd.grad(self._scaled(loss), missing, allow_unused=True) if missing else ()
         for parameter, gradient in zip(missing, gradients, strict=True):
             if gradient is not None:
                 sums[parameter] = sums[parameter].add_(gradient) if parameter in sums else gradient.clone()

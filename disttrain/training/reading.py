@@ -73,7 +73,7 @@ def slot_of(session: Session, order: Order, steps_made: int, worker: int) -> Ten
     later, place = divmod(worker, world.size)
     if world.elastic and not set(range(world.size)) <= set(world.members):
         place = (place + steps_made) % world.size
-    return order.batch(steps_made + later * training.steps, training.batch_size, torch.tensor([place]))[0]
+    return order.batch(steps_made + later * training.steps, training.batch_size, torch.tensor([place], device="cpu"))[0]
 
 
 def to_device(device: torch.device, batch: tuple[Tensor, Tensor]) -> tuple[Tensor, Tensor]:

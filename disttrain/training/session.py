@@ -48,6 +48,7 @@ class Session:
     Attributes:
         stopping: decides which step is the last.
         emulated: whether compute is emulated, so that there is neither a loss nor a result.
+        precision, scaler: those of disttrain's own loop.
     """
 
     def __init__(
@@ -78,6 +79,8 @@ class Session:
         self._merged_with_others = self._is_closed = False
         self._recorded = 0
         self.site_rows: dict[int, Tensor] = {}  # each site's last validation on its own data
+        self.precision = config.precision_on(self.device)
+        self.scaler = torch.amp.GradScaler("cpu", enabled=False)
         self.kept, self.pass_size = KeptObjects(), PassSize()
         seed_model(config.training.seed)
 
@@ -97,7 +100,9 @@ class Session:
         config.initialise(module)
         if world.elastic or world.size > 1:
             refuse_other_function(world, model_facts(module))
-        self.attached = assemble(config, self.strategy, world, module, optimizer, scaler)
+        self.attached = assemble(config, self.strategy, world, module, optimizer, scaler, self._summed_passes)
+        if scaler is not None and scaler.is_enabled():
+            self.kept.add({"GradScaler": scaler})
         self.account = Account(self.attached, config.strategy.name, self._interface)
         self._checkpoints = Checkpoints(self._store, self.account, self._results, self.stopping, self.kept, self.pass_size)
         rules = batch_rules(config, self.attached.module, self.strategy)
@@ -110,6 +115,11 @@ class Session:
             self._results.warn(self.strategy.warning)
         seed_worker(config.training.seed, world.rank)
         return self.attached.model, self.attached.optimizer
+
+    @property
+    def _summed_passes(self) -> int:
+        """The passes of a step whose gradients the loop adds up, and leaves to the driver to divide."""
+        return 1
 
     def begin(self) -> None:
         """Resumes from the newest complete checkpoint, if the run is to be continued, and opens the records."""
@@ -156,7 +166,7 @@ class Session:
     def skip_step(self) -> None:
         """Makes a step without training, in which the strategy only follows the other workers."""
         optimizer: Any = self.attached.optimizer
-        optimizer.step(*[lambda: torch.zeros(1)] * self.strategy.forward_only)
+        optimizer.step(*[lambda: torch.zeros(1, device="cpu")] * self.strategy.forward_only)
 
     def record(self, loss: Tensor | float | None, tokens: int = 0, log: bool = False, **metrics: float) -> None:
         """Ends a step, after ``optimizer.step()``: exchanges facts with the other workers, logs, saves, and may end the run.

@@ -30,9 +30,9 @@ def validate(session: Session, dataset: Dataset, objective: Objective) -> dict[s
         return to_device(session.device, batch)
 
     parts = (part for indices in own for part in indices.split(size))
-    with session.evaluating() as module, training.autocast(session.device.type):
+    with session.evaluating() as module, session.precision.autocast(session.device.type):
         measured = objective.evaluate_all(module, map(read, parts))
-    row = sum(weights) * torch.tensor([[*measured.values(), 1.0]], dtype=torch.float64)
+    row = sum(weights) * torch.tensor([[*measured.values(), 1.0]], dtype=torch.float64, device="cpu")
     if training.own_data:
         totals = of_all_sites(session, row, measured["loss"], sum(map(len, own)))
     else:
@@ -45,10 +45,14 @@ def _own_batches(session: Session, num_samples: int) -> list[Tensor]:
     """If all workers hold the same model and data, each takes its share of every batch, as in training, if that is possible."""
     training, world = session.config.training, session.world
     if training.own_data:
-        return list(torch.arange(min(num_samples, training.validation_batches * training.batch_size)).split(training.batch_size))
+        return list(
+            torch.arange(min(num_samples, training.validation_batches * training.batch_size), device="cpu").split(
+                training.batch_size
+            )
+        )
     batch_size = min(training.batch_size, num_samples - num_samples % world.size) or num_samples
     batches = min(training.validation_batches, num_samples // batch_size)
-    whole = torch.arange(batches * batch_size).split(batch_size)
+    whole = torch.arange(batches * batch_size, device="cpu").split(batch_size)
     members, shares = world.members, session.attached.balancer.table.usual(session.step)
     divides = batch_size % len(members) == 0 if shares.is_even else batch_size >= len(members)
     if not (divides and (session.strategy.replicated or session.strategy.one_result)):
@@ -64,7 +68,7 @@ def of_all_sites(session: Session, row: Tensor, loss: float, samples: int) -> Te
     """
     account, world = session.account, session.world
     account.note_validation(loss, samples)
-    own = torch.cat([row, torch.tensor([[world.rank, loss, samples]], dtype=torch.float64)], dim=1)
+    own = torch.cat([row, torch.tensor([[world.rank, loss, samples]], dtype=torch.float64, device="cpu")], dim=1)
     everybody = world.gather(own)[0] if session.strategy.lockstep else own
     for site, its_loss, its_samples in everybody[:, -3:].tolist():
         account.figures[int(site)] = {"step": session.step, "loss": its_loss, "samples": int(its_samples)}

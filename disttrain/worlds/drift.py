@@ -69,7 +69,7 @@ class Drift:
         """Estimates the largest distance from worker 0's parameters, relative to their length; bitwise equal on all workers."""
         stride = x.shape[1] // SAMPLE_SIZE | 1  # odd, so that it does not keep to one column of a matrix
         sample = x[:, ::stride].detach().to("cpu", torch.float64 if x.dtype == torch.float64 else torch.float32).contiguous()
-        hashes = self._world.gather(torch.tensor([[checksum(sample)]]))
+        hashes = self._world.gather(torch.tensor([[checksum(sample)]], device="cpu"))
         if (hashes == hashes[:, :1]).all():
             return 0.0
         first, *others = self._world.gather(sample)[0].tolist()

@@ -59,7 +59,7 @@ class GatheringWorld(TorchWorld):
         self.size = log.run_state.spec.founders
         self.rank = log.run_state.seats[log.worker].number
         self.is_newcomer = not log.is_founder
-        self.ids = self.positions = torch.tensor([self.rank])
+        self.ids = self.positions = torch.tensor([self.rank], device="cpu")
         self.timeout = None
         self._pinned = PinnedCopy()
         self.participant = Participant()
@@ -86,7 +86,7 @@ class GatheringWorld(TorchWorld):
             return x[None].clone()
         if not outcome.payloads:
             raise NothingSound
-        everybody = torch.empty(len(outcome.payloads), *x.shape[1:], dtype=x.dtype)
+        everybody = torch.empty(len(outcome.payloads), *x.shape[1:], dtype=x.dtype, device="cpu")
         for row, payload in zip(everybody, outcome.payloads, strict=True):
             raw(row).numpy()[:] = np.frombuffer(payload, dtype=np.uint8)
         return everybody[None]

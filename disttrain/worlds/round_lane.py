@@ -166,7 +166,7 @@ class RoundLane(GatheringWorld, TorchLane):
         round.left_out |= self.left_out
         self.size = len(contributors)
         self.rank = 0 if self.left_out else contributors.index(worker)
-        self.positions = torch.tensor([self.rank])
+        self.positions = torch.tensor([self.rank], device="cpu")
         return outcome
 
     def _exchange_payload(self, round: Round, payload: memoryview) -> Outcome | None:

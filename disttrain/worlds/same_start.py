@@ -20,10 +20,13 @@ from disttrain.batching import in_batches
 from disttrain.errors import UserError
 from disttrain.log import logger
 from disttrain.parameters import checksum, sha256_of
+from disttrain.worlds.by_value import DTYPES, is_frozen, round_alike, sample_of
 from disttrain.worlds.stacked_world import rank_ordered_mean
 from disttrain.worlds.world import MixingRound, World
 
 HASH_BYTES = 16
+SAMPLED = 64
+"""Entries of a tensor that are compared if its dtype differs."""
 MESSAGE_BYTES = 4_000_000
 """The size of a transfer's messages. Each must arrive within the timeout, however large the model is."""
 QUIET_BYTES = 1_000_000
@@ -41,7 +44,7 @@ def start_alike(module: nn.Module, world: World, ignored: Collection[str] = ()) 
     """Gives every worker the parameters and buffers of worker 0, except those named in ``ignored``.
 
     If they are equal already, each worker sends 32 bytes. Untrained LoRA matrices that differ are drawn again, from one seed.
-    Frozen weights with equal values may have different dtypes: bfloat16 on a GPU, and float32 on a CPU.
+    Frozen weights and buffers may have different dtypes: bfloat16 on one GPU, float16 on another, and float32 on a CPU.
 
     Raises:
         UserError: on all workers, if their models differ in names, shapes or dtypes.
@@ -49,24 +52,26 @@ def start_alike(module: nn.Module, world: World, ignored: Collection[str] = ()) 
     named = [*module.named_parameters(), *module.named_buffers()]
     tensors = {name: tensor for name, tensor in named if name not in ignored and tensor.layout == torch.strided}
     try:
-        receivers = _compare(tensors, world)
+        receivers, widened = _compare(tensors, world)
     except UserError:  # buffers that are not saved may be caches, which have grown with each worker's inputs
         saved = {*module.state_dict(keep_vars=True), *dict(module.named_parameters())}  # wrappers rename saved keys
-        receivers = _compare({name: tensor for name, tensor in tensors.items() if name in saved}, world)
+        receivers, widened = _compare({name: tensor for name, tensor in tensors.items() if name in saved}, world)
     if receivers and _redraw_adapters(module, {name: tensors[name] for name in receivers}, world):
-        receivers = _compare({name: tensors[name] for name in receivers}, world)
+        receivers, widened = _compare({name: tensors[name] for name in receivers}, world)
     if not receivers:
         return
     if quantized := [name for name in receivers if hasattr(tensors[name], "quant_state")]:
         raise UserError(f"the workers' quantized weights differ, first in {quantized[0]}: load the same model on every host")
-    frozen = [name for name in receivers if _is_frozen(tensors[name])]
+    frozen = [name for name in receivers if is_frozen(tensors[name])]
     if frozen and speaks(world):
         logger.warning("the workers' frozen weights differ, first in %s: load the same revision on every host", frozen[0])
     cure = "" if frozen else " To avoid this, set one seed before the model is made, or load the same weights."
-    transfer = _Transfer(world, sum(tensors[name].nbytes for name in receivers))
+    sent = tensors | widened
+    transfer = _Transfer(world, sum(sent[name].nbytes for name in receivers))
     transfer.announce(f"{len(receivers)} of {len(tensors)} tensors differ between the workers, first {next(iter(receivers))}",
                       "worker 0 sends", cure)  # fmt: skip
-    _copy(tensors, receivers, transfer)
+    _copy(sent, receivers, transfer)
+    _narrow(tensors, widened)
 
 
 @torch.no_grad()
@@ -77,7 +82,8 @@ def make_equal(
 
     A worker's floats do not count if it is not trusted, or if they are not finite or huge, unless that holds for all workers.
     """
-    receivers = _compare(tensors, world)
+    receivers, widened = _compare(tensors, world)
+    live, tensors = tensors, {**tensors, **widened}
     transfer = _Transfer(world, sum(tensors[name].nbytes for name in receivers))
     if transfer.total_bytes >= QUIET_BYTES:
         transfer.announce(f"the workers' {what} differ", "merging")
@@ -88,6 +94,12 @@ def make_equal(
     for dtype in dict.fromkeys(tensors[name].dtype for name in merged):
         transfer.overwrite([tensors[name] for name in merged if tensors[name].dtype == dtype], primitive, dtype)
     _copy(tensors, {name: ranks for name, ranks in receivers.items() if name not in merged}, transfer)
+    _narrow(live, widened)
+
+
+def _narrow(tensors: Mapping[str, Tensor], widened: Mapping[str, Tensor]) -> None:
+    for name, values in widened.items():
+        tensors[name].copy_(values)
 
 
 def _counts_among_unsound(tensors: Sequence[Tensor], world: World, is_trusted: bool) -> bool | None:
@@ -108,12 +120,6 @@ def _of_those_that_count(world: World, counts: bool, average: bool, message: Ten
     return rank_ordered_mean(rows)[None] if average else rows[:1]
 
 
-def sha256_of_frozen(module: nn.Module) -> str:
-    """Returns a hash of the values of the frozen parameters, whatever their dtype."""
-    hashes = [sha256_of({name: _narrowest(each)}) for name, each in module.named_parameters() if _is_frozen(each)]
-    return hashlib.sha256("".join(hashes).encode()).hexdigest()
-
-
 def speaks(world: World) -> bool:
     """Returns whether this worker prints for its host, each of which may have a console of its own."""
     return world.rank == 0 or os.environ.get("LOCAL_RANK", "0") == "0"
@@ -122,42 +128,46 @@ def speaks(world: World) -> bool:
 # --- comparing ---------------------------------------------------------------------------------------------------------------
 
 
-def _compare(tensors: Mapping[str, Tensor], world: World) -> Receivers:
+def _compare(tensors: Mapping[str, Tensor], world: World) -> tuple[Receivers, dict[str, Tensor]]:
+    """Also returns copies in float32, to be sent in place of the tensors that differ both in values and in dtypes."""
     if (world.size == 1 and not world.elastic) or not tensors:
+        return {}, {}
+    kinds = [_kind(name, each) for name, each in tensors.items()]
+    hashes = {name: bytes.fromhex(sha256_of({name: each}))[:HASH_BYTES] for name, each in tensors.items()}
+    kinds_differ, values_differ = _differ([_hash("".join(kinds).encode()), _hash(b"".join(hashes.values()))], world)
+    if not kinds_differ and not values_differ:
+        return {}, {}
+    mixed = _with_other_dtypes(tensors, world) if kinds_differ else {}
+    receivers = {name: ranks for name, ranks in zip(tensors, _differ(list(hashes.values()), world), strict=True) if ranks}
+    receivers = {name: ranks for name, ranks in receivers.items() if mixed.get(name, True)}
+    return receivers, {name: tensors[name].to(torch.float32, copy=True) for name in receivers if name in mixed}
+
+
+def _with_other_dtypes(tensors: Mapping[str, Tensor], world: World) -> dict[str, bool]:
+    """Returns the tensors whose dtypes differ between workers, and whether their values do by more than rounding.
+
+    Raises a UserError on all workers if anything else differs: names, shapes, what is trained, or the values of frozen weights.
+    """
+    exact = [_kind(name, each) for name, each in tensors.items()]
+    loose = [_kind(name, each, with_dtype=each.requires_grad or each.dtype not in DTYPES) for name, each in tensors.items()]
+    everybody = world.exchange_facts({"exact": exact, "loose": loose})
+    exacts = [facts["exact"] for facts in everybody]
+    for place, kinds in enumerate(zip_longest(*(facts["loose"] for facts in everybody))):
+        if len(set(kinds)) > 1:
+            raise UserError(_first_difference([each[place:] for each in exacts]))
+    places = {name: place for place, name in enumerate(tensors) if len({kinds[place] for kinds in exacts}) > 1}
+    if not places:  # the one that differed was lost just now
         return {}
-    kinds = [_kind(name, each, with_dtype=not _is_frozen(each)) for name, each in tensors.items()]
-    hashes = [bytes.fromhex(sha256_of({name: _narrowest(each)}))[:HASH_BYTES] for name, each in tensors.items()]
-    if not _any_differs(kinds, b"".join(hashes), world):
-        return {}
-    receivers = {name: ranks for name, ranks in zip(tensors, _differ(hashes, world), strict=True) if ranks}
-    if any(_is_frozen(tensors[name]) for name in receivers):
-        _any_differs([_kind(name, tensors[name]) for name in receivers], b"", world)  # a cast would not make them equal
-    return receivers
-
-
-def _any_differs(kinds: list[str], values: bytes, world: World) -> bool:
-    """Returns whether some worker has other ``values``. Raises a UserError on all if one has other ``kinds``."""
-    kinds_differ, values_differ = _differ([_hash("".join(kinds).encode()), _hash(values)], world)
-    if kinds_differ:
-        raise UserError(_first_difference([facts["kinds"] for facts in world.exchange_facts({"kinds": kinds})]))
-    return bool(values_differ)
-
-
-def _is_frozen(tensor: Tensor) -> bool:
-    return isinstance(tensor, nn.Parameter) and not tensor.requires_grad
+    samples = world.gather(torch.stack([sample_of(tensors[name], SAMPLED) for name in places])[None])[0]
+    differ = dict(zip(places, (~round_alike(samples, samples[:1]).all(0)).tolist(), strict=True))
+    if frozen := [places[name] for name in places if differ[name] and is_frozen(tensors[name])]:
+        raise UserError(_first_difference([kinds[frozen[0] :] for kinds in exacts]))  # a cast would not make them equal
+    return differ
 
 
 def _kind(name: str, tensor: Tensor, with_dtype: bool = True) -> str:
-    dtype = str(tensor.dtype).removeprefix("torch.") if with_dtype else "frozen"
+    dtype = str(tensor.dtype).removeprefix("torch.") if with_dtype else "floats"
     return f"{name} ({dtype} {list(tensor.shape)})"
-
-
-def _narrowest(tensor: Tensor) -> Tensor:
-    """Returns a frozen weight in a dtype that depends on its values alone; any other tensor as it is."""
-    if not _is_frozen(tensor) or tensor.dtype not in (torch.float32, torch.float16):
-        return tensor
-    wide, narrow = tensor.float(), tensor.bfloat16()
-    return narrow if torch.equal(narrow.float(), wide) else wide
 
 
 def _hash(content: bytes) -> bytes:
@@ -189,12 +199,12 @@ def _redraw_adapters(module: nn.Module, differing: Mapping[str, Tensor], world: 
     any draw from the same distribution is as good. The seed is a hash of worker 0's draw, so a seeded script stays reproducible.
     """
     fresh = {id(matrix) for matrix in _fresh_adapters(module)}
-    mine = torch.tensor([[id(each) in fresh for each in differing.values()]], dtype=torch.uint8)
+    mine = torch.tensor([[id(each) in fresh for each in differing.values()]], dtype=torch.uint8, device="cpu")
     everywhere = world.gather(mine)[0].all(0).tolist()
     matrices = [each for each, is_fresh in zip(differing.values(), everywhere, strict=True) if is_fresh]
     if not matrices:
         return False
-    seed = torch.tensor([[checksum(matrices[0], "first")]])
+    seed = torch.tensor([[checksum(matrices[0], "first")]], device="cpu")
     generator = torch.Generator().manual_seed(int(world.broadcast(seed)))
     for matrix in matrices:
         uniform = torch.rand(matrix.shape, generator=generator, dtype=torch.float32, device="cpu")
@@ -272,7 +282,7 @@ def _copy(tensors: Mapping[str, Tensor], receivers: Receivers, transfer: _Transf
     """Sends each of worker 0's tensors to the workers that lack it, and to no other."""
     world = transfer.world
     for ranks in dict.fromkeys(receivers.values()):
-        senders = torch.tensor([[0 if rank in ranks else rank] for rank in range(world.size)])
+        senders = torch.tensor([[0 if rank in ranks else rank] for rank in range(world.size)], device="cpu")
         to_some = partial(world.exchange, round=MixingRound(senders))
         to_all = world.elastic or len(ranks) == world.size - 1  # an elastic world has no exchange between pairs
         lacking = [tensors[name] for name, others in receivers.items() if others == ranks]

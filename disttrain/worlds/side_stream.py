@@ -46,12 +46,12 @@ class PinnedCopy:
     """Copies GPU tensors into one buffer of page-locked host memory, which each call overwrites."""
 
     def __init__(self) -> None:
-        self._buffer = torch.empty(0, dtype=torch.uint8)
+        self._buffer = torch.empty(0, dtype=torch.uint8, device="cpu")
 
     def __call__(self, x: Tensor) -> Tensor:
         num_bytes = x.numel() * x.element_size()
         if self._buffer.numel() < num_bytes:
-            self._buffer = torch.empty(num_bytes, dtype=torch.uint8, pin_memory=True)
+            self._buffer = torch.empty(num_bytes, dtype=torch.uint8, pin_memory=True, device="cpu")
         copy = self._buffer[:num_bytes].view(x.dtype).view(x.shape)
         copy.copy_(x, non_blocking=True)
         torch.cuda.current_stream(x.device).synchronize()

@@ -36,7 +36,7 @@ class StackedWorld(World):
 
     def __init__(self, size: int, debug: bool = False) -> None:
         self.size, self.rank, self.debug, self.traffic = size, 0, debug, Traffic()
-        self.ids = self.positions = torch.arange(size)
+        self.ids = self.positions = torch.arange(size, device="cpu")
 
     def exchange_by_rows(self, x: Tensor, round: MixingRound) -> Iterator[tuple[slice, Tensor]]:
         """Yields slices of :data:`HEARD_BYTES`, or of one row if a row is larger."""
@@ -51,7 +51,7 @@ class StackedWorld(World):
     def lane(self, name: str, ranks: Sequence[int] | None = None, in_step: bool = False) -> Lane:
         """Returns a lane of all rows, or of the rows ``ranks``. It needs no thread: every job is done when it is started."""
         members = members_of(ranks, self.size)
-        lane = StackedLane(self.ids[members], torch.tensor(members), self.debug)
+        lane = StackedLane(self.ids[members], torch.tensor(members, device="cpu"), self.debug)
         if self.rank in members:  # otherwise the counted worker is no member, and sends nothing here
             lane.traffic, lane.rank = self.traffic, members.index(self.rank)
         return lane
@@ -94,7 +94,7 @@ class AbsentLane(StackedLane):
     """A lane of ``size`` other processes. This one is not a member, so all its tensors have no rows (``L = 0``)."""
 
     def __init__(self, size: int) -> None:
-        nobody = torch.empty(0, dtype=torch.int64)
+        nobody = torch.empty(0, dtype=torch.int64, device="cpu")
         super().__init__(nobody, nobody, debug=False)
         self.size, self.positions = size, nobody
 

@@ -53,7 +53,7 @@ class TorchWorld(World):
         self.timeout = timeout or timeout_of(self.group)
         self.debug, self.traffic, self.device = debug, traffic or Traffic(), device
         self.size, self.rank = dist.get_world_size(self.group), dist.get_rank(self.group)
-        self.ids, self.positions = torch.tensor([dist.get_rank()]), torch.tensor([self.rank])
+        self.ids, self.positions = torch.tensor([dist.get_rank()], device="cpu"), torch.tensor([self.rank], device="cpu")
         self._calls, self._pinned = 0, PinnedCopy()
         self._for_cpu = self.group
         if "cpu:" not in dist.get_backend_config(self.group):  # nccl alone, as many scripts set it up, sends nothing from a CPU
@@ -235,7 +235,7 @@ class TorchLane(TorchWorld, Lane):
         self._open(name)
 
     def _open(self, name: str) -> None:
-        self.name, self.row, self.rows = f"lane {name!r}", f"lane {name}", torch.tensor([0])
+        self.name, self.row, self.rows = f"lane {name!r}", f"lane {name}", torch.tensor([0], device="cpu")
         self._stream = SideStream(self.device) if self.device.type == "cuda" else None
         self._jobs: queue.SimpleQueue[InFlight] = queue.SimpleQueue()
         self._running, self._worker = "", 0

@@ -87,6 +87,12 @@ class Traffic:
             self._stalls = [pair for pair in self._stalls if pair not in passed]
             self.exposed_seconds += sum(start.elapsed_time(end) for start, end in passed) / 1000
 
+    def forget_waiting(self, seconds: float) -> None:
+        """Sets the time of all waiting so far, including that which a GPU has yet to pass."""
+        with _COUNTING:
+            self._stalls = []
+            self.exposed_seconds = seconds
+
     def during(self, row: str, name: str) -> AbstractContextManager[None]:
         return nullcontext() if self.trace is None else self.trace.during(row, name)
 

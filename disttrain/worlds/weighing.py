@@ -72,7 +72,7 @@ class Weighing:
             return None
         total, n = math.fsum(self._everybodys), len(self._everybodys)
         own = [n * self._everybodys[position // group_size] / total for position in world.positions.tolist()]
-        return torch.tensor(own, dtype=torch.float64)[:, None]
+        return torch.tensor(own, dtype=torch.float64, device="cpu")[:, None]
 
     def scaled(self, world: World, x: Tensor, group_size: int = 1) -> Tensor:
         """Returns ``x [L, d]`` times its :meth:`factors`, in float32 at least; or ``x`` itself, if they are 1."""

@@ -263,7 +263,7 @@ class World(ABC):
         def swap(x: Tensor) -> Tensor:
             if self.debug:
                 everybodys = self._gather(peers)[0]
-                names = torch.zeros(self.size, self.size, dtype=torch.bool).scatter_(1, everybodys, True)
+                names = torch.zeros(self.size, self.size, dtype=torch.bool, device="cpu").scatter_(1, everybodys, True)
                 if alone := [(int(one), int(other)) for one, other in (names & ~names.T).nonzero()]:
                     raise ValueError(f"worker {alone[0][0]} would wait for worker {alone[0][1]}, which does not know of it")
             return self._exchange(x, peers, receivers)
@@ -291,7 +291,7 @@ class World(ABC):
     def exchange_facts(self, facts: dict[str, Any]) -> list[dict[str, Any]]:
         """Returns every worker's facts, in worker order. They travel as JSON; nothing is pickled."""
         text = json.dumps(facts).encode()
-        longest = int(self.gather(torch.tensor([[len(text)]])).max())
+        longest = int(self.gather(torch.tensor([[len(text)]], device="cpu")).max())
         text = text if len(text) <= longest else b"{}"  # of a worker that came too late to count, in an elastic run
         row = torch.frombuffer(bytearray(text.ljust(longest)), dtype=torch.uint8)
         return [json.loads(bytes(own.tolist())) for own in self.gather(row[None])[0]]

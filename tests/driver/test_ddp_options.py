@@ -1,12 +1,10 @@
-"""Options of torch's DDP, and a GradScaler, mean under every strategy what they mean without one."""
+"""Options of torch's DDP mean under every strategy what they mean without one."""
 
 import pytest
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from disttrain.driver.attachment import use_scaler
-from disttrain.strategies import strategies
 from tests.driver.loops import all_equal, attached, begun, flat, results_of, slow_after, small_model, train
 
 CASES = {"thin_link": {}, "dpsgd": {}, "diloco": {"warmup_steps": 2}, "ddp": {}, "compressed": {}}
@@ -25,17 +23,6 @@ results = results_of(2)
 @pytest.mark.parametrize("name", slow_after(1, CASES))
 def test_a_static_graph_changes_nothing(results, name):
     assert all_equal(results(trained, name, True) + results(trained, name, False))
-
-
-def test_a_scaler_is_refused_only_where_workers_count_rounds():
-    scaler = torch.amp.GradScaler("cpu")
-    for name in ("ddp", "local"):
-        strategy = strategies[name]().build()
-        use_scaler(strategy, scaler)
-        assert strategy.loss_scale() == 2.0**16
-    use_scaler(strategies["thin_link"]().build(), torch.amp.GradScaler("cpu", enabled=False))
-    with pytest.raises(ValueError, match="use bfloat16"):
-        use_scaler(strategies["thin_link"]().build(), scaler)
 
 
 def with_buffers_of_its_own():

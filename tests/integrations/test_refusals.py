@@ -37,10 +37,6 @@ IN_A_LOOP = {
         lambda: sharded("FullyShardedDataParallel", device_id=torch.device("cpu")),
         "switch DeepSpeed or FSDP off",
     ),
-    "a GradScaler": (
-        lambda: begun("co2", scaler=torch.amp.GradScaler("cpu")),
-        "strategy co2: each worker's GradScaler would overflow in different steps: use bfloat16, which needs no scaler",
-    ),
     "not in DDP": (not_in_ddp, "needs the model in torch's DistributedDataParallel"),
     "no optimizer": (lambda: disttrain.attach(small_model(), None), "needs the optimizer that the loop steps, not NoneType"),
     "no model": (lambda: disttrain.attach("model", None), "attach() takes a module or a Trainer, not str"),

@@ -1,6 +1,5 @@
 """A lane on a GPU works on a stream of its own, and no tensor is read before it is ready; on simulated streams."""
 
-import threading
 import time
 
 import pytest
@@ -10,62 +9,9 @@ import torch.distributed as dist
 from disttrain.worlds import TorchWorld, torch_world
 from disttrain.worlds.world import MixingRound
 from tests.fake_cuda import CudaTensor, FakeCuda
+from tests.fake_machine import DEFAULT, STREAMS, current
 
 GPU = torch.device("cuda", 0)
-
-
-class Event:
-    """Knows the work that its stream had finished when it was recorded."""
-
-    def __init__(self, enable_timing=False):
-        self.enable_timing = enable_timing
-
-    def record(self, stream=None):
-        self.work, self.time = set((stream or current()).work), time.perf_counter()
-
-    def query(self):
-        return True
-
-    def elapsed_time(self, other):
-        assert self.enable_timing
-        assert other.enable_timing
-        return 1000 * (other.time - self.time)
-
-
-class Stream:
-    """Knows the work that comes before whatever is started on it next."""
-
-    def __init__(self, device=None):
-        self.work = set()
-
-    def record_event(self):
-        event = Event()
-        event.record(self)
-        return event
-
-    def wait_event(self, event):
-        self.work |= event.work
-
-    def synchronize(self):
-        """What runs on the CPU is done already."""
-
-
-DEFAULT, LOCAL = Stream(), threading.local()
-
-
-def current(device=None):
-    return getattr(LOCAL, "stream", DEFAULT)
-
-
-class On:
-    def __init__(self, stream):
-        self.stream = stream
-
-    def __enter__(self):
-        self.before, LOCAL.stream = current(), self.stream
-
-    def __exit__(self, *_):
-        LOCAL.stream = self.before
 
 
 def launch(what):
@@ -79,7 +25,7 @@ def is_ready(what):
 
 
 def simulate_streams(at_once):
-    for name, fake in {"Stream": Stream, "Event": Event, "current_stream": current, "stream": On}.items():
+    for name, fake in STREAMS.items():
         setattr(torch.cuda, name, fake)
     torch_world.runs_at_once = lambda lane: at_once  # as with nccl
 

@@ -70,7 +70,9 @@ class Auto(ThinLink):
     may_retime = True
 
     def __init__(self, config: "AutoConfig") -> None:
-        super().__init__(ThinLinkConfig(period=SHORTEST_ROUND, fragments=FRAGMENTS, buffers=config.buffers))
+        super().__init__(
+            ThinLinkConfig(period=SHORTEST_ROUND, fragments=FRAGMENTS, buffers=config.buffers, offload=config.offload)
+        )
         self.settings, self.find_unused_parameters = config, config.find_unused_parameters
         self._choice = torch.tensor([Choice()], device=CPU)
         self._known = Estimates(config.given_link, None if config.step_time is None else max(1, round(config.step_time * SECOND)))
@@ -316,7 +318,8 @@ class Auto(ThinLink):
     def description(self) -> str:
         if self._is_alone:
             return "nothing, for there is one worker"
-        return f"chosen after {FIRST_STEPS} steps" + ", and again if the link or the steps change" * self.settings.adapts
+        again = ", and again if the link or the steps change" * self.settings.adapts
+        return "; ".join(filter(None, [f"chosen after {FIRST_STEPS} steps{again}", self._offload_note]))
 
     @property
     def metrics(self) -> dict[str, float]:
@@ -374,6 +377,9 @@ class AutoConfig(StrategyConfig):
     """Choose again if the link or the steps change for some rounds. false: keep the first choice."""
     find_unused_parameters: bool = False
     """Set this if some parameters get no gradient in some steps. It matters only while gradients are averaged."""
+    offload: bool | None = None
+    """Keep the state of the rounds in the host's memory, and compress there. It saves 18 to 22 bytes of GPU memory for each
+    parameter. null: if the GPU would be short of memory. Hosts may differ in it."""
 
     @property
     def given_link(self) -> LinkSpeed | None:

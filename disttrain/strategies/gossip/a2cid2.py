@@ -49,7 +49,7 @@ class Meetings(Topology):
         self.graph, self.seed = graph.round(0), seed
 
     def round(self, t: int) -> Mixing:
-        themselves, senders = torch.arange(self.size)[:, None], self.graph.senders
+        themselves, senders = torch.arange(self.size, device="cpu")[:, None], self.graph.senders
         draws = random.uniform(random.key(self.seed, random.Stream.TOPOLOGY, t, pair_numbers(self.graph)), 1)[..., 0]
         places = draws.where(senders != themselves, 1.0).argmin(1, keepdim=True)
         picked = senders.gather(1, places)

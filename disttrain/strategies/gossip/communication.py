@@ -244,7 +244,7 @@ class Affordable(CommunicationConfig):
 
 def pair_numbers(mixing: Mixing) -> Tensor:
     """Returns a number for each link ``[size, k]``, the same at both ends."""
-    themselves = torch.arange(mixing.size)[:, None]
+    themselves = torch.arange(mixing.size, device="cpu")[:, None]
     return torch.minimum(themselves, mixing.senders) * mixing.size + torch.maximum(themselves, mixing.senders)
 
 

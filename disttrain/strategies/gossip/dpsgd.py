@@ -132,7 +132,7 @@ def largest_eigenvalue(mixing: Mixing) -> float:
     """
     if mixing.size > DENSE:
         return 2 * float(mixing.weights.sum(1).max())
-    identity = torch.eye(mixing.size, dtype=torch.float64)
+    identity = torch.eye(mixing.size, dtype=torch.float64, device="cpu")
     return float(torch.linalg.eigvalsh(identity - torch.from_numpy(mixing.matrix())).max())
 
 

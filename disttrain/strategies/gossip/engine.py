@@ -63,7 +63,7 @@ class Gossip(InRounds):
         self._schedule = self.config.communication.fitted(self.total_steps, self.period, *self._costs)
         self.lane = world.lane("gossip")
         self._peer_distance = x.new_zeros(len(x), 1)
-        self._sent_by_all = torch.zeros(1, 1, dtype=torch.int64)
+        self._sent_by_all = torch.zeros(1, 1, dtype=torch.int64, device="cpu")
         self._common: Tensor | None = None
 
     def before_step(self) -> bool:

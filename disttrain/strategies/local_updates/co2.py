@@ -6,11 +6,11 @@ The anchor and the outer momentum only contain deltas that have landed, so they 
 import math
 from typing import Annotated, ClassVar, Literal
 
-import torch
 from pydantic import Field
 from torch import Tensor
 
 from disttrain.parameters import Layout
+from disttrain.products import lengths
 from disttrain.strategies.base import strategies
 from disttrain.strategies.local_updates.diloco import SlowMoConfig
 from disttrain.strategies.local_updates.engine import Landing, LocalUpdates
@@ -83,7 +83,7 @@ class CO2(LocalUpdates):
 
     def _length(self, x: Tensor) -> Tensor:
         """Returns the Euclidean length ``[1, 1]`` of a vector ``[1, d]``; with shards, that of the group's whole vector."""
-        norm: Tensor = torch.linalg.vector_norm(x, dim=-1, keepdim=True)
+        norm = lengths(x)
         if not self.sharded:
             return norm
         assert self.groups is not None

@@ -22,6 +22,7 @@ from disttrain.compression import EF14
 from disttrain.compression.mean import CompressedMean
 from disttrain.compression.sweeps import fresh_zeros, in_pieces
 from disttrain.parameters import Layout
+from disttrain.products import lengths
 from disttrain.strategies.base import Cadence
 from disttrain.strategies.groups import Groups
 from disttrain.strategies.local_updates.config import Landing as Landing, LocalUpdatesConfig as LocalUpdatesConfig
@@ -219,7 +220,7 @@ class LocalUpdates(InRounds):
         except NothingSound:
             if compressed is not None:
                 compressed.cancel()
-            return fresh_zeros(delta[:1], self.dtype), torch.tensor(True), fragment.number
+            return fresh_zeros(delta[:1], self.dtype), torch.tensor(True, device="cpu"), fragment.number
 
     def _mean_of(self, lane: World, fragment: Fragment, delta: Tensor) -> tuple[Tensor, Tensor, int]:
         weighing = self._weighings[fragment.number]
@@ -273,7 +274,9 @@ class LocalUpdates(InRounds):
 
     def evaluation(self) -> Tensor:
         """Returns the anchor; before the first round, the parameters themselves, which are equal."""
-        return self.x[:1] if self.steps <= 0 else self.anchor.to(self.x.dtype)
+        if self.steps <= 0:
+            return self.x[:1]
+        return self.anchor if self.dtype == self.x.dtype else self.anchor.cpu().to(self.x.dtype)  # a copy would cost a GPU
 
     def finish(self) -> Tensor:
         """Lands pending exchanges, closes open rounds, and returns the anchor. Training cannot continue afterwards."""
@@ -291,7 +294,7 @@ class LocalUpdates(InRounds):
         """The anchor's length and, unless on a GPU, the duration of exchanges and the share of it that was hidden."""
         values = {}
         if not self.sharded:  # no worker has the whole anchor
-            values["anchor_norm"] = float(torch.linalg.vector_norm(self.evaluation()))
+            values["anchor_norm"] = float(lengths(self.evaluation() if self.dtype == self.x.dtype else self.anchor))
         if self._seconds_in_flight > 0 and self.x.device.type != "cuda":
             values["communication_seconds"] = self._seconds_in_flight
             values["overlap_ratio"] = max(0.0, 1 - self._seconds_waited / self._seconds_in_flight)

@@ -7,14 +7,21 @@ TRAINING_BYTES = 12
 """Bytes for each parameter that training allocates after the strategy has begun: gradients and AdamW's two moments."""
 STATE_BYTES = 14
 """Bytes for each parameter of the anchor, the errors, the delta in flight and the mean."""
+VECTOR_BYTES = 4
+"""Bytes for each parameter of the outer momentum, and of the second copy of the errors that an elastic run needs."""
 MOST_SHARE = 1 / 3
 """The share of the remaining memory that the state may take. Activations get the rest, for their size is not known yet."""
 
 
-def is_short_of_memory(x: Tensor) -> bool:
+def state_bytes(has_momentum: bool, is_elastic: bool) -> int:
+    """Returns the most bytes of the state for each parameter."""
+    return STATE_BYTES + VECTOR_BYTES * (has_momentum + is_elastic)
+
+
+def is_short_of_memory(x: Tensor, state_bytes: int) -> bool:
     """Whether the device of the parameters ``x [L, d]`` should not hold the state."""
     if x.device.type != "cuda":
         return False
     free, _ = torch.cuda.mem_get_info(x.device)
     cached = torch.cuda.memory_reserved(x.device) - torch.cuda.memory_allocated(x.device)
-    return STATE_BYTES * x.numel() > MOST_SHARE * (free + cached - TRAINING_BYTES * x.numel())
+    return state_bytes * x.numel() > MOST_SHARE * (free + cached - TRAINING_BYTES * x.numel())

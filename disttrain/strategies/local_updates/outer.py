@@ -16,18 +16,44 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from disttrain.optim.muon import newton_schulz
+from disttrain.batching import in_batches
+from disttrain.optim.muon import iterated
+from disttrain.parameters import Layout, Unit
+
+THIN = 128
+"""Up to this smaller side, as adapters have it, even a GPU that is slow in float64 hardly notices."""
+STACK_SHARE, MOST_STACKED = 1 / 16, 2**22
+"""Limits for a stack, whose copies need memory: its share of the model, and its entries."""
 
 
 def isotropic(matrices: Tensor) -> Tensor:
     """Replaces the singular values of ``[..., m, n]`` by about their mean. Averaging over workers shrinks small ones most.
 
-    Entries that are zero stay zero, because they may be frozen or pruned. Products have the dtype of the anchor on every device,
-    because anchors must stay equal on unlike hosts.
+    Entries that are zero stay zero, because they may be frozen or pruned.
+
+    Anchors must stay equal on unlike hosts, and each round's rounding errors stay in them for ever. So this computes in float64.
+    Large matrices on a GPU take float32 without TF32, and without the Gram matrix, whose errors would grow by 10⁵.
     """
-    with torch.autocast(matrices.device.type, enabled=False):  # a script may step inside one
-        polar = newton_schulz(matrices, matrices.dtype) * (matrices != 0)
-    return polar * (matrices * polar).sum((-2, -1), keepdim=True) / polar.square().sum((-2, -1), keepdim=True).clamp_min(1e-30)
+    is_cheap = not matrices.is_cuda or min(matrices.shape[-2:]) <= THIN
+    x = matrices.double() if is_cheap else matrices
+    with torch.autocast(x.device.type, enabled=False):  # a script may step inside one
+        polar = iterated(x, x.dtype, None, lambda wide: is_cheap and wide.shape[-1] >= 2 * wide.shape[-2]).mul_(x != 0)
+    size = (x * polar).sum((-2, -1), keepdim=True) / polar.square().sum((-2, -1), keepdim=True).clamp_min(1e-30)
+    return polar.mul_(size).to(matrices.dtype)
+
+
+def make_isotropic_(mean: Tensor, layout: Layout, device: torch.device, model_entries: int) -> None:
+    """Overwrites each matrix in ``mean [1, d]``. Those of one shape are computed together, on ``device``."""
+    by_shape: dict[tuple[int, ...], list[Unit]] = {}
+    for unit in layout.units:
+        if len(unit.shape) == 2:
+            by_shape.setdefault(unit.shape, []).append(unit)
+    limit = min(MOST_STACKED, int(STACK_SHARE * model_entries))
+    for units in by_shape.values():
+        for stack in in_batches(units, lambda unit: unit.numel, limit):
+            places = [unit.of(mean[0]) for unit in stack]
+            results = isotropic(torch.stack(places).to(device)).to(mean.device)
+            torch._foreach_copy_(places, list(results.contiguous()))
 
 
 @dataclass(frozen=True)

@@ -39,8 +39,8 @@ from disttrain.strategies.base import strategies
 from disttrain.strategies.local_updates import defaults
 from disttrain.strategies.local_updates.engine import Landing, LocalUpdates, LocalUpdatesConfig
 from disttrain.strategies.local_updates.fragments import Fragment, equal_fragments
-from disttrain.strategies.local_updates.offload import is_short_of_memory
-from disttrain.strategies.local_updates.outer import OuterStep, isotropic
+from disttrain.strategies.local_updates.offload import is_short_of_memory, state_bytes
+from disttrain.strategies.local_updates.outer import OuterStep, make_isotropic_
 from disttrain.strategies.local_updates.overshoot import Overshoot
 from disttrain.strategies.optimizer_kind import OptimizerKind
 from disttrain.worlds.world import CPU, World
@@ -61,11 +61,14 @@ class ThinLink(LocalUpdates):
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         self._in_16_bits = self.weights_have_16_bits or x.element_size() == 2
+        if world.elastic:  # its sites may differ, and must end with the same exchanges
+            self._in_16_bits = world.exchange_facts({"in_16_bits": self._in_16_bits})[0]["in_16_bits"]
         if self._in_16_bits and self.config.has_usual_feedback:
             self.config = self.config.model_copy(update={"feedback": EF14()})
-        offload = is_short_of_memory(x) if self.config.offload is None else self.config.offload
+        needed = state_bytes(self.config.leaves_outer_step_open or self.config.outer_momentum > 0, world.elastic)
+        offload = is_short_of_memory(x, needed) if self.config.offload is None else self.config.offload
         self.home = CPU if offload and x.device != CPU else None
-        self._senders = torch.full((1, self.num_fragments), world.size // self.group_size, dtype=torch.float64)
+        self._senders = torch.full((1, self.num_fragments), world.size // self.group_size, dtype=torch.float64, device="cpu")
         self._muons: list[tuple[Muon, dict[Tensor, tuple[int, Unit]]]] = []  # with each parameter's row and place in x
         self._pull = 0.0
         self._run_pulls = False  # whether the run's first worker does, which decides the outer step of all
@@ -97,8 +100,9 @@ class ThinLink(LocalUpdates):
                 raise ValueError(f"strategy.momentum_pull is for disttrain's Muon, not for {name}: remove it")
         elif self.config.momentum_pull != 0:
             parameters = (each for group in optimizer.param_groups for each in group["params"])
-            self._muons.append((optimizer, self.layout.places(parameters, self.x)))
-            self._pull = self.config.momentum_pull or defaults.PULL
+            if places := self.layout.places(parameters, self.x):
+                self._muons.append((optimizer, places))
+                self._pull = self.config.momentum_pull or defaults.PULL
         self._fit_outer(0)
 
     def _fit_outer(self, number: int) -> None:
@@ -161,9 +165,8 @@ class ThinLink(LocalUpdates):
             fragment.of(self.momentum).zero_()
         if fragment.number not in self._ending:
             self._pull_momenta(fragment, mean)
-        for unit in fragment.layout.units:
-            if self.outer.isotropic and len(unit.shape) == 2:
-                unit.of(mean).copy_(isotropic(unit.of(mean).to(self.x.device)))
+        if self.outer.isotropic:
+            make_isotropic_(mean, fragment.layout, self.x.device, self.layout.d)
         direction = super().apply(fragment, mean)
         x, sent = fragment.of(self.x), fragment.of(self.sent)
         for piece in pieces(sent, fragment.layout.d):  # all at once would need another copy of the model
@@ -242,10 +245,12 @@ class ThinLink(LocalUpdates):
             notes.append(", ".join([*chosen, self.outer.description]))
         if self._means and self._in_16_bits and self.config.feedback == EF14():
             notes.append("errors do not decay, for the weights have 16 bits")
-        if self.home is not None:
-            why = "" if self.config.offload else ", for the GPU would be short of it"
-            notes.append(f"its state is in the host's memory{why}")
-        return "; ".join(notes)
+        return "; ".join(filter(None, [*notes, self._offload_note]))
+
+    @property
+    def _offload_note(self) -> str:
+        why = "" if self.config.offload else ", for the GPU would be short of it"
+        return "" if self.home is None else f"its state is in the host's memory{why}"
 
     @property
     def warning(self) -> str:
@@ -300,8 +305,8 @@ class ThinLinkConfig(LocalUpdatesConfig):
     isotropic: bool = False
     """Make the singular values of each matrix's mean delta equal (IsoLoCo, arXiv 2607.03011). See configs/isoloco.yaml."""
     offload: bool | None = None
-    """Keep the anchor and all other state in the host's memory, and compress there. It saves 14 bytes of GPU memory for each
-    parameter. null: if the GPU would be short of memory."""
+    """Keep the anchor and all other state in the host's memory, and compress there. It saves 14 to 22 bytes of GPU memory for
+    each parameter. null: if the GPU would be short of memory. Hosts may differ in it."""
 
     @model_validator(mode="before")
     @classmethod

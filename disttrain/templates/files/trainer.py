@@ -13,7 +13,9 @@ from trl import SFTConfig, SFTTrainer
 import disttrain
 
 disttrain.prepare_gloo()  # finds the way to the other hosts; it comes first, because on CPUs SFTConfig connects them already
-on_gpu = torch.cuda.device_count() >= int(os.environ.get("LOCAL_WORLD_SIZE", "1"))  # workers cannot share a GPU
+gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
+on_gpu = gpus >= int(os.environ.get("LOCAL_WORLD_SIZE", "1"))  # workers cannot share a GPU
+bf16 = on_gpu and torch.cuda.get_device_capability()[0] >= 8  # a T4 or V100 is fast only in float16
 # transformers 5.23 has renamed this argument
 checkpointing = "activation_checkpointing" if hasattr(SFTConfig, "activation_checkpointing") else "gradient_checkpointing"
 arguments = SFTConfig(
@@ -23,8 +25,9 @@ arguments = SFTConfig(
     learning_rate=2e-4,
     logging_steps=16,
     use_cpu=not on_gpu,
-    bf16=on_gpu,
-    model_init_kwargs={"dtype": "bfloat16" if on_gpu else "float32"},
+    bf16=bf16,
+    fp16=on_gpu and not bf16,
+    model_init_kwargs={"dtype": "bfloat16" if bf16 else "float32", "device_map": None},
     report_to="none",
     **{checkpointing: on_gpu},
 )

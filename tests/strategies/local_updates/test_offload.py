@@ -6,7 +6,8 @@ from torch import nn
 
 from disttrain.driver.attachment import attach
 from disttrain.optim import MuonConfig
-from disttrain.strategies import ThinLinkConfig, strategies
+from disttrain.strategies import AutoConfig, ThinLinkConfig, strategies
+from disttrain.strategies.local_updates.offload import state_bytes
 from disttrain.worlds import StackedWorld
 from tests.fake_cuda import FakeCuda
 
@@ -50,3 +51,41 @@ def test_a_gpu_that_is_short_of_memory_is_spared_unasked_and_the_run_says_so():
     assert "host" not in plenty
     assert short.endswith("its state is in the host's memory, for the GPU would be short of it")
     assert torch.equal(weights, expected)
+
+
+def begun(config, gpu, dtype=torch.float32):
+    """Returns an attachment with an exchange in flight, and the bytes of its state for each parameter."""
+    module = nn.Sequential(*(nn.Linear(64, 64) for _ in range(8))).to("cuda", dtype)
+    optimizer, before = torch.optim.AdamW(module.parameters()), gpu.allocated_bytes
+    attached = attach(module, config.build(), StackedWorld(1))
+    state = (gpu.allocated_bytes - before) / attached.strategy.layout.numel
+    attached.follow(optimizer)
+    for _ in range(4):
+        for parameter in module.parameters():
+            parameter.grad = parameter.detach().sin()
+        optimizer.step()
+    return attached, state
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize(
+    ("name", "settings"), [("thin_link", {"period": 4, "fragments": 2}), ("co2", {"period": 4}), ("dpsgd", {})]
+)
+def test_a_checkpoint_adds_at_most_a_byte_for_each_parameter(name, settings, dtype):
+    with FakeCuda(counts_memory=True) as gpu:
+        attached, _ = begun(strategies[name](**settings), gpu, dtype)
+        before = gpu.allocated_bytes
+        with gpu.measuring_memory():
+            state = attached.state_dict()
+            with attached.exported(), attached.saving():
+                weights = attached.module.state_dict()
+        assert gpu.peak_bytes - before <= attached.strategy.layout.numel
+        assert not any(each.is_cuda for each in (*weights.values(), *state["strategy"].values()))
+        assert all(each.is_cuda for each in attached.module.state_dict().values())
+        attached.load_state_dict(state)
+
+
+def test_auto_needs_no_more_than_is_reckoned_with_and_can_be_told_to_offload():
+    with FakeCuda(counts_memory=True) as gpu:
+        assert 12 < begun(AutoConfig(), gpu)[1] <= state_bytes(has_momentum=True, is_elastic=False) - 3.9  # without the mean
+        assert begun(AutoConfig(offload=True), gpu)[1] < 0.1

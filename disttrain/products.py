@@ -1,0 +1,55 @@
+"""Products of matrices and lengths of vectors that have float32's precision on every device.
+
+TF32 rounds the factors of a float32 product to 11 bits. It is a switch of the whole process, which cannot be turned off for
+one product while other threads compute. So each factor is split into a part that TF32 holds exactly, and a small rest.
+See "Recovering single precision accuracy from Tensor Cores while surpassing the FP32 theoretical peak performance"
+(arXiv 2203.03341).
+"""
+
+import torch
+from torch import Tensor
+
+FIRST_WITH_TF32 = 8
+"""The major compute capability of Ampere."""
+KEPT_BY_TF32 = -(1 << 13)
+"""The bits of a float32 without the last 13."""
+SUMMED_AT_ONCE = 2**16
+"""A CPU adds squares one after the other, so the error of a norm grows with its length: to a percent, for a large model."""
+
+
+def product(a: Tensor, b: Tensor) -> Tensor:
+    """Returns ``a @ b``, also where the process lets products round their factors."""
+    if not rounds_factors(a):
+        return a @ b
+    if not a.is_cuda:  # which may round to bfloat16, and is quick in float64
+        return (a.double() @ b.double()).float()
+    high_a, high_b = ((x.view(torch.int32) & KEPT_BY_TF32).view(torch.float32) for x in (a, b))
+    small = ((a - high_a) @ b).add_(high_a @ (b - high_b))
+    return small.add_(high_a @ high_b)
+
+
+def add_product(c: Tensor, a: Tensor, b: Tensor, beta: float, alpha: float = 1.0) -> Tensor:
+    """Returns ``beta * c + alpha * product(a, b)`` for stacks of matrices."""
+    if not rounds_factors(a):
+        return torch.baddbmm(c, a, b, beta=beta, alpha=alpha)
+    return product(a, b).mul_(alpha).add_(c, alpha=beta)
+
+
+def rounds_factors(x: Tensor) -> bool:
+    """Returns whether torch's own products of ``x`` may lose bits of it."""
+    if x.dtype != torch.float32:
+        return False
+    if x.is_cuda:
+        is_allowed = torch.backends.cuda.matmul.fp32_precision == "tf32"
+        return is_allowed and torch.cuda.get_device_capability(x.device)[0] >= FIRST_WITH_TF32
+    return x.is_cpu and torch.backends.mkldnn.matmul.fp32_precision in ("tf32", "bf16")  # type: ignore[attr-defined]
+
+
+def lengths(x: Tensor) -> Tensor:
+    """Returns the Euclidean lengths ``[..., 1]`` of vectors ``[..., d]``."""
+    d = x.shape[-1]
+    if d > SUMMED_AT_ONCE:
+        blocks, rest = x.split([d - d % 1024, d % 1024], dim=-1)
+        return lengths(torch.cat([torch.linalg.vector_norm(blocks.unflatten(-1, (-1, 1024)), dim=-1), rest], dim=-1))
+    found: Tensor = torch.linalg.vector_norm(x, dim=-1, keepdim=True)
+    return found

@@ -1,0 +1,44 @@
+"""Compares tensors that hosts hold in different dtypes: a base in bfloat16 here, and in float16 or float32 there.
+
+No hash is equal after every such rounding. So a sample of the entries has to agree as far as 16 bits can tell.
+"""
+
+import torch
+from torch import Tensor, nn
+
+from disttrain.worlds.world import World
+
+DTYPES = (torch.float16, torch.bfloat16, torch.float32)
+RELATIVE, ABSOLUTE = 2.0**-7, 2.0**-23
+"""Twice the largest rounding error of bfloat16, and twice the smallest number of float16."""
+SAMPLED_OF_A_MODEL = 512
+
+
+def sample_of(tensor: Tensor, size: int) -> Tensor:
+    """Returns ``size`` entries from the first to the last, as float32 on the host."""
+    if not tensor.numel():
+        return torch.zeros(size, dtype=torch.float32, device="cpu")
+    places = torch.linspace(0, tensor.numel() - 1, size, dtype=torch.float64, device="cpu").long()
+    return tensor.data.reshape(-1)[places.to(tensor.device)].to("cpu", torch.float32)
+
+
+def round_alike(one: Tensor, other: Tensor) -> Tensor:
+    """Returns whether samples ``[..., size]`` may be roundings of the same values."""
+    return torch.isclose(one, other, rtol=RELATIVE, atol=ABSOLUTE).all(-1)
+
+
+def is_frozen(tensor: Tensor) -> bool:
+    return isinstance(tensor, nn.Parameter) and not tensor.requires_grad
+
+
+def has_the_first_ones_base(module: nn.Module, world: World) -> bool:
+    """Returns whether this worker's frozen weights are those of worker 0, in other dtypes. All workers must call it."""
+    frozen = [each for each in module.parameters() if is_frozen(each)]
+    size = max(2, SAMPLED_OF_A_MODEL // max(1, len(frozen)))
+    sample = [entry for each in frozen for entry in sample_of(each, size).nan_to_num().tolist()]
+    own = {"frozen_dtypes": sorted({str(each.dtype) for each in frozen}), "frozen_sample": [f"{each:.4g}" for each in sample]}
+    first = world.exchange_facts(own)[0]
+    if first["frozen_dtypes"] == own["frozen_dtypes"] or len(first["frozen_sample"]) != len(sample):
+        return False
+    theirs = [float(each) for each in first["frozen_sample"]]
+    return bool(round_alike(*torch.tensor([theirs, sample], dtype=torch.float32, device="cpu")))

@@ -1,0 +1,151 @@
+"""A machine with a fake GPU, on which whole programs run: it has backward, streams, autocast, and answers what a Trainer asks.
+
+with machine(FakeCuda(capability=(7, 5))) as gpu:
+    ...
+"""
+
+import threading
+import time
+from contextlib import ExitStack, contextmanager
+from types import SimpleNamespace
+from unittest.mock import patch
+
+import torch
+
+from disttrain.worlds.world import LaneThread
+from tests.fake_cuda import CUDA, CudaTensor
+
+
+class Event:
+    """Knows the work that its stream had finished when it was recorded."""
+
+    def __init__(self, enable_timing=False):
+        self.enable_timing = enable_timing
+
+    def record(self, stream=None):
+        self.work, self.time = set((stream or current()).work), time.perf_counter()
+
+    def query(self):
+        return True
+
+    def elapsed_time(self, other):
+        assert self.enable_timing
+        assert other.enable_timing
+        return 1000 * (other.time - self.time)
+
+
+class Stream:
+    """Knows the work that comes before whatever is started on it next."""
+
+    def __init__(self, device=None):
+        self.work = set()
+
+    def record_event(self):
+        event = Event()
+        event.record(self)
+        return event
+
+    def wait_event(self, event):
+        self.work |= event.work
+
+    def synchronize(self):
+        """What runs on the CPU is done already."""
+
+
+DEFAULT, LOCAL = Stream(), threading.local()
+
+
+def current(device=None):
+    return getattr(LOCAL, "stream", DEFAULT)
+
+
+class On:
+    def __init__(self, stream):
+        self.stream = stream
+
+    def __enter__(self):
+        self.before, LOCAL.stream = current(), self.stream
+
+    def __exit__(self, *_):
+        LOCAL.stream = self.before
+
+
+STREAMS = {"Stream": Stream, "Event": Event, "current_stream": current, "stream": On}
+
+
+def backward(loss, gradient=None):
+    """Walks torch's graph as its engine does, which itself needs CUDA's streams. The nodes and their kernels are torch's own."""
+    waiting, seen = {}, [loss.grad_fn]
+    for node in seen:
+        for following, _ in node.next_functions:
+            if following is not None:
+                seen += [following] * (following not in waiting)
+                waiting[following] = waiting.get(following, 0) + 1
+    heard = {loss.grad_fn: {loss.output_nr: torch.ones_like(loss) if gradient is None else gradient}}
+    ready = [loss.grad_fn]
+    while ready:
+        node = ready.pop()
+        given = heard.pop(node, {})
+        inputs = [given.get(place) for place in range(len(node._input_metadata))]
+        results = (node.apply if hasattr(node, "apply") else node)(*inputs) if given else [None] * len(node.next_functions)
+        results = results if isinstance(results, tuple | list) else [results]
+        if hasattr(node, "_forward_cls") and given:  # it answers for every argument, and has edges for tensors only
+            results = _for_edges(node, results)
+        for (following, place), result in zip(node.next_functions, results, strict=False):
+            if following is None:
+                continue
+            if result is not None:
+                wanted, sums = following._input_metadata[place], heard.setdefault(following, {})
+                result = result.sum_to_size(wanted.shape).to(wanted.dtype)
+                sums[place] = sums[place] + result if place in sums else result
+            waiting[following] -= 1
+            ready += [following] * (not waiting[following])
+
+
+def _for_edges(node, results):
+    needed = iter(each for each, needs in zip(results, node.needs_input_grad, strict=False) if needs)
+    return [None if following is None else next(needed) for following, _ in node.next_functions]
+
+
+@contextmanager
+def machine(gpu):
+    empty, plain_backward, future = torch.empty, torch.Tensor.backward, torch.futures.Future.__init__
+
+    def any_backward(loss, gradient=None, **options):
+        if not isinstance(loss, CudaTensor):
+            return plain_backward(loss, gradient, **options)
+        with torch.no_grad():
+            return backward(loss, gradient)
+
+    def reset_peak(device=None):
+        gpu.peak_bytes = gpu.allocated_bytes
+
+    major, minor = gpu.capability
+    state = torch.zeros(16, dtype=torch.uint8)  # of a generator that nothing draws from
+    cuda = STREAMS | {
+        "is_available": lambda: True,
+        "device_count": lambda: 1,
+        "current_device": lambda: 0,
+        "set_device": lambda device: None,
+        "synchronize": lambda device=None: None,
+        "is_current_stream_capturing": lambda: False,
+        "is_bf16_supported": lambda including_emulation=True: including_emulation or major >= 8,
+        "get_device_properties": lambda device=None: SimpleNamespace(
+            name=torch.cuda.get_device_name(), major=major, minor=minor, total_memory=gpu.free_bytes, uuid="fake"
+        ),
+        "memory_allocated": lambda device=None: gpu.allocated_bytes if gpu.counts_memory else 0,
+        "memory_reserved": lambda device=None: torch.cuda.memory_allocated(),
+        "max_memory_allocated": lambda device=None: gpu.peak_bytes,
+        "reset_peak_memory_stats": reset_peak,
+    }
+    generators = {"get_rng_state": lambda device=None: state, "set_rng_state": lambda state, device=None: None}
+    with gpu, ExitStack() as patches:
+        for name, fake in (cuda | generators).items() if gpu.device == CUDA else ():
+            patches.enter_context(patch.object(torch.cuda, name, fake))
+        for name, fake in generators.items():
+            patches.enter_context(patch.object(torch.cuda.random, name, fake))
+        patches.enter_context(patch.object(torch.Tensor, "backward", any_backward))
+        patches.enter_context(patch.object(torch, "empty", lambda *sizes, pin_memory=False, **more: empty(*sizes, **more)))
+        patches.enter_context(patch.object(torch.futures.Future, "__init__", lambda self, *, devices=None: future(self)))
+        patches.enter_context(patch.object(LaneThread, "run", lambda thread: (gpu.enter_thread(), threading.Thread.run(thread))))
+        yield gpu
