@@ -77,8 +77,8 @@ class ParameterVector:
     The parameters keep their identity, so existing optimizers stay valid. By default, they are aligned to cache lines.
 
     With several dtypes, the vector has the widest. A parameter of another dtype cannot be a view, so the vector has a copy of it:
-    see :meth:`read` and :meth:`write`. ``remainders`` keeps what these parameters have rounded off, by their names. It also has copies
-    of parameters whose device is not their :func:`exchange_device`.
+    see :meth:`read` and :meth:`write`. ``remainders`` keeps what these parameters have rounded off, by their names. It also has
+    copies of parameters whose device is not their :func:`exchange_device`.
     """
 
     def __init__(self, parameters: Mapping[str, nn.Parameter], alignment: int | None = None) -> None:

@@ -289,8 +289,11 @@ def _device_guard(device: torch.device) -> Iterator[None]:
     finds_none = ctypes.c_void_p(ctypes.addressof(methods))
     guards[1] = before or ctypes.addressof(finds_none)
     torch._C._ensureCUDADeviceGuardSet()
-    if device == MPS:  # its place is the fourteenth
-        guards[13] = guards[1]
+    mps = ctypes.CFUNCTYPE(ctypes.c_int64, ctypes.c_void_p)(lambda _: 13)  # both its type and mps:0, as C++ lays them out
+    methods_for_mps = (ctypes.c_void_p * 64)(*[ctypes.cast(mps, ctypes.c_void_p).value] * 64)
+    finds_mps = ctypes.c_void_p(ctypes.addressof(methods_for_mps))
+    if device == MPS:
+        guards[13] = ctypes.addressof(finds_mps)
     try:
         yield
     finally:

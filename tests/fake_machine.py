@@ -110,12 +110,19 @@ def _for_edges(node, results):
 @contextmanager
 def machine(gpu):
     empty, plain_backward, future = torch.empty, torch.Tensor.backward, torch.futures.Future.__init__
+    plain_to = torch.nn.Module.to
 
     def any_backward(loss, gradient=None, **options):
         if not isinstance(loss, CudaTensor):
             return plain_backward(loss, gradient, **options)
         with torch.no_grad():
             return backward(loss, gradient)
+
+    def to(module, *arguments, **options):
+        """A module that is on the GPU already keeps its parameters, as on a real one."""
+        is_there = all(isinstance(each, CudaTensor) for each in module.parameters())
+        stays = is_there and len(arguments) == 1 and str(arguments[0]).startswith(gpu.device.type)
+        return module if stays else plain_to(module, *arguments, **options)
 
     def reset_peak(device=None):
         gpu.peak_bytes = gpu.allocated_bytes
@@ -145,6 +152,7 @@ def machine(gpu):
         for name, fake in generators.items():
             patches.enter_context(patch.object(torch.cuda.random, name, fake))
         patches.enter_context(patch.object(torch.Tensor, "backward", any_backward))
+        patches.enter_context(patch.object(torch.nn.Module, "to", to))
         patches.enter_context(patch.object(torch, "empty", lambda *sizes, pin_memory=False, **more: empty(*sizes, **more)))
         patches.enter_context(patch.object(torch.futures.Future, "__init__", lambda self, *, devices=None: future(self)))
         patches.enter_context(patch.object(LaneThread, "run", lambda thread: (gpu.enter_thread(), threading.Thread.run(thread))))

@@ -93,7 +93,7 @@ class RidingStatus(StatusExchange):
             wish=self.wish,
             lag=self._strategy.cadence.in_flight,
             effort=self._take_effort(step),
-            non_finite=self._strategy.soundness.non_finite,
+            non_finite=self._strategy.soundness.faults,
             epochs=self._balancer.epochs,
             validation=self.validation,
         )

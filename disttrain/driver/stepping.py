@@ -94,7 +94,6 @@ class Stepping:
         self._statistics = RunningStatistics(module)
         self._ends, self._stepping = ExitStack(), ExitStack()
         self.scaling = Scaling(strategy, self._ends)
-        self._has_told_of_nan = False
         if ddp is not None and strategy.reduces_gradients:
             assert vector is not None
             assert isinstance(strategy.world, TorchWorld)
@@ -265,11 +264,11 @@ class Stepping:
 
     def _count_step(self, is_finite: bool) -> None:
         strategy = self.strategy
-        strategy.soundness.count_step(is_finite)
+        is_fault = not is_finite and not self.scaling.explains_overflows
+        strategy.soundness.count_step(is_finite, is_fault)
         self._statistics.after_step(is_finite, memory=2 * strategy.period * strategy.world.elastic)
-        is_news = not (is_finite or self._has_told_of_nan or self.scaling.explains_overflows)
-        if is_news and strategy.lockstep and not strategy.replicated:
-            self._has_told_of_nan = True
+        is_the_first = is_fault and strategy.soundness.faults == 1
+        if is_the_first and strategy.lockstep and not strategy.replicated:
             logger.warning(f"step {self.counts.steps}: the gradients of {strategy.world.own_label} are not finite, so it leaves "
                            "out this step; the closing lines count such steps. Look for NaN in its data")  # fmt: skip
 

@@ -101,7 +101,7 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (CONFIG, 1): (2, _unchanged),  # its retired settings are translated like those of any config, in settings.py
     (CONFIG, 2): (3, _config_of_0_2),
     (CONFIG, 3): (4, _config_of_0_3),
-    (CONFIG, 4): (5, _unchanged),  # training.own_data and strategy.guard are new
+    (CONFIG, 4): (5, _unchanged),  # it lacks only settings that have defaults
     (ATTACH_STATE, 1): (2, _unchanged),
     (ATTACH_STATE, 2): (3, _attach_state_of_0_3),
     (TOKENS, 1): (2, _unchanged),

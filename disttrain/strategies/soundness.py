@@ -21,12 +21,13 @@ class Soundness:
 
     Attributes:
         non_finite: the steps so far in which gradients were not finite, so that the optimizer did not move.
+        faults: those of them that a GradScaler does not explain.
         refusal: why a delta was left out, until the worker has gone back to the common model.
         optimizer: the kind of the run's first worker's optimizer; None until the driver knows it.
     """
 
     def __init__(self, has_limits: bool) -> None:
-        self.non_finite = 0
+        self.non_finite = self.faults = 0
         self.refusal: Refusal | None = None
         self.optimizer: OptimizerKind | None = None
         self._has_limits = has_limits
@@ -35,9 +36,10 @@ class Soundness:
         self._scales: dict[int, float] = {}
         self._fixed_scales: dict[int, Tensor] = {}
 
-    def count_step(self, is_finite: bool) -> None:
+    def count_step(self, is_finite: bool, is_fault: bool = False) -> None:
         self._finite += is_finite
         self.non_finite += not is_finite
+        self.faults += is_fault
 
     def next_update(self, fragment: int, common: Tensor) -> tuple[Update, float]:
         """Describes the delta of a fragment of the ``common`` model. Also returns the share of its steps that have counted."""

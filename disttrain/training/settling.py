@@ -43,7 +43,16 @@ def settle_model(config: RunConfig, meeting: Meeting) -> RunConfig:
 
 def settle(config: RunConfig, meeting: Meeting) -> RunConfig:
     """Returns the config that the run records."""
-    return settle_strategy(settle_model(config, meeting), meeting)
+    return settle_precision(settle_strategy(settle_model(config, meeting), meeting), meeting)
+
+
+def settle_precision(config: RunConfig, meeting: Meeting) -> RunConfig:
+    """Lets a resumed run keep fp32, which was the default of earlier releases, unless the config names a precision."""
+    if "precision" in config.training.model_fields_set or not (meeting.resumes and meeting.folder.config.is_file()):
+        return config
+    if load_config(meeting.folder.config).config.training.precision != "fp32":
+        return config
+    return config.model_copy(update={"training": config.training.model_copy(update={"precision": "fp32"})})
 
 
 def settle_strategy(config: RunConfig, meeting: Meeting) -> RunConfig:

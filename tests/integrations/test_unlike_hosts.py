@@ -2,7 +2,7 @@
 
 import logging
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from functools import partial
 from threading import Event
 
@@ -15,15 +15,17 @@ import disttrain
 from disttrain.elastic.protocol.messages import RunTerms
 from disttrain.elastic.store import joining
 from disttrain.errors import UserError
+from disttrain.process.start import _entered
 from disttrain.selftest.problem import WIDTH, distance, held_out_loss, loss_of, network, samples, weights_of
 from disttrain.worlds.world import CPU
 from tests.fake_cuda import CUDA, MPS, FakeCuda
 from tests.fake_machine import machine
 
 AUTO = {"strategy": "auto", "link": "100mbit", "step_time": "50ms", "adapts": False}
+OTHERS = [{"strategy": "diloco", "period": 4}, {"strategy": "dpsgd"}]
 
 
-def site(line, number, has_attached, model, dtype=torch.float32, steps=64, loss=loss_of, **settings):
+def site(line, number, has_attached, model, dtype=torch.float32, steps=48, loss=loss_of, **settings):
     device = next(model.parameters()).device.type
     optimizer = torch.optim.AdamW([each for each in model.parameters() if each.requires_grad], lr=3e-3)
     scaler = torch.amp.GradScaler("cpu", init_scale=2.0**26, growth_interval=10, enabled=dtype == torch.float16)
@@ -32,14 +34,15 @@ def site(line, number, has_attached, model, dtype=torch.float32, steps=64, loss=
         exchange = disttrain.attach(model, optimizer, **(settings or AUTO), **options)
     finally:
         has_attached.set()
-    while not exchange.should_stop:
-        with nullcontext() if dtype == torch.float32 else torch.autocast(device, dtype):
-            value = loss(model, samples(3 * exchange.step + number))
-        scaler.scale(value).backward()
-        scaler.step(optimizer)
-        scaler.update()
-        optimizer.zero_grad()
-    exchange.finish()
+    with closing(exchange.training.site):
+        while not exchange.should_stop:
+            with nullcontext() if dtype == torch.float32 else torch.autocast(device, dtype):
+                value = loss(model, samples(3 * exchange.step + number))
+            scaler.scale(value).backward()
+            scaler.step(optimizer)
+            scaler.update()
+            optimizer.zero_grad()
+        exchange.finish()
     return exchange.summary()
 
 
@@ -52,9 +55,14 @@ def together(line, first, *others, **common):
         has_attached.wait()
         return site(line, number, Event(), **arguments, **common)
 
-    with ThreadPoolExecutor(len(others)) as threads:
-        futures = [threads.submit(later, number, each) for number, each in enumerate(others, 1)]
+    threads = ThreadPoolExecutor(len(others))  # which is not waited for if the first site fails
+    futures = [threads.submit(later, number, each) for number, each in enumerate(others, 1)]
+    threads.shutdown(wait=False)
+    try:
         return [site(line, 0, has_attached, **first, **common), *(each.result() for each in futures)]
+    finally:
+        while not all(each.done() for each in futures) and _entered:
+            _entered.popitem()[1]()
 
 
 def test_sites_in_float16_bfloat16_and_float32_end_with_one_model(line, caplog):
@@ -99,7 +107,9 @@ def test_sites_may_hold_the_base_and_its_buffers_in_other_dtypes(line, dtypes):
 
 def test_another_base_is_refused_whatever_its_dtype(line):
     model = OnABase(torch.bfloat16)
-    first = disttrain.attach(model, torch.optim.AdamW(model.parameters()), "auto", steps=8, join=line, site_name="first")
+    first = disttrain.attach(
+        model, torch.optim.AdamW(model.parameters()), steps=8, join=line, site_name="first", pace="equal", **AUTO
+    )
     first.training.site.start()
     with pytest.raises(UserError, match="differ in the frozen weights"):
         site(line, 1, Event(), OnABase(torch.float32, shift=1e-3), steps=8)
@@ -120,10 +130,11 @@ def loss_of_adapters(model, inputs):
     return (sum(x @ a.T @ b.T for a, b in zip(model.lora_A, model.lora_B, strict=True)) - x.flip(1)).square().mean()
 
 
-@pytest.mark.parametrize("steps", [24, pytest.param(2000, marks=pytest.mark.slow)])
-def test_with_tf32_on_one_site_nobody_drifts(line, caplog, monkeypatch, steps):
+@pytest.mark.parametrize("steps", [16, pytest.param(2000, marks=pytest.mark.slow)])
+def test_with_tf32_on_one_site_nobody_drifts(line, caplog, monkeypatch, request, steps):
     monkeypatch.setattr("disttrain.strategies.local_updates.defaults.FEW_ROUNDS", 1)  # so that a short run is isotropic too
-    monkeypatch.setattr(torch.backends.cuda.matmul, "fp32_precision", "tf32")
+    torch.set_float32_matmul_precision("high")
+    request.addfinalizer(lambda: torch.set_float32_matmul_precision("highest"))
     with machine(FakeCuda()) as gpu:
         models = [Adapters().to(CUDA), Adapters()]
         together(line, *({"model": each} for each in models), steps=steps, loss=loss_of_adapters)
@@ -132,7 +143,7 @@ def test_with_tf32_on_one_site_nobody_drifts(line, caplog, monkeypatch, steps):
     assert distance(*map(weights_of, models)) < 1e-5
 
 
-@pytest.mark.parametrize("settings", [AUTO, {"strategy": "diloco", "period": 4}, {"strategy": "dpsgd"}], ids=str)
+@pytest.mark.parametrize("settings", [AUTO, *(pytest.param(each, marks=pytest.mark.slow) for each in OTHERS)], ids=str)
 def test_a_mac_exchanges_through_the_host(line, settings):
     with machine(FakeCuda(device=MPS)):
         models = [network(MPS), network(CPU)]

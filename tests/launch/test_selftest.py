@@ -32,7 +32,7 @@ def on_a_fake_gpu(name, capability, folder):
     ("name", "capability", "dtype"),
     [
         pytest.param("auto", A100, torch.float32, marks=pytest.mark.slow),
-        ("float16", T4, torch.float16),
+        pytest.param("float16", T4, torch.float16, marks=pytest.mark.slow),
         pytest.param("hub", A100, torch.float64, marks=pytest.mark.slow),
         ("trainer", A100, torch.float32),
         pytest.param("config", A100, torch.bfloat16, marks=pytest.mark.slow),

@@ -18,6 +18,7 @@ ELSEWHERE = {
     ("use_your_model_in_transformers.md", "from_pretrained"): "test_exporting.py::test_the_example_of_the_page_runs",
     ("federated.md", "SignOfMean"): "simulation/test_federated.py::test_an_algorithm_of_the_users_own",
     # These do the same in their own words.
+    ("use_your_gpu.md", "doctor --gpu"): "launch/test_selftest.py::test_all_checks_run_as_processes_on_the_cpu",
     ("tutorial.md", "is back"): "launch/test_across_the_internet.py::test_two_hosts_behind_nat_stay_one_run_through_short_faults",
     ("README.md", "disttrain.attach("): TRAINERS,
     ("configs/plm/README.md", "run.py"): "test_plm_recipe.py::test_all_stages_run_once",

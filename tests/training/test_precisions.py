@@ -1,19 +1,22 @@
 """Each host computes in what it can, by a config too."""
 
 import time
+from types import SimpleNamespace
 
 import pytest
 import torch
 from torch import nn
 
 from disttrain import Run
-from disttrain.config import load_config
+from disttrain.config import dump, load_config
 from disttrain.config.precision import Precision
 from disttrain.process.rank_info import RankInfo
+from disttrain.recording.output import RunFolder
 from disttrain.selftest.problem import loss_of, network, samples, weights_of
 from disttrain.training.counters import RunClock
 from disttrain.training.meeting import shared_settings
 from disttrain.training.precision import precision_line, safe_precision
+from disttrain.training.settling import settle_precision
 from disttrain.worlds.timer import StepTimer
 from disttrain.worlds.traffic import Traffic
 from disttrain.worlds.world import CPU
@@ -49,8 +52,8 @@ def test_float16_is_chosen_only_if_the_models_values_fit(size, said):
 
 def test_hosts_of_an_elastic_run_may_differ_in_what_depends_on_the_card(tmp_path):
     def shared(*overrides):
-        model = "model={name: huggingface, path: some/model, lora: {}}"
-        return shared_settings(load_config(write_config(tmp_path), [model, "strategy.name=auto", *overrides]).config, True)
+        (tmp_path / "run.yaml").write_text("model: {name: huggingface, path: some/model, lora: {}}\nstrategy: {name: auto}\n")
+        return shared_settings(load_config(tmp_path / "run.yaml", overrides).config, elastic=True)
 
     own = ["training.precision=fp16", "training.gradient_accumulation=2", "launch.device=cpu", "strategy.offload=true"]
     assert shared(*own, "model.lora.base_dtype=bfloat16") == shared()
@@ -105,3 +108,10 @@ def test_a_gpus_waiting_counts_where_it_happens():
             time.sleep(0.02)
     assert traffic.state()["exposed_seconds"] >= 0.02
     assert clock.aside["evaluation_seconds"] + traffic.exposed_seconds <= time.perf_counter() - began
+
+
+def test_a_resumed_run_keeps_the_earlier_default(tmp_path):
+    path, meeting = write_config(tmp_path), SimpleNamespace(resumes=True, folder=RunFolder(tmp_path))
+    meeting.folder.config.write_text(dump(load_config(path, ["training.precision=fp32"]).config))
+    for overrides, kept in ([], "fp32"), (["training.precision=auto"], "auto"):
+        assert settle_precision(load_config(path, overrides).config, meeting).training.precision == kept
