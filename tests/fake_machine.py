@@ -110,7 +110,7 @@ def _for_edges(node, results):
 @contextmanager
 def machine(gpu):
     empty, plain_backward, future = torch.empty, torch.Tensor.backward, torch.futures.Future.__init__
-    plain_to = torch.nn.Module.to
+    plain_to, measuring = torch.nn.Module.to, ExitStack()
 
     def any_backward(loss, gradient=None, **options):
         if not isinstance(loss, CudaTensor):
@@ -119,13 +119,18 @@ def machine(gpu):
             return backward(loss, gradient)
 
     def to(module, *arguments, **options):
-        """A module that is on the GPU already keeps its parameters, as on a real one."""
-        is_there = all(isinstance(each, CudaTensor) for each in module.parameters())
-        stays = is_there and len(arguments) == 1 and str(arguments[0]).startswith(gpu.device.type)
+        """A module that is there already keeps its parameters, as with a real GPU."""
+        target = str(arguments[0]) if len(arguments) == 1 else ""
+        stays = all(target.startswith(each.device.type) for each in module.parameters())
         return module if stays else plain_to(module, *arguments, **options)
 
     def reset_peak(device=None):
+        measuring.enter_context(gpu.measuring_memory())
         gpu.peak_bytes = gpu.allocated_bytes
+
+    def peak(device=None):
+        measuring.close()  # for it is slow
+        return gpu.peak_bytes
 
     major, minor = gpu.capability
     state = torch.zeros(16, dtype=torch.uint8)  # of a generator that nothing draws from
@@ -142,7 +147,7 @@ def machine(gpu):
         ),
         "memory_allocated": lambda device=None: gpu.allocated_bytes if gpu.counts_memory else 0,
         "memory_reserved": lambda device=None: torch.cuda.memory_allocated(),
-        "max_memory_allocated": lambda device=None: gpu.peak_bytes,
+        "max_memory_allocated": peak,
         "reset_peak_memory_stats": reset_peak,
     }
     generators = {"get_rng_state": lambda device=None: state, "set_rng_state": lambda state, device=None: None}

@@ -2,6 +2,7 @@
 
 import json
 import os
+from importlib import import_module
 
 import pytest
 import torch
@@ -23,7 +24,10 @@ def on_a_fake_gpu(name, capability, folder):
     if CHECKS[name].workers == 1:
         for key in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"):
             os.environ.pop(key, None)
-    with machine(FakeCuda(capability, counts_memory=name == "trainer")) as gpu, gpu.measuring_memory():
+    if name == "trainer":
+        import_module("disttrain.selftest.trainer")  # or it would look for a real GPU's libraries
+        import_module("accelerate.state").get_torch_accelerator_backend = lambda: ("cuda", torch.cuda)
+    with machine(FakeCuda(capability, counts_memory=name == "trainer")) as gpu:
         return CHECKS[name].run(CUDA), gpu.dtypes
 
 
