@@ -39,9 +39,9 @@ class Scaling:
         strategy = self._strategy
         self._scaler = scaler if scaler is not None and scaler.is_enabled() else None
         self._passes = passes
-        own = {"scaler": self._scaler is not None, "passes": passes}
-        differ = exchanges_gradients and any(each != own for each in strategy.world.exchange_facts(own))
-        self._is_own = differ or (own["scaler"] is True and strategy.lockstep and not strategy.replicated)
+        own = torch.tensor([[passes, self._scaler is not None]], dtype=torch.int32, device="cpu")
+        differ = exchanges_gradients and bool((strategy.world.gather(own) != own).any())
+        self._is_own = differ or (self._scaler is not None and strategy.lockstep and not strategy.replicated)
         if self._is_own:
             self.count_overflows(scaler)
         elif self._scaler is not None or passes > 1:

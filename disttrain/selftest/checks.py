@@ -128,13 +128,13 @@ def config(device: torch.device) -> str:
     _by_config(device, "resumed", "training.stop_after=6")
     _by_config(device, "resumed")
     _by_config(CPU, "whole")
-    losses = (json.loads(Path(name, "summary.json").read_text())["validation_loss"] for name in ("resumed", "whole"))
-    return f"Muon, stopped and resumed: {same_loss(*losses, tolerance=0.02)}"
+    here, on_the_cpu = (json.loads(Path(name, "summary.json").read_text())["validation_loss"] for name in ("resumed", "whole"))
+    return f"Muon, stopped and resumed: {same_loss(here, on_the_cpu, tolerance=0.02)}"
 
 
 def _by_sgd(name: str, device: torch.device) -> Tensor:
     module, config = network(device), strategies[name]
-    strategy = config(**({"period": 4} if "period" in config.model_fields else {})).build()
+    strategy = config.model_validate({"period": 4} if "period" in config.model_fields else {}).build()
     strategy.total_steps = 12
     attached = attach_strategy(module, strategy, TorchWorld(device=device))
     optimizer = torch.optim.SGD(module.parameters(), lr=0.05)

@@ -22,6 +22,7 @@ def choices(monkeypatch, hosts, wanted="auto"):
 
     def look(host, local, sees):
         monkeypatch.setattr(torch.cuda, "device_count", lambda: len(sees))
+        monkeypatch.setattr(torch.cuda, "is_available", lambda: bool(sees))
         monkeypatch.setattr(
             torch.cuda, "get_device_properties", lambda device: SimpleNamespace(uuid=f"{host}/{sees[device.index]}")
         )
@@ -65,6 +66,7 @@ def test_too_few_gpus_anywhere_are_told_and_all_take_cpus(monkeypatch, capsys, h
 def test_a_worker_that_joins_takes_its_gpu_although_the_first_host_has_none(monkeypatch):
     monkeypatch.setattr(torch.cuda, "set_device", lambda device: None)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda device: SimpleNamespace(uuid="x"))
     world = SimpleNamespace(elastic=True, rank=1, size=1, exchange_facts=lambda own: [{"host": "first", "gpu": None}, own])
     assert [choose_device("auto", world, RankInfo(0, 1, 0, 1))] == gpus(0)

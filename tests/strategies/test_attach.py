@@ -100,7 +100,7 @@ def test_casting_halves_the_bytes_and_keeps_replicas_equal(workers, dtype):
         assert not torch.equal(rounded, exact)
         assert torch.allclose(rounded, exact, atol=0.05)
     numel = flat(small_model()).numel()
-    start = 2 * 32  # both runs compare their first weights by a digest
+    start = 2 * (32 + 8)  # both runs compare their first weights by a digest, and the factors of their gradients
     assert results[0][2].wire_bytes == pytest.approx(STEPS * numel * (2 + 4) + start, abs=STEPS * 2)  # an odd d is padded
 
 

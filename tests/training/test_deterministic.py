@@ -14,8 +14,8 @@ ON = "training.deterministic=true"
 
 def train(directory, config, *overrides):
     """Returns the setting of cuBLAS when a GPU is first looked for, and what became of a step that calls ``put_``."""
-    settings, count = [], torch.cuda.device_count
-    torch.cuda.device_count = lambda: settings.append(os.environ.get("CUBLAS_WORKSPACE_CONFIG")) or count()
+    settings, count = [], torch.cuda.is_available
+    torch.cuda.is_available = lambda: settings.append(os.environ.get("CUBLAS_WORKSPACE_CONFIG")) or count()
     run = disttrain.Run.from_config(config, [f"run.directory={directory}", *overrides])
     model, _ = run.prepare(nn.Linear(2, 2))
     try:

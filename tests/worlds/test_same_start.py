@@ -53,6 +53,12 @@ def situations(rank):
     widened = Adapted()
     widened.base.bfloat16().to([torch.bfloat16, torch.float32][rank > 0])
     yield "a widened base", widened
+    rounded = Adapted()
+    rounded.base.to([torch.float32, torch.bfloat16, torch.float16][rank])
+    yield "a base in three dtypes", rounded
+    scalar = Adapted()
+    scalar.turned = torch.full((3, 2), 2.0 - rank, dtype=[torch.bfloat16, torch.float32][rank > 0])
+    yield "a buffer in two dtypes", scalar
     buffers = Adapted()
     for buffer in buffers.buffers():
         buffer.copy_(torch.arange(buffer.numel()).view(buffer.shape) * (1 - rank) + 1 - rank)
@@ -79,6 +85,7 @@ def outcomes(world):
             "sent": bytes_sent() - sent,
             "said": [record.getMessage() for record in handler.buffer],
             "A": module.lora_A["default"].weight.detach(),
+            "turned": module.turned,
         }
     own = Adapted(base_seed=world.rank)
     start_alike(own, world, ignored={"base.weight"})
@@ -86,7 +93,7 @@ def outcomes(world):
     with pytest.raises(UserError) as refusal:
         start_alike(nn.Linear(2, 3 + (world.rank == 2)), world)
     found["other shapes"] = str(refusal.value)
-    rounded = Adapted()
+    rounded = Adapted(base_seed=world.rank)
     rounded.base.to([torch.float32, torch.bfloat16][world.rank > 0])
     with pytest.raises(UserError) as refusal:
         start_alike(rounded, world)
@@ -118,9 +125,14 @@ def test_every_worker_has_worker_0s_model(three, situation):
     assert {each[situation]["after"] for each in three} == {three[0][situation]["before"]}
 
 
-@pytest.mark.parametrize("situation", ["equal", "a widened base"])
-def test_equal_models_cost_a_hash_and_no_word(three, situation):
-    assert total(three, situation, "sent") < 3000
+def test_a_buffer_is_copied_by_value(three):
+    found = [(each["a buffer in two dtypes"]["turned"].dtype, each["a buffer in two dtypes"]["turned"].sum()) for each in three]
+    assert found == [(torch.bfloat16, 12), (torch.float32, 12), (torch.float32, 12)]
+
+
+@pytest.mark.parametrize(("situation", "most"), [("equal", 3000), ("a widened base", 12_000), ("a base in three dtypes", 12_000)])
+def test_equal_models_cost_a_hash_or_a_sample_and_no_word(three, situation, most):
+    assert total(three, situation, "sent") < most
     assert three[0][situation]["said"] == []
 
 
