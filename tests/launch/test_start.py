@@ -2,10 +2,12 @@
 
 import os
 import subprocess
+from types import SimpleNamespace
 
 import pytest
 import torch
 
+from disttrain.process import rendezvous
 from disttrain.process.network import listen_on
 from disttrain.process.start import start_cpu, threads_asked_for
 from tests.launch.launchers import FOREIGN
@@ -49,3 +51,12 @@ def test_torchruns_own_choice_of_one_thread_is_not_taken_for_the_users(monkeypat
         torchrun.stdout.readline()
         monkeypatch.setattr(os, "getppid", lambda: torchrun.pid)
         assert threads_asked_for() == (1 if users else None)
+
+
+@pytest.mark.parametrize(("named", "expected"), [({}, "wg0"), ({"NCCL_SOCKET_IFNAME": "ib0"}, "ib0")])
+def test_nccl_takes_the_way_to_the_other_hosts_too(monkeypatch, named, expected):
+    monkeypatch.setattr(os, "environ", dict(named))
+    for name, answer in {"_host_of": None, "own_address": "10.0.0.2", "interface_of": "wg0", "unreachable": None}.items():
+        monkeypatch.setattr(rendezvous, name, lambda *_, answer=answer, **__: answer)
+    rendezvous.connect_hosts(SimpleNamespace(store=None, gather=lambda facts: [facts]))
+    assert os.environ["NCCL_SOCKET_IFNAME"] == expected
