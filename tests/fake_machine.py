@@ -12,6 +12,7 @@ from unittest.mock import patch
 
 import torch
 
+from disttrain.checkpoint.state import plain
 from disttrain.worlds.world import LaneThread
 from tests.fake_cuda import CUDA, CudaTensor
 
@@ -124,6 +125,9 @@ def machine(gpu):
         stays = all(target.startswith(each.device.type) for each in module.parameters())
         return module if stays else plain_to(module, *arguments, **options)
 
+    def savable(value, place=""):
+        return value if isinstance(value, CudaTensor) else plain(value, place)  # which takes no subclasses of Tensor
+
     def reset_peak(device=None):
         measuring.enter_context(gpu.measuring_memory())
         gpu.peak_bytes = gpu.allocated_bytes
@@ -157,6 +161,7 @@ def machine(gpu):
         for name, fake in generators.items():
             patches.enter_context(patch.object(torch.cuda.random, name, fake))
         patches.enter_context(patch.object(torch.Tensor, "backward", any_backward))
+        patches.enter_context(patch("disttrain.checkpoint.state.plain", savable))
         patches.enter_context(patch.object(torch.nn.Module, "to", to))
         patches.enter_context(patch.object(torch, "empty", lambda *sizes, pin_memory=False, **more: empty(*sizes, **more)))
         patches.enter_context(patch.object(torch.futures.Future, "__init__", lambda self, *, devices=None: future(self)))

@@ -110,6 +110,7 @@ CONFIG = """
 model: {name: plm, width: 32, layers: 1, heads: 2}
 data: {name: python_source, sequence_length: 32, max_bytes: 400kB}
 optimizer: {name: muon}
+strategy: {name: thin_link, period: 4}
 training: {steps: 12, batch_size: 4, validate_every: 0, validation_batches: 2, resume: auto}
 recording: {report: false}
 launch: {threads: 1}
