@@ -21,7 +21,8 @@ from disttrain.data.base import CERTAIN, UNSCORED, Corpus, Dataset, PairTask, To
 from disttrain.data.documents import hash_of, held_out_hashes
 from disttrain.data.example_tokens import ExampleEncoder, Scored
 from disttrain.data.examples import Example
-from disttrain.data.notes import Notes
+from disttrain.data.notes import Notes, RowNotes
+from disttrain.data.omissions import FATAL
 
 TOKENS = "tokens.bin"
 """The tokens of all sequences, in order."""
@@ -34,6 +35,7 @@ ROW = np.dtype([("sizes", "<i4", 2), ("preference", "<i4"), ("source", "<i4"), (
 BATCH_CHARACTERS = 2**16
 LONGEST_EXAMPLE = 2**22
 """Characters in an example that is given to a tokenizer, which needs 150 bytes of memory for each."""
+BY_THE_TEMPLATE = "by the chat template, which data.chat_template can replace"
 
 
 @dataclass(frozen=True, eq=False)
@@ -114,7 +116,7 @@ class Fitting(NamedTuple):
 
 
 def write_examples(
-    examples: Iterable[Example], encoder: ExampleEncoder, fitting: Fitting, notes: Notes, files: Mapping[str, IO[bytes]]
+    examples: Iterable[Example], encoder: ExampleEncoder, fitting: Fitting, notes: RowNotes, files: Mapping[str, IO[bytes]]
 ) -> Summary:
     """Encodes examples, which all have one answer or all two, into ``files``. Raises ValueError if they cannot be learned."""
     digests = {name: hashlib.sha256() for name in FILES}
@@ -126,8 +128,6 @@ def write_examples(
         for example, whole in zip(batch, encoder.encode(batch), strict=True):
             if (sequences := fitting.fitted(whole, example.place, notes)) is None:
                 continue
-            for part in encoder.lost_parts(example):
-                notes.add("row", f"stripped of {part} by the chat template, which data.chat_template can replace", example.place)
             spelling = unicodedata.normalize("NFKC", example.source).casefold()  # Ann and ann are one person
             source, _ = sources.setdefault(spelling, (len(sources), example.source))
             sizes = [len(each.tokens) for each in sequences] + [0] * (2 - len(sequences))
@@ -149,24 +149,37 @@ def write_examples(
         raise ValueError(f"need 2 examples, one to train on and one to validate on, and found {num_rows}{notes}")
     if num_alike == num_rows:
         raise ValueError(f"within data.sequence_length={fitting.length}, no pair's two answers differ, so nothing can be learned")
-    endless = bytes in forms and encoder.unit == "token" and not encoder.end
+    said = str(notes)
+    if bytes in forms and encoder.unit == "token" and not encoder.end:
+        said += "; the tokenizer has no end token, so the model does not learn to stop"
+    if list in forms and not encoder.ends_answers:
+        said += "; the chat template writes no end token after a row's last answer, so the model does not learn to stop there"
     return Summary(
         dtype=encoder.dtype,
         vocabulary_size=encoder.vocabulary_size,
         unit=encoder.unit,
         source_names=tuple(name for _, name in sources.values()),
         has_conversations=list in forms,
-        notes=str(notes) + "; the tokenizer has no end token, so the model does not learn to stop" * endless,
+        notes=said,
         sha256={name: digest.hexdigest() for name, digest in digests.items()},
     )
 
 
-def _encodable(examples: Iterable[Example], encoder: ExampleEncoder, notes: Notes) -> Iterator[Example]:
+def _encodable(examples: Iterable[Example], encoder: ExampleEncoder, notes: RowNotes) -> Iterator[Example]:
+    """Yields the examples that can be learned, and notes what the chat template leaves out of them."""
     for example in examples:
         if _characters_in(example) > LONGEST_EXAMPLE and (encoder.unit == "token" or isinstance(example.prompt, list)):
             notes.add("row", f"dropped for having more than {LONGEST_EXAMPLE:,} characters", example.place)
-        else:
-            yield example
+            continue
+        lost = encoder.lost_parts(example)
+        if fatal := [part for part in lost if part in FATAL]:
+            notes.add("row", f"dropped, as {fatal[0]} would be left out {BY_THE_TEMPLATE}", example.place)
+            continue
+        for part in lost:
+            notes.add("row", f"stripped of {part} {BY_THE_TEMPLATE}", example.place)
+        for key in encoder.unread_keys(example):
+            notes.name("keys that the chat template does not read", key)
+        yield example
 
 
 def _characters_in(example: Example) -> int:
@@ -176,7 +189,7 @@ def _characters_in(example: Example) -> int:
 def encode_in_memory(examples: Iterable[Example], encoder: ExampleEncoder, fitting: Fitting) -> Encoded:
     """Encodes examples that are too few, or too quickly made, to keep on disk."""
     files = {name: io.BytesIO() for name in FILES}
-    summary = write_examples(examples, encoder, fitting, Notes(), files)
+    summary = write_examples(examples, encoder, fitting, RowNotes(), files)
     return Encoded(summary, {name: np.frombuffer(file.getvalue(), np.uint8) for name, file in files.items()})
 
 

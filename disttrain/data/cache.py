@@ -22,8 +22,9 @@ from disttrain.disk import sha256_of_file
 from disttrain.log import logger
 from disttrain.versions import Format
 
-EXAMPLES = Format("examples", 1)
-"""Its stamp is part of an entry's name, so each release has its own entries, and none is ever migrated."""
+EXAMPLES = Format("examples", 2)
+"""Its stamp is part of an entry's name, so each release has its own entries, and none is ever migrated. Raise the
+version whenever the same rows get other tokens or notes: commits between two releases have the same number."""
 SUMMARY = "summary.json"
 Write: TypeAlias = Callable[[Mapping[str, IO[bytes]]], Summary]
 

@@ -1,17 +1,15 @@
-"""Chat templates: the text of a conversation, and the parts of it that the assistant says.
-
-``transformers`` renders the template. Few templates mark the assistant's parts, so these are found by rendering the conversation
-up to each of its turns.
-"""
+"""Chat templates, which ``transformers`` renders: the text and the tokens of a conversation."""
 
 import json
 import re
 from collections.abc import Mapping
 from datetime import datetime
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
-from disttrain.data.examples import Turns, common_length
+from disttrain.data.dialects import QUESTION, Dialect, example_tool
+from disttrain.data.turns import RESULT_ROLES, Turns, turn_of
 
 OWN = "own"
 PLAIN = "plain"
@@ -55,11 +53,68 @@ def with_fixed_date(template: Any) -> Any:
     return template and re.sub(call, lambda found: json.dumps(TODAY.strftime(found[2])), template)
 
 
-class Chat:
-    """The chat template of a tokenizer of ``transformers``, with the arguments that one row gives it."""
+class Template:
+    """The chat template of a tokenizer of ``transformers``. A tokenizer may have another one for rows with tools."""
 
-    def __init__(self, tokenizer: Any, options: Mapping[str, Any]) -> None:
-        self._tokenizer = tokenizer
+    def __init__(self, tokenizer: Any) -> None:
+        self.tokenizer = tokenizer
+        self._dialects = {
+            False: Dialect(partial(self._apply, tokenize=False)),
+            True: Dialect(partial(self._apply, tokenize=False, tools=[example_tool("tool")])),
+        }
+
+    def dialect(self, options: Mapping[str, Any]) -> Dialect:
+        return self._dialects[bool(options.get("tools"))]
+
+    def apply(self, turns: Turns, **arguments: Any) -> Any:
+        """Calls ``apply_chat_template`` with turns in the form that the template wants. Raises ValueError if it refuses them."""
+        written = self.dialect(arguments).written(turns)
+        try:
+            return self._apply(written, **arguments)
+        except ValueError as error:
+            if not arguments.get("tools") and not any("tool_calls" in turn or turn["role"] in RESULT_ROLES for turn in turns):
+                raise
+            cure = "If it has no form for these tools, calls or results, set data.chat_template to a .jinja file that has"
+            raise ValueError(f"{str(error).rstrip('.!')}. {cure}") from error
+
+    def _apply(self, turns: Turns, **arguments: Any) -> Any:
+        try:
+            return self.tokenizer.apply_chat_template(turns, **arguments)
+        except Exception as error:  # a template may raise anything
+            raise ValueError(f"the chat template refuses this conversation: {error}") from error
+
+    def mentions(self, name: str) -> bool:
+        """Whether the template's code has ``name``, as a variable or as a key."""
+        return name in self._names
+
+    @cached_property
+    def _names(self) -> set[str]:
+        template = self.tokenizer.chat_template
+        source = " ".join(template.values()) if isinstance(template, dict) else template
+        code = " ".join(re.findall(r"\{[{%].*?[%}]\}", source, re.DOTALL))
+        prose = r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*\""""
+        return set(re.findall(r"\w+", re.sub(prose, lambda text: text[0] if text[0][1:-1].isidentifier() else " ", code)))
+
+    @cached_property
+    def closing(self) -> str | None:
+        """The text after the assistant's last answer; None if the template refuses a simple conversation."""
+        try:
+            return self.apply([QUESTION, turn_of("assistant", STAND_IN)], tokenize=False).partition(STAND_IN)[2]
+        except ValueError:
+            return None
+
+    def end_of_turn(self) -> int | None:
+        """Returns the special token with which the template ends the assistant's last turn, if it has one."""
+        special = set(self.tokenizer.get_added_vocab().values())
+        ids = self.tokenizer(self.closing or "", add_special_tokens=False)["input_ids"]
+        return next((token for token in ids if token in special and self.tokenizer.decode([token]).strip()), None)
+
+
+class Chat:
+    """A chat template, with the arguments that one row gives it."""
+
+    def __init__(self, template: Template, options: Mapping[str, Any]) -> None:
+        self._template = template
         self._options = options
 
     def text(self, turns: Turns, to_answer: bool = False) -> str:
@@ -71,86 +126,15 @@ class Chat:
 
     @property
     def marks_answers(self) -> bool:
-        template = self._tokenizer.get_chat_template(None, self._options.get("tools"))
-        return re.search(r"\{%-?\s*generation\s*-?%\}", template) is not None
+        source = self._template.tokenizer.get_chat_template(None, self._options.get("tools"))
+        return re.search(r"\{%-?\s*generation\s*-?%\}", source) is not None
 
     def marked(self, turns: Turns) -> tuple[list[int], list[int]]:
         """Returns the tokens of a conversation, and 1 for each that the template marks as the assistant's."""
         encoded = self._apply(turns, return_dict=True, return_assistant_tokens_mask=True)
         return encoded["input_ids"], encoded["assistant_masks"]
 
-    def answer_spans(self, turns: Turns, whole: str) -> list[tuple[int, int]]:
-        """Returns where each turn of the assistant begins and ends in ``whole``, the text of all ``turns``.
-
-        A turn begins after what prompts it, and includes the token that ends it.
-        """
-        return [self._span(turns, index, whole) for index, turn in enumerate(turns) if turn["role"] == "assistant"]
-
-    def prompt_in(self, turns: Turns, index: int, whole: str) -> str:
-        """Returns what prompts the turn at ``index`` of ``whole``, the text of all ``turns``.
-
-        That is the text of the turns before it, unless the template writes these otherwise once an answer follows. Mistral's
-        puts the system's turn into a question only if that comes last. Then it is the beginning of ``whole``.
-        """
-        before = self.text(turns[:index], to_answer=True)
-        if whole.startswith(before):
-            return before
-        changed = [*turns[: index - 1], turns[index - 1] | {"content": STAND_IN}, *turns[index:]]
-        _, found, tail = self.text(changed).partition(STAND_IN)
-        prompting = self.text(changed[:index], to_answer=True).partition(STAND_IN)[2]
-        begin = len(whole) - len(tail) + common_length(prompting, tail)
-        return whole[:begin] if found and whole.endswith(tail) and begin > common_length(before, whole) else before
-
-    def _span(self, turns: Turns, index: int, whole: str) -> tuple[int, int]:
-        before = self.text(turns[:index], to_answer=True) if index else None
-        through = whole if index == len(turns) - 1 else self.text(turns[: index + 1])
-        begins_alike = before is not None and whole.startswith(before)
-        begin, end = common_length(before or "", whole), common_length(through, whole)
-        if begins_alike and end == len(through):
-            return begin, end
-        # The template treats the last turn specially: it may keep only its reasoning, or move the system's turn there.
-        changed = [*turns[:index], turns[index] | {"content": STAND_IN}, *turns[index + 1 :]]
-        head, found, tail = self.text(changed).partition(STAND_IN)
-        if not found:
-            return begin, end
-        if before is None or (not begins_alike and through != whole):
-            begin = common_length(head, whole)
-        elif not begins_alike:
-            begin = common_length(self.prompt_in(turns, index, whole), whole)
-        closing = self.text(changed[: index + 1]).partition(STAND_IN)[2]
-        return begin, len(whole) - len(tail) + common_length(closing, tail)
-
     def _apply(self, turns: Turns, **arguments: Any) -> Any:
-        try:
-            return self._tokenizer.apply_chat_template(turns, **arguments, **self._options)
-        except Exception as error:  # a template may raise anything
-            raise ValueError(f"the chat template refuses this conversation: {error}") from error
-
-
-def end_of_turn(tokenizer: Any) -> int | None:
-    """Returns the special token with which the template ends the assistant's last turn, if it has one."""
-    turns = [{"role": "user", "content": "Hello"}, {"role": "assistant", "content": STAND_IN}]
-    try:
-        closing = Chat(tokenizer, {}).text(turns).partition(STAND_IN)[2]
-    except ValueError:
-        return None
-    special = set(tokenizer.get_added_vocab().values())
-    ids = tokenizer(closing, add_special_tokens=False)["input_ids"]
-    return next((token for token in ids if token in special and tokenizer.decode([token]).strip()), None)
-
-
-def drops_system(tokenizer: Any) -> bool:
-    """Whether the template leaves the system's turn out of a conversation that ends with an answer."""
-    return _drops(tokenizer, [("system", STAND_IN), ("user", "Hello"), ("assistant", "Hello")])
-
-
-def drops_reasoning(tokenizer: Any) -> bool:
-    """Whether the template leaves out the reasoning even of the last answer, as that of DeepSeek-R1 does."""
-    return _drops(tokenizer, [("user", "Hello"), ("assistant", f"<think>\n{STAND_IN}\n{END_OF_REASONING}\n\nHello")])
-
-
-def _drops(tokenizer: Any, turns: list[tuple[str, str]]) -> bool:
-    try:
-        return STAND_IN not in Chat(tokenizer, {}).text([{"role": role, "content": content} for role, content in turns])
-    except ValueError:  # then it refuses such rows too, with a message
-        return False
+        if taken := sorted(arguments.keys() & self._options.keys()):
+            raise ValueError(f"chat_template_kwargs cannot set {taken[0]}: remove it")
+        return self._template.apply(turns, **arguments, **self._options)

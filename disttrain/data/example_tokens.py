@@ -17,9 +17,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from disttrain.data.base import Tokens, Unit
-from disttrain.data.chat import END_OF_REASONING, PLAIN, Chat, drops_reasoning, drops_system, end_of_turn, with_fixed_date
+from disttrain.data.chat import PLAIN, Chat, Template, with_fixed_date
 from disttrain.data.encoders import dtype_for
 from disttrain.data.examples import Example, common_length
+from disttrain.data.omissions import Omissions
+from disttrain.data.spans import answer_spans, prompt_in
 from disttrain.data.tokenizer_files import (
     BYTES,
     TEMPLATE_FILE,
@@ -34,6 +36,7 @@ from disttrain.data.tokenizer_files import (
     named_end,
     usual_end,
 )
+from disttrain.data.turns import Turns, is_learned
 from disttrain.huggingface_files import import_extra
 
 
@@ -90,11 +93,16 @@ class ExampleEncoder:
     def has_template(self) -> bool:
         return self._template is not None or (self._place is not None and has_template(self._place))
 
+    @property
+    def ends_answers(self) -> bool:
+        """Whether the chat template writes anything after the last answer. GLM's leaves that to the next turn."""
+        return self._chat_template.closing != ""
+
     def stop_tokens(self) -> list[int]:
         """Returns the tokens that end an answer: the end of a text, and the template's end of a turn."""
         if not self._needs_transformers and not (self.has_template and _version("transformers")):
             return [self._bare.token_to_id(self.end)] if self.end else []
-        ends = [self._pretrained.eos_token_id, end_of_turn(self._pretrained) if self.has_template else None]
+        ends = [self._pretrained.eos_token_id, self._chat_template.end_of_turn() if self.has_template else None]
         return [token for token in dict.fromkeys(ends) if token is not None]
 
     def encode(self, examples: Sequence[Example]) -> list[list[Scored]]:
@@ -110,22 +118,26 @@ class ExampleEncoder:
                 raise ValueError(f"{examples[0].place}: {error}") from error
             return [self.encode([example])[0] for example in examples]
 
-    def lost_parts(self, example: Example) -> Iterator[str]:
-        """Yields what the chat template leaves out of an example that has been encoded."""
-        if not isinstance(example.prompt, list):
-            return
-        if (example.prompt or example.answers[0])[0]["role"] == "system" and self._drops_system:
-            yield "the system's turn"
-        if any(END_OF_REASONING in answer[-1].get("content", "") for answer in example.answers) and self._drops_reasoning:
-            yield f"the reasoning before {END_OF_REASONING}"
+    def lost_parts(self, example: Example) -> list[str]:
+        """Returns what the chat template leaves out of an example."""
+        lost = (part for turns in self._conversations(example) for part in self._omissions.parts(turns, example.options))
+        return list(dict.fromkeys(lost))
+
+    def unread_keys(self, example: Example) -> list[str]:
+        """Returns the keys of an example's turns, and its arguments for the chat template, that the template does not read."""
+        return [key for turns in self._conversations(example) for key in self._omissions.unread_keys(turns, example.options)]
+
+    def _conversations(self, example: Example) -> list[Turns]:
+        self._need_template(example)
+        return [example.prompt + answer for answer in example.answers] if isinstance(example.prompt, list) else []
 
     @cached_property
-    def _drops_system(self) -> bool:
-        return drops_system(self._pretrained)
+    def _chat_template(self) -> Template:
+        return Template(self._pretrained)
 
     @cached_property
-    def _drops_reasoning(self) -> bool:
-        return drops_reasoning(self._pretrained)
+    def _omissions(self) -> Omissions:
+        return Omissions(self._chat_template)
 
     def _need_template(self, example: Example) -> None:
         """Raises ValueError if the example is a conversation, and there is no chat template."""
@@ -141,7 +153,21 @@ class ExampleEncoder:
         whole = [example for example in examples if example.prompt == []]
         encoded = zip(texts + prompted + whole, self._texts(texts) + self._prompted(prompted) + self._whole(whole), strict=True)
         by_example = {id(example): sequences for example, sequences in encoded}
-        return [by_example[id(example)] for example in examples]
+        return [self._by_weight(example, by_example[id(example)]) for example in examples]
+
+    def _by_weight(self, example: Example, sequences: list[Scored]) -> list[Scored]:
+        """Takes the turns of weight 0 out of what is scored."""
+        for turns, (tokens, scored) in zip(self._conversations(example), sequences, strict=False):
+            if not any(turn.get("weight") == 0 for turn in turns[0 if self._score_all else len(example.prompt) :]):
+                continue
+            ids, places = self._answer_places(Chat(self._chat_template, example.options), turns)
+            if ids != tokens.tolist():
+                raise ValueError("a turn of weight 0 cannot be found where the tokenizer escapes special tokens: remove these")
+            learned = _mask(len(ids), [place for is_kept, place in places if is_kept])
+            for place in (place for is_kept, place in places if not is_kept):
+                # A template's marks may include more of the turn, such as its header.
+                scored[place if self._score_all or example.prompt else _widened(place, scored & ~learned)] = False
+        return sequences
 
     def _texts(self, examples: Sequence[Example]) -> list[list[Scored]]:
         if self._place is None:
@@ -169,12 +195,12 @@ class ExampleEncoder:
         at_once = getattr(self._pretrained, "sanitize_control_tokens", False)
         rendered: list[Any] = []
         for example in examples:
-            chat, prompt = Chat(self._pretrained, example.options), list[Any](example.prompt)
+            chat, prompt = Chat(self._chat_template, example.options), list[Any](example.prompt)
             if at_once:
                 rendered += [chat.ids(prompt, to_answer=True), *(chat.ids(prompt + answer) for answer in example.answers)]
             else:
                 texts = [chat.text(prompt + answer) for answer in example.answers]
-                rendered += [chat.prompt_in(prompt + example.answers[0], len(prompt), texts[0]), *texts]
+                rendered += [prompt_in(chat, prompt + example.answers[0], len(prompt), texts[0]), *texts]
         return self._after_prompts(
             examples, rendered if at_once else self._tokenized(rendered, add_special_tokens=False)["input_ids"]
         )
@@ -191,7 +217,7 @@ class ExampleEncoder:
         return result
 
     def _whole(self, examples: Sequence[Example]) -> list[list[Scored]]:
-        return [[self._conversation(Chat(self._pretrained, example.options), example.answers[0])] for example in examples]
+        return [[self._conversation(Chat(self._chat_template, example.options), example.answers[0])] for example in examples]
 
     def _conversation(self, chat: Chat, turns: Any) -> Scored:
         if self._score_all:
@@ -200,20 +226,27 @@ class ExampleEncoder:
         if chat.marks_answers:
             ids, marks = chat.marked(turns)
             return Scored(np.array(ids, self.dtype), np.array(marks, bool))
+        ids, places = self._answer_places(chat, turns)
+        return Scored(np.array(ids, self.dtype), _mask(len(ids), [place for _, place in places]))
+
+    def _answer_places(self, chat: Chat, turns: Turns) -> tuple[list[int], list[tuple[bool, slice]]]:
+        """Returns the tokens of a conversation, and for each turn of the assistant whether it is learned, and where it is."""
         text = chat.text(turns)
         encoded = self._tokenized([text], add_special_tokens=False, return_offsets_mapping=True)
         if "offset_mapping" not in encoded:
-            raise ValueError(f"the tokenizer {self.name} cannot tell which tokens the assistant says: set data.loss_on=all")
+            cure = "set data.loss_on=all, and remove turns of weight 0"
+            raise ValueError(f"the tokenizer {self.name} cannot tell which tokens the assistant says: {cure}")
         ids = encoded["input_ids"][0]
         ends = [end for _, end in encoded["offset_mapping"][0]]
-        scored = np.zeros(len(ids), bool)
-        for begin, end in chat.answer_spans(turns, text):
+        places = []
+        for turn, (begin, end) in answer_spans(chat, turns, text):
             first, after = bisect_right(ends, begin), bisect_right(ends, end)
-            scored[first:after] = True
             # Some templates end only the last turn themselves, or end it with another token. The model must still learn to stop.
-            if first < after < len(ids) and ids[after - 1] not in self._special and not text[ends[after - 1] - 1].isspace():
-                scored[after] = ids[after] in self._special
-        return Scored(np.array(ids, self.dtype), scored)
+            if first < after < len(ids) and ids[after] in self._special:
+                is_ended = ids[after - 1] in self._special or text[ends[after - 1] - 1].isspace()
+                after += not is_ended or ("tool_calls" in turn and not self.ends_answers)
+            places.append((is_learned(turn), slice(first, after)))
+        return ids, places
 
     @cached_property
     def _special(self) -> set[int]:
@@ -249,6 +282,23 @@ class ExampleEncoder:
             tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=self._bare, eos_token=self.end or None)
         tokenizer.chat_template = with_fixed_date(tokenizer.chat_template if self._template is None else self._template)
         return tokenizer
+
+
+def _mask(size: int, places: list[slice]) -> NDArray[np.bool_]:
+    mask = np.zeros(size, bool)
+    for place in places:
+        mask[place] = True
+    return mask
+
+
+def _widened(place: slice, mask: NDArray[np.bool_]) -> slice:
+    """Returns ``place`` with the entries of ``mask`` that adjoin it on both sides."""
+    first, after = place.start, place.stop
+    while first and mask[first - 1]:
+        first -= 1
+    while after < len(mask) and mask[after]:
+        after += 1
+    return slice(first, after)
 
 
 @contextmanager

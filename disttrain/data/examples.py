@@ -1,7 +1,8 @@
 """Turns rows into examples: a prompt with one answer or two, as text or as the turns of a conversation.
 
-The forms are those of TRL's SFTTrainer and DPOTrainer, Alpaca's and ShareGPT's. Each row tells its own form, so files may mix
-them. A row with an empty prompt or answer is dropped and counted. A row of no known form is refused with its line.
+The forms are those of TRL's SFTTrainer and DPOTrainer, OpenAI's, LLaMA-Factory's, Alpaca's and ShareGPT's. Each row tells its own
+form, so files may mix them. A row whose prompt or answer is empty, or whose answer is marked as bad, is dropped and counted.
+A row of no known form is refused with its line. Columns that are not read are named.
 """
 
 import json
@@ -9,25 +10,28 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
+from disttrain.data.cells import Cells, is_blank, json_or_itself
 from disttrain.data.finding import Document
-from disttrain.data.notes import Notes
-from disttrain.data.rows import FileRow, read_rows
+from disttrain.data.notes import RowNotes
+from disttrain.data.rows import read_rows
+from disttrain.data.tool_calls import fit_arguments, tools_in
+from disttrain.data.turns import Turns, is_learned, is_turn, text_of_parts, turn_of, turns_in
+from disttrain.data.verdicts import is_marked_as_bad, preference_of
 
-Turns: TypeAlias = list[dict[str, Any]]
 Part: TypeAlias = str | Turns
 Parts: TypeAlias = tuple[Part, ...]
 """A prompt, and its answers."""
 
-ROLES = {
-    **{role: role for role in ("system", "developer", "user", "assistant", "tool")},
-    **{role: role for role in ("function", "ipython", "observation", "environment")},  # some templates' names for a tool
-    "human": "user",
-    **dict.fromkeys(("gpt", "chatgpt", "bot", "model"), "assistant"),
-}
-TURN_KEYS = {"role": "role", "from": "role", "content": "content", "value": "content"}  # from and value are ShareGPT's
-CONVERSATIONS = (("messages",), ("conversations",), ("conversation",))
+CONVERSATIONS = (("messages",), ("conversations",), ("conversation",), ("contents",))
 ALPACA = ("instruction", "output")
 TEXT = ("text",)
+PAIR_COLUMNS = (
+    ("chosen", "rejected"),
+    ("preferred_output", "non_preferred_output"),
+    ("chosen_messages", "rejected_messages"),
+    ("chosen_response", "rejected_response"),
+)
+SYSTEM_COLUMNS = ("system", "systemInstruction", "system_instruction")
 WRITTEN_TURNS = re.compile(r"""\s*\[\s*\{\s*["'](role|content|from|value)["']\s*:""")
 
 
@@ -48,88 +52,139 @@ class Example(NamedTuple):
     """Arguments of the chat template, such as tools."""
 
 
-def read_examples(file: Document, columns: tuple[str, ...], notes: Notes, as_turns: bool = False) -> Iterator[Example]:
+def read_examples(
+    file: Document, columns: tuple[str, ...], notes: RowNotes, as_turns: bool = False, label: str | None = ""
+) -> Iterator[Example]:
     """Yields the examples of a file. ``columns`` names the prompt, and then one answer or two.
 
-    With ``as_turns``, a prompt and its answers that are texts in columns of their own become a conversation.
+    With ``as_turns``, a prompt and its answers that are texts in columns of their own become a conversation. ``label`` is the
+    column that says whether an answer is good, as ``data.label`` names it.
     """
     row = None
     for row in read_rows(file.path):
-        parts = _pair(row, columns) if len(columns) == 3 else _single(row, *columns)
-        if as_turns and parts and isinstance(parts[0], str) and parts[0] and row.has(columns[0]):
-            parts = _joined(row, [_turn("user", parts[0])], *parts[1:])
+        cells = Cells(row, notes)
+        parts = _pair(cells, columns) if len(columns) == 3 else _single(cells, *columns)
+        if as_turns and parts and isinstance(parts[0], str) and parts[0] and cells.has(columns[0]):
+            parts = _joined(cells, [turn_of("user", parts[0])], *parts[1:])
         if parts is None:
-            notes.add("row", "dropped as empty", row.place)
-            continue
-        if columns[1] == "chosen" and not row.has(columns[0]):  # said, because a misnamed column can look like this
-            notes.add("row", "without a prompt, which is taken to be what both answers begin with", row.place)
-        yield _example(row, parts, file.source)
+            cells.note("dropped as empty")
+        elif _is_to_be_learned(cells, parts, label):
+            yield _example(cells, columns[0], parts, file.source)
+            cells.note_unread()
     if row is None:
         notes.add("file", "without rows", str(file.path))
 
 
-def _example(row: FileRow, parts: Parts, source: str) -> Example:
-    named = row.get("source")
-    source = source if _is_blank(named) else " ".join(str(named).split())
+def _is_to_be_learned(cells: Cells, parts: Parts, label: str | None) -> bool:
+    """Whether labels and weights leave something of each answer. Notes what they take."""
+    if (label or parts[0] != "") and is_marked_as_bad(cells, label):  # the label of a whole text is its class
+        return False
+    answers = [answer for answer in parts[1:] if isinstance(answer, list)]
+    if not all(any(map(is_learned, turns)) for turns in answers):
+        cells.note("dropped, as an answer has only turns of weight 0")
+        return False
+    if any(turn.get("weight") == 0 for turns in answers for turn in turns):
+        cells.note("learned without the turns of weight 0")
+    return True
+
+
+def _example(cells: Cells, prompt_column: str, parts: Parts, source: str) -> Example:
+    named, place, preference = cells.get("source"), cells.row.place, preference_of(cells)
+    source = source if is_blank(named) else " ".join(str(named).split())
     prompt, *answers = parts
+    if len(answers) == 1 and preference < 0.5:
+        cells.note("imitated although preference is below 0.5")
     if isinstance(prompt, str):
         written, *texts = (str(part).encode("utf-8", "surrogatepass") for part in parts)
-        return Example(row.place, prompt or str(answers[0]), written, tuple(texts), source, _preference(row))
+        return Example(place, prompt or str(answers[0]), written, tuple(texts), source, preference)
     asked: Any = prompt or answers[0][:-1]
     group = json.dumps([(turn["role"], turn.get("content")) for turn in asked])
-    return Example(row.place, group, prompt, tuple(answers), source, _preference(row), _options(row))
+    tools = tools_in(cells, _request(cells.row.get(prompt_column)) or _request(cells.row.get("input")))
+    calls = [call for part in parts if isinstance(part, list) for turn in part for call in turn.get("tool_calls", ())]
+    fit_arguments(cells, calls, tools)
+    return Example(place, group, prompt, tuple(answers), source, preference, {"tools": tools or None} | _options(cells))
 
 
-def _single(row: FileRow, prompt: str, answer: str) -> Parts | None:
+def _single(cells: Cells, prompt: str, answer: str) -> Parts | None:
     """Returns the parts of a row to imitate; None if one is empty."""
-    if answer == "chosen" and row.has("rejected") and not row.has(prompt):
-        pair = _pair(row, (prompt, answer, "rejected"))
+    compared = PAIR_COLUMNS if answer == "chosen" else [pair for pair in PAIR_COLUMNS if pair[0] == answer]
+    if (both := _first_filled(cells, compared)) and not (cells.has(prompt) and cells.has(answer)):
+        pair = _pair(cells, (prompt, *both))
         return None if pair is None else pair[:2]
-    form = _form(row, prompt, answer)
+    form = _form(cells, prompt, answer)
     if form == (prompt, answer):
-        return _joined(row, _part(row, prompt), _part(row, answer))
+        return _joined(cells, _part(cells, prompt), _part(cells, answer))
     if form == ALPACA:
-        return _alpaca(row)
+        return _joined(cells, _instructions(cells), cells.text("output"))
     if form == TEXT:
-        text = _text(row, "text")
+        text = cells.text("text")
         return ("", text) if text.strip() else None
-    written = row.get(form[0])
-    turns = [] if _is_blank(written) else _after_system(row, _turns(row, form[0], written))
+    written = cells.get(form[0])
+    turns = [] if is_blank(written) else _after_system(cells, turns_in(cells, form[0], written))
     return ([], turns) if _is_answer(turns) else None
 
 
-def _form(row: FileRow, prompt: str, answer: str) -> tuple[str, ...]:
+def _form(cells: Cells, prompt: str, answer: str) -> tuple[str, ...]:
     """Returns the columns to read. Other forms count only if the user has named no column."""
     forms: list[tuple[str, ...]] = [(prompt, answer)]
     others = ""
     if (prompt, answer) == ("prompt", "completion"):
+        if pair := _first_filled(cells, PAIR_COLUMNS):
+            others = f". For a file of preferences, set data.name=preferences, or data.answer={pair[0]}"
+        others = f"; or messages; or instruction, output; or text. data.prompt and data.answer name other columns{others}"
         forms += [*CONVERSATIONS, ALPACA, TEXT]
-        others = "; or messages; or instruction, output; or text. data.prompt and data.answer name other columns"
-    present = [form for form in forms if all(map(row.has, form))]
-    if not present or (present == [TEXT] and (row.has(prompt) or row.has(ALPACA[0]))):  # a text must not hide a misnamed answer
-        raise _missing(row, (prompt, answer), others)
-    # A table whose rows have several forms has empty cells for those of the other rows.
-    return next((form for form in present if not all(_is_blank(row.get(column)) for column in form)), present[0])
+    form = _first_filled(cells, forms)
+    if form is None or (form == TEXT and _hides_an_answer(cells, prompt, answer)):
+        raise cells.missing((prompt, answer), others)
+    return form
 
 
-def _pair(row: FileRow, columns: tuple[str, ...]) -> Parts | None:
+def _hides_an_answer(cells: Cells, prompt: str, answer: str) -> bool:
+    """Whether a row with a ``text`` has a prompt whose answer is misnamed."""
+    is_whole = any(all(map(cells.has, form)) for form in ((prompt, answer), *CONVERSATIONS, ALPACA))
+    return not is_whole and (cells.has(prompt) or cells.has(ALPACA[0]))
+
+
+def _first_filled(cells: Cells, forms: Sequence[tuple[str, ...]]) -> tuple[str, ...] | None:
+    """Returns the form that a row has. A table whose rows have several forms has empty cells for those of the other rows."""
+    present = [form for form in forms if all(map(cells.has, form))]
+    return next((form for form in present if any(map(cells.is_filled, form))), present[0] if present else None)
+
+
+def _pair(cells: Cells, columns: tuple[str, ...]) -> Parts | None:
     """Returns the prompt, the chosen and the rejected answer of a row; None if one is empty."""
-    if not all(map(row.has, columns[1:])):
-        raise _missing(row, columns)
-    prompt, chosen, rejected = (_part(row, column) for column in columns)
+    compared = _first_filled(cells, PAIR_COLUMNS if columns[1:] == PAIR_COLUMNS[0] else [columns[1:]])
+    if compared is None:
+        raise cells.missing(columns, ". data.prompt, data.chosen and data.rejected name other columns")
+    prompt, chosen, rejected = (_part(cells, column) for column in (columns[0], *compared))
     if not (_has_content(chosen) and _has_content(rejected)):
         return None
-    if row.has(columns[0]) and (_has_content(prompt) or isinstance(chosen, str)):
-        return _joined(row, prompt, chosen, rejected)
     shared = _shared_length(chosen, rejected) if type(chosen) is type(rejected) else 0
-    if not shared or (isinstance(chosen, str) and not chosen[:shared].strip()) or columns[0] != "prompt":
-        raise _missing(row, columns, ", unless both answers begin with the prompt. data.prompt names another column")
-    return _joined(row, chosen[:shared], chosen[shared:], rejected[shared:])
+    if columns[0] == "prompt" and not _has_content(prompt) and (asked := _other_prompt(cells, chosen, shared)):
+        return _joined(cells, asked, chosen, rejected)
+    if cells.has(columns[0]) and (_has_content(prompt) or isinstance(chosen, str)):
+        return _joined(cells, prompt, chosen, rejected)
+    if shared <= 0 or (isinstance(chosen, str) and not chosen[:shared].strip()) or columns[0] != "prompt":
+        others = ", unless both answers begin with the prompt. data.prompt names another column"
+        raise cells.missing((columns[0], *compared), others)
+    if not cells.has(columns[0]):  # said, because a misnamed column can look like this
+        cells.note("without a prompt, which is taken to be what both answers begin with")
+    return _joined(cells, chosen[:shared], chosen[shared:], rejected[shared:])
 
 
-def _missing(row: FileRow, columns: tuple[str, ...], others: str = "") -> ValueError:
-    absent = next((column for column in columns if not row.has(column)), columns[0])
-    return ValueError(f"{row.place} has no {absent}: each line needs {', '.join(columns)}{others} ({row.contents})")
+def _other_prompt(cells: Cells, chosen: Part, shared: int) -> Turns:
+    """Returns the prompt of a pair in LLaMA-Factory's or OpenAI's columns. It is empty if the answers hold it themselves."""
+    if isinstance(chosen, list) and chosen[0]["role"] != "assistant":
+        return []
+    for column in (*(form[0] for form in CONVERSATIONS), "input"):
+        if _holds_turns(json_or_itself(cells.row.get(column))):
+            turns = _conversation(cells, column)
+            said = [turn_of("assistant", chosen)] if isinstance(chosen, str) else chosen
+            return turns[: -len(said)] if turns[-len(said) :] == said else turns
+    question = next((cells.row.get(column) for column in ("instruction", "input") if cells.is_filled(column)), None)
+    if not isinstance(question, str) or (isinstance(chosen, str) and question.strip() in chosen[: shared + 1]):
+        return []
+    return _instructions(cells)
 
 
 def common_length(one: Sequence[Any], other: Sequence[Any]) -> int:
@@ -148,14 +203,14 @@ def _shared_length(chosen: Part, rejected: Part) -> int:
     return length - 1 if length and chosen[length - 1] == " " else length
 
 
-def _joined(row: FileRow, prompt: Part, *answers: Part) -> Parts | None:
+def _joined(cells: Cells, prompt: Part, *answers: Part) -> Parts | None:
     """Returns parts of one type: beside turns, a text is a turn. Turns that the answers repeat from the prompt are left out."""
     if not all(map(_has_content, (prompt, *answers))):
         return None
     if all(isinstance(part, str) for part in (prompt, *answers)):
         return prompt, *answers
-    asked = [_turn("user", prompt)] if isinstance(prompt, str) else prompt
-    said = [[_turn("assistant", answer)] if isinstance(answer, str) else answer for answer in answers]
+    asked = [turn_of("user", prompt)] if isinstance(prompt, str) else prompt
+    said = [[turn_of("assistant", answer)] if isinstance(answer, str) else answer for answer in answers]
     if isinstance(prompt, str) and all(turns[0]["role"] in ("system", "user") for turns in said):
         shared = _shared_length(said[0], said[-1])  # the answers are whole conversations, of which the prompt is a copy
         asked = said[0][:shared] or asked
@@ -163,125 +218,79 @@ def _joined(row: FileRow, prompt: Part, *answers: Part) -> Parts | None:
         said = [turns[len(asked) :] for turns in said]
     if not all(map(_is_answer, said)):
         return None
-    return _after_system(row, asked), *said
+    return _after_system(cells, asked), *said
 
 
-def _alpaca(row: FileRow) -> Parts | None:
-    instruction, given, output = (_text(row, column) for column in ("instruction", "input", "output"))
-    history = _parsed(row, "history", row.get("history")) or []
+def _instructions(cells: Cells) -> Turns:
+    """Returns the prompt of a row in Alpaca's form."""
+    history = cells.parsed("history", cells.get("history")) or []
     if not isinstance(history, list) or not all(
         isinstance(pair, list) and list(map(type, pair)) == [str, str] for pair in history
     ):
-        raise _wrong(row, "history", "a list of pairs of a question and its answer", history)
-    turns = [_turn(role, text) for pair in history for role, text in zip(("user", "assistant"), pair, strict=True)]
-    question = "\n\n".join(text for text in (instruction, given) if text.strip())
-    return _joined(row, [*turns, _turn("user", question)], output)
+        raise cells.wrong("history", "a list of pairs of a question and its answer", history)
+    turns = [turn_of(role, text) for pair in history for role, text in zip(("user", "assistant"), pair, strict=True)]
+    question = "\n\n".join(text for text in map(cells.text, ("instruction", "input")) if text.strip())
+    return [*turns, turn_of("user", question)]
 
 
-def _after_system(row: FileRow, turns: Turns) -> Turns:
+def _after_system(cells: Cells, turns: Turns) -> Turns:
     """Puts the text of a column ``system`` before a conversation that has no such turn."""
-    if not turns or turns[0]["role"] == "system" or not (system := _text(row, "system")).strip():
+    column = next(filter(cells.is_filled, SYSTEM_COLUMNS), None)
+    if column is None or not turns or turns[0]["role"] == "system":
         return turns
-    return [_turn("system", system), *turns]
-
-
-def _turn(role: str, content: str) -> dict[str, Any]:
-    return {"role": role, "content": content}
-
-
-def _is_blank(value: Any) -> bool:
-    return value is None or value == [] or (isinstance(value, str) and not value.strip())
+    return [turn_of("system", text_of_parts(cells, column)), *turns]
 
 
 def _has_content(part: Part) -> bool:
     """Whether a text has more than white space, or there are turns, and user and assistant say or call something in each."""
     if isinstance(part, str):
         return bool(part.strip())
-    spoken = (turn for turn in part if turn["role"] in ("user", "assistant"))
-    return bool(part) and all(not _is_blank(turn.get("content")) or turn.get("tool_calls") for turn in spoken)
+    spoken = (turn for turn in part if turn["role"] == "user" or is_learned(turn))
+    return bool(part) and all(not is_blank(turn.get("content")) or turn.get("tool_calls") for turn in spoken)
 
 
 def _is_answer(turns: Turns) -> bool:
     return _has_content(turns) and any(turn["role"] == "assistant" for turn in turns)
 
 
-def _wrong(row: FileRow, column: str, needed: str, value: Any) -> ValueError:
-    return ValueError(f"{row.place}: {column} must be {needed} (got {json.dumps(value, default=str)[:50]})")
+def _part(cells: Cells, column: str) -> Part:
+    value = cells.row.get(column)
+    if isinstance(value, str) and not cells.row.typed:
+        is_conversation = WRITTEN_TURNS.match(value) or _holds_turns(json_or_itself(value))
+    else:
+        is_conversation = _holds_turns(value)
+        if not is_conversation and isinstance(value, list) and value and all(map(_is_part, value)):
+            return text_of_parts(cells, column)
+    if is_conversation or isinstance(value, list):
+        return _conversation(cells, column)
+    return cells.text(column, "a text or a list of turns")
 
 
-def _text(row: FileRow, column: str, needed: str = "a text") -> str:
-    """Returns the text in a column; empty for null. A whole number has one spelling, which other numbers do not."""
-    value = row.get(column)
-    if value is not None and type(value) not in (str, int):
-        raise _wrong(row, column, needed + (": put it in quotes" if isinstance(value, float | bool) else ""), value)
-    return "" if value is None else str(value)
+def _is_part(value: Any) -> bool:
+    return isinstance(value, dict) and value.get("type") == "text"
 
 
-def _part(row: FileRow, column: str) -> Part:
-    value = row.get(column)
-    if isinstance(value, list) or (not row.typed and value and WRITTEN_TURNS.match(value)):
-        return _turns(row, column, value)
-    return _text(row, column, "a text or a list of turns")
+def _holds_turns(value: Any) -> bool:
+    return is_turn(value[0] if isinstance(value, list) and value else value) or _request(value) is not None
 
 
-def _parsed(row: FileRow, column: str, value: Any) -> Any:
-    """Returns a list or object, which a table may hold as a text of JSON."""
-    if not isinstance(value, str):
-        return value
-    try:
-        return json.loads(value) if value.strip() else None
-    except (ValueError, RecursionError):
-        raise _wrong(row, column, "JSON, with double quotes, as json.dumps() writes it", value) from None
+def _request(value: Any) -> dict[str, Any] | None:
+    """Returns the object in which OpenAI's preferences have the ``messages`` and ``tools`` of their prompt, if this is one."""
+    value = json_or_itself(value)
+    return value if isinstance(value, dict) and isinstance(value.get("messages"), list) else None
 
 
-def _turns(row: FileRow, column: str, value: Any) -> Turns:
-    turns = _parsed(row, column, value)
-    if not isinstance(turns, list):
-        raise _wrong(row, column, 'a list of turns such as {"role": "user", "content": "…"}', turns)
-    return [_checked_turn(row, column, _parsed(row, column, turn)) for turn in turns]
+def _conversation(cells: Cells, column: str) -> Turns:
+    value = cells.get(column)
+    request = _request(value)
+    return turns_in(cells, column, value if request is None else request["messages"])
 
 
-def _checked_turn(row: FileRow, column: str, written: Any) -> dict[str, Any]:
-    """Returns a turn with a known ``role``, a ``content`` that is text, and no null values."""
-    items = written.items() if isinstance(written, dict) else ()
-    turn = {str(TURN_KEYS.get(key.lower(), key)): value for key, value in items if value is not None}
-    has_content = any(TURN_KEYS.get(key.lower()) == "content" for key, _ in items)  # it may be null
-    if "role" not in turn or not (has_content or turn.get("tool_calls")):
-        raise _wrong(row, column, 'a text, or turns such as {"role": "user", "content": "…"}', written)
-    if (role := ROLES.get(str(turn["role"]).strip().lower())) is None:
-        raise _wrong(row, f"a role in {column}", "system, user, assistant or tool", turn["role"])
-    if "content" in turn:
-        turn["content"] = _content(row, column, turn["content"])
-    return turn | {"role": role}
-
-
-def _content(row: FileRow, column: str, content: Any) -> str:
-    """Returns the text of a turn, which may be written as parts: ``[{"type": "text", "text": "…"}]``."""
-    if isinstance(content, list) and all(isinstance(part, dict) and isinstance(part.get("text"), str) for part in content):
-        return "".join(part["text"] for part in content)
-    if type(content) not in (str, int):
-        raise _wrong(row, f"a content in {column}", "a text; images and sound are not read", content)
-    return str(content)
-
-
-def _preference(row: FileRow) -> float:
-    value = row.get("preference")
-    if _is_blank(value):
-        return 1.0
-    if isinstance(value, str) and re.fullmatch(r"\s*[0-9]*[.,]?[0-9]+([eE][-+]?[0-9]+)?\s*", value):
-        value = float(value.replace(",", "."))  # below 1, a comma cannot separate thousands
-    if type(value) not in (int, float) or not 0 <= value <= 1:
-        raise _wrong(row, "preference", "a number from 0 to 1", row.get("preference"))
-    return float(value)
-
-
-def _options(row: FileRow) -> dict[str, Any]:
-    tools, options = (_parsed(row, column, row.get(column)) for column in ("tools", "chat_template_kwargs"))
-    if not isinstance(tools or [], list):
-        raise _wrong(row, "tools", "a list of JSON schemas", tools)
+def _options(cells: Cells) -> dict[str, Any]:
+    options = cells.parsed("chat_template_kwargs", cells.get("chat_template_kwargs"))
     if not isinstance(options or {}, dict):
-        raise _wrong(row, "chat_template_kwargs", "an object", options)
+        raise cells.wrong("chat_template_kwargs", "an object", options)
     given = {name: value for name, value in (options or {}).items() if value is not None}
     if "chat_template" in given:
-        raise ValueError(f"{row.place}: chat_template_kwargs cannot replace the template: set data.chat_template")
-    return {"tools": tools or None} | given
+        raise ValueError(f"{cells.row.place}: chat_template_kwargs cannot replace the template: set data.chat_template")
+    return given

@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass, field
 
+MOST_NAMES = 30
+
 
 @dataclass
 class Note:
@@ -26,6 +28,25 @@ class Notes:
 
     def __str__(self) -> str:
         return "".join(f"; {_clause(note, fate)}" for fate, note in self.entries.items())
+
+
+@dataclass
+class RowNotes(Notes):
+    """Counts, and after them lists of names: "; columns that are not read: id, score"."""
+
+    names: dict[str, dict[str, None]] = field(default_factory=dict)
+
+    def name(self, title: str, name: str) -> None:
+        listed = self.names.setdefault(title, {})
+        if len(listed) <= MOST_NAMES:
+            listed[name[:40]] = None
+
+    def __str__(self) -> str:
+        return super().__str__() + "".join(f"; {title}: {_list(list(names))}" for title, names in self.names.items())
+
+
+def _list(names: list[str]) -> str:
+    return ", ".join(names[:MOST_NAMES]) + " and more" * (len(names) > MOST_NAMES)
 
 
 def _clause(note: Note, fate: str) -> str:

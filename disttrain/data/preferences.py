@@ -20,7 +20,7 @@ from disttrain.data.configs import BytesConfig, FilesConfig
 from disttrain.data.example_tokens import ExampleEncoder
 from disttrain.data.examples import Example, read_examples
 from disttrain.data.finding import Document
-from disttrain.data.notes import Notes
+from disttrain.data.notes import Notes, RowNotes
 from disttrain.data.rows import files_of, size_of
 from disttrain.data.text import PythonSourceConfig
 from disttrain.data.tokenizer_files import BYTES, TEMPLATE_FILE
@@ -45,11 +45,15 @@ class AnswersFileConfig(FilesConfig):
     @property
     def keys(self) -> tuple[str, ...]:
         """The columns of a row: the prompt's, and those of its answers."""
-        return self.prompt, "chosen", "rejected"
+        raise NotImplementedError(f"{type(self).__name__} must define keys")
 
     @property
     def _scores_all(self) -> bool:
         return False
+
+    @property
+    def _label(self) -> str | None:
+        return ""
 
     def check(self) -> None:
         """Fills the cache, so that a bad row is found before any worker starts, and no host waits for another's encoding."""
@@ -83,7 +87,7 @@ class AnswersFileConfig(FilesConfig):
             files = [(str(each.path), each.source, *map(sha256_of_file, files_of(each.path))) for each in documents]
         except OSError as error:
             raise ValueError(f"cannot read {error.filename}: {error.strerror}") from error
-        settings = [self.keys, self.sequence_length, self.too_long, self.chat_template is None]
+        settings = [self.keys, self._label, self.sequence_length, self.too_long, self.chat_template is None]
         return {"files": files, "encoder": encoder.identity, "settings": settings}
 
     def _write(
@@ -91,9 +95,9 @@ class AnswersFileConfig(FilesConfig):
     ) -> Summary:
         if (size := sum(size_of(each.path) for each in documents)) >= SLOW_BYTES:
             logger.info(f"encoding {decimal(size)} of examples; later starts find them in {cache_folder()}")
-        notes = Notes()
+        notes = RowNotes()
         as_turns = self.chat_template is not None
-        examples = (example for document in documents for example in read_examples(document, self.keys, notes, as_turns))
+        examples = (example for each in documents for example in read_examples(each, self.keys, notes, as_turns, self._label))
         summary = write_examples(examples, encoder, Fitting(self.sequence_length, self.too_long), notes, files)
         if self._facts(documents, encoder) != facts:
             raise ValueError(f"{', '.join(self.paths)} changed while it was read: start again when it is written")
@@ -114,11 +118,25 @@ class AnswersFileConfig(FilesConfig):
 class PreferencesConfig(AnswersFileConfig):
     """Pairs of answers to compare, for objective.name=preference, with the tokens of TRL's DPOTrainer. A row has `prompt`,
     `chosen` and `rejected`, as texts or as lists of turns; without a prompt, it is what both answers begin with.
+    OpenAI's and LLaMA-Factory's forms are read, too.
     `"preference": 0.8` is the probability that the chosen answer is the better one, 1 if left out. With `"source": "Ann"`, or a
     file for each person, partition.name=source gives each worker the preferences of other people.
     """
 
     name: Literal["preferences"] = "preferences"
+    chosen: str = "chosen"
+    """The column of the better answer."""
+    rejected: str = "rejected"
+    """The column of the worse answer."""
+
+    def check_settings(self) -> None:
+        super().check_settings()
+        if len({key.casefold() for key in self.keys}) < len(self.keys):
+            raise ValueError(f"prompt, chosen and rejected must name three columns, got {', '.join(self.keys)}")
+
+    @property
+    def keys(self) -> tuple[str, ...]:
+        return self.prompt, self.chosen, self.rejected
 
 
 @data_sources.register
@@ -133,6 +151,13 @@ class AnswersConfig(AnswersFileConfig):
     loss_on: Literal["answers", "all"] = "answers"
     """The tokens that are scored. answers: the completion, or the assistant's turns of messages (TRL's assistant_only_loss).
     all: prompts too, as TRL does by default with messages."""
+    label: str | None = None
+    """The column that says whether an answer is good. Rows in which it is false, 0, -1 or no are dropped. null: kto_tag, or a
+    column label that is true or false, as in files for KTO. "": none."""
+
+    @property
+    def _label(self) -> str | None:
+        return self.label
 
     @property
     def keys(self) -> tuple[str, ...]:

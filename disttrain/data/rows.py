@@ -44,6 +44,8 @@ class FileRow(NamedTuple):
     """About how many bytes of the file have been read."""
     typed: bool = True
     """False if the format has only texts, as CSV."""
+    pads_objects: bool = False
+    """True if the format gives each object the keys of all others in its column, with null values, as Parquet does."""
 
     def has(self, name: str) -> bool:
         return column_named(name, self.values) is not None
@@ -299,7 +301,7 @@ def _stored_rows(path: Path, kind: Kind, only: str | None) -> Iterator[FileRow]:
     try:
         num_rows, batches = (_parquet_batches if kind == "parquet" else _arrow_batches)(library, path, only)
         for number, values in enumerate(chain.from_iterable(batches), 1):
-            yield FileRow(f"{path}, row {number}", values, number, size * number // num_rows)
+            yield FileRow(f"{path}, row {number}", values, number, size * number // num_rows, pads_objects=True)
     except Exception as error:  # the libraries' errors have no common base class
         raise ValueError(f"{path} is damaged: {error}") from None
 

@@ -40,6 +40,7 @@ NAMES = [
     ("data.documents", "data.tokenizer_files", "BYTES END_OF_TEXT TOKENIZER_FILE TOKENIZER_SETTINGS copy_tokenizer"),
     ("data.documents", "data.tokenizer_files", "export_tokenizer"),
     ("data.preferences", "data.answers", "AnswerDataset"),
+    ("data.examples", "data.turns", "ROLES TURN_KEYS"),
     ("data.preparation", "data.pieces", "PIECE_BYTES LONGEST_BYTES"),
     ("data.preparation", "data.rows", "ROWS"),
     ("data.documents", "data.encoders", "PIECE"),

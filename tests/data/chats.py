@@ -1,6 +1,7 @@
 """Small tokenizers with chat templates, rows in every form, and the sequences of a corpus as lists."""
 
 import json
+from itertools import groupby
 
 import torch
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, processors, trainers
@@ -52,6 +53,27 @@ def assistant(text):
     return {"role": "assistant", "content": text}
 
 
+def call(name, arguments, **more):
+    return {"type": "function", "function": {"name": name, "arguments": arguments}} | more
+
+
+def calling(*calls, **more):
+    return {"role": "assistant", "tool_calls": list(calls)} | more
+
+
+def result(text, **more):
+    return {"role": "tool", "content": text} | more
+
+
+def schema(name, **types):
+    properties = {key: {"type": kind, "description": "Any"} for key, kind in types.items()}
+    return {"name": name, "description": "Tells it", "parameters": {"type": "object", "properties": properties}}
+
+
+def tool(name, **types):
+    return {"type": "function", "function": schema(name, **types)}
+
+
 def rows(form):
     """The rows that ``form`` makes of each question, its right answer and its wrong one."""
     return [form(*fact) for fact in FACTS]
@@ -60,6 +82,15 @@ def rows(form):
 def write_lines(path, lines):
     path.write_text("".join(json.dumps(line) + "\n" for line in lines))
     return str(path)
+
+
+def decoded(corpus, tokenizer):
+    """The text of each sequence, and its scored text, in which ¦ stands for a gap."""
+    found = []
+    for tokens, targets in (sequence for sample in sequences(corpus) for sequence in sample):
+        runs = (list(run) for is_scored, run in groupby(targets, lambda target: target != UNSCORED) if is_scored)
+        found.append((tokenizer.decode(tokens), "¦".join(map(tokenizer.decode, runs))))
+    return found
 
 
 def sequences(corpus):

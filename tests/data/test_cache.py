@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from disttrain.data import preferences
+from disttrain.data import cache, preferences
 from disttrain.data.cache import cache_folder
 from disttrain.data.preferences import AnswersConfig
+from disttrain.versions import Format
 from tests.data.chats import sequences, write_lines
 from tests.data.test_text import save_bpe
 
@@ -80,6 +81,19 @@ def test_whatever_decides_the_tokens_is_in_the_key():
     os.utime("rows.jsonl", ns=(before.st_atime_ns, before.st_mtime_ns))
     seen.append(build())
     assert len({corpus.fingerprint for corpus in seen}) == len(seen)
+
+
+def test_the_column_of_labels_is_in_the_key():
+    write_lines(Path("rows.jsonl"), [line | {"label": number % 2 == 0} for number, line in enumerate(LINES)])
+    assert [len(sequences(build(label=label))) for label in (None, "")] == [20, 40]
+
+
+def test_an_entry_of_the_format_that_ignored_labels_is_not_used(encodings, monkeypatch):
+    with monkeypatch.context() as earlier:
+        earlier.setattr(cache, "EXAMPLES", Format("examples", 1))
+        build()
+    build()
+    assert len(encodings) == 2
 
 
 def test_another_template_in_the_same_file_is_noticed():

@@ -15,22 +15,6 @@ transformers = pytest.importorskip("transformers")
 SYSTEM = {"role": "system", "content": "Be brief."}
 
 
-@pytest.fixture(scope="module")
-def chat(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("chat")
-    save_tokenizer(folder)
-    return str(folder)
-
-
-@pytest.fixture
-def build(tmp_path, chat):
-    def build(lines, config=AnswersConfig, tokenizer=chat, sequence_length=200, **settings):
-        path = lines if isinstance(lines, str) else write_lines(tmp_path / "rows.jsonl", lines)
-        return config(paths=[path], tokenizer=tokenizer, sequence_length=sequence_length, **settings).build(seed=0)
-
-    return build
-
-
 def turns(q, a, b):
     return {"prompt": [user(q)], "completion": [assistant(a)]}
 
@@ -47,9 +31,38 @@ def implicit(q, a, b):
     return {"chosen": [user(q), assistant(a)], "rejected": [user(q), assistant(b)]}
 
 
+def factorys_pair(q, a, b):
+    answers = {"chosen": {"from": "gpt", "value": a}, "rejected": {"from": "gpt", "value": b}}
+    return {"conversations": [{"from": "human", "value": q}]} | answers
+
+
+def openais_pair(q, a, b):
+    request = {"messages": [user(q)], "tools": [], "parallel_tool_calls": True}
+    return {"input": request, "preferred_output": [assistant(a)], "non_preferred_output": [assistant(b)]}
+
+
 SAME_ANSWERS = {
     "messages": (lambda q, a, b: {"messages": [user(q), assistant(a)]}, {}, turns),
     "Alpaca": (lambda q, a, b: {"instruction": q, "input": "", "output": a, "text": "not this"}, {}, turns),
+    "LLaMA-Factory's parts": (
+        lambda q, a, b: {"messages": [user([{"type": "text", "value": q}]) | {"loss_weight": 0.0},
+                                      assistant([{"type": "text", "value": a}]) | {"loss_weight": 1.0}]}, {}, turns,
+    ),
+    "several parts": (
+        lambda q, a, b: {"messages": [user([q[:3], {"type": "input_text", "text": q[3:], "image_url": None}]),
+                                      assistant({"type": "text", "content": a})]}, {}, turns,
+    ),
+    "parts as a completion": (
+        lambda q, a, b: {"prompt": [user(q)], "completion": [{"type": "text", "text": a}]}, {}, turns,
+    ),
+    "Gemini": (
+        lambda q, a, b: {"contents": [{"role": "user", "parts": [{"text": q}]}, {"role": "model", "parts": [{"text": a}]}],
+                         "systemInstruction": {"role": "system", "parts": [{"text": "Be brief."}]}}, {}, with_system,
+    ),
+    "a single turn": (lambda q, a, b: {"prompt": user(q), "completion": assistant(a)}, {}, turns),
+    "chosen of LLaMA-Factory": (factorys_pair, {"answer": "chosen"}, turns),
+    "chosen of OpenAI": (openais_pair, {"answer": "chosen"}, turns),
+    "preferred_output": (openais_pair, {"answer": "preferred_output"}, turns),
     "Alpaca with input": (
         lambda q, a, b: {"instruction": q, "input": b, "output": a}, {}, lambda q, a, b: turns(f"{q}\n\n{b}", a, b),
     ),
@@ -84,10 +97,44 @@ def test_forms_of_the_same_answers_give_the_same_corpus(build, case):
         lambda q, a, b: {"prompt": [user(q)]} | implicit(q, a, b),
         lambda q, a, b: pair(q, a, b) | {"prompt": q},
         lambda q, a, b: {"prompt": [user(q)], "chosen": a, "rejected": b},
+        factorys_pair,
+        openais_pair,
+        lambda q, a, b: factorys_pair(q, a, b) | {"prompt": None},
+        lambda q, a, b: {"instruction": q, "input": "", "chosen": a, "rejected": b},
+        lambda q, a, b: {"messages": [user(q), assistant(a)]} | implicit(q, a, b),
+        lambda q, a, b: {"messages": [user(q), assistant(a)], "chosen_response": a, "rejected_response": b},
+        lambda q, a, b: {f"{key}_messages": value for key, value in implicit(q, a, b).items()},
     ],
 )
 def test_forms_of_the_same_pairs_give_the_same_corpus(build, form):
     assert build(rows(form), PreferencesConfig).fingerprint == build(rows(pair), PreferencesConfig).fingerprint
+
+
+def test_the_columns_of_pairs_can_be_named(build):
+    lines = rows(lambda q, a, b: {"ask": [user(q)], "good": a, "poor": b})
+    named = build(lines, PreferencesConfig, prompt="ask", chosen="good", rejected="poor")
+    assert named.fingerprint == build(rows(pair), PreferencesConfig).fingerprint
+    assert build(lines, PreferencesConfig, prompt="ask", chosen="poor", rejected="good").fingerprint != named.fingerprint
+    with pytest.raises(ValueError, match=r"line 1 has no chosen: .* data.chosen and data.rejected name other columns"):
+        build(lines, PreferencesConfig, prompt="ask")
+    with pytest.raises(ValueError, match="must name three columns"):
+        build(lines, PreferencesConfig, chosen="rejected")
+
+
+def test_a_pair_in_alpacas_form_has_its_system_and_history(build):
+    extras = {"system": "Be brief.", "history": [["Hi", "Yes?"]], "input": "Now."}
+    lines = rows(lambda q, a, b: {"instruction": q, "chosen": f"Well, {a}", "rejected": f"Well, {b}"} | extras)
+    before = [SYSTEM, user("Hi"), assistant("Yes?")]
+    usual = rows(lambda q, a, b: pair(q, f"Well, {a}", f"Well, {b}") | {"prompt": [*before, user(f"{q}\n\nNow.")]})
+    assert build(lines, PreferencesConfig).fingerprint == build(usual, PreferencesConfig).fingerprint
+
+
+@pytest.mark.parametrize("form", [factorys_pair, openais_pair])
+def test_a_table_holds_single_turns_and_requests_as_json(build, tmp_path, form):
+    with (tmp_path / "rows.csv").open("w") as file:
+        csv.writer(file).writerows([list(rows(form)[0]), *(map(json.dumps, row.values()) for row in rows(form))])
+    expected = build(rows(pair), PreferencesConfig).fingerprint
+    assert build(str(tmp_path / "rows.csv"), PreferencesConfig).fingerprint == expected
 
 
 def test_the_run_says_that_it_found_the_prompts_inside_the_answers(build):
@@ -151,6 +198,8 @@ def test_the_run_says_which_template_and_which_loss(build, chat):
     ("line", "message"),
     [
         ({"question": "a", "answer": "b"}, r"line 4 has no prompt: .* name other columns \(it has question, answer\)"),
+        (openais_pair("a", "b", "c"), "line 4 has no prompt: .* data.name=preferences, or data.answer=preferred_output"),
+        ({"messages": [user([{"type": "image_url", "value": "a.png"}]), assistant("b")]}, "line 4: a content .* images"),
         ({"prompt": "a", "response": "b", "text": "ab"}, "line 4 has no completion"),
         ({"messages": [user("a"), {"role": "asistant", "content": "b"}]}, 'line 4: a role in messages must be .*got "asistant"'),
         ({"messages": [user("a"), {"role": "assistant", "text": "b"}]}, "line 4: messages must be .* turns such as"),
