@@ -121,22 +121,21 @@ def _single(cells: Cells, prompt: str, answer: str) -> Parts | None:
         return ("", text) if text.strip() else None
     written = cells.get(form[0])
     turns = [] if is_blank(written) else _after_system(cells, turns_in(cells, form[0], written))
+    if turns and turns[-1]["role"] != "assistant" and cells.is_filled("chosen"):
+        cells.note("read without the pair of answers, which needs data.name=preferences or data.answer=chosen")
     return ([], turns) if _is_answer(turns) else None
 
 
 def _form(cells: Cells, prompt: str, answer: str) -> tuple[str, ...]:
     """Returns the columns to read. Other forms count only if the user has named no column."""
-    forms: list[tuple[str, ...]] = [(prompt, answer)]
-    others = ""
-    if (prompt, answer) == ("prompt", "completion"):
-        if pair := _first_filled(cells, PAIR_COLUMNS):
-            others = f". For a file of preferences, set data.name=preferences, or data.answer={pair[0]}"
-        others = f"; or messages; or instruction, output; or text. data.prompt and data.answer name other columns{others}"
-        forms += [*CONVERSATIONS, ALPACA, TEXT]
-    form = _first_filled(cells, forms)
-    if form is None or (form == TEXT and _hides_an_answer(cells, prompt, answer)):
-        raise cells.missing((prompt, answer), others)
-    return form
+    is_default = (prompt, answer) == ("prompt", "completion")
+    form = _first_filled(cells, [(prompt, answer), *CONVERSATIONS, ALPACA, TEXT] if is_default else [(prompt, answer)])
+    if form is not None and not (form == TEXT and _hides_an_answer(cells, prompt, answer)):
+        return form
+    others = "; or messages; or instruction, output; or text. data.prompt and data.answer name other columns"
+    if pair := _first_filled(cells, PAIR_COLUMNS):
+        others += f". For a file of preferences, set data.name=preferences, or data.answer={pair[0]}"
+    raise cells.missing((prompt, answer), others if is_default else "")
 
 
 def _hides_an_answer(cells: Cells, prompt: str, answer: str) -> bool:
@@ -147,8 +146,13 @@ def _hides_an_answer(cells: Cells, prompt: str, answer: str) -> bool:
 
 def _first_filled(cells: Cells, forms: Sequence[tuple[str, ...]]) -> tuple[str, ...] | None:
     """Returns the form that a row has. A table whose rows have several forms has empty cells for those of the other rows."""
-    present = [form for form in forms if all(map(cells.has, form))]
-    return next((form for form in present if any(map(cells.is_filled, form))), present[0] if present else None)
+    empty = None
+    for form in forms:
+        if all(map(cells.has, form)):
+            if any(map(cells.is_filled, form)):
+                return form
+            empty = empty or form
+    return empty
 
 
 def _pair(cells: Cells, columns: tuple[str, ...]) -> Parts | None:

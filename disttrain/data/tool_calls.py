@@ -70,7 +70,7 @@ def _call(cells: Cells, what: str, written: Any) -> Call:
         call = {"id": call["id"]} if "id" in call else {}
     if not isinstance(function.get("name"), str) or is_blank(function["name"]):
         raise cells.wrong(what, CALL_FORM, written)
-    given = next((function[key] for key in ARGUMENT_KEYS if not is_blank(function.get(key))), {})
+    given: Any = next((function[key] for key in ARGUMENT_KEYS if not is_blank(function.get(key))), {})
     read = {"name": function["name"], "arguments": _arguments(cells, what, given)}
     others = {key: value for key, value in function.items() if value is not None and key not in ("id", "type", *ARGUMENT_KEYS)}
     return _typed(call | {"function": read | others})

@@ -9,7 +9,7 @@ from typing import Any, TypeAlias
 
 from disttrain.data.cells import Cells, is_blank
 from disttrain.data.tool_calls import calls_in, split_calls
-from disttrain.data.verdicts import WEIGHT_KEYS, has_no_weight
+from disttrain.data.verdicts import WEIGHT_KEYS, has_no_weight, weights_of
 
 Turn: TypeAlias = dict[str, Any]
 Turns: TypeAlias = list[Turn]
@@ -28,7 +28,6 @@ TURN_KEYS = {
     **{key: key for key in ("role", "content", "tool_calls", "function_call", *WEIGHT_KEYS)},
     "from": "role",
     "value": "content",
-    "parts": "content",
 }
 REASONING_KEYS = ("reasoning_content", "reasoning", "thinking")
 TEXT_KINDS = ("text", "input_text", "output_text", "refusal")
@@ -76,16 +75,19 @@ def _keys(cells: Cells, column: str, written: Any) -> Turn:
     """Returns a turn's values by today's keys, without nulls."""
     items = [(_key(key), value) for key, value in written.items()] if isinstance(written, dict) else []
     turn = {key: value for key, value in items if value is not None}
-    if "role" not in turn or not any(key in ("content", "tool_calls", "function_call") for key, _ in items):
+    if "role" not in turn or not any(key in ("content", "parts", "tool_calls", "function_call") for key, _ in items):
         raise cells.wrong(column, f"a text, or turns such as {TURN_FORM}", written)
     if (role := str(turn["role"]).strip().lower()) not in ROLES:
         raise cells.wrong(f"a role in {column}", "system, user, assistant or tool", turn["role"])
+    if "parts" in turn and "content" not in turn:  # Gemini's
+        turn["content"] = turn.pop("parts")
     return turn | {"role": role}
 
 
 def _read(cells: Cells, column: str, keys: Turn) -> Turns:
     """Returns the turn, after the results of tools that are among its parts."""
-    turn = {key: value for key, value in keys.items() if key not in ("tool_calls", "function_call", *WEIGHT_KEYS)}
+    weights = weights_of(cells, column, keys)
+    turn = {key: value for key, value in keys.items() if key not in ("tool_calls", "function_call", "weight", *weights)}
     turn["role"] = ROLES[keys["role"]]
     calls = [keys.get("tool_calls"), keys.get("function_call")]
     results: Turns = []
@@ -102,7 +104,7 @@ def _read(cells: Cells, column: str, keys: Turn) -> Turns:
         if turn["role"] != "assistant":
             raise cells.wrong(f"the role of a turn with tool calls in {column}", "assistant", keys["role"])
         turn["tool_calls"] = read
-    if turn["role"] == "assistant" and has_no_weight(cells, column, keys):
+    if turn["role"] == "assistant" and has_no_weight(cells, weights):
         turn["weight"] = 0
     return results if results and is_blank(turn["content"]) else [*results, turn]
 

@@ -48,18 +48,19 @@ def _says_bad(cells: Cells, column: str) -> bool:
     return worth != 1
 
 
-def has_no_weight(cells: Cells, column: str, turn: Mapping[str, Any]) -> bool:
-    """Whether a key of an assistant's turn says that it is not to be learned."""
-    weights = []
-    for key in WEIGHT_KEYS:
-        if is_blank(value := turn.get(key)):
-            continue
-        if (worth := _worth(value)) is None:
-            raise cells.wrong(f"{key} in a turn of {column}", "0 or 1, or true or false", value)
-        weights.append(1 - worth if key == "masked" else worth)
-    if any(weight > 0 and weight != 1 for weight in weights):
+def weights_of(cells: Cells, column: str, turn: Mapping[str, Any]) -> dict[str, float]:
+    """Returns the weights that a turn has, by their keys. A key such as ``training`` with another kind of value is none."""
+    if not is_blank(turn.get("weight")) and _worth(turn["weight"]) is None:
+        raise cells.wrong(f"weight in a turn of {column}", "0 or 1, or true or false", turn["weight"])
+    worths = {key: _worth(turn[key]) for key in WEIGHT_KEYS if key in turn}
+    return {key: 1 - worth if key == "masked" else worth for key, worth in worths.items() if worth is not None}
+
+
+def has_no_weight(cells: Cells, weights: Mapping[str, float]) -> bool:
+    """Whether the weights of an assistant's turn say that it is not to be learned."""
+    if any(weight > 0 and weight != 1 for weight in weights.values()):
         cells.note("read with a weight of 1 for a turn, since only 0 and 1 are told apart")
-    return any(weight <= 0 for weight in weights)
+    return any(weight <= 0 for weight in weights.values())
 
 
 def preference_of(cells: Cells) -> float:

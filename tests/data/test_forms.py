@@ -59,6 +59,9 @@ SAME_ANSWERS = {
         lambda q, a, b: {"contents": [{"role": "user", "parts": [{"text": q}]}, {"role": "model", "parts": [{"text": a}]}],
                          "systemInstruction": {"role": "system", "parts": [{"text": "Be brief."}]}}, {}, with_system,
     ),
+    "a content beside parts": (
+        lambda q, a, b: {"messages": [user(q), assistant(a) | {"parts": [{"type": "step"}]}]}, {}, turns,
+    ),
     "a single turn": (lambda q, a, b: {"prompt": user(q), "completion": assistant(a)}, {}, turns),
     "chosen of LLaMA-Factory": (factorys_pair, {"answer": "chosen"}, turns),
     "chosen of OpenAI": (openais_pair, {"answer": "chosen"}, turns),
@@ -119,6 +122,11 @@ def test_the_columns_of_pairs_can_be_named(build):
         build(lines, PreferencesConfig, prompt="ask")
     with pytest.raises(ValueError, match="must name three columns"):
         build(lines, PreferencesConfig, chosen="rejected")
+
+
+def test_a_file_of_pairs_that_is_taken_for_conversations_names_the_cure(build):
+    with pytest.raises(ValueError, match=r"3 rows are read without the pair of answers, which needs data\.name=preferences"):
+        build(rows(factorys_pair))
 
 
 def test_a_pair_in_alpacas_form_has_its_system_and_history(build):

@@ -120,6 +120,10 @@ def test_columns_with_values_that_are_not_read_are_named(build):
 
 def test_keys_that_the_template_does_not_read_are_named(build):
     options = {"chat_template_kwargs": {"greeting": "Hi", "enable_thinking": False}}
-    lines = rows(lambda q, a, b: {"messages": [user(q), assistant(a) | {"rating": 1, "mood": "glad", "tag": None}]} | options)
+    lines = rows(
+        lambda q, a, b: (
+            {"messages": [user(q), assistant(a) | {"rating": 1, "mood": "glad", "tag": None, "loss_mask": [0]}]} | options
+        )
+    )
     said = build(lines, template="{{ messages[-1]['mood'] ~ ' has a rating' }}" + UNMARKED).description
-    assert said.endswith("; keys that the chat template does not read: rating, enable_thinking")
+    assert said.endswith("; keys that the chat template does not read: rating, loss_mask, enable_thinking")
