@@ -40,12 +40,20 @@ def library() -> ctypes.CDLL | None:
             subprocess.run([*COMPILER, SOURCE, "-o", path], check=True, capture_output=True, timeout=PATIENCE_SECONDS)
             loaded = ctypes.CDLL(path)
     except (OSError, subprocess.SubprocessError) as error:
-        logger.info(f"signs take longer to code on this host, with the same result: install gcc to make them faster ({error})")
+        logger.info(f"signs take longer to code on this host, with the same result: {_cure(error)} ({error})")
         return None
     loaded.add_decoded.argtypes = [c_void_p, c_int64, c_int64, c_void_p, c_int64, c_void_p, c_int64]
     loaded.add_decoded.restype = None
     loaded.split.argtypes = [c_void_p, c_int64, c_void_p, c_void_p]
     return loaded
+
+
+def _cure(error: Exception) -> str:
+    if isinstance(error, subprocess.TimeoutExpired):
+        return "the compiler took too long, and the next start tries again"
+    if isinstance(error, subprocess.CalledProcessError) or getattr(error, "filename", None) == COMPILER[0]:
+        return "install gcc to make them faster"
+    return "to make them faster, set TMPDIR to a folder in which code may be written and run"
 
 
 def serve(x: Tensor, block: int) -> bool:

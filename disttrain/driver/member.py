@@ -17,6 +17,7 @@ from rich.filesize import decimal
 from torch import Tensor
 
 from disttrain.driver.attachment import Attachment
+from disttrain.driver.bucket_bill import BucketBill
 from disttrain.driver.packing import pack, unpack
 from disttrain.driver.recovery import Recovery
 from disttrain.driver.riding_status import RidingStatus
@@ -64,6 +65,7 @@ class ElasticMember(Participant):
         self.recovery = Recovery(attached)
         self.figures: dict[int, Validation] = {}  # each site's latest
         self._strategy = attached.strategy
+        self._bill = BucketBill(attached.strategy, world)
         self._extras: Extras | None = None
         self._rounds_file: RoundsFile | None = None
         self._steps_with_order = 0
@@ -91,6 +93,7 @@ class ElasticMember(Participant):
 
     def note_record(self, record: Record) -> None:
         self.status.note_record(record)
+        self._bill.note_record(record)
         if self._rounds_file is not None and self.world.leads:
             self._rounds_file.note(record, self.log.run_state.seats)
         for each in record.contributions:
@@ -117,6 +120,7 @@ class ElasticMember(Participant):
         origins = world.exchange_facts({"origin": sha256_of({"x": x}) if self.step == 0 else ""})
         if not log.is_founder:
             self._join(has_origin=len(origins) > 1 and origins[0] == origins[-1])
+        self._bill.begin()
         log.note_progress()
 
     def _model_facts(self) -> dict[str, str]:
@@ -155,6 +159,7 @@ class ElasticMember(Participant):
             self._load()
         elif self.log.orders and not self.log.is_cut_off and self.step != self._strategy.total_steps:
             self._write_snapshot()
+        self._bill.end_step(self.step)
         self.world.end_step()
 
     @property

@@ -13,6 +13,7 @@ from disttrain.frozen import left_out
 from disttrain.import_path import preload
 from disttrain.optim.matrices import MatrixOptimizerConfig
 from disttrain.parameters import CACHE_LINE_BYTES, Layout, lay_out, train_only
+from disttrain.planning.buckets import through_a_bucket
 from disttrain.planning.choice import ALONE, Forecast, Situation, Worker, forecast, forecast_of_auto, forecasts, not_worth_adding
 from disttrain.planning.prediction import Link
 from disttrain.planning.trial import Trial
@@ -88,6 +89,7 @@ def plan(
     among, own = compared(config, situation)
     display.table(COLUMNS, [row(each, subject.worker_bytes, each in own) for each in among + own])
     display.announce({"learns": "an estimate of how many times as fast as one machine a loss is reached"} | advice(situation))
+    display.announce({"bucket": through_a_bucket(strategy, situation)})
     for number, gain in not_worth_adding(situation).items():
         effect = f"makes the others learn only {gain - 1:.0%} faster" if gain >= 1 else f"slows the others down by {1 - gain:.0%}"
         display.announce({"leave out": f"worker {number} is not worth adding: it {effect}"})

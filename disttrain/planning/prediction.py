@@ -113,11 +113,11 @@ class Rehearsal(NamedTuple):
         return (whole - first) / (self.steps - self.first_steps)
 
     def link_seconds(self, link: Link) -> float:
-        return sum(map(link.seconds, self._sent)) / (self.steps - self.first_steps)
+        return sum(map(link.seconds, self.sent)) / (self.steps - self.first_steps)
 
     @property
     def wire_bytes(self) -> float:
-        return sum(message.wire_bytes for message in self._sent) / (self.steps - self.first_steps)
+        return sum(message.wire_bytes for message in self.sent) / (self.steps - self.first_steps)
 
     def scaled(self, size: float, bytes_sent: float) -> Rehearsal:
         """Returns that of a model which is ``size`` times as large, and sends ``bytes_sent`` times as much."""
@@ -130,7 +130,7 @@ class Rehearsal(NamedTuple):
         )
 
     @property
-    def _sent(self) -> list[Send]:
+    def sent(self) -> list[Send]:
         return [event for event in self.events[self.first_events :] if isinstance(event, Send)]
 
 

@@ -59,6 +59,7 @@ class GatheringWorld(TorchWorld):
         self.size = log.run_state.spec.founders
         self.rank = log.run_state.seats[log.worker].number
         self.is_newcomer = not log.is_founder
+        self.bills_requests = log.connection.store.bills_requests
         self.ids = self.positions = torch.tensor([self.rank])
         self.timeout = None
         self._pinned = PinnedCopy()

@@ -198,6 +198,8 @@ class World(ABC):
     debug: bool
     elastic: bool = False
     """Whether workers come and go. A lane's job then learns ``size``, ``positions`` and ``left_out`` from its gather."""
+    bills_requests: bool = False
+    """Whether exchanges cost money, as they do through a bucket."""
     left_out: bool = False
     """Whether the last gather lacks this worker's row."""
     is_newcomer: bool = False

@@ -93,6 +93,18 @@ def test_without_a_working_compiler_torch_does_it_and_the_user_is_told(monkeypat
     assert caplog.text.count("install gcc") == 1
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux compiles")
+def test_a_folder_that_forbids_running_code_is_not_blamed_on_the_compiler(monkeypatch, caplog):
+    def refuse(path):
+        raise OSError(f"{path}: failed to map segment from shared object")  # as dlopen says on a mount with noexec
+
+    monkeypatch.setattr(sign_kernels, "COMPILER", ("true",))
+    monkeypatch.setattr(sign_kernels.ctypes, "CDLL", refuse)
+    assert sign_kernels.library.__wrapped__() is None
+    assert "set TMPDIR" in caplog.text
+    assert "gcc" not in caplog.text
+
+
 def test_a_short_payload_is_an_error_and_no_read_beyond_its_end():
     x = torch.ones(sign_kernels.LEAST_ENTRIES)
     with pytest.raises(RuntimeError):

@@ -254,6 +254,7 @@ def test_two_hosts_train_through_a_real_bucket(tmp_path, monkeypatch):
             for host in hosts:
                 host.kill()
     assert [code for code, _, _ in endings] == [0, 0], endings
+    assert all(re.search(r"through the bucket, 2 sites make about .* GB a day", output) for _, output, _ in endings), endings
     check_one_run(tmp_path, folders)
     stored = [path for path in (tmp_path / "minio" / "data" / "runs").rglob("*") if path.is_file()]
     assert stored

@@ -41,6 +41,23 @@ def test_a_plan_compares_strategies_and_names_one(capsys, tmp_path, monkeypatch)
     assert [each.name for each in tmp_path.iterdir()] == ["small.yaml"]
 
 
+def test_a_plan_tells_what_a_day_takes_of_a_bucket(capsys, tmp_path):
+    def told(*settings):
+        output = planned(capsys, write_config(tmp_path), "training.steps=4000", "--step-time", "500ms", *settings)[1]
+        found = re.search(
+            r"^bucket .* with (.*): (\d) sites make about ([\d,]+) requests and download ([\d.,]+) GB", output, re.M
+        )
+        return found and (found[1], int(found[2]), *(float(each.replace(",", "")) for each in found.groups()[2:]))
+
+    how, sites, requests, gigabytes = told("strategy.name=ddp")
+    assert (how.partition(" delay")[0], sites) == ("auto's thin_link period=32 fragments=8", 2)
+    assert requests == pytest.approx(6.5 * 9 * 86_400 / 16 + 2 * 86_400 / 5, rel=0.05)  # 9 exchanges in a round, and notices
+    own = ("strategy.name=thin_link", "strategy.fragments=8")
+    assert told(*own, "strategy.period=8")[::3] == ("thin_link", pytest.approx(4 * gigabytes, rel=0.15))
+    assert told(*own, "strategy.period=512", "--workers", "4")[1::2] == (4, pytest.approx(6 * gigabytes / 16, rel=0.15))
+    assert told("--workers", "1") is None
+
+
 def test_the_link_of_the_config_counts_unless_another_is_given(capsys, tmp_path):
     auto = (write_config(tmp_path), "strategy.name=auto", "strategy.link=10gbit", "training.steps=2000")
     assert "take      strategy.name=ddp\n" in planned(capsys, *auto)[1]

@@ -14,20 +14,21 @@ from disttrain.elastic.protocol.run_state import RunState, new_spec
 from disttrain.elastic.store.base import Damaged, NobodyListens, Refused, Unreachable
 from disttrain.errors import UserError
 from tests.protocol.simulated_clock import SimulatedClock
-from tests.protocol.workers import QUICK, RealClock, Run, Worker, payload_of
+from tests.protocol.workers import QUICK, BucketRun, RealClock, Run, Worker, payload_of
 from tests.store.memory import Faults, FaultyStore, MemoryStore
 from tests.waiting import wait_until
 
 CALM = Patience(silence=20)
+in_both_stores = pytest.mark.parametrize("kind", [Run, BucketRun])
 
 
-def with_faults(seed):
+def with_faults(seed, kind):
     """Every call may be lost, repeated, slow or the last. Worker 0 never crashes, and links go down for longer than the grace.
 
     In two runs of three, workers also send NaN and huge deltas at random.
     """
     draw = random.Random(seed)
-    run = Run(draw.randint(1, 4), rounds=25, size=draw.choice([8, 1000]), patience=Patience(0.04, 30, 30), clock=RealClock())
+    run = kind(draw.randint(1, 4), rounds=25, size=draw.choice([8, 1000]), patience=Patience(0.04, 30, 30), clock=RealClock())
     run.ahead = seed % 4
     run.broken = (0.3, 0.0, 0.1)[seed % 3]
 
@@ -51,9 +52,16 @@ def with_faults(seed):
     return run
 
 
-@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 60))])
-def test_whatever_fails_all_apply_the_same_records_and_no_payload_twice_or_unsound(seed):
-    run = with_faults(seed)
+@pytest.mark.parametrize(
+    ("seed", "kind"),
+    [
+        pytest.param(seed, kind, marks=[pytest.mark.slow] * (seed >= quick))
+        for kind, quick, seeds in ((Run, 4, 60), (BucketRun, 1, 30))
+        for seed in range(seeds)
+    ],
+)
+def test_whatever_fails_all_apply_the_same_records_and_no_payload_twice_or_unsound(seed, kind):
+    run = with_faults(seed, kind)
     records = run.end()
     assert records[-1].tokens == sum(len(record.contributors) for record in records)
     assert run.broken < 0.3 or len(records) < 20 or any(record.refused for record in records)
@@ -78,8 +86,9 @@ def test_without_faults_all_are_in_every_round_upload_once_and_space_stays_bound
     assert len(kept) <= rules.FEWEST_KEPT + 1
 
 
-def test_a_slow_worker_is_waited_for_and_one_that_is_stuck_is_not():
-    run = Run(2, rounds=4, patience=Patience(silence=0.3, stuck=1.2))
+@in_both_stores
+def test_a_slow_worker_is_waited_for_and_one_that_is_stuck_is_not(kind):
+    run = kind(2, rounds=4, patience=Patience(silence=0.3, stuck=1.2))
     first, second = run.workers
 
     def dawdle_and_get_stuck(round):
@@ -92,14 +101,16 @@ def test_a_slow_worker_is_waited_for_and_one_that_is_stuck_is_not():
     assert [record.contributors for record in run.start().end()] == [[0, 1], [0, 1], [0, 1], [0]]
 
 
-def test_a_link_that_loses_some_requests_does_not_make_a_worker_wait_for_a_dead_one():
-    run = Run(2, rounds=2, size=8000)
+@in_both_stores
+def test_a_link_that_loses_some_requests_does_not_make_a_worker_wait_for_a_dead_one(kind):
+    run = kind(2, rounds=2, size=8000)
     run.workers = [Worker(run, 0, Faults(lost_request=0.2))]
     assert [record.contributors for record in run.start().end()] == [[0], [0]]
 
 
-def test_an_outage_of_the_store_loses_nobody():
-    run = Run(2, rounds=4, patience=Patience(silence=0.6))
+@in_both_stores
+def test_an_outage_of_the_store_loses_nobody(kind):
+    run = kind(2, rounds=4, patience=Patience(silence=0.6))
 
     def fail_for_a_while(round):
         if round == 3:
@@ -114,8 +125,9 @@ def test_an_outage_of_the_store_loses_nobody():
 
 
 @pytest.mark.parametrize(("away", "loads"), [(3, 0), (20, 1)])
-def test_a_worker_that_was_cut_off_comes_back_by_replay_or_from_a_snapshot(away, loads):
-    run = Run(2, rounds=away + 15)
+@in_both_stores
+def test_a_worker_that_was_cut_off_comes_back_by_replay_or_from_a_snapshot(away, loads, kind):
+    run = kind(2, rounds=away + 15)
     first, second = run.workers
     second.before_round = lambda round: round == 3 and setattr(second.store, "down", True)
 
@@ -131,8 +143,9 @@ def test_a_worker_that_was_cut_off_comes_back_by_replay_or_from_a_snapshot(away,
     assert not [name for name in list(run.shared.objects) if name.startswith("snapshot/")]
 
 
-def test_no_round_closes_with_too_few_and_a_newcomer_ends_the_wait():
-    run = Run(1, rounds=10, least=2).start()
+@in_both_stores
+def test_no_round_closes_with_too_few_and_a_newcomer_ends_the_wait(kind):
+    run = kind(1, rounds=10, least=2).start()
     run.clock.sleep(0.4)
     assert run.records() == []
     run.workers[0].before_round = lambda _: run.clock.sleep(0.02)
@@ -150,8 +163,9 @@ def test_those_that_wait_for_a_late_third_do_not_take_each_other_for_dead():
     assert run.end()[-1].contributors == [0, 1, 2]
 
 
-def test_a_newcomer_asks_again_if_the_writer_of_its_snapshot_dies():
-    run = Run(2, rounds=10**6)
+@in_both_stores
+def test_a_newcomer_asks_again_if_the_writer_of_its_snapshot_dies(kind):
+    run = kind(2, rounds=10**6)
     first, second = run.workers
     create = first.store.create
 
@@ -195,13 +209,15 @@ def test_workers_that_enrol_at_once_get_different_numbers_although_answers_are_l
     assert sorted(worker.number for worker in workers) == [2, 3, 4, 5, 6]
 
 
-def test_of_two_that_do_not_fit_together_the_senior_goes_on():
-    run = Run(2, rounds=1)
-    logs = [Log(run.open(QUICK), number) for number in range(2)]
+@in_both_stores
+@pytest.mark.parametrize(("senior", "junior"), [(4, 6), (4, 900), (900, 4), (700, 900), (900, 700)])
+def test_of_two_that_do_not_fit_together_the_senior_goes_on(kind, senior, junior):
+    run = kind(2, rounds=1)
+    logs = [Log(run.open(QUICK, run.new_store()), number) for number in range(2)]
     outcomes = []
-    run.clock.start_thread(lambda: outcomes.append(logs[0].exchange(8, bytes(4))), "the senior")
-    with pytest.raises(OutOfStep, match="worker 0 sends 4 bytes at step 8, and this one 6 bytes"):
-        logs[1].exchange(8, bytes(6))
+    run.clock.start_thread(lambda: outcomes.append(logs[0].exchange(8, bytes(senior))), "the senior")
+    with pytest.raises(OutOfStep, match=f"worker 0 sends {senior} bytes at step 8, and this one {junior} bytes"):
+        logs[1].exchange(8, bytes(junior))
     run.wait_until(lambda: outcomes)
     assert outcomes[0].contributors == [0]
     for log in logs:
@@ -264,8 +280,9 @@ def test_refused_connections_end_a_worker_in_time_but_never_prove_that_the_first
     assert not run_state.is_abandoned
 
 
-def test_a_damaged_piece_leaves_its_sender_out_or_brings_its_reader_a_snapshot():
-    run = Run(2, rounds=30)
+@in_both_stores
+def test_a_damaged_piece_leaves_its_sender_out_or_brings_its_reader_a_snapshot(kind):
+    run = kind(2, rounds=30)
     first, second = run.workers
     get = second.store.get
 

@@ -3,7 +3,7 @@
 import hashlib
 import math
 import time
-from collections import deque
+from collections import Counter, deque
 
 from disttrain.elastic.protocol import snapshots
 from disttrain.elastic.protocol.clock import Clock
@@ -14,7 +14,7 @@ from disttrain.elastic.protocol.messages import Progress, Record
 from disttrain.elastic.protocol.run_state import RunState, new_spec
 from disttrain.errors import UserError
 from tests.protocol.simulated_clock import SimulatedClock
-from tests.store.memory import FaultyStore, MemoryObjects, MemoryStore
+from tests.store.memory import FaultyStore, MemoryBucket, MemoryObjects, MemoryStore
 from tests.waiting import wait_until
 
 QUICK = Patience(silence=0.2, stuck=30, unreachable=30)
@@ -42,7 +42,7 @@ class Worker:
 
     def __init__(self, run, number, faults=None, seed=0):
         self.the_run, self.number = run, number
-        self.store = FaultyStore(MemoryStore(run.shared, piece_bytes=400), faults, seed)
+        self.store = FaultyStore(run.new_store(), faults, seed)
         self.states, self.loads, self.error, self.log = {0: bytes(32)}, 0, None, None
         self.ending = None
         self.is_alive = False
@@ -106,6 +106,9 @@ class Run:
         MemoryStore(self.shared).create("run", new_spec(founders, **terms).encode())
         self.workers = [Worker(self, number) for number in range(founders)]
 
+    def new_store(self):
+        return MemoryStore(self.shared, piece_bytes=400)
+
     def start(self):
         for worker in self.workers:
             worker.start()
@@ -144,3 +147,14 @@ class Run:
             assert worker.error is None
             assert worker.states == {round: states[round] for round in worker.states}
         return self.records()
+
+
+class BucketRun(Run):
+    """A run through a bucket, in which each request takes ``latency`` seconds. ``requests`` counts those of all workers."""
+
+    def __init__(self, *arguments, latency=0.0, piece_bytes=400, **options):
+        self.requests, self.latency, self.piece_bytes = Counter(), latency, piece_bytes
+        super().__init__(*arguments, **options)
+
+    def new_store(self):
+        return MemoryBucket(self.shared, self.piece_bytes, lambda: self.latency and self.clock.sleep(self.latency), self.requests)

@@ -3,7 +3,8 @@
 import random
 import threading
 import time
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -73,6 +74,49 @@ class MemoryStore(Store):
             raise Refused("the store has been closed")
 
 
+class MemoryBucket(MemoryStore):
+    """Counts ``requests`` as S3 bills them. Each calls ``delay`` first. A ``get`` that waits looks once more, at the end."""
+
+    bills_requests = True
+
+    def __init__(
+        self,
+        shared: MemoryObjects,
+        piece_bytes: int = MAX_OBJECT_BYTES,
+        delay: Callable[[], object] = lambda: None,
+        requests: Counter[str] | None = None,
+    ) -> None:
+        super().__init__(shared, piece_bytes)
+        self._delay = delay
+        self.requests = Counter[str]() if requests is None else requests
+
+    def create(self, name: str, data: bytes) -> bool:
+        self._request("write")
+        return super().create(name, data)
+
+    def get(self, name: str, wait: float = 0.0) -> bytes | None:
+        self._request("read")
+        if (data := super().get(name)) is not None or not wait:
+            return data
+        with self.shared.changed:
+            self.shared.changed.wait_for(lambda: self._closed, wait)
+        return self.get(name)
+
+    def delete(self, prefix: str) -> None:
+        self.delete_many([prefix])
+
+    def delete_many(self, prefixes: Sequence[str]) -> None:
+        for kind in ("list", "delete"):
+            self._request(kind)
+        for prefix in prefixes:
+            super().delete(prefix)
+
+    def _request(self, kind: str) -> None:
+        with self.shared.changed:
+            self.requests[kind] += 1
+        self._delay()
+
+
 @dataclass(frozen=True)
 class Faults:
     """The probability of each fault, for every call."""
@@ -92,6 +136,7 @@ class FaultyStore(Store):
         self.inner = inner
         self.traffic = inner.traffic
         self.piece_bytes = inner.piece_bytes
+        self.bills_requests = inner.bills_requests
         self.faults = faults or Faults()
         self.down = False
         self.crashed = False
@@ -108,6 +153,9 @@ class FaultyStore(Store):
 
     def delete(self, prefix: str) -> None:
         self._attempt(lambda: self.inner.delete(prefix))
+
+    def delete_many(self, prefixes: Sequence[str]) -> None:
+        self._attempt(lambda: self.inner.delete_many(prefixes))
 
     def close(self) -> None:
         self.inner.close()

@@ -7,6 +7,7 @@ from threading import Lock
 
 import pytest
 
+from disttrain.elastic.store import atomicity
 from disttrain.elastic.store.base import Damaged, NobodyListens, Refused, Unreachable
 from disttrain.elastic.store.joining import JoinLine, new_line, open_store
 from disttrain.elastic.store.places import BucketPlace
@@ -16,10 +17,14 @@ from disttrain.errors import UserError
 from tests.store.canned import canned
 from tests.store.servers import KEYS, free_port, minio, use_keys
 
+SECOND = 0.1
+"""Stands for a second, in the pauses of the test of atomicity and in the limit of writes."""
+
 
 @pytest.fixture(autouse=True)
 def keys(monkeypatch):
     use_keys(monkeypatch)
+    monkeypatch.setattr(atomicity, "PAUSE_SECONDS", atomicity.PAUSE_SECONDS * SECOND)
 
 
 def s3_error(status, code):
@@ -33,6 +38,7 @@ class Bucket:
         self.kind = kind
         self.objects = {}
         self.lock = Lock()
+        self.written_at = {}
 
     def __call__(self, method, path, headers, body):
         name, _, query = path.partition("?")
@@ -42,27 +48,38 @@ class Bucket:
             return (200, {}, self.objects[name]) if name in self.objects else s3_error(404, "NoSuchKey")
         if self.kind == "rejects the condition":
             return s3_error(501, "NotImplemented")
+        if self.kind.startswith("limits writes") and self.is_too_soon(name):
+            return s3_error(429, "TooManyRequests")
         if self.kind == "says try again" and name not in self.objects and self.lock.locked():
             return s3_error(409, "ConditionalRequestConflict")
         with nullcontext() if self.kind == "checks and then writes" else self.lock:
-            if name in self.objects and headers["If-None-Match"] == "*" and self.kind != "ignores the condition":
+            if name in self.objects and headers["If-None-Match"] == "*" and not self.kind.endswith("ignores the condition"):
                 return s3_error(412, "PreconditionFailed")
             time.sleep(0.2 if self.kind == "checks and then writes" else 0.02)
             self.objects[name] = body
         return 200, {}, b""
+
+    def is_too_soon(self, name):
+        """Allows one write to a name in a second, as R2 does. Its manual leaves open whether refused ones count: here they do."""
+        with self.lock:
+            before, self.written_at[name] = self.written_at.get(name), time.monotonic()
+            return before is not None and self.written_at[name] - before < SECOND
 
 
 def bucket_line(port):
     return JoinLine(Secret.new(), BucketPlace("runs", endpoint=f"http://127.0.0.1:{port}"))
 
 
-@pytest.mark.parametrize("kind", ["ignores the condition", "checks and then writes", "rejects the condition"])
+@pytest.mark.parametrize(
+    "kind",
+    ["ignores the condition", "checks and then writes", "rejects the condition", "limits writes, and ignores the condition"],
+)
 def test_a_store_without_atomic_creation_is_refused_at_the_start(kind):
     with canned(Bucket(kind)) as port, pytest.raises(UserError, match=r"not atomic|only if it is absent"):
         new_line(f"s3://runs,endpoint=http://127.0.0.1:{port}")
 
 
-@pytest.mark.parametrize("kind", ["atomic", "says try again"])
+@pytest.mark.parametrize("kind", ["atomic", "says try again", "limits writes"])
 def test_an_atomic_store_is_accepted_and_the_line_names_its_endpoint_but_no_keys(kind, monkeypatch):
     with canned(bucket := Bucket(kind)) as port:
         monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{port}")
@@ -99,6 +116,35 @@ def test_a_buckets_errors_pass_or_are_final_and_repeat_no_credentials(status, co
             with pytest.raises(error, match=code) as caught:
                 call()
             assert "session-token" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("status", "code", "cure"),
+    [
+        (400, "ExpiredToken", "temporary keys have expired.*start this site again"),
+        (403, "AccessDenied", "s3:ListBucket for the bucket itself"),
+        (403, "InvalidAccessKeyId", "AWS_ACCESS_KEY_ID"),
+    ],
+)
+def test_every_call_names_the_cure_for_keys_that_have_expired_or_lack_a_right(status, code, cure):
+    with canned(lambda *_: s3_error(status, code)) as port, open_store(bucket_line(port)) as store:
+        for call in (lambda: store.get("a"), lambda: store.create("a", b""), lambda: store.list("a/")):
+            with pytest.raises(Refused, match=cure):
+                call()
+
+
+def test_keys_that_may_not_delete_are_refused_with_the_right_that_they_lack():
+    def answer(method, path, headers, body):
+        """S3 answers a deletion with 200, and lists the names that it has denied."""
+        key = f"<Key>{line.secret.run}/a/0</Key>"
+        if method == "POST":
+            error = f"<Error>{key}<Code>AccessDenied</Code><Message>Access Denied</Message></Error>"
+            return 200, {}, f"<DeleteResult>{error}</DeleteResult>".encode()
+        entry = f"<Contents>{key}<Size>1</Size><LastModified>2025-01-01T00:00:00Z</LastModified></Contents>"
+        return 200, {}, f"<ListBucketResult>{entry}</ListBucketResult>".encode()
+
+    with canned(answer) as port, open_store(line := bucket_line(port)) as store, pytest.raises(Refused, match="s3:DeleteObject"):
+        store.delete("a/")
 
 
 def test_a_bucket_that_is_down_is_no_host_that_is_gone():

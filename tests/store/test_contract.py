@@ -103,6 +103,16 @@ def test_a_prefix_means_whole_parts_of_names(new_run):
     assert other.create("round/1/a", b"again")
 
 
+def test_many_prefixes_are_deleted_at_once_and_no_others(new_run):
+    one, other = new_run()
+    for name in ("round/1/a", "round/10/a", "round/11/a/b", "round/110/a", "run", "snapshot/1/0"):
+        one.create(name, b"x")
+    other.delete_many(["round/10/", "round/11/", "round/12/"])
+    assert one.list("") == ["round/1/a", "round/110/a", "run", "snapshot/1/0"]
+    other.delete_many(["round/1/", "snapshot/"])
+    assert one.list("") == ["round/110/a", "run"]
+
+
 def test_members_may_delete_the_same_objects_at_once(new_run):
     stores = new_run()
     for number in range(12):

@@ -138,6 +138,32 @@ def test_https_proxy_is_used_and_sees_no_token(tmp_path, monkeypatch):
             assert store.get("run") == b"x"
 
 
+def test_a_proxy_that_speaks_tls_is_blamed_itself_and_not_the_hub(tmp_path, monkeypatch):
+    listening_or_skip("127.0.0.2")
+    tls = loopback_certificate(tmp_path / "proxy.pem")
+    with OwnHub("127.0.0.2", tmp_path / "hub") as hub, Relay(("127.0.0.2", hub.port), is_proxy=True, tls=tls) as proxy:
+        line = new_line(hub.address)
+        monkeypatch.setenv("HTTPS_PROXY", f"https://127.0.0.1:{proxy.port}")
+        with open_store(line) as store, pytest.raises(Refused, match="write HTTPS_PROXY as http://HOST:PORT"):
+            store.get("run")
+        with open_store(moved(line, pin=None)) as store, pytest.raises(Refused, match=f"^the proxy 127.0.0.1:{proxy.port} shows"):
+            store.get("run")
+        assert not proxy.requests
+
+
+def test_a_reverse_proxy_without_a_free_connection_is_suspected(trusted):
+    """nginx then closes new connections, or answers with 500 if it has none left towards the hub."""
+
+    def hang_up(*_):
+        raise ConnectionError
+
+    for answer in (hang_up, lambda *_: (500, {}, b"")):
+        with canned(answer, trusted) as port:
+            line = JoinLine(Secret.new(), HubPlace("127.0.0.1", port))
+            with open_store(line) as store, pytest.raises(Unreachable, match="100 connections for each worker"):
+                store.get("run")
+
+
 def test_a_hub_works_behind_a_reverse_proxy_with_a_path(tmp_path, trusted, monkeypatch):
     port = free_port()
     with (

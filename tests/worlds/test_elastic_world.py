@@ -114,7 +114,7 @@ def test_fragments_are_uploaded_while_earlier_ones_wait_and_each_counts_once(wor
     store = worlds[0].log.connection.store
     train(first, 3, 1.0)
     for round in (1, 2, 3):
-        assert store.get(f"round/{round}/from/0/0", wait=20)
+        assert store.get(f"round/{round}/from/0/head", wait=20)
     assert store.list("record/") == []
     train(second, 3, 3.0)
     on_all(lambda strategy: train(strategy, 9, 0.0), strategies)

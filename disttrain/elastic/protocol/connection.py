@@ -1,13 +1,15 @@
 """A store with patience: calls are repeated until they succeed, and the user is told about long waits."""
 
+import itertools
 import math
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Self, TypeVar
 
 from disttrain.elastic.protocol.clock import Clock
+from disttrain.elastic.protocol.looks import Looks
 from disttrain.elastic.store.base import Damaged, NobodyListens, Refused, Store, StoreError, Unreachable
 from disttrain.errors import UserError
 from disttrain.log import logger
@@ -46,7 +48,7 @@ class Patience:
 
     @property
     def poll(self) -> float:
-        """The wait of one ``get``."""
+        """The wait of one ``get``; in a bucket, the time between two looks for a notice."""
         return self.silence / 2
 
 
@@ -94,19 +96,60 @@ class Connection:
 
     def create(self, name: str, data: bytes, unless: Condition = never) -> bool:
         """Returns False also if an earlier attempt of this call has created the object."""
-        return self._repeat(lambda: self.store.create(self.folder + name, data), unless)
+        attempts = itertools.count()
+
+        def attempt() -> bool:
+            # Some buckets answer a race with "try again", and go on doing so for as long as the losers try.
+            if next(attempts) and self.store.bills_requests and self._exists(name):
+                return False
+            return self.store.create(self.folder + name, data)
+
+        return self._repeat(attempt, unless)
+
+    def _exists(self, name: str) -> bool:
+        try:
+            return self.store.get(self.folder + name) is not None
+        except Damaged:
+            return True
 
     def get(self, name: str, wait: float = 0.0, unless: Condition = never, may_be_damaged: bool = False) -> bytes | None:
         """With ``may_be_damaged``, raises ``Damaged`` after some attempts. Otherwise that is a failure like any other."""
         return self._repeat(lambda: self.store.get(self.folder + name, wait), unless, may_be_damaged)
 
-    def await_object(self, name: str, unless: Condition = never, may_be_damaged: bool = False) -> bytes:
-        while (data := self.get(name, self.patience.poll, unless, may_be_damaged)) is None:
+    def look(
+        self, name: str, looks: Looks, unless: Condition = never, may_be_damaged: bool = False, is_there: Condition = never
+    ) -> bytes | None:
+        """Waits a while for an object. A bucket is asked once: when ``looks`` has that due, or on word that it ``is_there``."""
+        if not self.store.bills_requests:
+            return self.get(name, self.patience.poll, unless, may_be_damaged)
+        self.wait_for(lambda: unless() or (is_there() and not looks.was_hurried), max(0.0, looks.due - self.clock.monotonic()))
+        looks.was_hurried |= bool(is_there())
+        asked_at = self.clock.monotonic()
+        data = self.get(name, 0.0, unless, may_be_damaged)
+        if data is None:
+            looks.note_miss(self.clock.monotonic())
+        else:
+            looks.note_find(asked_at)
+        return data
+
+    def await_object(
+        self,
+        name: str,
+        unless: Condition = never,
+        may_be_damaged: bool = False,
+        looks: Looks | None = None,
+        is_there: Condition = never,
+    ) -> bytes:
+        looks = looks or Looks(self.clock.monotonic(), self.patience.beat)
+        while (data := self.look(name, looks, unless, may_be_damaged, is_there)) is None:
             pass
         return data
 
     def delete(self, prefix: str) -> None:
         self._repeat(lambda: self.store.delete(self.folder + prefix), never)
+
+    def delete_many(self, prefixes: Sequence[str]) -> None:
+        self._repeat(lambda: self.store.delete_many([self.folder + prefix for prefix in prefixes]), never)
 
     def first_free(self, prefix: str, start: int) -> int:
         """Returns the first number from ``start`` on that no object has, in few calls. The numbers must have no gaps."""

@@ -4,8 +4,13 @@ A worker proposes a record once it holds the payloads of all members that still 
 are whole, and a sender's death no longer matters. Whoever loses the race, or gets no answer, reads the record that stands.
 
 Payloads travel from the moment a round is opened, also while earlier rounds are still open. Only the records follow each other.
+
+A bucket bills every request. So there only one worker proposes at once: the one that knows its upload to be the last, or else the
+author of the previous record. The others propose if they do not find a record soon.
 """
 
+import math
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -13,6 +18,7 @@ from functools import partial
 from disttrain.elastic.protocol import rules
 from disttrain.elastic.protocol.connection import LOOKS, Connection
 from disttrain.elastic.protocol.guards import Payload as Payload
+from disttrain.elastic.protocol.looks import Habit, Looks
 from disttrain.elastic.protocol.messages import INLINE_BYTES, Contribution, Record
 from disttrain.elastic.protocol.pieces import STREAMS, Streams, Transfer
 from disttrain.elastic.protocol.run_state import RunState
@@ -23,6 +29,12 @@ DOWNLOADS = 2 * STREAMS
 """The most pieces that a worker fetches at a time, from all others together."""
 LOOKS_BEFORE_TELLING = 2
 """A single look may fall between two beats of a worker that is only slow."""
+LOOKS_BEFORE_PROPOSING = 2
+"""So often a worker looks for another one's record in a bucket."""
+
+
+Habits = Mapping[int | None, Habit]
+"""When a bucket has had each worker's payload; under None, the record."""
 
 
 class OutOfStep(RuntimeError):
@@ -35,11 +47,19 @@ class Routes:
     def __init__(self, connection: Connection) -> None:
         self.up = Streams(connection)
         self._down: dict[int, Streams] = {}
+        self._habits: dict[tuple[int, bool], Habits] = {}
+        self._last_size = 0
 
     def down(self, worker: int, senders: int) -> Streams:
         streams = self._down.setdefault(worker, Streams(self.up.connection))
         streams.count = min(STREAMS, max(2, DOWNLOADS // senders))
         return streams
+
+    def habits_for_next(self, size: int) -> Habits:
+        """Returns those of rounds like the next. Workers wait for an exchange of a few bytes, so they begin the next together."""
+        kind = size.bit_length(), self._last_size <= INLINE_BYTES
+        self._last_size = size
+        return self._habits.setdefault(kind, defaultdict(Habit))
 
 
 @dataclass(frozen=True)
@@ -77,6 +97,7 @@ class Parcel:
         self.transfer: Transfer | None = None
         self.will_not_come = False
         self.quiet_looks = 0
+        self.looks: dict[int, Looks] = {}  # by piece
 
     @property
     def has_all_pieces(self) -> bool:
@@ -105,10 +126,14 @@ class Gathering:
         self._record: Record | None = None
         self._upload: Transfer | None = None
         self._head_is_up = self._is_over = False
+        self._sent_at = -math.inf  # when the latest of its own pieces was up
+        self._habits = venue.routes.habits_for_next(own.size)
+        self._opened_at = self._moved_at = self._connection.clock.monotonic()  # the second: when a piece has last moved
         if not venue.is_closed:
-            self._connection.spawn(self._send_head)
             if own.size > INLINE_BYTES:
                 self._upload = Transfer(venue.routes.up, own.size, self._send_piece, venue.number)
+            else:
+                self._connection.spawn(self._send_piece, 0, slice(0))
             self._expect(run_state.present)
         self._connection.spawn(self._await_record)
 
@@ -140,7 +165,20 @@ class Gathering:
                 self._expect(record.contributors)
 
     def _await_record(self) -> None:
-        self._close(Record.decode(self._connection.await_object(self.venue.record_name, self._is_closed)))
+        """Looks into a bucket seldom, because :meth:`_propose` gets the record, unless others close the round sooner."""
+        beat = self._connection.patience.beat
+        is_aside = not self.venue.number  # its heads are deleted once it has closed
+        looks = Looks(self._opened_at, beat) if is_aside else Looks(self._opened_at + beat, beat, shortest=beat)
+
+        def is_there() -> bool:
+            return not is_aside and self.venue.number <= self._run_state.newest.number
+
+        self._take_record(self._connection.await_object(self.venue.record_name, self._is_closed, looks=looks, is_there=is_there))
+
+    def _take_record(self, data: bytes) -> None:
+        record = Record.decode(data)
+        self._close(record)
+        self._run_state.note(record)  # which tells this worker the round to beat in
 
     def _expect(self, workers: Sequence[int]) -> None:
         """Begins to fetch what these workers send, unless it has begun already."""
@@ -151,7 +189,7 @@ class Gathering:
                 if parcel.payload:
                     streams, fetch = self.venue.routes.down(worker, len(others)), partial(self._fetch_piece, worker, parcel)
                     parcel.transfer = Transfer(streams, self._size, fetch, self.venue.number)
-                if not self._is_closed():
+                elif not self._is_closed():
                     self._connection.spawn(self._fetch_head, worker)
 
     # --- while the round is open -------------------------------------------------------------------------------------
@@ -174,22 +212,28 @@ class Gathering:
             whole = self._whole()
             payloads = {worker: self._parcels[worker].payload or head.inline for worker, head in whole.items()}
             record = self._terms.propose([self.own, *whole.values()], {self.own.worker: self._payload, **payloads})
-            connection.spawn(self._propose, record)
-
-    def _send_head(self) -> None:
-        self._connection.create(self._name(self.own.worker, "head"), self.own.encode(), self._is_closed)
-        self._head_is_up = True
+            connection.spawn(self._propose, record, [self.own.worker, *whole])
 
     def _send_piece(self, number: int, place: slice) -> bool:
-        self._connection.create(self._name(self.own.worker, number), bytes(self._payload[place]), self._is_closed)
-        self._on_progress()
+        piece = bytes(self._payload[place])
+        self._connection.create(self._name(self.own.worker, number), piece if number else self.own.head(piece), self._is_closed)
+        self._sent_at = self._connection.clock.monotonic()
+        self._note_move()
+        if number == 0:
+            self._head_is_up = True
         return True
 
+    def _note_move(self) -> None:
+        self._moved_at = self._connection.clock.monotonic()
+        self._on_progress()
+
     def _fetch_head(self, worker: int) -> None:
-        parcel = self._parcels[worker]
+        """Fetches a contribution that holds its payload."""
+        parcel, name = self._parcels[worker], self._name(worker, 0)
         try:
-            data = self._connection.await_object(self._name(worker, "head"), self._is_closed, may_be_damaged=True)
-            parcel.head = Contribution.decode(data)
+            data = self._connection.await_object(name, self._is_closed, may_be_damaged=True, looks=self._looks(worker, 0))
+            self._note_move()
+            parcel.head, _ = Contribution.from_head(data)
         except Damaged as error:
             logger.warning(f"{error}; the round goes on without {self._run_state.label(worker)}")
             parcel.will_not_come = True
@@ -259,32 +303,65 @@ class Gathering:
             other = self._run_state.label(part.worker)
             raise OutOfStep(f"{other} sends {there}, and this one {here}: all must run the same model and strategy")
 
-    def _propose(self, record: Record) -> None:
-        if self._connection.create(self.venue.record_name, record.encode(), self._is_closed):
+    def _propose(self, record: Record, arrived: Sequence[int]) -> None:
+        connection, name = self._connection, self.venue.record_name
+        yields = connection.store.bills_requests and not self._proposes_first(arrived)
+        looks = Looks(self._moved_at, connection.patience.beat, self._habits[None] if yields else None)
+        for _ in range(LOOKS_BEFORE_PROPOSING * yields):
+            if (data := connection.look(name, looks, self._is_closed)) is not None:
+                self._take_record(data)
+                return
+        if connection.create(name, record.encode(), self._is_closed):
             self._close(record)
+        elif connection.store.bills_requests:
+            self._take_record(connection.await_object(name, self._is_closed, looks=looks, is_there=lambda: True))
+
+    def _proposes_first(self, arrived: Sequence[int]) -> bool:
+        others = (self._parcels[worker] for worker in arrived if worker != self.own.worker)
+        is_last = all(0 in each.looks and each.looks[0].found_at < self._sent_at for each in others)
+        author = self._terms.previous.author
+        return is_last or self.own.worker == (author if author in arrived else min(arrived))
 
     # --- payloads ----------------------------------------------------------------------------------------------------
 
-    def _name(self, worker: int, part: int | str) -> str:
-        return f"{self.venue.folder}from/{worker}/{part}"
+    def _name(self, worker: int, piece: int) -> str:
+        return f"{self.venue.folder}from/{worker}/{piece or 'head'}"
+
+    def _looks(self, worker: int, piece: int) -> Looks:
+        looks = self._parcels[worker].looks
+        if piece not in looks:
+            looks[piece] = Looks(self._opened_at, self._connection.patience.beat, None if piece else self._habits[worker])
+        return looks[piece]
 
     def _fetch_piece(self, worker: int, parcel: Parcel, number: int, place: slice) -> bool | None:
         def is_needless() -> bool:
             return self._is_over or (self._record is not None and worker not in self._record.contributors)
 
+        def await_head() -> bool:
+            return connection.wait_for(lambda: parcel.head or parcel.failed or self._is_closed(), connection.patience.poll)
+
+        connection, name = self._connection, self._name(worker, number)
+        if number and connection.store.bills_requests and not await_head():  # one look stands for all, until the upload shows
+            return None
         is_last_look = self._record is not None  # a piece that a record names is there, or has been deleted
-        wait = 0.0 if is_last_look else self._connection.patience.poll
         try:
-            data = self._connection.get(self._name(worker, number), wait, is_needless, may_be_damaged=True)
+            if is_last_look:
+                data = connection.get(name, 0.0, is_needless, may_be_damaged=True)
+            else:
+                data = connection.look(name, self._looks(worker, number), is_needless, True, is_there=self._is_closed)
         except Damaged as error:
             logger.warning(f"{error}; it is not used")
             return False
         if data is None and not is_last_look:
             return None
+        if data is not None and number == 0:
+            parcel.head, data = Contribution.from_head(data)
+            connection.wake()
         if data is None or len(data) != place.stop - place.start:
+            await_head()  # which may show that the two workers do not fit together
             return False
         parcel.payload[place] = data
-        self._on_progress()
+        self._note_move()
         return True
 
     def _collect(self, record: Record) -> list[Payload] | None:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from disttrain.elastic.protocol import guards, rules
-from disttrain.elastic.protocol.connection import Cancelled, never
+from disttrain.elastic.protocol.connection import Cancelled, Patience
 from disttrain.elastic.protocol.gathering import Gathering, OutOfStep, Payload, Routes, Terms, Venue
 from disttrain.elastic.protocol.guards import Guard
 from disttrain.elastic.protocol.messages import INLINE_BYTES, Contribution, Progress, Record
@@ -18,6 +18,8 @@ ROUNDS_TO_GAIN = 8
 """A worker that has replayed so many rounds without coming nearer asks the others to wait for it."""
 ROUNDS_AHEAD, BYTES_AHEAD = 8, 64 * 2**20
 """A worker that replays fetches so much in advance. Otherwise every round would cost it two round trips."""
+ROUNDS_TO_SWEEP, HEAVY_BYTES = 32, 16 * 2**20
+"""A bucket bills a listing before each deletion. So it loses so many rounds at a time, unless a round has so many bytes."""
 
 
 @dataclass(frozen=True)
@@ -63,6 +65,7 @@ class Log:
         self._teller = Teller(run_state, worker)
         run_state.is_far_behind = lambda: run_state.newest.number > self.last.number + 1
         run_state.answers_for = run_state.answers_for | {worker}
+        run_state.worker = worker
         run_state.on_notice = self._stop_if_ended
         self._stop_if_ended()
         self.connection.spawn(self._beat)
@@ -182,7 +185,7 @@ class Log:
         if newest.step > step:
             return True
         head = self.connection.get(f"round/{newest.number + 1}/from/{worker}/head")
-        return head is not None and Contribution.decode(head).step > step
+        return head is not None and Contribution.from_head(head)[0].step > step
 
     def _contribution(self, step: int, payload: Payload, progress: Progress) -> Contribution:
         inline = bytes(payload) if len(payload) <= INLINE_BYTES else b""
@@ -221,8 +224,13 @@ class Log:
 
     def _clean_up(self, previous: Record, record: Record) -> None:
         """Deletes what nobody needs any more. Records stay: a worker that wakes up could create a deleted one anew."""
-        for number in range(previous.kept_from, record.kept_from):
-            self.connection.delete(f"round/{number}/")
+        rounds = range(previous.kept_from, record.kept_from)
+        if self.connection.store.bills_requests:
+            swept = range(rounds.start - rounds.start % ROUNDS_TO_SWEEP, rounds.stop - rounds.stop % ROUNDS_TO_SWEEP)
+            is_heavy = sum(each.size for each in record.contributions) >= HEAVY_BYTES
+            rounds = range(swept.start if swept else rounds.start, rounds.stop) if is_heavy else swept
+        if rounds:
+            self.connection.delete_many([f"round/{number}/" for number in rounds])
         for number in set(previous.loading.values()) - set(record.loading.values()):
             self.connection.delete(f"snapshot/{number}/")
 
@@ -262,11 +270,13 @@ class Log:
 
     def _beat(self) -> None:
         """Shows life while a round is open for long, so that the others wait for a worker that is only slow."""
-        connection, patience = self.connection, self.connection.patience
-        round, beats = 0, 0
-        while not connection.wait_for(never, patience.beat / 2 if beats == 0 else patience.beat):
-            if round != self.run_state.newest.number + 1:
-                round, beats = self.run_state.newest.number + 1, 0
-            elif not self.has_lost_track and connection.clock.monotonic() - self._progress_at < patience.stuck:
+        patience = self.connection.patience
+        while True:
+            self._beat_in(self.run_state.newest.number + 1, patience)
+
+    def _beat_in(self, round: int, patience: Patience) -> None:
+        connection, beats = self.connection, 0
+        while not connection.wait_for(lambda: self.run_state.newest.number >= round, patience.beat):
+            if not self.has_lost_track and connection.clock.monotonic() - self._progress_at < patience.stuck:
                 connection.create(f"round/{round}/alive/{self.worker}/{beats}", b"")
                 beats += 1

@@ -8,8 +8,8 @@
     start/TOPIC                 Facts          what the first workers told each other, for newcomers to compare
     notice/K                    Notice         K = 0, 1, 2, ...: a worker comes, is ready, or has gone
     successor                   text           the join line of the heir that continues an abandoned run
-    round/R/from/W/head         Contribution   R = 1, 2, 3, ...: worker W's part in round R
-    round/R/from/W/I            bytes          piece I of its payload
+    round/R/from/W/head         Contribution   R = 1, 2, 3, ...: worker W's part in round R; then a newline and piece 0
+    round/R/from/W/I            bytes          I = 1, 2, 3, ...: piece I of its payload
     round/R/alive/W/K           empty          a beat of worker W, while round R is open for long
     record/R                    Record         closes round R; never deleted
     aside/NAME/from/W/...                      as in a round, for numbers that do not enter the model
@@ -152,6 +152,16 @@ class Contribution(WireMessage):
     size: NonNegativeInt
     inline: bytes = b""
     progress: Progress = Progress()
+
+    def head(self, first_piece: bytes = b"") -> bytes:
+        """Returns the object that begins a payload. So a small payload takes one request."""
+        return b"\n".join([self.encode(), first_piece])
+
+    @classmethod
+    def from_head(cls, head: bytes) -> tuple[Self, bytes]:
+        """Returns the contribution, and the first piece of its payload."""
+        text, _, first_piece = head.partition(b"\n")
+        return cls.decode(text), first_piece
 
 
 class Refusal(WireMessage):

@@ -2,6 +2,8 @@
 
 A receiver fetches each piece as soon as it is there, so an upload and its downloads overlap. And many connections fill a long
 link that loses packets, which one does not. Objects that share their streams follow each other without a gap.
+
+A bucket bills every request, so there an object has as few pieces as it can.
 """
 
 import heapq
@@ -10,20 +12,27 @@ import threading
 from collections.abc import Callable
 
 from disttrain.elastic.protocol.connection import Cancelled, Connection
+from disttrain.elastic.store.base import MAX_OBJECT_BYTES, Store
 
 STREAMS = 16
 """The most pieces that are under way at a time in one direction, between a worker and the store."""
+BUCKET_STREAMS = 8
+"""The same for a bucket. Its pieces are large, and on a thin link too many of them would hold each other up for minutes."""
 WAVES = 4
 """An object has so many times as many pieces, if it is large enough. Its download ends one wave after its upload."""
 SMALLEST_PIECE_BYTES = 2**16
+LARGEST_PIECE_BYTES = MAX_OBJECT_BYTES - 2**13
+"""Leaves room for the head that stands before a payload's first piece."""
 
 Move = Callable[[int, slice], bool | None]
 """Moves the piece with a number and a place. Returns whether it could, or None if the piece is not there yet."""
 
 
-def cut(size: int, largest: int) -> list[slice]:
+def cut(size: int, store: Store) -> list[slice]:
     """Returns the places of the pieces in an object of ``size`` bytes."""
-    length = min(max(-(-size // (STREAMS * WAVES)), SMALLEST_PIECE_BYTES), largest)
+    length = min(store.piece_bytes, LARGEST_PIECE_BYTES)
+    if not store.bills_requests:
+        length = min(length, max(-(-size // (STREAMS * WAVES)), SMALLEST_PIECE_BYTES))
     return [slice(start, min(start + length, size)) for start in range(0, size, length)]
 
 
@@ -41,7 +50,8 @@ class Streams:
         with self._lock:
             for number, place in enumerate(places):
                 heapq.heappush(self._waiting, (turn, next(self._arrivals), transfer, number, place))
-            more = max(0, min(self.count - self._threads, len(places)))
+            count = min(self.count, BUCKET_STREAMS) if self.connection.store.bills_requests else self.count
+            more = max(0, min(count - self._threads, len(places)))
             self._threads += more
         for _ in range(more):
             self.connection.spawn(self._move_pieces)
@@ -65,7 +75,7 @@ class Transfer:
 
     def __init__(self, streams: Streams, size: int, move: Move, turn: int = 0) -> None:
         self._connection, self._move = streams.connection, move
-        places = cut(size, self._connection.store.piece_bytes)
+        places = cut(size, self._connection.store)
         self._total = len(places)
         self.moved = 0
         self.failed = False

@@ -10,12 +10,15 @@ from typing import Any, Self
 from disttrain.elastic.protocol import rules, sites
 from disttrain.elastic.protocol.clock import Clock
 from disttrain.elastic.protocol.connection import LOOKS, Condition, Connection, Patience, as_user_errors
+from disttrain.elastic.protocol.looks import Looks, pause_after
 from disttrain.elastic.protocol.messages import PROTOCOL, READABLE, Notice, Record, RunSpec, RunTerms
 from disttrain.elastic.store.base import Store
 from disttrain.errors import UserError
 
 EARLY_STEPS = 32
 """A run whose sites have all ended within so many steps begins again with the next one that comes."""
+SILENCES_BETWEEN_LOOKS = 3
+"""A process that does not train, such as a launcher, looks for a bucket's new records so seldom, unless a notice has come."""
 
 
 def new_spec(founders: int, **terms: Any) -> RunSpec:
@@ -59,6 +62,7 @@ class RunState:
         notices: all notices so far, in order.
         newest: the newest record that is known. Records before it may have been skipped.
         answers_for: the workers that this process is, or has started.
+        worker: the one that goes through the rounds in this process, if there is one.
         closing: what :meth:`close` lets go of.
     """
 
@@ -68,6 +72,7 @@ class RunState:
         connection.folder = _folder_after(failed_attempts)
         self.closing = ExitStack()
         self.answers_for: set[int] = set()
+        self.worker: int | None = None
         self._seats = (0, sites.seats(spec, []))  # after so many notices
         self.notices: list[Notice] = []
         self.newest = rules.first_record(spec)
@@ -92,7 +97,7 @@ class RunState:
             while run_state._read_notice(len(run_state.notices), 0.0):
                 pass
         connection.spawn(run_state._follow_notices)
-        connection.spawn(run_state._follow_records)
+        connection.spawn(run_state._look_for_records if store.bills_requests else run_state._follow_records)
         return run_state
 
     def set_patience(self, patience: Patience) -> None:
@@ -206,7 +211,19 @@ class RunState:
 
     def _follow_notices(self) -> None:
         while True:
-            self._read_notice(len(self.notices), self.connection.patience.poll)
+            self._await_notice(len(self.notices))
+
+    def _await_notice(self, number: int) -> None:
+        """Looks into a bucket more often at first, because one notice often answers another."""
+        connection = self.connection
+        looks = Looks(connection.clock.monotonic(), connection.patience.poll, shortest=connection.patience.beat / 4)
+
+        def is_there() -> bool:
+            return max(len(self.notices), self.newest.notices) > number
+
+        while len(self.notices) <= number:
+            if (data := connection.look(f"notice/{number}", looks, is_there=is_there)) is not None:
+                self._add(number, Notice.decode(data))
 
     def _read_notice(self, number: int, wait: float) -> bool:
         data = self.connection.get(f"notice/{number}", wait)
@@ -249,7 +266,8 @@ class RunState:
         def has_answer() -> bool:
             return any(each.kind == "here" and each.text in map(str, workers) for each in self.notices[first:])
 
-        return self.connection.wait_for(has_answer, self.connection.patience.silence)
+        patience = self.connection.patience  # in a bucket, a call may lie unread for a poll
+        return self.connection.wait_for(has_answer, patience.silence + patience.poll * self.connection.store.bills_requests)
 
     def wait_while_anybody_lives(self, condition: Condition, silences: int) -> bool:
         """Returns True once ``condition`` holds, or False if no member has shown life for so many times the grace."""
@@ -272,6 +290,31 @@ class RunState:
             self.record(self.newest.number + 1)
             if self.is_far_behind():
                 self._skip_to_newest()
+
+    def _look_for_records(self) -> None:
+        """Follows the records in a bucket. A member reads them in its rounds anyway, and looks only if none comes for long."""
+        clock = self.connection.clock
+        noticed_at = known_at = clock.monotonic()
+        while True:
+            number, notices = self.newest.number, len(self.notices)
+            pause = pause_after(known_at - noticed_at, self.connection.patience.beat / 4, self._longest_pause)
+            if not self._await_news(number, notices, known_at + pause - clock.monotonic()):
+                self._skip_to_newest()
+                known_at = clock.monotonic()
+            elif len(self.notices) > notices:
+                noticed_at = clock.monotonic()
+            elif self.worker in self.newest.members:
+                known_at = clock.monotonic()
+
+    @property
+    def _longest_pause(self) -> float:
+        patience = self.connection.patience
+        if self.worker is None:
+            return SILENCES_BETWEEN_LOOKS * patience.silence if self.newest.number else patience.beat
+        return patience.silence if self.worker in self.newest.members else patience.beat / 2
+
+    def _await_news(self, number: int, notices: int, seconds: float) -> bool:
+        return self.connection.wait_for(lambda: self.newest.number > number or len(self.notices) > notices, max(0.0, seconds))
 
     def _skip_to_newest(self) -> None:
         known = self.newest.number

@@ -20,6 +20,7 @@ A store is opened by ``disttrain.elastic.store.joining``, of which the protocol 
 import re
 import threading
 from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from typing import Self
 
 MAX_NAME_LENGTH = 200
@@ -81,9 +82,10 @@ class StoreTraffic:
 
 
 class Store(ABC):
-    """Four operations on write-once objects. A store that wraps another has that one's ``traffic`` and ``piece_bytes``."""
+    """Four operations on write-once objects. A store that wraps another has that one's attributes."""
 
     piece_bytes = 2**20  # the size of object that it carries best
+    bills_requests = False  # whether each one costs money, and a ``get`` that waits makes many
 
     def __init__(self) -> None:
         self.traffic = StoreTraffic()
@@ -107,6 +109,11 @@ class Store(ABC):
     @abstractmethod
     def delete(self, prefix: str) -> None:
         """Deletes all objects that begin with ``prefix``, if there are any. It need not be atomic."""
+
+    def delete_many(self, prefixes: Sequence[str]) -> None:
+        """Deletes as :meth:`delete` does for each of one or more prefixes, in fewer requests where those are billed."""
+        for prefix in prefixes:
+            self.delete(prefix)
 
     def close(self) -> None:  # noqa: B027
         """Frees connections and threads. Calls that are under way end soon, and later ones raise ``Refused``."""

@@ -1,12 +1,12 @@
 """A shared folder or an S3-compatible bucket as a store, by obstore. Neither can tell of a new object, so ``get`` polls."""
 
 import os
+import posixpath
 import re
 import threading
 import time
 from abc import abstractmethod
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -35,12 +35,22 @@ from disttrain.elastic.store.sealing import MAX_SEALED_BYTES, check_size
 from disttrain.elastic.store.transport import Answer, Transport, printable
 from disttrain.errors import UserError
 
-_RACERS = 8
-_RACES = 3
-_ATTEMPTS_IN_A_RACE = 5
-_ERROR_CODE = re.compile(r"<Code>(\w{1,64})</Code>")
+_ERROR_CODE = re.compile(r"(?:<Code>|\(code: )(\w{1,64})[<)]")  # the second is obstore's, for one name of a deletion
 _DENIALS = (exceptions.PermissionDeniedError, exceptions.UnauthenticatedError, PermissionError)
-_DENYING_CODES = ("AccessDenied", "ExpiredToken", "InvalidAccessKeyId", "SignatureDoesNotMatch")  # of a listing
+_CHECK_KEYS = "check its name, endpoint and region, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and the clock"
+_RENEW_KEYS = (
+    "the temporary keys have expired, or AWS_SESSION_TOKEN is not theirs. Keys are read only at the start: start this site again "
+    "with keys that last as long as the run"
+)
+_GRANT_RIGHTS = (
+    "the keys need s3:GetObject, s3:PutObject and s3:DeleteObject for the objects, and s3:ListBucket for the bucket itself. "
+    "Without that, S3 denies even a look for an object that is not there yet"
+)
+_CURES = {  # by the codes of errors that will not pass
+    "AccessDenied": f"{_GRANT_RIGHTS}. If they have these, check the bucket's name and this host's clock",
+    **dict.fromkeys(("ExpiredToken", "TokenRefreshRequired", "InvalidToken", "InvalidTokenId"), _RENEW_KEYS),
+    **dict.fromkeys(("InvalidAccessKeyId", "SignatureDoesNotMatch"), _CHECK_KEYS),
+}
 _REQUEST_BYTES = 700  # an estimate of a signed request, and of its answer, for the calls whose sockets are obstore's
 _LISTED_BYTES = 250  # and of one name in a listing
 
@@ -97,7 +107,9 @@ class _Obstore(Store):
         try:
             yield
         except (exceptions.BaseError, OSError) as error:
-            if isinstance(error, _DENIALS) or _gist(error) in _DENYING_CODES:
+            if cure := _CURES.get(_gist(error)):
+                raise Refused(f"{self._place} answers {_gist(error)}: {cure}") from None
+            if isinstance(error, _DENIALS):
                 raise Refused(f"{self._place} denies access: {_gist(error)}") from None
             raise Unreachable(f"{self._place} fails: {_gist(error)}") from None
 
@@ -192,7 +204,8 @@ class BucketStore(_Obstore):
     and shows neither its progress nor its bytes.
     """
 
-    piece_bytes = MAX_OBJECT_BYTES  # requests cost money
+    piece_bytes = MAX_OBJECT_BYTES
+    bills_requests = True
     longest_pause = 1.0
 
     def __init__(self, place: BucketPlace, run: str) -> None:
@@ -216,7 +229,14 @@ class BucketStore(_Obstore):
         return names
 
     def delete(self, prefix: str) -> None:
-        if names := self.list(prefix):
+        self.delete_many([prefix])
+
+    def delete_many(self, prefixes: Sequence[str]) -> None:
+        """Lists the folder that has all prefixes once. S3 deletes up to 1,000 names in a request."""
+        for prefix in prefixes:
+            check_prefix(prefix)
+        folder = posixpath.commonpath(prefixes)
+        if names := [name for name in self.list(folder and f"{folder}/") if name.startswith(tuple(prefixes))]:
             with self._calling(), suppress(FileNotFoundError):
                 obstore.delete(self._bucket, names)
             self.traffic.add(sent=_REQUEST_BYTES + _LISTED_BYTES * len(names) // 2, received=_REQUEST_BYTES)
@@ -252,47 +272,9 @@ class BucketStore(_Obstore):
     def _explain(self, answer: Answer) -> StoreError:
         code = _ERROR_CODE.search(answer.body.decode(errors="replace"))
         said = f"{self._place} answers {code[1] if code else 'with status'} ({answer.status})"
-        if answer.status == 501:
+        if answer.status == 501 or (code and code[1] == "NotImplemented"):
             return Refused(f"{said}: it cannot create an object only if it is absent; use another store, or `disttrain hub`")
         # 409: another upload of this name is under way. An answer without a code is a proxy's.
         if may_pass(answer.status) or answer.status == 409 or not code or code[1] == "RequestTimeout":
             return Unreachable(said)
-        return Refused(f"{said}: check its name, endpoint and region, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and the clock")
-
-
-def check_atomic(store: Store, place: str) -> None:
-    """Races several creates of one name, and raises ``Refused`` unless exactly one wins and its data stay."""
-    try:
-        for race in range(_RACES):
-            name = f"check/{race}"
-            winners = _race(store, name)
-            late = store.create(name, b"late")
-            if late or len(winners) != 1 or store.get(name) != winners[0]:
-                raise Refused(
-                    f"{place} cannot keep a run: its put-if-absent is not atomic ({len(winners) + late} of {_RACERS + 1} writers "
-                    "of one name succeeded), so the run could split in two; use another store, or `disttrain hub`"
-                )
-    except Refused:
-        with suppress(StoreError):
-            store.delete("check/")
-        raise
-    store.delete("check/")
-
-
-def _race(store: Store, name: str) -> list[bytes]:
-    """Returns the data of the writers that were told that they had won."""
-    start = threading.Barrier(_RACERS)
-
-    def wins(data: bytes) -> bool:
-        store.get(name)  # opens a connection, so that the writers arrive together
-        with suppress(threading.BrokenBarrierError):
-            start.wait(timeout=5)
-        for attempt in range(1, _ATTEMPTS_IN_A_RACE):
-            with suppress(Unreachable):  # stores may answer a race with "try again"
-                return store.create(name, data)
-            time.sleep(0.3 * attempt)
-        return store.create(name, data)
-
-    entries = [bytes([racer]) * 2**14 for racer in range(_RACERS)]
-    with ThreadPoolExecutor(_RACERS) as pool:
-        return [data for data, won in zip(entries, pool.map(wins, entries), strict=True) if won]
+        return Refused(f"{said}: {_CURES.get(code[1], _CHECK_KEYS)}")

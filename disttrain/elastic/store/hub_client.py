@@ -7,6 +7,8 @@ from disttrain.elastic.store.sealing import MAX_SEALED_BYTES, check_size
 from disttrain.elastic.store.secret import Secret
 from disttrain.elastic.store.transport import Answer, Transport, printable
 
+_CROWDED = " (if that goes on, let the hub's reverse proxy hold about 100 connections for each worker)"
+
 
 class HubStore(Store):
     """The objects of the run that ``secret`` opens, as the hub keeps them: this class does not seal."""
@@ -19,7 +21,7 @@ class HubStore(Store):
         self._url = f"{place}{ROOT}{secret.run}/"
         self._token = secret.token
         self._is_pinned = place.pin is not None
-        self._transport = Transport(self._place, self.traffic, place.pin)
+        self._transport = Transport(self._place, self.traffic, place.pin, if_broken="" if self._is_pinned else _CROWDED)
 
     def register(self, hub_secret: Secret) -> None:
         """Makes the hub keep this run. Only that takes the hub's own secret, which the run's members need not know."""
@@ -65,7 +67,8 @@ class HubStore(Store):
         if HUB_HEADER not in answer.headers:
             if answer.status == 413:
                 raise Refused(f"a proxy before {self._place} refuses a body of {len(body or b'')} bytes: let it pass 5 MB")
-            raise Unreachable(f"{self._place} cannot be reached: another server answers there, with status {answer.status}")
+            said = f"{self._place} cannot be reached: another server answers there, with status {answer.status}"
+            raise Unreachable(said + _CROWDED * (answer.status == 500 and not self._is_pinned))  # nginx, without a connection
         if answer.status not in expected:
             kind = Unreachable if may_pass(answer.status) else Refused
             raise kind(f"{self._place} refuses: {printable(answer.body.decode(errors='replace'))}")

@@ -1,7 +1,8 @@
 """Starts a run on a store, and opens the store of a run. The rest of disttrain needs only the names here."""
 
+from disttrain.elastic.store.atomicity import check_atomic
 from disttrain.elastic.store.base import Store, StoreError
-from disttrain.elastic.store.buckets import BucketStore, FolderStore, check_atomic, with_settings
+from disttrain.elastic.store.buckets import BucketStore, FolderStore, with_settings
 from disttrain.elastic.store.hub_client import HubStore
 from disttrain.elastic.store.lines import HubAddress, JoinLine, parse_hub
 from disttrain.elastic.store.places import BucketPlace, HubPlace

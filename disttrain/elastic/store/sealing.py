@@ -6,6 +6,7 @@ object is valid only where it was written.
 """
 
 import os
+from collections.abc import Sequence
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -32,6 +33,7 @@ class SealedStore(Store):
         self.inner = inner
         self.traffic = inner.traffic
         self.piece_bytes = inner.piece_bytes
+        self.bills_requests = inner.bills_requests
         self._cipher = AESGCM(secret.key)
         self._run = secret.run
         self._place = place
@@ -51,6 +53,9 @@ class SealedStore(Store):
 
     def delete(self, prefix: str) -> None:
         self.inner.delete(prefix)
+
+    def delete_many(self, prefixes: Sequence[str]) -> None:
+        self.inner.delete_many(prefixes)
 
     def close(self) -> None:
         self.inner.close()

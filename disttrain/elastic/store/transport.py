@@ -82,10 +82,14 @@ class _Channel:
 
 
 class Transport:
-    """Requests to one server, which ``place`` names in messages. Its thread starts with the first request."""
+    """Requests to one server, which ``place`` names in messages. Its thread starts with the first request.
 
-    def __init__(self, place: str, traffic: StoreTraffic, pin: bytes | None = None) -> None:
+    ``if_broken`` is added to the message of a connection that the server has ended.
+    """
+
+    def __init__(self, place: str, traffic: StoreTraffic, pin: bytes | None = None, if_broken: str = "") -> None:
         self._place = place
+        self._if_broken = if_broken
         self._traffic = traffic
         self._tls = aiohttp.Fingerprint(pin) if pin else ssl.create_default_context()
         self._lock = threading.Lock()
@@ -144,6 +148,11 @@ class Transport:
         if url.origin() not in self._proxies:
             self._proxies[url.origin()] = proxy_for(url)
         proxy = self._proxies[url.origin()]
+        if proxy and proxy.scheme == "https" and isinstance(self._tls, aiohttp.Fingerprint):
+            raise Refused(  # aiohttp would compare the hub's pin with the proxy's certificate
+                f"{self._place} has a pin, which cannot be checked through a proxy at https://: write HTTPS_PROXY as "
+                "http://HOST:PORT, which leaves the way to the hub encrypted, or name the hub in NO_PROXY"
+            )
         channel = self._idle.pop() if self._idle else _Channel(self._traffic)
 
         async def exchange() -> Answer:
@@ -186,6 +195,11 @@ class Transport:
                 f"{place} shows another certificate than the address pins: it is another hub, or something between ends TLS"
             )
         if isinstance(error, aiohttp.ClientConnectorCertificateError):
+            if proxy and (error.host, error.port) == (proxy.raw_host, proxy.port):
+                return wrong_server(
+                    f"the proxy {proxy.host}:{proxy.port} shows a certificate that this host does not trust: name its authority "
+                    "in SSL_CERT_FILE, or write the proxy as http://HOST:PORT"
+                )
             return wrong_server(
                 f"{place} shows a certificate that this host does not trust: copy the address with its pin=, if it has one, "
                 "or name the certificate's authority in SSL_CERT_FILE"
@@ -195,7 +209,7 @@ class Transport:
             return kind(f"{place} cannot be reached: the proxy answers with status {error.status}")
         if isinstance(error, aiohttp.ClientConnectorError) and error.errno == errno.ECONNREFUSED and not proxy:
             return NobodyListens(f"{place} cannot be reached: nobody listens there")
-        return Unreachable(f"{place} cannot be reached: {_cause(error)}")
+        return Unreachable(f"{place} cannot be reached: {_cause(error)}{self._if_broken * _is_a_break(error)}")
 
 
 class _Stalled(OSError):
@@ -218,6 +232,13 @@ async def _while_it_moves(exchange: asyncio.Future[Answer], channel: _Channel, w
     finally:
         exchange.cancel()
         await asyncio.gather(exchange, return_exceptions=True)
+
+
+def _is_a_break(error: Exception) -> bool:
+    """Whether the server has ended the connection, perhaps during the TLS handshake."""
+    cause = getattr(error, "os_error", error)
+    is_reset = isinstance(cause, ConnectionResetError) or getattr(cause, "errno", None) in (errno.ECONNRESET, errno.EPIPE)
+    return is_reset or isinstance(error, aiohttp.ServerDisconnectedError)
 
 
 def _cause(error: Exception) -> str:

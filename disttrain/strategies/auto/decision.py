@@ -18,6 +18,7 @@ from disttrain.strategies.auto.fitting import (
     waiting_for_gradients,
 )
 from disttrain.strategies.auto.measuring import LinkSpeed
+from disttrain.strategies.auto.thrift import Thrift
 from disttrain.strategies.local_updates.fragments import equal_fragments
 from disttrain.strategies.local_updates.thin_link import ThinLinkConfig
 from disttrain.worlds.traffic import all_reduce_wire_bytes
@@ -31,15 +32,18 @@ class Load(NamedTuple):
     gradient_bytes: int
     num_workers: int
     elastic: bool
+    thrift: Thrift = Thrift()
 
     @classmethod
-    def of(cls, layout: Layout, entry_bytes: int, num_workers: int, elastic: bool = False) -> "Load":
+    def of(
+        cls, layout: Layout, entry_bytes: int, num_workers: int, elastic: bool = False, thrift: Thrift | None = None
+    ) -> "Load":
         """Counts them for a model of any size, without needing its memory."""
         mean = CompressedMean(ThinLinkConfig(fragments=FRAGMENTS))
         size = 2 if elastic else num_workers  # through a store, a payload is sent once
         parts = [fragment.layout.units for fragment in equal_fragments(layout, FRAGMENTS, SHORTEST_ROUND)]
         round_bytes = sum(mean.exchange_for(units, size).wire_bytes(units, size) for units in parts)
-        return cls(len(parts), round_bytes // len(parts), layout.numel * entry_bytes, num_workers, elastic)
+        return cls(len(parts), round_bytes // len(parts), layout.numel * entry_bytes, num_workers, elastic, thrift or Thrift())
 
     def exchange_time(self, link: LinkSpeed) -> int:
         """Returns how long the exchange of one fragment takes."""
@@ -60,4 +64,4 @@ def decide(
     """
     if may_average_gradients and suits_gradients(load.waiting(link, step), step, fastest_step):
         return None
-    return fitting(Timing(step, load.exchange_time(link), link.latency, load.elastic, load.fragments, late))
+    return fitting(Timing(step, load.exchange_time(link), link.latency, load.elastic, load.fragments, late, load.thrift))

@@ -7,6 +7,8 @@ Times are in microseconds.
 import math
 from typing import NamedTuple
 
+from disttrain.strategies.auto.thrift import Thrift
+
 SECOND = 1_000_000
 FRAGMENTS = 8
 SHORTEST_ROUND = 8
@@ -40,6 +42,7 @@ class Timing(NamedTuple):
     fragments: int = FRAGMENTS
     late: int = 0
     """The steps by which a worker may lag, because one step of its own takes several of the others'."""
+    thrift: Thrift = Thrift()
 
     @property
     def report(self) -> int:
@@ -54,9 +57,15 @@ class Timing(NamedTuple):
 
 
 def fitting(timing: Timing, leeway: int = LEEWAY) -> RoundSettings:
-    """Returns the shortest rounds, and the shortest delay, with which no worker waits for the link."""
+    """Returns the shortest rounds, and the shortest delay, with which no worker waits for the link and thrift is served."""
     period = max(SHORTEST_ROUND, _steps(timing.round * leeway // 100 + timing.report, timing))
+    period = max(period, timing.thrift.period(timing.step, timing.fragments, leeway))
     return RoundSettings(period, _delay(timing, period, leeway))
+
+
+def is_thrifty(timing: Timing) -> bool:
+    """Whether rounds are longer than the link needs, to save money."""
+    return fitting(timing).period > fitting(timing._replace(thrift=Thrift())).period
 
 
 def adapted(rounds: RoundSettings, timing: Timing, worst: Timing) -> RoundSettings:

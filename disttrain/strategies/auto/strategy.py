@@ -24,9 +24,19 @@ from disttrain.quantities import PAYLOAD_SHARE, BitRate, Duration
 from disttrain.strategies.auto import messages, optimizers
 from disttrain.strategies.auto.decision import Load, decide
 from disttrain.strategies.auto.estimates import Estimates
-from disttrain.strategies.auto.fitting import FRAGMENTS, SECOND, SHORTEST_ROUND, RoundSettings, Timing, adapted, suits_gradients
+from disttrain.strategies.auto.fitting import (
+    FRAGMENTS,
+    SECOND,
+    SHORTEST_ROUND,
+    RoundSettings,
+    Timing,
+    adapted,
+    is_thrifty,
+    suits_gradients,
+)
 from disttrain.strategies.auto.measuring import LinkSpeed, Measures, Reporter, probe, summed_up
 from disttrain.strategies.auto.speedup import Speedup, speedup_of_gradients, speedup_of_rounds
+from disttrain.strategies.auto.thrift import Thrift
 from disttrain.strategies.base import Cadence, StrategyConfig, strategies
 from disttrain.strategies.local_updates.fragments import Fragment
 from disttrain.strategies.local_updates.thin_link import ThinLink, ThinLinkConfig
@@ -85,7 +95,8 @@ class Auto(ThinLink):
         self.averages_gradients = self.may_average_gradients and not world.elastic and world.size > 1
         super().begin(x, layout, world, seed)
         self._reporter = Reporter(self.step_timer)
-        self._known.load = Load.of(layout, x.element_size(), world.size, world.elastic)
+        thrift = Thrift.for_a_bucket(self.total_steps) if world.bills_requests else None
+        self._known.load = Load.of(layout, x.element_size(), world.size, world.elastic, thrift)
         if self._is_alone:
             self._note(way=Way.GRADIENTS, probe_at=0, workers=1)
 
@@ -168,7 +179,7 @@ class Auto(ThinLink):
 
     def _timing(self, measures: Measures) -> Timing:
         times = measures.step, measures.exchange, measures.latency
-        return Timing(*times, self.world.elastic, len(self.fragments), self.choice.late)
+        return Timing(*times, self.world.elastic, len(self.fragments), self.choice.late, self._known.load.thrift)
 
     def _decide(self, link: LinkSpeed) -> RoundSettings | None:
         """Workers that average gradients ask only when they have to give that up."""
@@ -292,6 +303,8 @@ class Auto(ThinLink):
             found.append(messages.budget_text(rate, measures.step / SECOND, self.layout.numel))
         elif self.choice.way == Way.ROUNDS:
             found.append(f"a fragment's exchange {messages.rounded_time(measures.exchange)}")
+        if is_thrifty(self._timing(measures)):
+            found.append("rounds are longer than the link needs, because a bucket bills every exchange")
         rounds = RoundSettings(self.period, self.delay) if self.choice.way == Way.ROUNDS else None
         chosen = messages.decision_text(rounds, len(self.fragments))
         (self.tell or logger.info)(f"step {self.steps}: auto {verb} {chosen} ({'; '.join(found)})")

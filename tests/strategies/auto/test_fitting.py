@@ -5,6 +5,7 @@ from hypothesis import given, strategies as st
 from disttrain.planning.prediction import Compute, Link, Send, Wait, replay
 from disttrain.strategies.auto.fitting import SHORTEST_ROUND, RoundSettings, Timing, adapted, fitting, suits_gradients
 from disttrain.strategies.auto.speedup import PERIODS, share_of_gain, speedup_of_rounds
+from disttrain.strategies.auto.thrift import Thrift
 from disttrain.strategies.local_updates.timetable import Timetable
 
 STEP = 100_000
@@ -54,6 +55,23 @@ def test_rounds_follow_a_link_that_is_twice_as_slow_or_as_fast():
     assert adapted(RoundSettings(37, 6), slow, worst=slow) == RoundSettings(74, 10)
     assert adapted(RoundSettings(37, 6), fast, worst=fast) == RoundSettings(19, 4)
     assert adapted(RoundSettings(37, 6), fast, worst=timing) == RoundSettings(37, 6), "it has not been fast for long"
+
+
+def test_in_a_bucket_rounds_grow_towards_an_exchange_in_two_seconds_but_stay_short_enough_to_learn():
+    def rounds(step, steps, exchange=STEP):
+        return fitting(Timing(step, exchange, thrift=Thrift.for_a_bucket(steps)))
+
+    assert [rounds(tenths * STEP, 10_000).period for tenths in (1, 5, 10, 30)] == [32, 32, 19, SHORTEST_ROUND]
+    assert [rounds(5 * STEP, steps).period for steps in (50, 200, 500, None)] == [SHORTEST_ROUND, 10, 16, 32]
+    assert rounds(5 * STEP, None).delay == fitting(Timing(5 * STEP, STEP)).delay
+    assert rounds(STEP, None, exchange=8 * STEP) == fitting(Timing(STEP, 8 * STEP)), "a thin link needs longer ones anyway"
+
+
+@given(st.integers(STEP, 30 * STEP), st.integers(88, 114))
+def test_noise_in_the_steps_changes_no_thrifty_period(step, percent):
+    timing = Timing(step, 1, thrift=Thrift.for_a_bucket(None))
+    noisy = timing._replace(step=step * percent // 100)
+    assert adapted(fitting(timing), noisy, noisy) == fitting(timing)
 
 
 def test_through_a_hub_the_latency_lengthens_the_delay_more_than_the_rounds():
