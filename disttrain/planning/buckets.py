@@ -2,11 +2,12 @@
 
 from disttrain.elastic.protocol.costs import DailyUse
 from disttrain.planning.choice import LONGEST_REHEARSAL, Situation, forecast, rehearsal_of
-from disttrain.strategies import AutoConfig, StrategyConfig
+from disttrain.strategies import StrategyConfig
 from disttrain.strategies.auto.decision import Load, decide
 from disttrain.strategies.auto.fitting import SECOND
-from disttrain.strategies.auto.messages import decision_text
 from disttrain.strategies.auto.thrift import Thrift
+from disttrain.strategies.gossip.engine import GossipConfig
+from disttrain.strategies.local_updates.config import LocalUpdatesConfig
 from disttrain.strategies.local_updates.thin_link import ThinLinkConfig
 
 REPORT_BYTES = 48
@@ -14,10 +15,11 @@ REPORT_BYTES = 48
 
 
 def through_a_bucket(strategy: StrategyConfig, situation: Situation) -> str:
-    """Tells of the config's strategy if an elastic run can have it and a plan can time it, and otherwise of ``auto``."""
+    """Tells of the config's strategy if an elastic run can have it and its payloads are known, and otherwise of ``auto``."""
     if len(situation.workers) == 1:
         return ""
-    how, use = (strategy.name, use_of(strategy, situation)) if _can_be_planned(strategy) else use_of_auto(situation)
+    own = use_of(strategy, situation) if _can_be_planned(strategy) else None
+    how, use = use_of_auto(situation) if own is None else (strategy.name, own)
     return f"if the run goes through one, with {how}: {use}"
 
 
@@ -26,7 +28,7 @@ def _can_be_planned(strategy: StrategyConfig) -> bool:
         strategy.check_elastic()
     except ValueError:
         return False
-    return not isinstance(strategy, AutoConfig) and not strategy.build().forward_only
+    return isinstance(strategy, LocalUpdatesConfig | GossipConfig)
 
 
 def use_of_auto(situation: Situation) -> tuple[str, DailyUse]:
@@ -36,15 +38,19 @@ def use_of_auto(situation: Situation) -> tuple[str, DailyUse]:
     rounds = decide(load, situation.link.speed, step, step, may_average_gradients=False)
     assert rounds is not None
     sizes = [load.fragment_bytes] * load.fragments + [REPORT_BYTES]
-    return f"auto's {decision_text(rounds, load.fragments)}", DailyUse.of(sites, sizes, rounds.period * situation.compute_seconds)
+    return f"auto's rounds of {rounds.period} steps", DailyUse.of(sites, sizes, rounds.period * situation.compute_seconds)
 
 
-def use_of(strategy: StrategyConfig, situation: Situation) -> DailyUse:
-    """Rehearses with two workers, because each of those sends its payload once, as a site does."""
-    rehearsed = strategy
+def use_of(strategy: StrategyConfig, situation: Situation) -> DailyUse | None:
+    """Returns None if its first rounds have no exchange."""
+    sites, rehearsed = len(situation.workers), strategy
     if isinstance(strategy, ThinLinkConfig) and strategy.period > LONGEST_REHEARSAL:  # the same exchanges, in fewer steps
         rehearsed = strategy.model_copy(update={"period": LONGEST_REHEARSAL, "delay": 0})
-    rehearsal = rehearsal_of(rehearsed, situation.layout, 2)
+    if isinstance(strategy, GossipConfig):  # through a store, every site fetches all models
+        rehearsal = rehearsal_of(strategy, situation.layout, sites)
+        sizes = [situation.layout.d * situation.entry_bytes] * len(rehearsal.sent)
+    else:  # each of two workers sends its payload once, as a site does
+        rehearsal = rehearsal_of(rehearsed, situation.layout, 2)
+        sizes = [message.wire_bytes for message in rehearsal.sent]
     steps = (rehearsal.steps - rehearsal.first_steps) * strategy.build().period / rehearsed.build().period
-    sizes = [message.wire_bytes for message in rehearsal.sent]
-    return DailyUse.of(len(situation.workers), sizes, steps * forecast(strategy, situation).step_seconds)
+    return DailyUse.of(sites, sizes, steps * forecast(strategy, situation).step_seconds) if sizes else None

@@ -50,11 +50,12 @@ def test_a_plan_tells_what_a_day_takes_of_a_bucket(capsys, tmp_path):
         return found and (found[1], int(found[2]), *(float(each.replace(",", "")) for each in found.groups()[2:]))
 
     how, sites, requests, gigabytes = told("strategy.name=ddp")
-    assert (how.partition(" delay")[0], sites) == ("auto's thin_link period=32 fragments=8", 2)
+    assert (how, sites) == ("auto's rounds of 32 steps", 2)
     assert requests == pytest.approx(6.5 * 9 * 86_400 / 16 + 2 * 86_400 / 5, rel=0.05)  # 9 exchanges in a round, and notices
     own = ("strategy.name=thin_link", "strategy.fragments=8")
     assert told(*own, "strategy.period=8")[::3] == ("thin_link", pytest.approx(4 * gigabytes, rel=0.15))
     assert told(*own, "strategy.period=512", "--workers", "4")[1::2] == (4, pytest.approx(6 * gigabytes / 16, rel=0.15))
+    assert told("strategy.name=dpsgd", "strategy.period=8")[3] == told("strategy.name=local_sgd", "strategy.period=8")[3]
     assert told("--workers", "1") is None
 
 
