@@ -60,6 +60,7 @@ class GatheringWorld(TorchWorld):
         self.rank = log.run_state.seats[log.worker].number
         self.is_newcomer = not log.is_founder
         self.ids = self.positions = torch.tensor([self.rank], device="cpu")
+        self.bills_requests = log.connection.store.bills_requests
         self.timeout = None
         self._pinned = PinnedCopy()
         self.participant = Participant()
