@@ -83,7 +83,7 @@ def stands_for(module: nn.Module, stored: Collection[str], sha256: str) -> set[s
     names = base_of(module).pretrained - set(stored) if sha256 else set()
     if names and sha256_of_base(module, names) != sha256:
         raise UserError("only what was trained is stored, and the frozen rest of the model has changed since: restore the "
-                        "weights at model.path, and keep model.revision and model.lora.base_dtype as they were")  # fmt: skip
+                        "weights at model.path, and keep model.revision, model.lora.base_dtype and base_bits")  # fmt: skip
     return names
 
 

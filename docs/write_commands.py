@@ -56,7 +56,7 @@ def _section(name: str, function: Callable[..., object]) -> str:
         is_flag = parameter.kind is parameter.KEYWORD_ONLY
         word = f"--{key.replace('_', '-')}" if is_flag else NAMES.get(key, key.upper())
         typed = f"{word} {key.upper()}" if is_flag and parameter.default is not False else word
-        usage.append(f"[{typed}]" if is_flag and parameter.default is not parameter.empty else typed)
+        usage.append(f"[{typed}]" if parameter.default is not parameter.empty else typed)
         has_default = not any(parameter.default is each for each in (parameter.empty, None, False))
         if about := f"{helps.get(key, '')} {f'Default: `{parameter.default}`.' if has_default else ''}".strip():
             lines.append(textwrap.fill(f"- `{word}`: {about}", 120, subsequent_indent="  ", break_on_hyphens=False))

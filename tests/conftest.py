@@ -45,6 +45,7 @@ def pytest_configure(config: pytest.Config) -> None:
     real = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     os.environ.setdefault("HF_HOME", str(real / "huggingface"))
     os.environ.setdefault("MPLCONFIGDIR", str(real / "matplotlib"))
+    os.environ["LOCAL_KERNELS"] = "none"  # an invalid value, so that bitsandbytes cannot fetch a kernel when TRL imports it
     folder = os.environ["XDG_CACHE_HOME"] = tempfile.mkdtemp(prefix="disttrain-cache-")
     config.add_cleanup(lambda: shutil.rmtree(folder, ignore_errors=True))
 

@@ -16,6 +16,7 @@ from disttrain.models import HuggingFaceConfig
 from disttrain.recording.output import RunFolder
 from disttrain.recording.weights import export_weights
 from tests.data.test_text import save_bpe
+from tests.models.pretrained import follow_the_hint
 
 transformers = pytest.importorskip("transformers")
 
@@ -181,22 +182,10 @@ def test_what_transformers_has_no_layout_for_is_refused(tmp_path, capsys):
     assert not list(tmp_path.rglob("transformers"))
 
 
-@pytest.mark.parametrize(
-    ("files", "given", "said"),
-    [
-        (["disttrain_logs/config.yaml", "adapter_config.json"], "", "needs no export: it holds a LoRA adapter"),
-        (["disttrain_logs/config.yaml", "config.json"], "", "needs no export: it holds a model"),
-        (["disttrain_logs/config.yaml", "config.json"], "disttrain_logs", "needs no export: it holds a model"),
-        (["checkpoint-8/config.json"], "checkpoint-8", "needs no export: it holds a model"),
-        (["disttrain_logs/config.yaml"], "", "call trainer.save_model()"),
-    ],
-)
-def test_of_a_trainers_folder_it_is_said_what_to_do_instead(tmp_path, capsys, files, given, said):
-    for name in files:
-        (tmp_path / name).parent.mkdir(exist_ok=True)
-        (tmp_path / name).write_text("{}")
-    assert command("export", tmp_path / given) == 2
-    assert said in capsys.readouterr().err
+def test_the_last_lines_are_code_that_lets_the_model_write(tmp_path, capsys):
+    make_run(tmp_path / 'a "run"')
+    assert command("export", tmp_path / 'a "run"') == 0
+    assert follow_the_hint(capsys)["write"].model.config.model_type == "deepseek_v2"
 
 
 def two_steps(trainer):

@@ -15,7 +15,7 @@ ORDER = [  # from the top to the bottom; a room imports from its own and lower l
     {"doctor"},
     {"emulation"},
     {"launch"},
-    {"run", "merging", "exporting", "integrations", "planning"},
+    {"run", "merging", "exporting", "evaluating", "integrations", "planning"},
     {"simulation"},
     {"training"},
     {"checkpoint"},

@@ -11,7 +11,7 @@ from cyclopts import App, Parameter
 from disttrain import __version__
 from disttrain.cli.in_process import federated, plan, simulate
 from disttrain.cli.preparing import doctor, init, prepare, show
-from disttrain.cli.results import export, merge, report
+from disttrain.cli.results import evaluate, export, merge, report
 from disttrain.cli.stores import hub, new_run, status
 from disttrain.cli.workers import emulate, join, train
 from disttrain.launch.claimed import exit_code_of
@@ -20,7 +20,9 @@ app = App("disttrain", help="Train PyTorch models data-parallel over any network
 app.default_parameter = Parameter(negative=())
 app.command(data := App("data", help="Make files of tokens."))
 app.command(config := App("config", help="Look at a config."))
-for _command in (init, train, join, hub, new_run, status, emulate, plan, simulate, federated, merge, export, report, doctor):
+for _command in (
+    init, train, join, hub, new_run, status, emulate, plan, simulate, federated, merge, evaluate, export, report, doctor
+):  # fmt: skip
     app.command(_command)
 data.command(prepare)
 config.command(show)

@@ -1,11 +1,14 @@
-"""The commands that read the folders of runs: ``merge``, ``export`` and ``report``."""
+"""The commands that read the folders of runs: ``merge``, ``evaluate``, ``export`` and ``report``."""
 
+import re
 from pathlib import Path
 from typing import Annotated
 
 from cyclopts import Parameter
+from cyclopts.validators import Number
 
-from disttrain.cli.options import Buffers, OptionalOutput, Run, Step
+from disttrain.cli.options import Buffers, OptionalOutput, Overrides, Run, Step
+from disttrain.import_path import preload
 
 
 def merge(*runs: Run, output: OptionalOutput = None, step: Step | None = None, buffers: Buffers | None = None) -> None:
@@ -24,14 +27,42 @@ def merge(*runs: Run, output: OptionalOutput = None, step: Step | None = None, b
     merge_runs(runs, output, step, buffers)
 
 
+def evaluate(
+    run: Annotated[str, Parameter(name="RUN")],
+    file: Annotated[str | None, Parameter(name="FILE")] = None,
+    /,
+    *overrides: Overrides,
+    samples: Annotated[int | None, Parameter(validator=Number(gte=1))] = None,
+    json: bool = False,
+) -> None:
+    """Say the loss of a trained model on some data, beside that of the model which it began as. Writes nothing.
+
+    Computes on a GPU if there is one, unless launch.device=cpu.
+
+    Args:
+        run: The folder of a run, or weights in it, such as best.safetensors. Or a Trainer's folder, or a language model's folder
+            or name on Hugging Face.
+        file: A file, folder or data set, which is read as the run's data were. Default: what the run has validated on.
+        samples: Take at most so many, evenly spread. Default: all of FILE.
+        json: Print one JSON object.
+    """
+    preload("disttrain.evaluating")
+    from disttrain.evaluating import evaluate
+
+    if file is not None and re.match(r"[a-z_][\w.]*=", file) and not Path(file).exists():
+        overrides = (file, *overrides)
+        file = None
+    evaluate(run, file, overrides, samples, json)
+
+
 def export(run: Annotated[Path, Parameter(name="RUN")], /, *, output: OptionalOutput = None, adapter: bool = False) -> None:
     """Write a run's language model and its tokenizer as a folder that Hugging Face's transformers loads.
 
     AutoModelForCausalLM.from_pretrained takes the folder. It holds no code, and disttrain is not needed there. LoRA's
-    adapters are merged into the weights, which are float32.
+    adapters are merged into the weights, which are float32. The last lines say how to try the result.
 
     Args:
-        run: The folder of a run, or weights in it, such as best.safetensors.
+        run: The folder of a run, or weights in it, such as best.safetensors. Or a Trainer's folder, or one of its checkpoints.
         output: The folder to write. Default: RUN/transformers, or RUN/adapter.
         adapter: Write a LoRA run's adapter alone, for peft. It is small, and names its base.
     """

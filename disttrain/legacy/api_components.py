@@ -13,6 +13,8 @@ from disttrain.compression.sparse import VALUES, Sparsifier
 from disttrain.legacy.old_optimizers import NO_DECAY as NO_DECAY, Decay as Decay
 from disttrain.legacy.variants import variant
 from disttrain.optim import WSDConfig
+from disttrain.planning.memory import of_a_trial
+from disttrain.planning.trial import Trial
 from disttrain.recording.report import reading
 
 INSTEAD = {
@@ -21,8 +23,13 @@ INSTEAD = {
     "ef21_step_size": "copy the formula from disttrain/legacy/api_components.py",
     "Decay NO_DECAY ParameterGroup": "build_param_groups() returns torch's dicts, in which weight_decay can be set",
     "WSDCConfig": "write WSDConfig(constant_ratio=0.1, minimum_lr_ratio=0.1)",
+    "memory_bytes": "read the memory that `disttrain plan` prints",
     "RunRecord": "write `from disttrain.recording.report.reading import RunRecord`, which has no path",
 }
+
+
+def memory_bytes(trial: Trial) -> int:
+    return of_a_trial(trial, trial.batch[0].device).total
 
 
 def Compose(sparsifier: Sparsifier, quantizer: Compressor) -> Sparsifier:  # noqa: N802

@@ -28,6 +28,7 @@ OLD_DEFAULTS = [
     ("data", f"{_FILES} python_source next_line", "tokenizer", "bytes"),
     ("data", "text", "field", ""),
     ("data", _FILES, "tokenizer", None),
+    ("model", "huggingface", "train_towers", True),
     ("optimizer", "muon cosmos", "ns_dtype", "bfloat16"),
     ("training", "", "shares", "equal"),
     ("training", "", "pace", "equal"),
@@ -56,7 +57,7 @@ def keep_old_defaults(settings: Settings, config: RunConfig) -> bool:
     for (section, key), value in kept.items():
         settings.tree.setdefault(section, getattr(config, section).model_dump(include={"name"}))[key] = value
         shown = value.get("name", value) if isinstance(value, dict) else value
-        shown = json.dumps(shown) if shown in ("", None) else shown
+        shown = json.dumps(shown) if shown in ("", None) or shown is True else shown
         settings.notices.append(f"{section}.{key} stays {shown}, as in the checkpoint; a new run has another default")
     has_new_tokens = stored["data"]["name"] in ("answers", "preferences") and stored["data"].get("tokenizer") != "bytes"
     if manifest.format < 6 and has_new_tokens:

@@ -88,6 +88,21 @@ def _config_of_0_3(tree: Stored, fresh: Fresh) -> Stored:
     return tree | {"training": {"shares": "equal", "pace": "equal"} | training}
 
 
+def _with_trained_towers(tree: Stored, fresh: Fresh) -> Stored:
+    """A model's parts for images and sound counted as trained, so they are in its optimizer, strategy and files."""
+    model = tree.get("model")
+    if not isinstance(model, dict) or model.get("name") != "huggingface":
+        return tree
+    return tree | {"model": {"train_towers": True} | model}
+
+
+def _checkpoint_with_trained_towers(parts: Stored, fresh: Fresh) -> Stored:
+    shared = parts["shared"]
+    config = shared["config"]
+    model = {key: value for key, value in config.get("model", {}).items() if key != "train_towers"}  # earlier steps add defaults
+    return parts | {"shared": shared | {"config": config | _with_trained_towers({"model": model} if model else {}, None)}}
+
+
 def _names_rows(data: Stored) -> bool:
     names = [name for key in ("paths", "validation_paths", "suffixes") if isinstance(data.get(key), list) for name in data[key]]
     return any(str(name).lower().endswith((".jsonl", ".ndjson", ".json", ".csv", ".tsv")) for name in names)
@@ -97,11 +112,11 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (CHECKPOINT, 1): (5, _from_format_1),
     (CHECKPOINT, 5): (6, _checkpoint_of_0_2),
     (CHECKPOINT, 6): (7, _checkpoint_of_0_3),
-    (CHECKPOINT, 7): (8, _unchanged),  # its config lacks only settings that have defaults
+    (CHECKPOINT, 7): (8, _checkpoint_with_trained_towers),  # otherwise, its config lacks only settings that have defaults
     (CONFIG, 1): (2, _unchanged),  # its retired settings are translated like those of any config, in settings.py
     (CONFIG, 2): (3, _config_of_0_2),
     (CONFIG, 3): (4, _config_of_0_3),
-    (CONFIG, 4): (5, _unchanged),  # training.own_data and strategy.guard are new
+    (CONFIG, 4): (5, _with_trained_towers),  # other new settings have defaults that change nothing
     (ATTACH_STATE, 1): (2, _unchanged),
     (ATTACH_STATE, 2): (3, _attach_state_of_0_3),
     (TOKENS, 1): (2, _unchanged),

@@ -78,6 +78,10 @@ class ModelConfig(ComponentConfig):
         with torch.device("meta"):
             return self.build(sizes)
 
+    def outline_for(self, task: Callable[[], Task], device: torch.device) -> nn.Module:
+        """Like :meth:`outline`, with the defaults for a worker on ``device``. This host need not have such a device."""
+        return self.outline(task)
+
     def choices_made(self, module: nn.Module) -> dict[str, str]:
         """Returns lines for the start of a run, about what the defaults have become in ``module``."""
         return {}

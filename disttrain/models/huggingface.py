@@ -18,7 +18,7 @@ from disttrain import huggingface_files
 from disttrain.data.base import Task, TokenTask
 from disttrain.errors import UserError, did_you_mean, needs_extra
 from disttrain.frozen import base_of, mark_base, plain_name
-from disttrain.models import lora as adapters, recomputation
+from disttrain.models import four_bits, lora as adapters, recomputation, towers
 from disttrain.models.base import Export, ModelConfig, at_least, models, token_task
 from disttrain.models.lora import Lora
 from disttrain.models.pretrained import (
@@ -62,6 +62,9 @@ class HuggingFaceConfig(PretrainedConfig):
     gradient_checkpointing: bool | None = None
     """Compute each block again in backward instead of keeping its activations. This needs far less memory and about a third more
     time. null: on a GPU, from 300 M parameters on."""
+    train_towers: bool = False
+    """Count the parts for images and sound as trained, and give them adapters, as runs of 0.2 and before do. Text gives them no
+    gradient. false: they are frozen."""
 
     def check_settings(self) -> None:
         if (self.config is None) == (self.path is None):
@@ -106,6 +109,8 @@ class HuggingFaceConfig(PretrainedConfig):
             raise UserError("model.base_revision belongs to an adapter's base, and model.path is no adapter: remove it")
         if not find_spec("transformers") or ((self.lora is not None or len(sources) > 1) and not find_spec("peft")):
             raise needs_extra("hf", "model.name=huggingface")
+        if self.has_4_bits:
+            four_bits.check_installed()
         if sources:
             _check_described(described_in(sources[-1]) / SETTINGS)
         if self.lora is not None and (self.lora.targets or self.lora.whole) and len(sources) < 2:
@@ -133,6 +138,10 @@ class HuggingFaceConfig(PretrainedConfig):
     def is_pretrained(self) -> bool:
         return any(huggingface_files.is_name(source.name) or weight_files(Path(source.name)) for source in self.sources[-1:])
 
+    @property
+    def has_4_bits(self) -> bool:
+        return self.lora is not None and self.lora.base_bits == 4
+
     # --- the module ----------------------------------------------------------------------------------------------------
 
     def build(self, task: Task) -> nn.Module:
@@ -148,30 +157,50 @@ class HuggingFaceConfig(PretrainedConfig):
         module.config.use_cache = False
         module.config.get_text_config().use_cache = False
         module.register_forward_hook(_logits_only)
-        large = device.type == "cuda" and module.num_parameters() >= recomputation.LARGE_PARAMETERS
+        self._recompute(module, device)
+        return module  # type: ignore[no-any-return]
+
+    def _recompute(self, module: nn.Module, device: torch.device) -> None:
+        large = device.type == "cuda" and four_bits.num_parameters(module) >= recomputation.LARGE_PARAMETERS
         if large if self.gradient_checkpointing is None else self.gradient_checkpointing:
             blocks = recomputation.blocks_of(module)
             if not blocks and self.gradient_checkpointing:
                 raise UserError(f"model.gradient_checkpointing: {type(module).__name__} does not support it: set it to false")
             for block in blocks:
                 recomputation.recompute(block)
-        return module  # type: ignore[no-any-return]
 
     def outline(self, task: Callable[[], Task]) -> nn.Module:
+        return self.outline_for(task, CPU)
+
+    def outline_for(self, task: Callable[[], Task], device: torch.device) -> nn.Module:
         sources = self.sources
         module = self._outline(ANY_VOCABULARY if sources else token_task(self.name, task()).vocabulary_size)
+        dtype = self._planned_dtype(module.config, device)
+        module.to(dtype)
         with torch.device("meta"):
             if len(sources) > 1:
                 adapters.with_described_adapter(module, described_in(sources[0]), self.lora)
             elif self.lora is not None:
-                adapters.with_new_adapter(module, self.lora)
+                adapters.with_new_adapter(module, self.lora, self.train_towers)
+        self._settle_frozen(module, dtype)
+        self._recompute(module, device)
         return module  # type: ignore[no-any-return]
+
+    def _planned_dtype(self, description: Any, device: torch.device) -> torch.dtype:
+        """The result of :meth:`_dtype` on a GPU from Ampere on, or a CPU, if ``config.json`` is right about the weights."""
+        if self.lora is None and len(self.sources) < 2:
+            return torch.float32
+        if self.lora is not None and self.lora.base_dtype != "auto":
+            return getattr(torch, self.lora.base_dtype)
+        return torch.bfloat16 if device.type == "cuda" and description.dtype == torch.bfloat16 else torch.float32
 
     def choices_made(self, module: nn.Module) -> dict[str, str]:
         lines = {}
+        if not self.train_towers and (line := towers.description_of(module)):
+            lines["towers"] = line
         if base_of(module).adapter:
             frozen = [parameter for parameter in module.parameters() if not parameter.requires_grad]
-            dtype = str(max(frozen, key=Tensor.numel).dtype).removeprefix("torch.")
+            dtype = four_bits.formats_of(module)
             stored = "checkpoints hold only their hash" if base_of(module).left_out else "checkpoints hold them too"
             lines["lora"] = adapters.description_of(module)
             lines["frozen"] = f"{readable_bytes(sum(p.nbytes for p in frozen))} of weights in {dtype}; {stored}"
@@ -195,15 +224,34 @@ class HuggingFaceConfig(PretrainedConfig):
         text = description.get_text_config()
         at_least("config.vocab_size", text.vocab_size, task.vocabulary_size)
         at_least("config.max_position_embeddings", getattr(text, "max_position_embeddings", None), task.sequence_length)
-        module, adapted, sources = self._module(description, dtype), None, self.sources
+        load = self._module_to_quantize if self.has_4_bits else self._module
+        module, adapted, sources = load(description, dtype), None, self.sources
         if len(sources) > 1:
             adapted = adapters.with_saved_adapter(module, stored_in(sources[0]), self.lora)
         elif self.lora is not None:
-            adapted = adapters.with_new_adapter(module, self.lora)
+            adapted = adapters.with_new_adapter(module, self.lora, self.train_towers)
+        self._settle_frozen(module, dtype)
         names = dict(module.named_parameters())
         added = {name for name, parameter in names.items() if parameter.requires_grad and adapted is not None}
         mark_base(module, names.keys() - added if self.is_pretrained else (), added)
         return module, adapted
+
+    def _settle_frozen(self, module: nn.Module, dtype: torch.dtype) -> None:
+        if not self.train_towers:
+            towers.freeze(module)
+        if self.has_4_bits:
+            four_bits.quantize(module, dtype)
+
+    def _module_to_quantize(self, description: Any, dtype: torch.dtype) -> Any:
+        """Leaves linear layers that are stored in 16 bits so: they are then read from their files, and never all in memory."""
+        if not self.is_pretrained:
+            raise UserError(f"{four_bits.SETTING} is for pretrained weights, and this model has new ones: remove it")
+        stored = stored_dtypes(stored_in(self.sources[-1]))
+        if dtype != torch.float32 or stored not in ({"BF16"}, {"F16"}):
+            return self._module(description, dtype)
+        module = self._module(description, torch.bfloat16 if stored == {"BF16"} else torch.float16)
+        four_bits.widen_all_but_linear_layers(module)
+        return module
 
     def _description(self, vocabulary_size: int) -> Any:
         if self.config is not None:
@@ -258,6 +306,10 @@ class HuggingFaceConfig(PretrainedConfig):
             base=name if huggingface_files.is_name(name) else str(Path(name).resolve()),
             revision=revision,
         )
+
+    def export_as_it_is(self) -> Export:
+        """Returns what writes the model at ``path`` for ``transformers``, with its adapter merged."""
+        return partial(_save, self._plain(*self._assembled(TokenTask(1, 1), torch.float32)))
 
     def _trained(self, weights: Weights, base_hash: str) -> tuple[Any, Any]:
         """Returns the model with a run's weights, as :meth:`_assembled` does, all in float32."""
@@ -319,7 +371,8 @@ def _check_described(file: Path) -> None:
     if settings.get("model_type") == "plm":
         raise UserError("model.path is a PLM, which transformers does not have: set model.name=plm")
     if settings.get("quantization_config"):
-        raise UserError("model.path has quantized weights, which cannot be trained here: take the model that they were made of")
+        raise UserError("model.path has quantized weights, which cannot be trained here: take the model that they were made of, "
+                        f"and set {four_bits.SETTING} to quantize it")  # fmt: skip
 
 
 def _described(settings: dict[str, Any]) -> Any:

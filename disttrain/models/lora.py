@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from disttrain.component import Config
 from disttrain.errors import UserError, did_you_mean
 from disttrain.huggingface_files import import_extra
+from disttrain.models import four_bits, towers
 from disttrain.models.pretrained import ADAPTER_SETTINGS, blamed_on, read_settings
 from disttrain.recording.weights import read_weights
 
@@ -40,6 +41,9 @@ class Lora(Config):
     base_dtype: Literal["auto", "bfloat16", "float32"] = "auto"
     """The format of the frozen weights; what is trained is always float32. auto: bfloat16 if they are stored so and the worker
     has a GPU that computes in it, else float32. No value changes then, so workers may differ in this."""
+    base_bits: Literal[4] | None = None
+    """4: keep the frozen linear layers in 4 bits (QLoRA, with NF4), in under a third of bfloat16's memory. That changes their
+    values, so all workers must have the same setting. It needs the extra qlora. null: keep them as they are."""
 
 
 def needs_peft() -> Any:
@@ -70,8 +74,8 @@ def _inside(name: str, ends: Sequence[str]) -> bool:
     return any(f".{end}." in f".{name}." for end in ends)
 
 
-def with_new_adapter(module: Any, lora: Lora) -> Any:
-    """Freezes a model of transformers and puts adapters into it; returns the ``PeftModel`` around it."""
+def with_new_adapter(module: Any, lora: Lora, in_towers: bool = False) -> Any:
+    """Freezes a model of transformers and puts adapters into its language model; returns the ``PeftModel`` around it."""
     check_names(lora, module)
     names = {part: name for name, part in module.named_modules()}
     embedding, head = module.get_input_embeddings(), module.get_output_embeddings()
@@ -83,6 +87,7 @@ def with_new_adapter(module: Any, lora: Lora) -> Any:
         lora_alpha=int(alpha) if alpha == int(alpha) else alpha,
         lora_dropout=lora.dropout,
         target_modules=list(lora.targets) or "all-linear",
+        exclude_modules=None if in_towers else towers.pattern_of(towers.towers_of(module)),
         modules_to_save=[*lora.whole, *([names[head]] if tied else [])] or None,
         ensure_weight_tying=tied,
     )
@@ -139,6 +144,8 @@ def with_described_adapter(module: Any, folder: Path, lora: Lora | None) -> Any:
 
 
 def _adapted(module: Any, settings: Any) -> Any:
+    if four_bits.is_installed():
+        four_bits.library()  # or peft would import it, and let it fetch code
     dtype = module.dtype
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "fan_in_fan_out")  # peft corrects it for GPT-2's transposed matrices
@@ -168,9 +175,18 @@ def _narrow_output(part: nn.Module, inputs: tuple[Any, ...], output: Any) -> Any
     return output.bfloat16() if isinstance(output, Tensor) and output.is_floating_point() else output
 
 
+def switch_adapters(module: nn.Module, on: bool) -> None:
+    """Lets a model compute with its adapters, or as its base alone."""
+    peft = needs_peft()
+    for part in module.modules():
+        if isinstance(part, peft.tuners.tuners_utils.BaseTunerLayer | peft.utils.other.AuxiliaryTrainingWrapper):
+            part.enable_adapters(on)
+
+
 def merged(adapted: Any) -> Any:
     """Returns the model of transformers, with each adapter added to its matrix. ``adapted`` is used up."""
     module = adapted.get_base_model()
+    four_bits.widen(module)
     layers = [module.get_input_embeddings(), module.get_output_embeddings()]
     for layer in layers:
         if hasattr(layer, "base_layer"):  # if the two are tied, the sum would change both

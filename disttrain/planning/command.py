@@ -2,26 +2,28 @@
 
 import json
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple, TypeVar
 
+import torch
+
 from disttrain.config import LoadedConfig, RunConfig, load_config
 from disttrain.errors import UserError, users_mistakes
-from disttrain.frozen import left_out
 from disttrain.import_path import preload
+from disttrain.models.four_bits import num_parameters
 from disttrain.optim.matrices import MatrixOptimizerConfig
-from disttrain.parameters import CACHE_LINE_BYTES, Layout, lay_out, train_only
+from disttrain.parameters import CACHE_LINE_BYTES, Layout, lay_out
 from disttrain.planning.choice import ALONE, Forecast, Situation, Worker, forecast, forecast_of_auto, forecasts, not_worth_adding
+from disttrain.planning.memory import Memory, of_a_trial, of_an_outline, outline_of
 from disttrain.planning.prediction import Link
 from disttrain.planning.trial import Trial
 from disttrain.process.rank_info import RankInfo
 from disttrain.process.start import own_gpu, start_cpu
-from disttrain.quantities import parse_both_ways, parse_duration, parse_speeds, split_links
+from disttrain.quantities import parse_both_ways, parse_duration, parse_size, parse_speeds, split_links
 from disttrain.random import seed_model
 from disttrain.recording.display import Display, readable_bytes
-from disttrain.simulation.memory import activation_bytes, state_bytes
 from disttrain.strategies import AutoConfig, StrategyConfig
 from disttrain.strategies.auto.fitting import SECOND
 from disttrain.strategies.auto.messages import CURES, budget_text, decision_text, rounded_time
@@ -30,6 +32,7 @@ from disttrain.worlds.world import CPU
 
 COLUMNS = ("strategy", "step", "waiting", "sent/step", "memory", "learns")
 ASSUMED_LINK = 100_000_000
+GPU = torch.device("cuda")
 T = TypeVar("T")
 
 
@@ -40,8 +43,8 @@ class Subject(NamedTuple):
     entry_bytes: int
     step_seconds: float
     lines: dict[str, str]
-    worker_bytes: int | None = None
-    """The memory that a worker needs without a strategy, if that was measured."""
+    memory: Memory
+    """The needs of a worker without a strategy."""
     is_here: bool = False
 
 
@@ -65,6 +68,7 @@ def plan(
     latency: str | None,
     step_time: str | None = None,
     speeds: str | None = None,
+    memory: str | None = None,
 ) -> None:
     display, strategy = Display(0, speaks=True), loaded.config.strategy
     loaded.print_notices()
@@ -73,8 +77,13 @@ def plan(
         [1.0] * num_workers if speeds is None else option("--speeds", speeds, partial(parse_speeds, num_workers=num_workers))
     )
     seconds = getattr(strategy, "step_time", None) if step_time is None else option("--step-time", step_time, _step_seconds)
+    capacity = None if memory is None else option("--memory", memory, _capacity)
     config = loaded.config.pinned()
-    subject = measured(config, num_workers) if seconds is None else outlined(config, num_workers, seconds)
+    elsewhere = CPU if config.launch.device == "cpu" else GPU
+    if seconds is None:
+        subject = measured(config, num_workers, None if capacity is None else elsewhere)
+    else:
+        subject = outlined(config, num_workers, seconds, elsewhere)
     workers = (Worker(subject.step_seconds * max(relative) / speed, link) for speed, link in zip(relative, links, strict=True))
     situation = Situation(
         subject.layout, tuple(workers), config.optimizer.name, config.training.steps, subject.is_here, subject.entry_bytes
@@ -86,11 +95,22 @@ def plan(
         "budget": budget_text(situation.link.bits_per_second, situation.compute_seconds, subject.layout.numel),
     })  # fmt: skip
     among, own = compared(config, situation)
-    display.table(COLUMNS, [row(each, subject.worker_bytes, each in own) for each in among + own])
+    display.table(COLUMNS, [row(each, subject.memory.total, each in own) for each in among + own])
     display.announce({"learns": "an estimate of how many times as fast as one machine a loss is reached"} | advice(situation))
     for number, gain in not_worth_adding(situation).items():
         effect = f"makes the others learn only {gain - 1:.0%} faster" if gain >= 1 else f"slows the others down by {1 - gain:.0%}"
         display.announce({"leave out": f"worker {number} is not worth adding: it {effect}"})
+    taken = _to_be_run(loaded, situation, among + own)
+    subject.memory.with_strategy(str(taken).partition(" fragments=")[0], taken.memory_bytes).show(display, capacity)
+
+
+def _to_be_run(loaded: LoadedConfig, situation: Situation, rows: list[Forecast]) -> Forecast:
+    """Returns the forecast of the strategy that the config names, or else of the one that ``auto`` takes."""
+    if len(situation.workers) == 1:
+        return rows[0]
+    is_named = loaded.origins.get("strategy.name", "default") != "default"
+    own = (each for each in rows if is_named and each.strategy == loaded.config.strategy)
+    return next(own, None) or forecast_of_auto(situation)
 
 
 def advice(situation: Situation) -> dict[str, str]:
@@ -137,10 +157,17 @@ def _step_seconds(text: str) -> float:
     return seconds
 
 
+def _capacity(text: str) -> int:
+    if not (size := parse_size(text)):
+        raise ValueError("must be more than 0")
+    return size
+
+
 # --- the model ---------------------------------------------------------------------------------------------------------------
 
 
-def measured(config: RunConfig, num_workers: int) -> Subject:
+def measured(config: RunConfig, num_workers: int, planned_for: torch.device | None = None) -> Subject:
+    """Times a step here. The memory is for the device that it ran on, unless the plan is for another one."""
     config.check_world(num_workers)
     check_files(config)
     threads = start_cpu(config.launch.threads, local_world_size=1)
@@ -155,39 +182,30 @@ def measured(config: RunConfig, num_workers: int) -> Subject:
         **config.model.choices_made(trial.attached.module),
         "compute": f"{seconds * 1e3:,.1f} ms a step, measured here on {device.type}; threads: {threads}",
     }
-    return Subject(layout, trial.attached.strategy.x.element_size(), seconds, lines, memory_bytes(trial), is_here=device == CPU)
+    memory = of_a_trial(trial, planned_for or device)
+    return Subject(layout, trial.attached.strategy.x.element_size(), seconds, lines, memory, is_here=device == CPU)
 
 
-def outlined(config: RunConfig, num_workers: int, step_seconds: float) -> Subject:
+def outlined(config: RunConfig, num_workers: int, step_seconds: float, device: torch.device = GPU) -> Subject:
     """Counts the model's parameters without making or fetching them."""
     with users_mistakes("strategy: "):
         config.strategy.check_world(num_workers)
-    with users_mistakes():
-        module = config.model.outline(lambda: config.build_corpus().task)
-        if config.training.trainable:
-            train_only(module, config.training.trainable)
+    task = cache(lambda: config.build_corpus().task)
+    module = outline_of(config, task, device)
     trained = [(name, parameter) for name, parameter in module.named_parameters() if parameter.requires_grad]
     numel = sum(parameter.numel() for _, parameter in trained)
     if not numel:
         raise UserError("the model has no parameter that is trained")
     entry_bytes = max(parameter.element_size() for _, parameter in trained)
-    total = sum(parameter.numel() for parameter in module.parameters())
+    total = num_parameters(module)
     share = f", of which {numel:,} are trained" if numel < total else ""
     lines = {
         "model": f"{getattr(config.model, 'path', None) or config.model.name}, {total:,} parameters{share}",
         "compute": f"{step_seconds * 1e3:,.1f} ms a step, as given",
     }
-    return Subject(lay_out(trained, CACHE_LINE_BYTES // entry_bytes), entry_bytes, step_seconds, lines)
-
-
-def memory_bytes(trial: Trial) -> int:
-    """Returns the memory that a worker needs without a strategy."""
-    attached = trial.attached
-    activations = activation_bytes(attached.module, trial.objective, trial.batch, trial.autocast)
-    references, shared = trial.objective.num_references, left_out(attached.module)
-    named = attached.module.named_parameters()
-    frozen = sum(p.nbytes * (1 if name in shared else 1 + references) for name, p in named if not p.requires_grad)
-    return (2 + references) * attached.strategy.x.nbytes + frozen + state_bytes(attached.optimizer) + activations
+    with users_mistakes():
+        memory = of_an_outline(config, module, task, num_workers, device)
+    return Subject(lay_out(trained, CACHE_LINE_BYTES // entry_bytes), entry_bytes, step_seconds, lines, memory)
 
 
 # --- the table ---------------------------------------------------------------------------------------------------------------

@@ -26,6 +26,7 @@ class Trial:
     """One worker's training without the others, on the first samples of the data."""
 
     def __init__(self, config: RunConfig, num_workers: int, device: torch.device) -> None:
+        self.config = config
         training, emulated = config.training, config.launch.emulated_step_time
         if device.type == "cuda":
             torch.set_float32_matmul_precision("high")  # as in the run
@@ -35,8 +36,9 @@ class Trial:
             module = config.model.build_for(corpus.task, device).to(device)
             config.initialise(module)
             leave_out_frozen(module)
-            size = training.batch_size // num_workers // training.gradient_accumulation
-            inputs, targets = corpus.train.batch(torch.arange(size) % len(corpus.train))
+            self.task = corpus.task
+            self.rows = training.batch_size // num_workers // training.gradient_accumulation
+            inputs, targets = corpus.train.batch(torch.arange(self.rows) % len(corpus.train))
             self.batch = inputs.to(device), targets.to(device)
             if emulated is not None:
                 emulate_compute(module, emulated / training.gradient_accumulation)

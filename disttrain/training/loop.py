@@ -14,6 +14,7 @@ from disttrain.driver.buffers import choice_of
 from disttrain.errors import users_mistakes
 from disttrain.frozen import leave_out_frozen
 from disttrain.models.base import num_trainable
+from disttrain.models.four_bits import num_parameters
 from disttrain.objectives.base import Objective
 from disttrain.optim import GroupRow, table
 from disttrain.quantities import format_duration
@@ -146,7 +147,7 @@ def _announce(session: Session, corpus: Corpus, order: Order, objective: Objecti
     config, display = session.config, session.display
     display.unit = objective.unit(corpus.unit)
     module = session.attached.module
-    total, trained = sum(p.numel() for p in module.parameters()), num_trainable(module)
+    total, trained = num_parameters(module), num_trainable(module)
     share = f", of which {trained:,} are trained" if trained < total else ""
     model = f"{config.model.description}, {total:,} parameters{share}"
     epochs = _steps_line(session, len(corpus.train))

@@ -68,3 +68,29 @@ def test_the_guides_trainer_learns_with_a_loss_that_trl_lacks(given, loss):
     losses = [record["loss"] for record in given["trainer"].state.log_history if "loss" in record]
     assert given["trainer"].state.global_step == 8
     assert all(0 < loss < 2 for loss in losses)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_trained_on", [False, True])
+def test_under_lora_the_guides_trainer_has_the_reference_of_trl(given, is_trained_on):
+    from peft import LoraConfig, get_peft_model
+    from trl import DPOConfig, DPOTrainer
+
+    (code,) = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
+    exec(compile(code.split("arguments = ")[0], PAGE.name, "exec"), given)
+    given["PreferenceTrainer"].objective = Preference(loss=DPO(beta=0.3))
+    model, lora = (
+        given["language_model"],
+        LoraConfig(r=4, target_modules=["q_proj", "v_proj"], init_lora_weights=not is_trained_on),
+    )
+    adapter = {"model": get_peft_model(model, lora)} if is_trained_on else {"model": model, "peft_config": lora}
+    arguments = DPOConfig(given["folder"], beta=0.3, max_steps=4, learning_rate=0.01, use_cpu=True, bf16=False, report_to=[])
+    trainer = given["PreferenceTrainer"](
+        **adapter, args=arguments, train_dataset=given["pairs"], processing_class=given["tokenizer"]
+    )
+    batch = next(iter(trainer.get_train_dataloader()))
+    assert trainer.compute_loss(trainer.model, batch).item() == pytest.approx(0.693147, abs=1e-5)
+    trainer.train()
+    ours = trainer.compute_loss(trainer.model.eval(), batch).item()
+    assert ours < 0.68
+    assert ours == pytest.approx(DPOTrainer.compute_loss(trainer, trainer.model, batch).item(), rel=1e-4)

@@ -27,6 +27,7 @@ NAMES = "from tests.manual.belongings import MyModel, dataset, loss_function\n"
 
 EARLIER_COMMANDS = {
     "bring_your_own_data.md": [f"disttrain data prepare corpus --output tokens/{name}" for name in ("code", "prose", "held_out")],
+    "evaluate.md": ["disttrain init finetune", "disttrain train finetune.yaml --workers 2"],
     "launch_on_several_hosts.md": ["disttrain init configs"],
     "merge_models.md": [
         f"disttrain train configs/digits.yaml --workers 2 run.name={name} optimizer.lr={rate}"
@@ -51,5 +52,7 @@ def lay_out(page, texts):
         script = ROOT / "configs/your_own_script.py"
         Path("train.py").write_text(script.read_text())
         Path("train.yaml").write_text(script.with_suffix(".yaml").read_text())
-    if PRETRAINED in texts or "init finetune" in texts:
+    if page == "evaluate.md":
+        Path("test.jsonl").write_bytes(b"".join(gzip.decompress(conversations()).splitlines(keepends=True)[:8]))
+    if PRETRAINED in texts or "init finetune" in texts or page == "evaluate.md":
         save_model(Path(PRETRAINED))  # a folder comes before a name on the hub

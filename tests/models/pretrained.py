@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import textwrap
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import unquote, urlsplit
@@ -62,6 +63,36 @@ def write_config(folder, model, preference=False):
     }
     (folder / f"{name}.yaml").write_text(json.dumps(config))
     return folder / f"{name}.yaml"
+
+
+def run_a_trainer(base, folder, with_adapter):
+    """Makes two steps with transformers' Trainer, which leaves a checkpoint and the saved model in ``folder``."""
+    import peft
+    import transformers
+
+    from disttrain.models import four_bits
+
+    model = transformers.AutoModelForCausalLM.from_pretrained(base, dtype=torch.float32)
+    if with_adapter:
+        if four_bits.is_installed():
+            four_bits.library()
+        model = peft.get_peft_model(model, peft.LoraConfig(r=2, target_modules="all-linear", modules_to_save=["model.norm"]))
+    rows = [{"input_ids": row, "labels": row} for row in torch.arange(64).view(8, 8)]
+    arguments = transformers.TrainingArguments(folder, max_steps=2, learning_rate=0.05, use_cpu=True, report_to="none")
+    tokenizer = transformers.AutoTokenizer.from_pretrained(base)
+    model.generation_config.temperature = None
+    trainer = transformers.Trainer(model, arguments, train_dataset=rows, processing_class=tokenizer)
+    trainer.train()
+    trainer.save_model()
+    return folder
+
+
+def follow_the_hint(capsys):
+    """Runs the code with which the last export has ended; returns its names."""
+    code, names = capsys.readouterr().out.rpartition("in Python:")[2], {}
+    exec(textwrap.dedent(code), names)
+    assert capsys.readouterr().out.startswith(("The ", "[{'role': 'user', 'content': 'Hello!'}, {'role': 'assistant'"))
+    return names
 
 
 class Hub(ThreadingHTTPServer):

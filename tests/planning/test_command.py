@@ -10,12 +10,7 @@ from pathlib import Path
 import pytest
 
 from disttrain.cli import main
-from disttrain.config import load_config
-from disttrain.planning.command import memory_bytes
-from disttrain.planning.trial import Trial
-from disttrain.simulation.memory import activation_bytes, state_bytes
-from disttrain.worlds.world import CPU
-from tests.training.small_run import PREFERENCE, write_config
+from tests.training.small_run import write_config
 
 EMULATED = ("launch.emulated_step_time=50ms", "launch.threads=1")
 
@@ -127,14 +122,6 @@ def test_a_model_of_transformers_needs_only_its_description(capsys, tmp_path):
     adapters = planned(capsys, tmp_path, "model.lora={rank: 16}", *options)[1]
     assert "of which 39,976,960 are trained" in adapters
     assert "should beat one machine alone" in adapters
-
-
-def test_preference_training_needs_memory_for_one_more_copy_of_the_model(tmp_path):
-    trial = Trial(load_config(write_config(tmp_path), PREFERENCE).config, 2, CPU)
-    trial.step()
-    attached = trial.attached
-    activations = activation_bytes(attached.module, trial.objective, trial.batch, trial.autocast)
-    assert memory_bytes(trial) == 3 * attached.strategy.x.nbytes + state_bytes(attached.optimizer) + activations
 
 
 @pytest.mark.skipif(not Path("/proc/self/schedstat").exists(), reason="this system does not say how long threads wait")
