@@ -38,6 +38,8 @@ from disttrain.worlds.torch_world import TorchWorld
 
 MOST_NON_FINITE = 20
 """After so many steps in a row whose gradients are not finite, a worker ends as diverged."""
+SPOILED_WEIGHT = 1e4
+"""Weights beyond this explain such gradients."""
 
 followed: WeakSet[Optimizer] = WeakSet()
 """The optimizers that a strategy follows now."""
@@ -277,17 +279,26 @@ class Stepping:
                 self._close_step()
         self._rates.give_back()
         self._end_step()
-        if self.counts.consecutive_skips >= MOST_NON_FINITE:
-            reason = f"the gradients have not been finite for {MOST_NON_FINITE} steps, up to step {self.counts.steps}"
+        skips = self.counts.consecutive_skips
+        if skips >= MOST_NON_FINITE and not self._awaits_recovery():
+            reason = f"the gradients have not been finite for {skips} steps, up to step {self.counts.steps}"
             self.strategy.world.give_up(reason)
             raise RuntimeError(f"diverged: {reason}")
+
+    def _awaits_recovery(self) -> bool:
+        """Whether the weights are at fault, and a guard will yet put this site back on the common model: rounds may be long."""
+        strategy = self.strategy
+        if not strategy.world.elastic or self.counts.consecutive_skips >= MOST_NON_FINITE + 2 * strategy.period:
+            return False
+        is_left_out = strategy.soundness.refusal is not None
+        return is_left_out or not bool(torch.linalg.vector_norm(strategy.x, float("inf")) < SPOILED_WEIGHT)
 
     def forget_the_optimizers_state(self) -> None:
         """Lets the optimizer begin anew, with a warm-up, and the running statistics go back by two rounds at least."""
         for each in (self.optimizer, *self._wrappers):
             each.state.clear()
         self._statistics.go_back()
-        self.fresh_steps = 0
+        self.fresh_steps = self.counts.consecutive_skips = 0
 
     def _end_step(self) -> None:
         self.balancer.prepare()

@@ -32,7 +32,7 @@ def nan_in_data(steps):
 
 STRATEGIES = {
     "thin_link": {},
-    "auto": {"strategy": "auto"},
+    "auto": {"strategy": "auto", "link": "100mbit", "step_time": "50ms", "adapts": False},
     "fragments": {"fragments": 4},
     "local_sgd": {"strategy": "local_sgd", "period": 4},
     "co2": {"strategy": "co2", "period": 4},
@@ -56,6 +56,14 @@ def test_a_first_site_that_goes_wrong_once_is_left_out_and_recovers(line, caplog
     assert (broken.exchange.summary()["recoveries"], healthy.exchange.summary()["recoveries"]) == (1, 0)
     assert "the update of site site0 is" in caplog.text
     assert "goes back to the run's model" in caplog.text
+
+
+@pytest.mark.parametrize("size", [math.nan, 1e20])
+def test_a_site_with_spoiled_weights_lasts_until_a_long_round_brings_it_back(line, size):
+    site = Site(line, "alone", "local_sgd", harm=noise(size, [34]), period=32, steps=128).train()
+    summary = site.exchange.summary()
+    assert (site.error, summary["recoveries"], summary["non_finite_steps"]) == (None, 1, 30)
+    assert site.loss < LEARNED
 
 
 @pytest.mark.parametrize("bad", [0, 1])

@@ -66,7 +66,7 @@ def test_a_worker_that_joins_takes_its_gpu_although_the_first_host_has_none(monk
     monkeypatch.setattr(torch.cuda, "set_device", lambda device: None)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda device: SimpleNamespace(uuid="x"))
-    world = SimpleNamespace(elastic=True, rank=1, size=1, exchange_facts=lambda own: [{"host": "first", "gpu": None}, own])
+    world = SimpleNamespace(elastic=True, is_newcomer=True, rank=1, size=1)
     assert [choose_device("auto", world, RankInfo(0, 1, 0, 1))] == gpus(0)
 
 
