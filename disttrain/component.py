@@ -75,6 +75,8 @@ class ComponentConfig(Config):
 
     name: str
     registry: ClassVar[Registry[Any]]
+    lasting: ClassVar[tuple[str, ...]] = ()
+    """Settings that stay together when the command line changes ``name`` to another class that lists them too."""
 
     @classmethod
     def choices(cls) -> list[type[ComponentConfig]]:

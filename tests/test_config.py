@@ -136,6 +136,16 @@ def test_a_swapped_class_takes_its_own_defaults(load):
     assert loaded.notices == ("optimizer.name=sgd replaces muon, so its settings no longer apply: lr, adamw_lr (run.yaml:3)",)
 
 
+def test_another_kind_of_files_keeps_the_tokenizer(load):
+    text = "data: {name: answers, paths: [a.jsonl], tokenizer: owner/name, tokenizer_revision: v1, loss_on: all}"
+    loaded = load(text, "data.name=text", "data.paths=[b.txt]")
+    assert (loaded.config.data.tokenizer, loaded.config.data.tokenizer_revision) == ("owner/name", "v1")
+    assert loaded.origins["data.tokenizer"] == "run.yaml:1"
+    assert loaded.notices[0].endswith("no longer apply: loss_on (run.yaml:1)")
+    assert load(text, "data.name=text", "data.paths=[b.txt]", "data.tokenizer=bytes").config.data.tokenizer_revision is None
+    assert load(text, "data.name=python_source").config.data.tokenizer is None
+
+
 def test_overrides_of_the_swapped_section_apply_in_any_order(load):
     loaded = load(QUICKSTART, "optimizer.lr=0.3", "optimizer.name=sgd")
     assert loaded.config.optimizer == SGDConfig(lr=0.3)

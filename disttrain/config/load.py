@@ -106,7 +106,7 @@ def apply_overrides(settings: Settings, overrides: Sequence[str]) -> None:
     """Set every ``a.b=value`` in ``settings``.
 
     An override of a component's name takes the new class's defaults: what the file says for the old class is dropped,
-    with a notice.
+    with a notice, unless both classes call it ``lasting``.
     """
     given: dict[Keys, Reading] = {}
     for text in overrides:
@@ -132,14 +132,25 @@ def _drop_other_class(settings: Settings, section: Keys, name: Any, given: Colle
     old = (written or {}).get("name")
     if old in (None, name):  # None: its settings went with the component around it, or were for no class
         return
-    if dropped := [key for key in written if (*section, key) not in given]:
+    lasting = _lasting(classes_at(section, settings.tree, RunConfig), name)
+    kept = {} if any((*section, key) in given for key in lasting) else {key: written[key] for key in lasting if key in written}
+    origins = {(*section, key): settings.origin((*section, key)) for key in kept}
+    if dropped := [key for key in written if (*section, key) not in given and key not in kept]:
         settings.notices.append(
             f"{dotted(section)}.name={name} replaces {old}, so its settings no longer apply: {', '.join(dropped)} "
             f"({settings.origin(section)})"
         )
     written.clear()
     _forget_origins_inside(settings, section)
-    settings.origins[section] = COMMAND_LINE
+    written |= kept
+    settings.origins |= origins | {section: COMMAND_LINE}
+
+
+def _lasting(classes: Sequence[type], name: Any) -> list[str]:
+    """Returns the settings that stay if ``name`` replaces the one class among ``classes``."""
+    if len(classes) != 1 or not issubclass(old := classes[0], ComponentConfig) or not old.lasting:
+        return []
+    return [key for key in old.lasting if name in old.registry.names() and key in old.registry[name].lasting]
 
 
 def _set(settings: Settings, keys: Keys, reading: Reading) -> None:

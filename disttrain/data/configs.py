@@ -13,6 +13,7 @@ from disttrain.errors import UserError
 
 
 class FilesConfig(TokenDataConfig):
+    lasting = ("tokenizer", "tokenizer_revision")  # they belong to the model, whatever the files hold
     suffixes: ClassVar[tuple[str, ...]]
     """The files to take from a folder. If it has none of these, files of rows of any format are taken."""
     paths: list[str] = Field(min_length=1)

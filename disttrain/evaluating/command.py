@@ -18,6 +18,7 @@ from disttrain.process.start import own_gpu, start_cpu
 from disttrain.random import seed_model
 from disttrain.recording.display import Display
 from disttrain.recording.output import to_json
+from disttrain.training.precision import safe_precision
 from disttrain.worlds.world import CPU
 
 UNITS_AT_ONCE = 8192
@@ -92,12 +93,14 @@ def _measured(
     """Returns the means in which each token, or whatever the loss is the mean over, counts alike."""
     device = next(module.parameters()).device
     size = max(1, min(config.training.batch_size, UNITS_AT_ONCE // corpus.task.units_per_sample))
+    inputs, targets = corpus.validation.batch(indices[:size])
+    precision = safe_precision(config.training.precision_on(device), module, objective, (inputs.to(device), targets.to(device)))
     sums, total, done = dict[str, float](), 0.0, 0
     for some in indices.split(size * PASSES_AT_ONCE):
         bar.advance(done)
         batches = [corpus.validation.batch(part) for part in some.split(size)]
         weight = sum(objective.weight(targets) for _, targets in batches)
-        with training_mode(module, False), config.training.autocast(device.type):
+        with training_mode(module, False), precision.autocast(device.type):
             means = objective.evaluate_all(module, [(inputs.to(device), targets.to(device)) for inputs, targets in batches])
         sums = {name: sums.get(name, 0.0) + weight * mean for name, mean in means.items()}
         total += weight

@@ -117,7 +117,7 @@ def _activations_of(config: RunConfig, module: nn.Module, task: Task, rows: int,
     if not isinstance(task, TokenTask) or not activations.is_language_model(module):
         return Part(None, "not known for this model: leave out --step-time to measure them") if kept is None else measured
     by_token = getattr(getattr(config.objective, "loss", None), "by_token", False)
-    autocast = config.training.precision != "fp32"
+    autocast = config.training.precision not in (("fp32",) if device.type == "cuda" else ("fp32", "auto"))
     size = activations.estimate(module, rows * task.units_per_sample, autocast, device, logit_copies=1 + by_token)
     kind = ("pair" if isinstance(task, PairTask) else "row") + "s" * (rows > 1)
     again = ", with gradient checkpointing" * any(map(recomputation.is_recomputed, module.modules()))

@@ -7,6 +7,7 @@ import pytest
 
 from disttrain.data.preferences import PreferencesConfig
 from tests.data.chats import assistant, call, calling, decoded, result, rows, schema, tool, user
+from tests.launch.launchers import ROOT
 
 pytest.importorskip("transformers")
 
@@ -98,6 +99,13 @@ def test_calls_that_are_made_together_are_one_turn_and_results_get_their_names(b
         assert scored == SCORED.replace("]", "][function moon {}]")
         assert "tool tide:1" in text
         assert "tool moon:2" in text
+
+
+def test_the_pages_row_is_learned(learn):
+    page = (ROOT / "docs/how-to/bring_your_own_data.md").read_text()
+    row = next(line for line in page.splitlines() if line.startswith('{"messages"'))
+    scored, _ = learn([json.loads(row.replace("High", word)) for word in ("High", "Low")])
+    assert scored == {'[function tide {"town": "Hull"}]<|im_end|>'}
 
 
 def test_a_thought_before_a_call_is_kept(learn):
