@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, IterableDataset
 
 from disttrain.config import ConfigError, RunConfig, dump, load_config
+from disttrain.config.precision import Precision
 from disttrain.driver.attachment import PassesMissing
 from disttrain.driver.streams import EveryNth
 from disttrain.errors import UserError, users_mistakes
@@ -63,6 +64,7 @@ class Run(Session):
         super().__init__(config, info, stop_request)
         self.rank, self.world_size, self.is_main = self.world.rank, self.world.size, self.world.leads
         self.directory = self.folder.path
+        self.precision = Precision("fp32")  # whatever the GPU: autocast is the script's affair
 
     @classmethod
     def from_config(
@@ -251,7 +253,7 @@ class Run(Session):
         It is for scripts with batches of their own. Put forward and backward under ``if run.trains():``, and leave
         ``optimizer.step()`` and :meth:`record` outside.
         """
-        return self.attached.balancer.trains()
+        return self.attached.trains()
 
     def shard(self, data: Any, **loader_options: Any) -> Iterator[Any]:
         """Yields this worker's batches, up to the run's last step. A resumed run continues where it stopped.

@@ -27,6 +27,7 @@ ALLOWED = {
     "strategies/auto/estimates.py tolist": 4,  # of tensors on the host
     "strategies/auto/estimates.py unique": 1,  # of a tensor on the host
     "strategies/auto/measuring.py tolist": 2,  # of a tensor on the host, and in a probe of the link
+    "strategies/local_updates/engine.py cpu": 1,  # for an evaluation or a checkpoint, if the anchor has another dtype
     "strategies/local_updates/overshoot.py tolist": 1,  # of a sample, when a mean lands
     "strategies/local_updates/timetable.py tolist": 1,  # of a tensor on the host
     "strategies/gossip/communication.py cpu": 1,  # a trigger decides on the host whether to send

@@ -31,7 +31,7 @@ class Scaling:
         self._strategy, self._undo = strategy, undo
         self._scaler: torch.amp.GradScaler | None = None
         self._passes = 1
-        self._is_own = self._has_overflowed = False
+        self._is_own = self._has_overflowed = self._others_scale = False
         self._steps = 0
 
     def begin(self, scaler: torch.amp.GradScaler | None, passes: int, exchanges_gradients: bool) -> None:
@@ -39,13 +39,31 @@ class Scaling:
         strategy = self._strategy
         self._scaler = scaler if scaler is not None and scaler.is_enabled() else None
         self._passes = passes
-        own = torch.tensor([[passes, self._scaler is not None]], dtype=torch.int32, device="cpu")
-        differ = exchanges_gradients and bool((strategy.world.gather(own) != own).any())
-        self._is_own = differ or (self._scaler is not None and strategy.lockstep and not strategy.replicated)
-        if self._is_own:
-            self.count_overflows(scaler)
+        scale = 0.0 if self._scaler is None else self._scaler.get_scale()
+        own = torch.tensor([[passes, scale]], dtype=torch.float32, device="cpu")
+        everybody = strategy.world.gather(own) if exchanges_gradients else own
+        self._others_scale = bool(everybody[:, 1].any())
+        if (everybody != own).any() or (self._scaler is not None and strategy.lockstep and not strategy.replicated):
+            self.keep_own_factor()
         elif self._scaler is not None or passes > 1:
-            strategy.loss_scale = lambda: passes * (1.0 if self._scaler is None else self._scaler.get_scale())
+            strategy.loss_scale = self._common_factor
+
+    def keep_own_factor(self) -> None:
+        """Lets this worker's factor differ from the others'."""
+        if not self._is_own:
+            self._is_own = True
+            self.count_overflows(self._scaler)
+
+    def _common_factor(self) -> float:
+        return 1.0 if self._is_own else self._passes * (1.0 if self._scaler is None else self._scaler.get_scale())
+
+    def prepare_for_a_skip(self) -> None:
+        """A scaler refuses to step before it has scaled a loss, and without a gradient. The optimizer does not see this one."""
+        if self._scaler is not None:
+            parameter = next(p for group in self.optimizers[0].param_groups for p in group["params"] if p.requires_grad)
+            self._scaler.scale(parameter.new_zeros(()))
+            if parameter.grad is None:
+                parameter.grad = torch.zeros_like(parameter)
 
     def count_overflows(self, scaler: torch.amp.GradScaler | None) -> None:
         """Makes the optimizer's hooks run also in the steps that ``scaler`` skips."""
@@ -88,3 +106,8 @@ class Scaling:
     def explains_overflows(self) -> bool:
         """Whether gradients that are not finite may be due to the scale alone."""
         return self._scaler is not None and self._scaler.get_scale() > 1
+
+    @property
+    def shares_overflows(self) -> bool:
+        """Whether another worker's scale may be the cause, because this step's gradients are the mean of all."""
+        return self._scaler is None and self._others_scale and self._strategy.gradients_due

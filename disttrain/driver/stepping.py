@@ -266,7 +266,7 @@ class Stepping:
 
     def _count_step(self, is_finite: bool) -> None:
         strategy = self.strategy
-        is_fault = not is_finite and not self.scaling.explains_overflows
+        is_fault = not (is_finite or self.scaling.explains_overflows or self.scaling.shares_overflows)
         strategy.soundness.count_step(is_finite, is_fault)
         self._statistics.after_step(is_finite, memory=2 * strategy.period * strategy.world.elastic)
         is_the_first = is_fault and strategy.soundness.faults == 1
@@ -296,6 +296,13 @@ class Stepping:
             return False
         is_left_out = strategy.soundness.refusal is not None
         return is_left_out or not bool(torch.linalg.vector_norm(strategy.x, float("inf")) < SPOILED_WEIGHT)
+
+    def trains(self, decided: bool | None = None) -> bool:
+        """Returns whether this worker trains in the next step. Another process of its site may have ``decided`` that."""
+        trains = self.balancer.trains() if decided is None else decided
+        if not trains:
+            self.scaling.prepare_for_a_skip()
+        return trains
 
     def forget_the_optimizers_state(self) -> None:
         """Lets the optimizer begin anew, with a warm-up, and the running statistics go back by two rounds at least."""

@@ -93,8 +93,7 @@ def _measured(
     """Returns the means in which each token, or whatever the loss is the mean over, counts alike."""
     device = next(module.parameters()).device
     size = max(1, min(config.training.batch_size, UNITS_AT_ONCE // corpus.task.units_per_sample))
-    inputs, targets = corpus.validation.batch(indices[:size])
-    precision = safe_precision(config.training.precision_on(device), module, objective, (inputs.to(device), targets.to(device)))
+    precision = safe_precision(config.training.precision_on(device), module, objective, corpus.validation)
     sums, total, done = dict[str, float](), 0.0, 0
     for some in indices.split(size * PASSES_AT_ONCE):
         bar.advance(done)

@@ -159,7 +159,7 @@ def begin(
     model = _innermost(model)
     module = model.module if isinstance(model, DistributedDataParallel) else model
     optimizers = _nested_optimizers(optimizer)
-    request = replace(request, scaler=request.scaler or getattr(optimizers[0], "scaler", None))  # Accelerate's has one
+    request = replace(request, scaler=request.scaler or _scaler_of(optimizers[0]))
     optimizer = optimizers[-1]
     if SHARDS & {type(each).__name__ for each in (*model.modules(), *model.parameters())}:
         raise UserError(SHARDED)
@@ -214,6 +214,12 @@ def _innermost(model: Any) -> nn.Module:
     if not isinstance(model, nn.Module):
         raise UserError(f"attach() takes a module or a Trainer, not {type(model).__name__}")
     return model
+
+
+def _scaler_of(optimizer: Optimizer) -> torch.amp.GradScaler | None:
+    """Accelerate's wrapper holds its scaler, and Fabric's holds a strategy that does."""
+    holder = getattr(getattr(optimizer, "_strategy", None), "precision", optimizer)
+    return getattr(holder, "scaler", None)
 
 
 def _nested_optimizers(optimizer: Any) -> list[Optimizer]:

@@ -44,7 +44,7 @@ class Training:
 
     def trains(self) -> bool:
         """Returns whether this process trains in the next step."""
-        return (self.site or self.attached.balancer).trains()
+        return self.attached.trains(None if self.site is None else self.site.trains())
 
     def merge_average(self, average: nn.Module) -> None:
         if self.site is None:

@@ -20,6 +20,7 @@ from disttrain.process.start import start_world
 from disttrain.selftest import problem
 from disttrain.selftest.problem import STEPS, Mismatch, held_out_loss, make_step, network, same_loss
 from disttrain.strategies import strategies
+from disttrain.strategies.local_updates.outer import THIN, isotropic
 from disttrain.worlds import TorchWorld
 from disttrain.worlds.world import CPU
 
@@ -27,6 +28,8 @@ THIN_LINK: dict[str, Any] = {"link": "1mbit", "step_time": "50ms", "adapts": Fal
 """Settings of ``auto`` under which it takes rounds, and no clock decides anything."""
 LARGEST_DIFFERENCE = 1e-3
 """The limit for weights that SGD has trained on two devices, and for the results of two sites of one run."""
+LARGEST_ROUNDING = 2e-4
+"""The limit for one outer step. TF32 makes twenty times as much."""
 TOO_HIGH_A_SCALE = 2.0**26
 
 
@@ -90,8 +93,17 @@ def _two_sites(device: torch.device, folder: Path) -> list[nn.Module]:
         return [site(line, 0, device), other.result()]
 
 
+def _check_isotropic(device: torch.device) -> None:
+    """Matrices of this size take another way on a GPU than those of the small model."""
+    matrix = torch.randn(2 * THIN, 2048, generator=torch.Generator().manual_seed(0))
+    apart = problem.distance(isotropic(matrix.to(device)).cpu().flatten(), isotropic(matrix).flatten())
+    if not apart <= LARGEST_ROUNDING:
+        raise Mismatch(f"the isotropic step of a large matrix is {apart:.1e} from the CPU's, so anchors would drift")
+
+
 def hub(device: torch.device) -> str:
     torch.set_float32_matmul_precision("high")  # TF32, which the CPU does not have
+    _check_isotropic(device)
     models, expected = _two_sites(device, Path("hub")), _two_sites(CPU, Path("hub-of-cpus"))
     apart = problem.distance(*map(problem.weights_of, models))
     if not apart <= LARGEST_DIFFERENCE:
@@ -109,7 +121,7 @@ def trainer(device: torch.device) -> str:
 CONFIG = """
 model: {name: plm, width: 32, layers: 1, heads: 2}
 data: {name: python_source, sequence_length: 32, max_bytes: 400kB}
-optimizer: {name: muon}
+optimizer: {name: muon, lr: 0.05}
 strategy: {name: thin_link, period: 4}
 training: {steps: 12, batch_size: 4, validate_every: 0, validation_batches: 2, resume: auto}
 recording: {report: false}

@@ -7,6 +7,7 @@ from torch.optim import Optimizer
 
 from disttrain.balance.settings import BatchRules
 from disttrain.config import RunConfig
+from disttrain.config.precision import Precision
 from disttrain.config.schema import TrainingConfig
 from disttrain.driver.attachment import Attachment, attach
 from disttrain.errors import UserError, users_mistakes
@@ -27,6 +28,7 @@ def assemble(
     optimizer: Optimizer | None,
     scaler: torch.amp.GradScaler | None = None,
     passes: int = 1,
+    precision: Precision | None = None,
 ) -> Attachment:
     """Moves the module to its device, begins the strategy, and lets it follow the optimizer: the user's own, or the config's."""
     training, ours = config.training, optimizer is None
@@ -37,7 +39,7 @@ def assemble(
 
             refuse_to_shard(config, optimizer, scaler)
             assert isinstance(strategy, LocalUpdates)
-            is_rounded = config.precision_on(world.device).name == "bf16"
+            is_rounded = (precision or config.precision_on(world.device)).name == "bf16"
             refuse_differences(world, "shards", {"computing in bf16": is_rounded}, "Set training.precision=fp32 on every host")
             attached: Attachment = attach_sharded(module, strategy, world, training.seed, is_rounded)
             optimizer = config.optimizer.build(module)

@@ -52,8 +52,7 @@ def fit(session: Session) -> dict[str, Any]:
     leave_out_frozen(session.attached.module)
     objective = objective.begin(session.attached.module)
     session.kept.add({"objective": objective})
-    first = to_device(session.device, corpus.train.batch(torch.arange(1, device="cpu")))
-    session.precision = safe_precision(session.precision, session.attached.module, objective, first)
+    session.precision = safe_precision(session.precision, session.attached.module, objective, corpus.train)
     if session.device.type == "cuda":
         torch.set_float32_matmul_precision("high")  # TF32
     if config.training.compile:

@@ -1,18 +1,21 @@
 """Settles the format in which disttrain's own loop computes on this worker, and says it."""
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from disttrain.config.precision import Precision
+from disttrain.data.base import Dataset
 from disttrain.objectives.base import Objective
 from disttrain.parameters import training_mode
 
 
-def safe_precision(precision: Precision, module: nn.Module, objective: Objective, batch: tuple[Tensor, Tensor]) -> Precision:
+def safe_precision(precision: Precision, module: nn.Module, objective: Objective, samples: Dataset) -> Precision:
     """Tries float16 before it is chosen. Models that were trained in bfloat16 may have values beyond its 65,504."""
     if precision.name != "fp16" or not precision.reason:
         return precision
-    with torch.no_grad(), training_mode(module, False), precision.autocast(batch[0].device.type):
+    device = next(module.parameters()).device
+    batch = [each.to(device) for each in samples.batch(torch.arange(1, device="cpu"))]
+    with torch.no_grad(), training_mode(module, False), precision.autocast(device.type):
         fits = bool(objective(module, *batch).isfinite())
     return precision if fits else Precision("fp32", "this GPU has no bfloat16, and the model's values overflow in float16")
 

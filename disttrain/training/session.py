@@ -100,9 +100,11 @@ class Session:
         config.initialise(module)
         if world.elastic or world.size > 1:
             refuse_other_function(world, model_facts(module))
-        self.attached = assemble(config, self.strategy, world, module, optimizer, scaler, self._summed_passes)
+        self.attached = assemble(config, self.strategy, world, module, optimizer, scaler, self._summed_passes, self.precision)
         if scaler is not None and scaler.is_enabled():
             self.kept.add({"GradScaler": scaler})
+            if scaler is self.scaler:  # it may resume at its own scale, beside a host that had none
+                self.attached.scaling.keep_own_factor()
         self.account = Account(self.attached, config.strategy.name, self._interface)
         self._checkpoints = Checkpoints(self._store, self.account, self._results, self.stopping, self.kept, self.pass_size)
         rules = batch_rules(config, self.attached.module, self.strategy)

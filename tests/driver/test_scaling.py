@@ -52,8 +52,7 @@ def with_and_without(world, cases):
     for name, settings in cases.items():
         plain = trained(world.rank, name, settings, has_scaler=False)
         found[name, "one"] = plain, trained(world.rank, name, settings, has_scaler=world.rank == 0, clips=True)
-        if not strategies[name]().build().replicated:  # replicas with scalers must give them the same settings, as in DDP
-            found[name, "both"] = plain, trained(world.rank, name, settings, has_scaler=True, fused=world.rank == 0)
+        found[name, "both"] = plain, trained(world.rank, name, settings, has_scaler=True, fused=world.rank == 0)
     return found
 
 
@@ -80,3 +79,43 @@ def clipped_by_value(world, fused):
 @pytest.mark.parametrize("fused", [False, True])
 def test_an_overflow_that_clipping_has_hidden_changes_nothing(workers, fused):
     assert workers(2, clipped_by_value, fused) == [(1, True, True)] * 2
+
+
+def with_skips(world, has_scaler):
+    model = network(CPU)
+    optimizer, scaler = torch.optim.AdamW(model.parameters()), torch.amp.GradScaler("cpu", enabled=has_scaler)
+    exchange = disttrain.attach(model, optimizer, "local_sgd", period=4, steps=8, scaler=scaler, pace=[3, 1])
+    asked = []
+    for step in range(8):
+        scaler._scale = scaler._growth_tracker = None  # as in a scaler that has just been made or loaded
+        asked.append(exchange.trains())
+        if asked[-1]:
+            scaler.scale(loss_of(model, samples(2 * step + world.rank))).backward()
+        scaler.unscale_(optimizer)
+        scaler.step(optimizer)
+        scaler.update()
+        optimizer.zero_grad()
+    return weights_of(exchange.finish()), asked
+
+
+def test_a_slower_worker_may_skip_steps_of_a_scaler_even_the_first(workers):
+    (expected, _), (weights, asked) = (workers(2, with_skips, has_scaler)[1] for has_scaler in (False, True))
+    assert not all(asked)
+    assert torch.allclose(weights, expected, atol=1e-6)
+
+
+def faults_beside_a_scaler(world):
+    model = DistributedDataParallel(network(CPU))
+    optimizer, scaler = torch.optim.SGD(model.parameters(), lr=0.1), torch.amp.GradScaler("cpu", enabled=world.rank == 0)
+    exchange = disttrain.attach(model, optimizer, "auto", steps=8, scaler=scaler, pace="equal", **QUICK["auto"])
+    for step in range(8):
+        scaler.scale((1e36 if (step, world.rank) == (6, 0) else 1) * loss_of(model, samples(step))).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        optimizer.zero_grad()
+    exchange.finish()
+    return exchange.attached.strategy.soundness.non_finite, exchange.attached.strategy.soundness.faults
+
+
+def test_an_overflow_that_comes_with_averaged_gradients_is_not_blamed_on_the_data(workers):
+    assert workers(2, faults_beside_a_scaler) == [(1, 0)] * 2

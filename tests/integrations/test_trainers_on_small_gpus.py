@@ -76,6 +76,21 @@ def test_lightning_in_float16_counts_them_too_and_still_clips(line):
     assert held_out_loss(module.network) < 0.7 * held_out_loss(network(CPU))
 
 
+def test_fabrics_scaler_is_found(line):
+    fabric = import_module("lightning.fabric")
+    precision = fabric.plugins.MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu", init_scale=2.0**24))
+    each, model = fabric.Fabric(accelerator="cpu", plugins=[precision]), network(CPU)
+    model, optimizer = each.setup(model, torch.optim.AdamW(model.parameters(), 1e-2))
+    exchange = disttrain.attach(model, optimizer, "thin_link", period=4, steps=STEPS, join=line)
+    for step in range(STEPS):
+        each.backward(loss_of(model, samples(step)))
+        optimizer.step()
+        optimizer.zero_grad()
+    exchange.finish()
+    assert exchange.step == STEPS
+    assert exchange.summary()["non_finite_steps"] > 0
+
+
 def test_a_lack_of_memory_in_step_1_does_not_use_up_the_line(line):
     def runs_out_of_memory(module, args, kwargs):
         if len(kwargs["inputs"]) > 28:

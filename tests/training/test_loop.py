@@ -163,8 +163,8 @@ def diverging(config, directory):
     def poison(session):
         prepare = session.prepare
 
-        def prepare_and_poison(module, optimizer=None):
-            prepared = prepare(module, optimizer)
+        def prepare_and_poison(module, **options):
+            prepared = prepare(module, **options)
             session.strategy.x.fill_(float("nan"))
             return prepared
 

@@ -2,6 +2,7 @@
 
 import time
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -45,8 +46,8 @@ def test_whoever_sets_nothing_gets_the_fastest_safe_format(tmp_path, capability,
 
 @pytest.mark.parametrize(("size", "said"), [(1.0, "fp16 with a GradScaler, for"), (1e6, "values overflow in float16")])
 def test_float16_is_chosen_only_if_the_models_values_fit(size, said):
-    batch = torch.full((1, 4), size), torch.zeros(1)
-    found = safe_precision(Precision("fp16", "it is a T4"), nn.Linear(4, 4), lambda model, x, _: model(x).float().sum(), batch)
+    rows = SimpleNamespace(batch=lambda _: (torch.full((1, 4), size), torch.zeros(1)))
+    found = safe_precision(Precision("fp16", "it is a T4"), nn.Linear(4, 4), lambda model, x, _: model(x).float().sum(), rows)
     assert said in precision_line(found, CUDA)
 
 
@@ -115,3 +116,13 @@ def test_a_resumed_run_keeps_the_earlier_default(tmp_path):
     meeting.folder.config.write_text(dump(load_config(path, ["training.precision=fp32"]).config))
     for overrides, kept in ([], "fp32"), (["training.precision=auto"], "auto"):
         assert settle_precision(load_config(path, overrides).config, meeting).training.precision == kept
+
+
+def precision_of_a_script(config):
+    with patch("disttrain.config.schema.fastest_on", lambda *_: Precision("bf16", "this GPU is fastest in it")):
+        return Run.from_config(config, [f"run.directory={config.parent / 'run'}"]).precision.name
+
+
+def test_a_script_gets_no_rounded_shards_from_the_default_precision(launched, tmp_path):
+    (tmp_path / "own.yaml").write_text("training: {steps: 3}")
+    assert launched(1, precision_of_a_script, tmp_path / "own.yaml") == ["fp32"]
