@@ -137,10 +137,10 @@ def train_in_little_memory(config, directory, where, most, *overrides):
     def limit(session):
         prepare = session.prepare
 
-        def limited(module):
+        def limited(module, **options):
             if session.world.rank == 0:
                 run_out_of_memory(next(each for each in module.modules() if isinstance(each, nn.Linear)), where, most)
-            return prepare(module)
+            return prepare(module, **options)
 
         session.prepare = limited
 
