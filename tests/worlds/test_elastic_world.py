@@ -76,7 +76,7 @@ def miss_rounds(first, second, rounds, changes):
 
 @pytest.mark.parametrize("delay", [0, 1])
 def test_the_work_of_a_worker_that_was_left_out_is_in_its_next_delta_once(worlds, delay):
-    first, second = strategies = [thin_link(world, compressor=Identity(), delay=delay) for world in worlds]
+    first, second = strategies = on_all(lambda world: thin_link(world, compressor=Identity(), delay=delay), worlds)
     miss_rounds(first, second, 1, changes=(1.0, 16.0))
     for strategy in strategies:
         train(strategy, 1, 0.0)
@@ -86,7 +86,7 @@ def test_the_work_of_a_worker_that_was_left_out_is_in_its_next_delta_once(worlds
 
 
 def test_a_worker_that_was_left_out_keeps_its_errors(worlds):
-    first, second = [thin_link(world, compressor=ScaledSign(), feedback=EF14(), delay=0) for world in worlds]
+    first, second = on_all(lambda world: thin_link(world, compressor=ScaledSign(), feedback=EF14(), delay=0), worlds)
     on_all(lambda strategy: train(strategy, 2, torch.randn(256)), [first, second])
     errors = second.local["error.0"].clone()
     miss_rounds(first, second, 1, changes=(torch.randn(256), torch.randn(256)))
@@ -96,7 +96,7 @@ def test_a_worker_that_was_left_out_keeps_its_errors(worlds):
 
 
 def test_work_that_has_missed_three_rounds_is_dropped(worlds):
-    first, second = [thin_link(world, compressor=Identity(), delay=0) for world in worlds]
+    first, second = on_all(lambda world: thin_link(world, compressor=Identity(), delay=0), worlds)
     miss_rounds(first, second, 3, changes=(1.0, 16.0))
     assert second.x.unique().tolist() == [6.0]
 
@@ -110,7 +110,7 @@ def in_fragments(world):
 def test_fragments_are_uploaded_while_earlier_ones_wait_and_each_counts_once(worlds):
     for world in worlds:
         world.log.connection.patience = Patience()
-    first, second = strategies = [in_fragments(world) for world in worlds]
+    first, second = strategies = on_all(in_fragments, worlds)
     store = worlds[0].log.connection.store
     train(first, 3, 1.0)
     for round in (1, 2, 3):
@@ -122,7 +122,7 @@ def test_fragments_are_uploaded_while_earlier_ones_wait_and_each_counts_once(wor
 
 
 def test_a_worker_that_misses_fragments_in_flight_replays_them_and_sends_its_work_later(worlds):
-    first, second = strategies = [in_fragments(world) for world in worlds]
+    first, second = strategies = on_all(in_fragments, worlds)
     worlds[1].log.connection.store.down = True
     train(second, 3, 16.0)
     train(first, 6, 1.0)
