@@ -147,7 +147,8 @@ def config(device: torch.device) -> str:
 
 def _by_sgd(name: str, device: torch.device) -> Tensor:
     module, config = network(device), strategies[name]
-    strategy = config.model_validate({"period": 4} if "period" in config.model_fields else {}).build()
+    settings = {"period": 4} if "period" in config.model_fields else {}
+    strategy = config.model_validate(settings | ({"fragments": 2} if name == "streaming_diloco" else {})).build()
     strategy.total_steps = 12
     attached = attach_strategy(module, strategy, TorchWorld(device=device))
     optimizer = torch.optim.SGD(module.parameters(), lr=0.05)

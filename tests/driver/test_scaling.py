@@ -25,7 +25,7 @@ OTHERS = {
     name: {"period": 3} if "period" in strategies[name].model_fields else {}
     for name in strategies.names()
     if name not in (*QUICK, "one_byte") and strategies[name].__module__.startswith("disttrain.strategies.")
-}
+} | {"streaming_diloco": {"period": 4, "fragments": 2}}
 
 
 def trained(rank, name, settings, has_scaler, fused=False, clips=False):

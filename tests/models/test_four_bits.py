@@ -18,7 +18,7 @@ from disttrain.models import HuggingFaceConfig, Lora, four_bits
 from disttrain.objectives import Preference
 from disttrain.recording.weights import export_weights, load_weights
 from disttrain.training.meeting import shared_settings
-from disttrain.worlds.same_start import sha256_of_frozen
+from disttrain.worlds.by_value import is_frozen
 from tests.launch.launchers import ROOT, Launched
 from tests.manual.frames import line_to_join
 from tests.models.pretrained import VOCABULARY, follow_the_hint, write_config
@@ -70,7 +70,8 @@ def test_a_weight_takes_four_and_a_half_bits_and_still_counts_as_a_parameter(bas
 @pytest.mark.parametrize("whole", [(), ("norm", "o_proj")])
 def test_hosts_in_other_dtypes_have_one_base(base, whole):
     wide, narrow = (build(base, base_bits=4, base_dtype=dtype, whole=whole) for dtype in ("float32", "bfloat16"))
-    assert sha256_of_frozen(wide) == sha256_of_frozen(narrow)
+    pairs = zip(wide.parameters(), narrow.parameters(), strict=True)
+    assert all(torch.equal(one.float(), other.float()) for one, other in pairs if is_frozen(one))
     assert sha256_of_base(wide, left_out(wide)) == sha256_of_base(narrow, left_out(narrow))
     assert {p.dtype for p in wide.parameters()} == {torch.float32, torch.uint8}
     expected = gradients(wide, wide(TOKENS))
