@@ -42,7 +42,7 @@ class Scaling:
         scale = 0.0 if self._scaler is None else self._scaler.get_scale()
         own = torch.tensor([[passes, scale]], dtype=torch.float32, device="cpu")
         everybody = strategy.world.gather(own) if exchanges_gradients else own
-        self._others_scale = bool(everybody[:, 1].any())
+        self._others_scale = bool(everybody[..., 1].any())
         if (everybody != own).any() or (self._scaler is not None and strategy.lockstep and not strategy.replicated):
             self.keep_own_factor()
         elif self._scaler is not None or passes > 1:
