@@ -130,7 +130,8 @@ def loss_of_adapters(model, inputs):
     return (sum(x @ a.T @ b.T for a, b in zip(model.lora_A, model.lora_B, strict=True)) - x.flip(1)).square().mean()
 
 
-@pytest.mark.parametrize("steps", [16, pytest.param(2000, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("steps", [16, 2000])
 def test_with_tf32_on_one_site_nobody_drifts(line, caplog, monkeypatch, request, steps):
     monkeypatch.setattr("disttrain.strategies.local_updates.defaults.FEW_ROUNDS", 1)  # so that a short run is isotropic too
     torch.set_float32_matmul_precision("high")
@@ -167,6 +168,7 @@ def test_a_mac_has_its_own_weights_back_after_an_evaluation(line):
         exchange.training.site.close()
 
 
+@pytest.mark.slow
 def test_the_gpu_may_be_the_default_device(line):
     with machine(FakeCuda()):
         models = [network(CUDA), network(CPU)]
