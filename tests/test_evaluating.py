@@ -80,9 +80,10 @@ def test_the_reference_of_preferences_is_the_base_and_other_data_get_their_own_l
     assert evaluate(str(tmp_path / "run"), other, ["data.name=answers"])["base"]["loss"] == loss_in_transformers(base)
 
 
-def test_a_trainers_adapter_is_compared_with_its_base(base, trainers, other, tmp_path):
+def test_a_trainers_adapter_is_compared_with_its_base(base, trainers, other, tmp_path, capsys):
     assert command("export", trainers["adapter"], "--output", tmp_path / "merged") == 0
     figures = evaluate(str(trainers["adapter"]), other)
+    assert "model.lora.base_bits=4" in capsys.readouterr().out
     assert figures["base"]["loss"] == loss_in_transformers(base)
     assert figures["trained"]["loss"] == loss_in_transformers(tmp_path / "merged") != figures["base"]["loss"]
     pairs = write_rows(tmp_path / "pairs.jsonl", [{"prompt": f"{n}", "chosen": "a", "rejected": "b"} for n in range(4)])
@@ -134,6 +135,7 @@ def test_a_classifier_has_an_accuracy_and_reads_no_file(tmp_path, capsys):
     [
         (["missing"], "missing does not exist"),
         (["run/missing", "other.txt"], "run/missing does not exist"),
+        (["other.txt", "run"], "give the run's folder first"),
         (["."], "is not a run's folder"),
         (["run", "missing.txt"], "no such file or folder: missing.txt"),
         (["run", "empty.txt"], "all files are empty"),

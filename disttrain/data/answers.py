@@ -146,7 +146,7 @@ def write_examples(
             files[name].write(written)
             digests[name].update(written)
     if num_rows < 2:
-        raise ValueError(f"need 2 examples, one to train on and one to validate on, and found {num_rows}{notes}")
+        raise ValueError(f"need 2 examples, so that one can be held out, and found {num_rows}{notes}")
     if num_alike == num_rows:
         raise ValueError(f"within data.sequence_length={fitting.length}, no pair's two answers differ, so nothing can be learned")
     said = str(notes)

@@ -45,6 +45,8 @@ class Subject(NamedTuple):
 
 def subject_of(run: str, file: str | None, overrides: Sequence[str]) -> Subject:
     path = Path(run).expanduser()
+    if path.is_file() and file is not None and Path(file).is_dir() and path.suffix != ".safetensors":
+        raise UserError(f"{run} holds no weights: give the run's folder first, and then the data")
     if (saved := trainers_folder.saved_model(path)) is not None:
         if kind := trainers_folder.other_task(saved):
             raise UserError(f"{saved} holds a model for {kind}, and only causal language models can be evaluated without their "
@@ -117,7 +119,8 @@ def _in_transformers(path: str, file: str | None, overrides: Sequence[str]) -> S
         config = config.model_copy(update={"data": data})
     if len(sources) > 1:
         stages: dict[str, Change] = {"base": partial(switch_adapters, on=False), "trained": partial(switch_adapters, on=True)}
-        return Subject(config, stages, {"trained": named(sources[0]), "base": named(sources[1])})
+        bits = ", in 4 bits" if model.has_4_bits else "; if the adapter was trained by QLoRA, add model.lora.base_bits=4"
+        return Subject(config, stages, {"trained": named(sources[0]), "base": named(sources[1]) + bits})
     if isinstance(config.objective, Preference):
         raise UserError(f"a preference loss compares a model with its base, which {path} does not name: measure its chosen "
                         "answers instead, with data.name=answers data.answer=chosen")  # fmt: skip

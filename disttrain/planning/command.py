@@ -103,7 +103,8 @@ def plan(
         effect = f"makes the others learn only {gain - 1:.0%} faster" if gain >= 1 else f"slows the others down by {1 - gain:.0%}"
         display.announce({"leave out": f"worker {number} is not worth adding: it {effect}"})
     taken = _to_be_run(loaded, situation, among + own)
-    subject.memory.with_strategy(str(taken).partition(" fragments=")[0], taken.memory_bytes).show(display, capacity)
+    name = str(taken).partition(" fragments=")[0] + ", as in the config" * (taken.strategy == strategy and num_workers > 1)
+    subject.memory.with_strategy(name, taken.memory_bytes).show(display, capacity, num_workers)
 
 
 def _to_be_run(loaded: LoadedConfig, situation: Situation, rows: list[Forecast]) -> Forecast:

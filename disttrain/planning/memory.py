@@ -55,12 +55,16 @@ class Memory(NamedTuple):
             return f"if the activations need less than {readable_bytes(capacity - needed)}: all else is {reserve}, of {room}"
         return f"yes: {reserve}, of {room}"
 
-    def show(self, display: Display, capacity: int | None) -> None:
+    def show(self, display: Display, capacity: int | None, workers: int) -> None:
         place = "a GPU" if self.device.type == "cuda" else "a CPU"
-        display.announce({"memory": f"{readable_bytes(self.total)} for each worker, on {place}"})
+        alone = f". One machine needs no more only if it takes the batch in {workers} times as many passes" * (workers > 1)
+        whom = f"each of {workers} workers" if workers > 1 else "one worker"
+        display.announce({"memory": f"{readable_bytes(self.total)} for {whom}, on {place}{alone}"})
         sizes = {name: "?" if part.size is None else readable_bytes(part.size) for name, part in self.parts.items()}
         display.table(("part", "memory", "origin"), [(name, sizes[name], part.origin) for name, part in self.parts.items()])
-        display.announce({"fits": "say into what, such as --memory 24GB" if capacity is None else self.verdict(capacity)})
+        display.announce(
+            {"fits": "to check that, give a card's memory, as in --memory 24GB" if capacity is None else self.verdict(capacity)}
+        )
 
 
 def outline_of(config: RunConfig, task: Callable[[], Task], device: torch.device) -> nn.Module:
@@ -108,7 +112,7 @@ def _memory(
         "activations": _activations_of(config, module, task, rows, device, kept),
     }
     parts = {name: part for name, part in parts.items() if part.size or name not in ("base", "reference")}
-    return Memory(parts, device, _cures(config, module, rows))
+    return Memory(parts, device, _cures(config, module, rows, frozen))
 
 
 def _activations_of(config: RunConfig, module: nn.Module, task: Task, rows: int, device: torch.device, kept: int | None) -> Part:
@@ -141,7 +145,7 @@ def _optimizer_of(config: RunConfig, module: nn.Module) -> Part:
     return Part(state_bytes(optimizer), "counted")
 
 
-def _cures(config: RunConfig, module: nn.Module, rows: int) -> list[str]:
+def _cures(config: RunConfig, module: nn.Module, rows: int, frozen: int) -> list[str]:
     cures = ["raise training.gradient_accumulation"] * (rows > 1)
     if not isinstance(model := config.model, HuggingFaceConfig):
         return [*cures, "take a smaller model"]
@@ -149,4 +153,5 @@ def _cures(config: RunConfig, module: nn.Module, rows: int) -> list[str]:
         cures.append("set model.gradient_checkpointing=true")
     if model.lora is None:
         return [*cures, "train adapters (model.lora.rank=16)"]
-    return [*cures, "lower data.sequence_length" if model.has_4_bits else "set model.lora.base_bits=4"]
+    is_worth_it = not model.has_4_bits and frozen > RESERVE_BYTES
+    return [*cures, *["set model.lora.base_bits=4"] * is_worth_it, "lower data.sequence_length"]

@@ -67,7 +67,7 @@ def test_a_card_needs_a_reserve(capacity, answer):
 
 def test_the_parts_add_up_to_the_row_of_the_strategy_that_will_run(capsys, tmp_path):
     output = planned(capsys, write_config(tmp_path), "strategy.name=diloco", "--step-time", "1s", "--memory", "24GB")[1]
-    total = re.search(r"^memory +(\S+ \w+) for each worker, on a GPU", output, re.MULTILINE)[1]
+    total = re.search(r"^memory +(\S+ \w+) for each of 2 workers, on a GPU", output, re.MULTILINE)[1]
     assert re.search(rf"^diloco .* {total} ", output, re.MULTILINE)
     assert re.search(r"^strategy +\S+ kB +estimated for diloco", output, re.MULTILINE)
     assert "fits      yes" in output
@@ -93,7 +93,7 @@ def test_a_plan_for_a_card_takes_the_defaults_of_a_gpu(tmp_path):
     on_gpu, on_cpu = memory(gpu, lora), memory(CPU, lora)
     assert 2 * sizes_of(on_gpu)["base"] == sizes_of(on_cpu)["base"] == 4 * (linear + rest)
     assert ["checkpointing" in each.parts["activations"].origin for each in (on_gpu, on_cpu)] == [True, False]
-    assert on_gpu.cures[-1] == "set model.lora.base_bits=4"
+    assert on_gpu.cures[-2:] == ["set model.lora.base_bits=4", "lower data.sequence_length"]
     assert sizes_of(memory(gpu, lora, "model.lora.base_bits=4"))["base"] == linear * 4.5 / 8 + 2 * rest
 
 

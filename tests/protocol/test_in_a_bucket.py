@@ -70,7 +70,7 @@ def test_the_estimate_of_a_day_is_what_a_run_makes(sites, gap):
 
 
 def test_the_use_of_a_day_is_told_in_round_numbers():
-    told = "2 sites make about 1,100,000 requests and download 220 GB a day, or $23 at Amazon S3's usual prices"
+    told = "2 sites make about 1,100,000 requests and download 220 GB a day, or $23 a day at Amazon S3's usual prices"
     assert str(DailyUse.of(2, [650_000], 0.5)) == told
     assert "download 0.0017 GB a day, or $0.34 " in str(DailyUse.of(2, [1000], 100.0)._replace(writes=68_000, reads=0))
 

@@ -44,7 +44,7 @@ class DailyUse(NamedTuple):
         requests, gigabytes = _rounded(self.writes + self.reads), _rounded(self.downloaded_bytes / 1e9)
         price = f"{self.dollars:.2f}" if self.dollars < 10 else _rounded(self.dollars)
         use = f"{self.sites} sites make about {requests} requests and download {gigabytes} GB a day"
-        return f"{use}, or ${price} at Amazon S3's usual prices"
+        return f"{use}, or ${price} a day at Amazon S3's usual prices"
 
 
 def _rounded(value: float) -> str:
