@@ -66,7 +66,7 @@ def test_the_estimate_of_a_day_is_what_a_run_makes(sites, gap):
     in_a_day = DAY / (32 * gap)
     assert use.writes == pytest.approx(in_a_day * (requests["write"] + requests["list"]), rel=0.15)
     assert use.reads == pytest.approx(in_a_day * requests["read"], rel=0.2)
-    assert use.downloaded_bytes == sites * (sites - 1) * 1000 * DAY / gap
+    assert use.downloaded_bytes == pytest.approx(sites * (sites - 1) * 1000 * DAY / gap)
 
 
 def test_the_use_of_a_day_is_told_in_round_numbers():
