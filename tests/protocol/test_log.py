@@ -8,7 +8,7 @@ from hypothesis import given, settings, strategies as st
 from disttrain.elastic.protocol import messages, rules, snapshots
 from disttrain.elastic.protocol.connection import Connection, Patience
 from disttrain.elastic.protocol.gathering import OutOfStep
-from disttrain.elastic.protocol.log import Log
+from disttrain.elastic.protocol.log import ROUNDS_TO_SWEEP, Log
 from disttrain.elastic.protocol.messages import Notice, Progress
 from disttrain.elastic.protocol.run_state import RunState, new_spec
 from disttrain.elastic.store.base import Damaged, NobodyListens, Refused, Unreachable
@@ -124,7 +124,7 @@ def test_an_outage_of_the_store_loses_nobody(kind):
     assert [record.contributors for record in run.start().end()] == [[0, 1]] * 4
 
 
-@pytest.mark.parametrize(("away", "loads"), [(3, 0), (20, 1)])
+@pytest.mark.parametrize(("away", "loads"), [(3, 0), (ROUNDS_TO_SWEEP + 20, 1)])  # a bucket keeps payloads until a sweep
 @in_both_stores
 def test_a_worker_that_was_cut_off_comes_back_by_replay_or_from_a_snapshot(away, loads, kind):
     run = kind(2, rounds=away + 15)
