@@ -85,3 +85,9 @@ def test_what_runs_inside_a_users_loop_names_the_device_of_every_new_tensor():
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Call) and ast.unparse(node.func) in {f"torch.{name}" for name in factories}:
                 assert {"device", None} & {each.arg for each in node.keywords}, f"{path}:{node.lineno}"
+
+
+def test_every_folder_of_tests_is_a_package():
+    """Otherwise two files of one name pass one by one, and cannot be collected together."""
+    folders = {path.parent for path in Path(__file__).parent.rglob("test_*.py")}
+    assert not [folder for folder in folders if not (folder / "__init__.py").is_file()]

@@ -8,11 +8,11 @@ from datetime import timedelta
 import pytest
 import torch
 import torch.distributed as dist
-from hosts import said
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import disttrain
+from tests.integrations.hosts import said
 from tests.sockets import bytes_sent
 
 STEPS = 8

@@ -5,16 +5,16 @@ import re
 from pathlib import Path
 
 import pytest
-from hosts import digest, quiet
-from test_trainer import trainer
 
 import disttrain
 from tests.emulation.emulated import Emulation, needs_root
+from tests.integrations.hosts import digest, quiet
+from tests.integrations.test_trainer import trainer
 
 SCRIPT = """
 import json, os, sys, time
-sys.path.insert(0, {hosts!r})
-from hosts import TEXT, digest, llama, quiet, tokenizer
+sys.path.insert(0, {root!r})
+from tests.integrations.hosts import TEXT, digest, llama, quiet, tokenizer
 
 quiet()
 import disttrain
@@ -44,7 +44,7 @@ with open(f"{{folder}}/found-{{os.environ['RANK']}}.json", "w") as file:
 @pytest.mark.slow
 @pytest.mark.timed
 def test_trl_chooses_trains_and_resumes_bitwise_over_10_mbit(tmp_path):
-    emulation = Emulation(tmp_path, bandwidth="10mbit", script=SCRIPT.format(hosts=str(Path(__file__).parent)))
+    emulation = Emulation(tmp_path, bandwidth="10mbit", script=SCRIPT.format(root=str(Path(__file__).parents[2])))
     code, output, error = emulation.end(timeout=400)
     assert code == 0, error
     said = output + error + "".join(path.read_text() for path in (emulation.run / "logs").iterdir())

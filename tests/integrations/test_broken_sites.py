@@ -4,7 +4,6 @@ import math
 
 import pytest
 import torch
-from sites import STEPS, Site, adamw, line as line, loss_of, network, together
 from torch.nn.parallel import DistributedDataParallel
 
 import disttrain
@@ -13,6 +12,7 @@ from disttrain.elastic.protocol.messages import RunTerms
 from disttrain.elastic.store import joining
 from disttrain.optim import MuonConfig
 from disttrain.worlds.same_start import make_equal
+from tests.integrations.sites import STEPS, Site, adamw, line as line, loss_of, network, together
 
 LEARNED = 0.5  # the loss begins at 4
 

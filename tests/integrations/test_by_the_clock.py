@@ -9,7 +9,6 @@ import time
 import pytest
 import torch
 import torch.distributed as dist
-from hosts import as_a_host, callback, counted_collectives, digest, outcome, own, rank, said
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -17,6 +16,7 @@ import disttrain
 from disttrain.elastic.store.joining import new_line
 from disttrain.errors import UserError
 from tests.driver.loops import adamw, batch, flat, loss, small_model, started
+from tests.integrations.hosts import as_a_host, callback, counted_collectives, digest, outcome, own, rank, said
 from tests.kit import _call, run_workers
 
 pytestmark = pytest.mark.slow
@@ -355,7 +355,7 @@ def test_lightning_skips_steps_and_resumes_bitwise(pair):
 
 def site(folder, line, kind):
     """The second site is four times as slow. The third comes once the counts have changed, and gets them in its snapshot."""
-    from test_joining import as_a_site
+    from tests.integrations.test_joining import as_a_site
 
     number, steps = as_a_site(), 200
     seconds = STEP_SECONDS * (1, 4, 2)[number]
@@ -388,7 +388,7 @@ def site(folder, line, kind):
 
 def site_that_asks(folder, line):
     """The first site has two processes, and makes half of the steps."""
-    from test_joining import as_a_site
+    from tests.integrations.test_joining import as_a_site
 
     number, module, own_steps = as_a_site(), small_model(), []
     model, optimizer = module, adamw(module.parameters())

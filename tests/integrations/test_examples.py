@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from hosts import TEXT, digest, llama, quiet, tokenizer, tokens
+
+from tests.integrations.hosts import TEXT, digest, llama, quiet, tokenizer, tokens
 
 PAGE = Path(__file__).parents[2] / "docs" / "how-to" / "use_another_trainer.md"
 CODE = dict(re.findall(r"^## ([^\n]+)\n.*?```python\n(.*?)```", PAGE.read_text(), re.DOTALL | re.MULTILINE))

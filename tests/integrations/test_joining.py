@@ -9,7 +9,6 @@ from contextlib import nullcontext
 import pytest
 import torch
 import torch.distributed as dist
-from hosts import TEXT, callback, digest, llama, quiet, said, tokenizer, tokens
 from torch import nn
 from torch.optim.swa_utils import AveragedModel
 
@@ -20,6 +19,7 @@ from disttrain.integrations.site import CutOff
 from disttrain.optim import MuonConfig
 from tests.driver.loops import flat
 from tests.driver.test_copies import Lookahead
+from tests.integrations.hosts import TEXT, callback, digest, llama, quiet, said, tokenizer, tokens
 from tests.waiting import wait_until
 
 STEPS, JOINS_AT = 160, 30

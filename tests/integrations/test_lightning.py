@@ -8,13 +8,13 @@ from importlib import import_module
 
 import pytest
 import torch
-from hosts import digest, outcome, rank, run_situations, said
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import disttrain
 from disttrain.parameters import sha256_of
 from disttrain.recording.report.reading import read_run
+from tests.integrations.hosts import digest, outcome, rank, run_situations, said
 from tests.kit import _call, run_workers
 from tests.sockets import bytes_sent
 
@@ -283,7 +283,7 @@ def test_more_or_fewer_workers_go_on_from_the_checkpoints_model(pair, launched):
 WITHOUT_LIGHTNING = """
 import sys
 sys.modules["lightning"] = None
-import pathlib, pytorch_lightning, test_lightning as test
+import pathlib, pytorch_lightning, tests.integrations.test_lightning as test
 trainer, exchange = test.prepared(pathlib.Path(sys.argv[1]), workers=1, package=pytorch_lightning, max_epochs=1)
 test.fit(trainer, test.regression(pytorch_lightning))
 assert exchange.attached.counts.steps == 8
@@ -291,7 +291,7 @@ assert exchange.attached.counts.steps == 8
 
 
 def test_pytorch_lightning_alone_is_enough(tmp_path, request):
-    paths = f"import sys; sys.path[:0] = {[str(request.path.parent), str(request.config.rootpath)]!r}"
+    paths = f"import sys; sys.path.insert(0, {str(request.config.rootpath)!r})"
     subprocess.run([sys.executable, "-c", paths + WITHOUT_LIGHTNING, str(tmp_path)], check=True, cwd=tmp_path)
 
 

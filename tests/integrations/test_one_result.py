@@ -4,11 +4,11 @@ import time
 
 import pytest
 import torch
-from hosts import TEXT, digest, llama, said, tokenizer
-from test_joining import as_a_site, line as line
 from torch import nn
 
 import disttrain
+from tests.integrations.hosts import TEXT, digest, llama, said, tokenizer
+from tests.integrations.test_joining import as_a_site, line as line
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow

@@ -4,11 +4,11 @@ from contextlib import nullcontext
 
 import pytest
 import torch
-from hosts import STRATEGIES, digest, llama, quiet, rank, said, tokens
 
 import disttrain
 from disttrain.integrations.first_broadcast import without_broadcast
 from disttrain.optim import MuonConfig
+from tests.integrations.hosts import STRATEGIES, digest, llama, quiet, rank, said, tokens
 from tests.sockets import bytes_sent
 
 

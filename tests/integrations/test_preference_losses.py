@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 import torch
-from hosts import TEXT, llama, quiet, tokenizer
 
 from disttrain.objectives import Preference
 from disttrain.objectives.preference_losses import DPO, IPO, SPPO, TDPO
+from tests.integrations.hosts import TEXT, llama, quiet, tokenizer
 
 PAGE = Path(__file__).parents[2] / "docs" / "how-to" / "align_a_model.md"
 SAME = {

@@ -2,14 +2,14 @@
 
 import pytest
 import torch
-from hosts import llama, quiet, tokens
-from test_any_loop import begun, small_model
-from test_trainer import trainer
 from torch.distributed.device_mesh import init_device_mesh
 
 import disttrain
 from disttrain.errors import UserError
 from disttrain.strategies import CO2Config
+from tests.integrations.hosts import llama, quiet, tokens
+from tests.integrations.test_any_loop import begun, small_model
+from tests.integrations.test_trainer import trainer
 from tests.kit import _in_world, run_workers
 
 

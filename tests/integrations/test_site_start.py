@@ -2,12 +2,12 @@
 
 import torch
 import torch.distributed as dist
-from test_joining import line as line
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import disttrain
 from disttrain.parameters import sha256_of
+from tests.integrations.test_joining import line as line
 
 
 def with_a_random_frozen_layer(line):

@@ -5,11 +5,11 @@ import subprocess
 import sys
 
 import pytest
-from sites import Site, line as line
 
 from disttrain.driver import bucket_bill
 from disttrain.elastic.protocol.clock import Clock
 from disttrain.elastic.store import joining
+from tests.integrations.sites import Site, line as line
 from tests.store.memory import MemoryBucket, MemoryObjects
 from tests.store.servers import minio, use_keys
 

@@ -4,10 +4,10 @@ import os
 from pathlib import Path
 
 import pytest
-from hosts import STRATEGIES, TEXT, counted_collectives, digest, llama, quiet, tokenizer, tokens
 
 import disttrain
 from disttrain.optim import MuonConfig
+from tests.integrations.hosts import STRATEGIES, TEXT, counted_collectives, digest, llama, quiet, tokenizer, tokens
 
 CO2_ALONE = {"all_reduce": 6}
 """What CO2 calls in 8 steps with period 3, besides swapping hashes and facts: three lanes begin, and three rounds."""

@@ -7,9 +7,7 @@ from datetime import timedelta
 
 import pytest
 import torch
-from hosts import as_a_host, callback, counted_collectives, digest, llama, outcome, own, rank, said, tokens
 from safetensors.torch import load_file
-from test_trainer import CO2_ALONE, aligned, saved_and_resumed, trained, trainer
 
 import disttrain
 from disttrain.errors import UserError
@@ -17,6 +15,8 @@ from disttrain.optim import MuonConfig
 from disttrain.parameters import sha256_of
 from disttrain.recording.report import report_on
 from disttrain.recording.report.reading import read_run
+from tests.integrations.hosts import as_a_host, callback, counted_collectives, digest, llama, outcome, own, rank, said, tokens
+from tests.integrations.test_trainer import CO2_ALONE, aligned, saved_and_resumed, trained, trainer
 from tests.kit import _call, run_workers
 from tests.sockets import bytes_sent
 

@@ -2,12 +2,12 @@
 
 import pytest
 import torch
-from hosts import as_a_host, callback, digest, llama, outcome, own, rank, run_situations, said, tokens
 from safetensors.torch import load_file
-from test_trainer import trained, trainer
 
 from disttrain.errors import UserError
 from disttrain.parameters import sha256_of
+from tests.integrations.hosts import as_a_host, callback, digest, llama, outcome, own, rank, run_situations, said, tokens
+from tests.integrations.test_trainer import trained, trainer
 from tests.kit import _call, run_workers
 
 pytestmark = pytest.mark.slow

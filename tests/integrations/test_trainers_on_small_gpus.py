@@ -5,7 +5,6 @@ from importlib import import_module
 
 import pytest
 import torch
-from sites import line as line
 from torch.utils.data import DataLoader
 
 import disttrain
@@ -14,6 +13,7 @@ from disttrain.selftest.problem import held_out_loss, loss_of, network, samples
 from disttrain.worlds.world import CPU
 from tests.fake_cuda import FakeCuda
 from tests.fake_machine import machine
+from tests.integrations.sites import line as line
 
 pytestmark = pytest.mark.slow
 STEPS = 24

@@ -8,7 +8,6 @@ from threading import Event
 
 import pytest
 import torch
-from sites import line as line
 from torch import nn
 
 import disttrain
@@ -20,6 +19,7 @@ from disttrain.selftest.problem import WIDTH, distance, held_out_loss, loss_of, 
 from disttrain.worlds.world import CPU
 from tests.fake_cuda import CUDA, MPS, FakeCuda
 from tests.fake_machine import machine
+from tests.integrations.sites import line as line
 
 AUTO = {"strategy": "auto", "link": "100mbit", "step_time": "50ms", "adapts": False}
 OTHERS = [{"strategy": "diloco", "period": 4}, {"strategy": "dpsgd"}]

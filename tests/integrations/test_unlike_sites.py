@@ -6,7 +6,6 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from sites import STEPS, Site, line as line, together
 from torch.optim.lr_scheduler import LambdaLR, OneCycleLR, StepLR
 from torch.utils.data import ChainDataset, DataLoader, DistributedSampler
 
@@ -20,6 +19,7 @@ from disttrain.integrations.drawing import draw_apart
 from disttrain.integrations.one_result import Best, Findings, best_of
 from disttrain.integrations.site import CutOff
 from disttrain.training.function import model_facts, tokenizer_facts
+from tests.integrations.sites import STEPS, Site, line as line, together
 
 
 def test_sites_know_their_names_and_parts(line):
@@ -153,8 +153,9 @@ def test_a_scripts_kept_scheduler_makes_up_for_missed_steps_if_it_steps_in_every
 
 
 def test_what_decides_a_models_function_shows_in_its_facts_and_nothing_else_does():
-    from hosts import llama, tokenizer
     from peft import LoraConfig, get_peft_model
+
+    from tests.integrations.hosts import llama, tokenizer
 
     def facts(alpha=16, template=None, words=(), **config):
         model, words_of = llama(width=8), tokenizer()

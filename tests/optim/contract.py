@@ -5,10 +5,10 @@ from functools import partial
 
 import pytest
 import torch
-from matrices import gaussian
 from torch import nn
 
 from disttrain.optim import COSMOS, SOAP, Muon
+from tests.optim.matrices import gaussian
 
 OPTIMIZERS = {
     "muon": partial(Muon, lr=0.02),

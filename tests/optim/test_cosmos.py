@@ -5,10 +5,10 @@ import math
 import pytest
 import torch
 from hypothesis import assume, given, settings, strategies as st
-from matrices import SEEDS, deviation, gaussian, matrices, of_rank, orthogonal, with_spectrum
 from torch import nn
 
 from disttrain.optim import COSMOS
+from tests.optim.matrices import SEEDS, deviation, gaussian, matrices, of_rank, orthogonal, with_spectrum
 from tests.reference.cosmos import ReferenceCosmos
 from tests.reference.cosmos_loop import CosmosLoop
 from tests.reference.newton_schulz import newton_schulz

@@ -3,10 +3,10 @@
 import pytest
 import torch
 from hypothesis import given, settings, strategies as st
-from small_modules import ROLES_OF_TINY, tiny
 from torch import nn
 
 from disttrain.optim import ROLES, build_param_groups
+from tests.optim.small_modules import ROLES_OF_TINY, tiny
 
 WIDTHS = (2, 3, 4)
 

@@ -2,9 +2,9 @@
 
 import pytest
 import torch
-from small_modules import same_parameters, split, tiny, train, twins
 
 from disttrain.optim import ImportedConfig, table
+from tests.optim.small_modules import same_parameters, split, tiny, train, twins
 
 
 class Sign(torch.optim.Optimizer):

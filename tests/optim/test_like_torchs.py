@@ -5,10 +5,11 @@ import pickle
 
 import pytest
 import torch
-from contract import each_optimizer, everything, give_gradients, groups, parameters, same, saved, train
 from torch import nn
 from torch.optim import lr_scheduler
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+
+from tests.optim.contract import each_optimizer, everything, give_gradients, groups, parameters, same, saved, train
 
 SCHEDULERS = {
     "constant": lambda o: lr_scheduler.ConstantLR(o, factor=0.4, total_iters=4),

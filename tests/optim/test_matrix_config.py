@@ -4,13 +4,13 @@ import inspect
 
 import pytest
 import torch
-from small_modules import twins
 from torch import nn
 
 from disttrain.errors import UserError
 from disttrain.optim import COSMOS, SOAP, COSMOSConfig, Muon, MuonConfig, SOAPConfig, build_param_groups
 from disttrain.optim.matrices import blocks
 from disttrain.optim.precision import ChosenDtype
+from tests.optim.small_modules import twins
 
 CONFIGS = {"muon": (MuonConfig, Muon), "soap": (SOAPConfig, SOAP), "cosmos": (COSMOSConfig, COSMOS)}
 

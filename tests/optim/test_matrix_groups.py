@@ -2,11 +2,11 @@
 
 import pytest
 import torch
-from contract import SHAPES, each_dtype, each_optimizer, give_gradients, groups, parameters, saved, train
-from matrices import deviation
 from torch import nn
 
 from disttrain.optim import COSMOS, SOAP, Muon, matrix_optimizer
+from tests.optim.contract import SHAPES, each_dtype, each_optimizer, give_gradients, groups, parameters, saved, train
+from tests.optim.matrices import deviation
 
 # --- groups and settings ---------------------------------------------------------------------------------------------
 

@@ -5,7 +5,10 @@ import warnings
 
 import pytest
 import torch
-from contract import (
+from torch import nn
+
+from disttrain.optim import COSMOS, SOAP, Muon, matrix_optimizer
+from tests.optim.contract import (
     SHAPES,
     each_dtype,
     each_optimizer,
@@ -18,10 +21,7 @@ from contract import (
     tensors_of,
     train,
 )
-from matrices import deviation, gaussian
-from torch import nn
-
-from disttrain.optim import COSMOS, SOAP, Muon, matrix_optimizer
+from tests.optim.matrices import deviation, gaussian
 
 # --- gradients -------------------------------------------------------------------------------------------------------
 

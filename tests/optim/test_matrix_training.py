@@ -4,11 +4,11 @@ from functools import partial
 
 import pytest
 import torch
-from contract import each_optimizer
-from matrices import gaussian
 from torch import nn
 
 from disttrain.optim import COSMOS, SOAP, Muon
+from tests.optim.contract import each_optimizer
+from tests.optim.matrices import gaussian
 
 # --- it optimizes ----------------------------------------------------------------------------------------------------
 

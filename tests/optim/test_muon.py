@@ -3,12 +3,12 @@
 import pytest
 import torch
 from hypothesis import given, settings, strategies as st
-from matrices import SEEDS, conditioned, deviation, gaussian, orthogonal
-from small_modules import same_parameters, split, train, twins
 from torch import nn
 
 from disttrain.optim import AdamWConfig, Muon, MuonConfig, table
 from disttrain.optim.muon import newton_schulz
+from tests.optim.matrices import SEEDS, conditioned, deviation, gaussian, orthogonal
+from tests.optim.small_modules import same_parameters, split, train, twins
 from tests.reference.muon import ReferenceMuon, scale as reference_scale
 
 few = settings(max_examples=20)

@@ -3,10 +3,10 @@
 import pytest
 import torch
 from hypothesis import given, settings, strategies as st
-from matrices import SEEDS, SHAPES, conditioned, deviation, gaussian, matrices, orthogonal, power_law
 from torch.utils.flop_counter import FlopCounterMode
 
 from disttrain.optim.muon import newton_schulz
+from tests.optim.matrices import SEEDS, SHAPES, conditioned, deviation, gaussian, matrices, orthogonal, power_law
 from tests.reference import newton_schulz as reference
 
 few = settings(max_examples=30)

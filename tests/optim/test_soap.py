@@ -3,11 +3,11 @@
 import pytest
 import torch
 from hypothesis import given, settings, strategies as st
-from matrices import SEEDS, deviation, gaussian, matrices, orthogonal
 from torch import nn
 
 from disttrain.optim import SOAP
 from disttrain.optim.soap import eigenvectors, into, out_of, turn_
+from tests.optim.matrices import SEEDS, deviation, gaussian, matrices, orthogonal
 from tests.reference.soap import ReferenceSOAP
 
 few = settings(max_examples=20)

@@ -3,11 +3,11 @@
 import pytest
 import torch
 from hypothesis import given, settings, strategies as st
-from matrices import SEEDS, deviation, gaussian, of_rank, power_law, with_spectrum
 
 from disttrain.optim import COSMOS, SOAP
 from disttrain.optim.subspace import cholesky_qr2, initial_basis, orthonormalise
 from tests.fake_cuda import FakeCuda
+from tests.optim.matrices import SEEDS, deviation, gaussian, of_rank, power_law, with_spectrum
 from tests.reference.cosmos import singular_basis, sketched_basis
 
 few = settings(max_examples=30)

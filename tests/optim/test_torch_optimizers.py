@@ -3,10 +3,10 @@
 import pytest
 import torch
 from pydantic import ValidationError
-from small_modules import same_parameters, split, train, twins
 from torch import nn
 
 from disttrain.optim import AdamWConfig, SGDConfig, optimizers
+from tests.optim.small_modules import same_parameters, split, train, twins
 
 
 def with_decay(module, weight_decay):
