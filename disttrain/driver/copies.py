@@ -63,6 +63,11 @@ class OptimizerCopies:
             for unit, copy in copies.values():
                 copy.add_(unit.of(shift).to(copy.device))
 
+    def renew(self) -> None:
+        """Overwrites the copies with the vector's present weights."""
+        for unit, copy in self.found().values():
+            copy.copy_(unit.of(self._vector.x[0]))
+
     @contextmanager
     def equal_to_the_weights(self) -> Iterator[None]:
         """Context in which the copies are the vector's present weights. ``optimizer.eval()`` then mixes in nothing local."""
@@ -70,8 +75,7 @@ class OptimizerCopies:
         kept = [copy.to("cpu", copy=True) for _, copy in copies]
         groups = [group for each in self._optimizers for group in each.param_groups]
         modes = [(group, group["train_mode"]) for group in groups if "train_mode" in group]  # of schedule-free optimizers
-        for unit, copy in copies:
-            copy.copy_(unit.of(self._vector.x[0]))
+        self.renew()
         try:
             yield
         finally:
@@ -81,12 +85,12 @@ class OptimizerCopies:
                 group["train_mode"] = mode
 
     def _look_at_new_keys(self) -> None:
-        num_entries = sum(sum(map(len, _states(each))) for each in self._optimizers)
+        num_entries = sum(sum(map(len, states_of(each))) for each in self._optimizers)
         if num_entries == self._num_entries:
             return
         self._num_entries = num_entries
         for number, optimizer in enumerate(self._optimizers):
-            for key in dict.fromkeys(key for state in _states(optimizer) for key in state):
+            for key in dict.fromkeys(key for state in states_of(optimizer) for key in state):
                 if (number, key) not in self._is_copy:
                     self._is_copy[number, key] = self._are_near(optimizer, key)
 
@@ -108,7 +112,7 @@ class OptimizerCopies:
         return distance < NEAR**2 * norm
 
 
-def _states(optimizer: Optimizer) -> list[dict[Any, Any]]:
+def states_of(optimizer: Optimizer) -> list[dict[Any, Any]]:
     """Returns the state of each parameter. Some optimizers keep counters beside those, as MADGRAD does."""
     return [state for state in optimizer.state.values() if isinstance(state, dict)]
 

@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 from disttrain.balance.balancer import Balancer
 from disttrain.driver.buffers import RunningStatistics
 from disttrain.driver.ddp_hook import GradientHook
+from disttrain.driver.forgetting import Forgetting
 from disttrain.driver.rates import WARM_UP_STEPS, Rates
 from disttrain.driver.riding_status import RidingStatus
 from disttrain.driver.scaling import Scaling
@@ -144,7 +145,8 @@ class Stepping:
         self._rates = Rates(optimizer, multiplier)
         self.strategy.soundness.optimizer = self.strategy.soundness.optimizer or OptimizerKind.of(optimizer)
         self.strategy.follow(optimizer)
-        self.optimizer, self._wrappers = optimizer, wrappers
+        self.optimizer = optimizer
+        self._forgetting = Forgetting([optimizer, *wrappers])
         self.scaling.optimizers = [optimizer, *wrappers]
         self._clip_norm = clip_norm
         self._num_first_groups = len(optimizer.param_groups)
@@ -306,8 +308,9 @@ class Stepping:
 
     def forget_the_optimizers_state(self) -> None:
         """Lets the optimizer begin anew, with a warm-up, and the running statistics go back by two rounds at least."""
-        for each in (self.optimizer, *self._wrappers):
-            each.state.clear()
+        self._forgetting.forget()
+        if self._weights is not None:
+            self._weights.renew_copies()
         self._statistics.go_back()
         self.fresh_steps = self.counts.consecutive_skips = 0
 

@@ -119,6 +119,9 @@ class Weights:
                 for tensor, values in zip(self.vector.rounded, rounded, strict=True):
                     tensor.copy_(values)
 
+    def renew_copies(self) -> None:
+        self._copies.renew()
+
     def saving(self) -> AbstractContextManager[None]:
         return self._loads.copying_to_the_host()
 

@@ -270,14 +270,15 @@ class Site:
             attached.counts.steps, attached.fresh_steps, self._steps, self.count, self._recoveries, changed, self.cut_off != ""
         )
         news = _News(*self._news.broadcast(torch.tensor([own], device="cpu"))[0].tolist())
-        if news.recoveries != self._recoveries:
+        processes = self._processes
+        if news.has_changed:
+            attached.take(lambda: processes.broadcast(attached.strategy.x))
+        if news.recoveries != self._recoveries:  # only now, because that copies the weights
             attached.forget_the_optimizers_state()
         attached.counts.steps, attached.fresh_steps = news.step, news.fresh_steps
         self._steps, self.count, self._recoveries = news.last_step, news.num_sites, news.recoveries
         self.cut_off = self.cut_off or ("its first process has lost the run" if news.is_cut_off else "")
         if news.has_changed:
-            processes = self._processes
-            attached.take(lambda: processes.broadcast(attached.strategy.x))
             for state in _pulled_states(attached.optimizer):
                 state.copy_(processes.broadcast(state[None])[0])
         return attached.counts.steps

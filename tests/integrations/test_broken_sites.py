@@ -8,9 +8,10 @@ from torch.nn.parallel import DistributedDataParallel
 
 import disttrain
 from disttrain.driver.member import Diverged
+from disttrain.driver.rates import WARM_UP_STEPS
 from disttrain.elastic.protocol.messages import RunTerms
 from disttrain.elastic.store import joining
-from disttrain.optim import MuonConfig
+from disttrain.optim import MuonConfig, optimizers
 from disttrain.worlds.same_start import make_equal
 from tests.integrations.sites import STEPS, Site, adamw, line as line, loss_of, network, together
 
@@ -56,6 +57,47 @@ def test_a_first_site_that_goes_wrong_once_is_left_out_and_recovers(line, caplog
     assert (broken.exchange.summary()["recoveries"], healthy.exchange.summary()["recoveries"]) == (1, 0)
     assert "the update of site site0 is" in caplog.text
     assert "goes back to the run's model" in caplog.text
+
+
+class Lookahead(torch.optim.SGD):
+    """Makes its slow weights in its constructor, and goes back half way to them in every step."""
+
+    def __init__(self, model):
+        super().__init__(model.parameters(), lr=0.05)
+        self.state.update({each: {"slow": each.detach().clone()} for each in model.parameters()})
+
+    @torch.no_grad()
+    def step(self):
+        for each in self.param_groups[0]["params"]:
+            if each.grad is not None:
+                each.copy_(self.state[each]["slow"].lerp_(each - self.param_groups[0]["lr"] * each.grad, 0.5))
+
+
+OPTIMIZERS = {
+    **{name: optimizers[name](lr=0.01, adamw_lr=0.01).build for name in ("muon", "cosmos", "soap")},
+    "adagrad": lambda model: torch.optim.Adagrad(model.parameters(), lr=0.03),
+    "rprop": lambda model: torch.optim.Rprop(model.parameters(), lr=0.003),  # with a state of zeros, it would hardly move
+    "lookahead": Lookahead,
+}
+
+
+@pytest.mark.filterwarnings("ignore:rank=")
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_after_a_recovery_every_optimizer_steps_as_a_new_one_would(line, name):
+    site = Site(line, "alone", "local_sgd", OPTIMIZERS[name], noise(math.nan, [6]), period=4)
+    for _ in range(8):
+        site.make_step()
+    assert site.exchange.summary()["recoveries"] == 1
+    site.exchange.attached.fresh_steps = WARM_UP_STEPS
+    twin, batch = network(), torch.randn(32, 16, generator=torch.Generator().manual_seed(0))
+    twin.load_state_dict(site.model.state_dict())
+    for model, optimizer in (site.model, site.optimizer), (twin, OPTIMIZERS[name](twin)):
+        for _ in range(3):
+            loss_of(model, batch).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    torch.testing.assert_close(site.model.state_dict(), twin.state_dict())
+    site.exchange.finish()
 
 
 @pytest.mark.parametrize("size", [math.nan, 1e20])
@@ -148,16 +190,17 @@ def test_muon_joins_a_run_of_adamw_that_waits_for_it(line):
     assert (first.error, first.digest) == (None, second.digest)
 
 
-def test_the_limits_can_be_switched_off(line):
-    site = Site(line, "alone", optimizer=adamw(10.0), guard=False).train()
+@pytest.mark.parametrize("name", QUICK)
+def test_the_limits_can_be_switched_off(line, name):
+    site = Site(line, "alone", optimizer=adamw(10.0), guard=False, **STRATEGIES[name]).train()
     assert (site.error, site.exchange.summary()["recoveries"]) == (None, 0)
 
 
 @pytest.mark.parametrize("settings", [{}, pytest.param({"fragments": 2, "period": 2}, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("muon", [0, 1])
 def test_adamw_beside_muon_makes_the_first_ones_outer_step(line, caplog, muon, settings):
-    optimizers = [MuonConfig(lr=0.02, adamw_lr=0.01).build if number == muon else None for number in (0, 1)]
-    first, second = together(line, *(settings | {"optimizer": each} for each in optimizers))
+    builders = [MuonConfig(lr=0.02, adamw_lr=0.01).build if number == muon else None for number in (0, 1)]
+    first, second = together(line, *(settings | {"optimizer": each} for each in builders))
     assert first.digest == second.digest
     assert first.loss < 2 * LEARNED
     assert "drifted" not in caplog.text

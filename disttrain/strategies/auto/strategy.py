@@ -80,9 +80,8 @@ class Auto(ThinLink):
     may_retime = True
 
     def __init__(self, config: "AutoConfig") -> None:
-        super().__init__(
-            ThinLinkConfig(period=SHORTEST_ROUND, fragments=FRAGMENTS, buffers=config.buffers, offload=config.offload)
-        )
+        common = {key: value for key, value in config if key in StrategyConfig.model_fields and key != "name"}
+        super().__init__(ThinLinkConfig(period=SHORTEST_ROUND, fragments=FRAGMENTS, offload=config.offload, **common))
         self.settings, self.find_unused_parameters = config, config.find_unused_parameters
         self._choice = torch.tensor([Choice()], device=CPU)
         self._known = Estimates(config.given_link, None if config.step_time is None else max(1, round(config.step_time * SECOND)))
