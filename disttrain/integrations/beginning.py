@@ -14,6 +14,7 @@ from disttrain.balance.settings import PaceSetting, given_pace
 from disttrain.driver.attachment import attach
 from disttrain.elastic.names import check_name
 from disttrain.errors import UserError, users_mistakes
+from disttrain.log import logger
 from disttrain.strategies import StrategyConfig
 from disttrain.training.accounts import Account
 from disttrain.training.function import model_facts, refuse_other_function
@@ -88,6 +89,10 @@ def _importance(world: TorchWorld, samples: Sequence[int | None], batches: Seque
     """Returns the factors by which workers whose data differ in size count by that alone, and not by their batches."""
     if not world.elastic and None in samples and any(samples):
         raise UserError(f"worker {samples.index(None)} has no samples: give attach() their number on every worker, or on none")
+    if (samples[0] is None) != (samples[-1] is None):
+        without = world.label(0) if samples[0] is None else world.own_label
+        logger.warning(f"{without} has not given the size of its data, so this site counts as if it had as many samples as "
+                       f"{world.label(0)}. If they differ in size, give attach(samples=...) on every site")  # fmt: skip
     places = {world.rank: -1} if world.elastic else {worker: worker for worker in range(world.size)}  # a site's own come last
     importance = {}
     for worker, place in places.items():

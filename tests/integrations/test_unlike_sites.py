@@ -86,6 +86,12 @@ def test_sites_count_by_their_samples_and_not_by_their_batches_and_one_that_repe
     assert "this site (site1) goes through its data 512 times in this run, and another one 1.03 times" in caplog.text
 
 
+@pytest.mark.parametrize(("sizes", "without"), [((None, 8), "site site0"), ((8, None), "this site (site1)")])
+def test_a_site_is_told_if_only_some_have_given_their_samples(line, caplog, sizes, without):
+    together(line, *({"samples": each, "steps": 16} for each in sizes))
+    assert caplog.text.count(f"{without} has not given the size of its data") == 1
+
+
 LOADERS = {
     "a generator": lambda data: DataLoader(data, 4, shuffle=True, generator=torch.Generator().manual_seed(3)),
     "a distributed sampler": lambda data: DataLoader(data, 4, sampler=DistributedSampler(data, 1, 0)),
