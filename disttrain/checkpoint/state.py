@@ -37,11 +37,7 @@ def generator_state(device: torch.device) -> dict[str, Any]:
         "cpu": torch.get_rng_state(),
         "cuda": torch.cuda.get_rng_state(device) if device.type == "cuda" else None,
         "numpy": (torch.from_numpy(np.asarray(keys, dtype=np.int64)), *map(float, numpy_rest)),
-        "python": (
-            version,
-            torch.tensor(internal, device="cpu"),
-            next_gauss,
-        ),  # as tensors: 1,249 numbers would be pickled one by one
+        "python": (version, torch.tensor(internal, device="cpu"), next_gauss),  # numbers would be pickled one by one
     }
 
 

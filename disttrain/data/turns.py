@@ -110,7 +110,7 @@ def _read(cells: Cells, column: str, keys: Turn) -> Turns:
 
 
 class _Parts:
-    """What the content of a turn holds. It may be a list of parts such as ``{"type": "text", "text": "…"}``."""
+    """The content of a turn, taken apart. It may be a list of parts such as ``{"type": "text", "text": "…"}``."""
 
     def __init__(self, cells: Cells, column: str, content: Any, is_result: bool = False) -> None:
         self.text = ""

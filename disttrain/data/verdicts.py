@@ -1,4 +1,4 @@
-"""What a row says about the worth of its answers: a label, the weight of a turn, or the certainty of a preference."""
+"""Reads what a row says about the worth of its answers: a label, the weight of a turn, or the certainty of a preference."""
 
 import re
 from collections.abc import Mapping

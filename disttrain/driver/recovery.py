@@ -1,4 +1,4 @@
-"""What a site of an elastic run does when the guards have left out its delta: it begins anew from the common model, or ends."""
+"""Puts a site back on the common model when the guards have left out its delta, or ends it if that keeps happening."""
 
 from torch import Tensor
 

@@ -53,7 +53,7 @@ def check_for_sites(config: StrategyConfig) -> None:
 
 
 class _News(NamedTuple):
-    """What a site's first process tells the others after a step."""
+    """The numbers that a site's first process tells the others after a step."""
 
     step: int
     fresh_steps: int

@@ -241,6 +241,9 @@ class _Assigned(Participant):
         self.before.note_record(record)
         self.functions["on_record"](record)
 
+    def fail(self, reason: str) -> None:
+        self.before.fail(reason)
+
 
 def _assigned(world: ElasticWorld) -> _Assigned:
     return world.participant if isinstance(world.participant, _Assigned) else _Assigned(world.participant)

@@ -42,9 +42,8 @@ class OneByte(Strategy):
         self.steps, self.slope = torch.zeros(1, dtype=torch.int64, device="cpu"), 0.0
         self._slopes = world.lane("slopes") if world.elastic else world  # there, only a lane's exchanges can be replayed
         self._own = torch.zeros(len(x), 1, dtype=torch.uint8, device="cpu")
-        self._table = (2 * (torch.arange(256, device="cpu")[:, None] >> torch.arange(8, device="cpu") & 1) - 1).to(
-            x
-        )  # the eight signs in each byte
+        bits = torch.arange(256, device="cpu")[:, None] >> torch.arange(8, device="cpu") & 1
+        self._table = (2 * bits - 1).to(x)  # the eight signs in each byte
         starts = [*(unit.offset for unit in layout.units[1:]), layout.d]
         ends = [unit.offset + unit.numel for unit in layout.units]
         self._gaps = [x[:, end:start] for end, start in zip(ends, starts, strict=True) if end < start]

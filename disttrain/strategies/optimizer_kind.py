@@ -1,4 +1,4 @@
-"""What a strategy needs to know about an optimizer's steps."""
+"""The kinds of optimizers that a strategy tells apart."""
 
 from enum import Enum, auto
 from typing import NamedTuple

@@ -68,7 +68,7 @@ class Soundness:
         self._fixed_scales.clear()
 
     def _scale(self, fragment: int, common: Tensor) -> float:
-        """That of the first round stays, or a model that blows up slowly would take the bound with it."""
+        """The first round's scale stays, or a model that blows up slowly would take the bound with it."""
         if fragment not in self._scales:
             self._scales[fragment] = scale_of(length_of(common), common.numel()) if self._has_limits else math.inf
         return self._scales[fragment]

@@ -45,11 +45,8 @@ def _own_batches(session: Session, num_samples: int) -> list[Tensor]:
     """If all workers hold the same model and data, each takes its share of every batch, as in training, if that is possible."""
     training, world = session.config.training, session.world
     if training.own_data:
-        return list(
-            torch.arange(min(num_samples, training.validation_batches * training.batch_size), device="cpu").split(
-                training.batch_size
-            )
-        )
+        taken = min(num_samples, training.validation_batches * training.batch_size)
+        return list(torch.arange(taken, device="cpu").split(training.batch_size))
     batch_size = min(training.batch_size, num_samples - num_samples % world.size) or num_samples
     batches = min(training.validation_batches, num_samples // batch_size)
     whole = torch.arange(batches * batch_size, device="cpu").split(batch_size)

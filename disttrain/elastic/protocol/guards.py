@@ -40,7 +40,7 @@ def bound_for(scale: float, steps: int, factor: float = BOUND) -> float:
 
 @dataclass(frozen=True)
 class Guard:
-    """What the deltas of a round are held against.
+    """The measures by which the deltas of a round are judged.
 
     Attributes:
         fragment: whose history applies.

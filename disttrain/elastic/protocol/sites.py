@@ -1,4 +1,4 @@
-"""Who the workers of a run are. A site is a name, and outlives its processes.
+"""The sites of a run's workers. A site is a name, and outlives its processes.
 
 Every process that enters a run is a new worker of the log, so nothing that a dead one has uploaded can be taken for its own. But
 if it replaces an earlier worker, it is the same site, with the same name and number. Training knows sites alone.
