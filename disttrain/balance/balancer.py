@@ -63,7 +63,7 @@ class Balancer:
         self.hindrance = ""
         self.epochs: float | None = None
         self.steps_taken = self.most = 0
-        self._is_active = self._sets_pace = self._was_told_to_skip = False
+        self._is_active = self._sets_pace = self._was_told_to_skip = self._has_own_data = False
         self._earlier_steps = 0  # of a resumed loop that counts from 0 again
         self._evidence = Evidence()
         self._unable: list[int] = []  # the workers whose loops cannot skip steps
@@ -138,7 +138,8 @@ class Balancer:
             self._messages.repeats_its_data(self.epochs, least, self._strategy.replicated or self._strategy.one_result)
 
     def keep_own_batches(self) -> None:
-        """Notes that no worker can take over another's samples. Slower ones may then skip steps."""
+        """Notes that no worker can take over another's samples. So none is made to skip steps, which would leave these out."""
+        self._has_own_data = True
         self.table.own_batches = Row(self.table.slot)
         self.prepare()
 
@@ -312,6 +313,8 @@ class Balancer:
         """Why nobody can skip steps now. Whether there is a reason is the same on all workers."""
         if reason := why_no_skipping(self._strategy):
             return reason
+        if self._has_own_data:
+            return "no other worker has its data; if these may count less, set training.pace by hand, such as [3, 1]"
         if self._strategy.cadence.reach < SHORTEST_REACH:
             return "the workers meet in almost every step: choose a longer period or delay"
         return self._why_not_this_loop if self._unable else ""

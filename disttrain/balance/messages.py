@@ -45,13 +45,14 @@ class Messages:
             self._say(f"step {step}: {self._name(worker)} keeps up again, and trains in every step")
             return
         slowness = self._slowness(step, worker, times)
+        way_out = "Data that only it has count for less. " * (not keeps_total) + "With pace=equal, all make every step"
         if 2 * now * times[worker] < FULL * min(times.values()):
             self._say(f"{slowness}, and would hold the others up: it trains in {now / 10:.2g} % of the steps, only to be "
-                      "measured. With a longer period or delay, or a smaller batch, it would help")  # fmt: skip
+                      f"measured. With a longer period or delay, or a smaller batch, it would help. {way_out}")  # fmt: skip
         else:
             rest = "others take its samples in the rest" if keeps_total else "the run sees fewer samples for that"
             self._say(f"{slowness}: so that nobody waits, it trains in {now / 10:.0f} % of the steps from now on, and {rest}. "
-                      "With pace=equal, all make every step")  # fmt: skip
+                      f"{way_out}")  # fmt: skip
 
     def all_wait(self, step: int, times: Mapping[int, int], consequence: str, obstacle: str) -> None:
         """Says once why the slowest worker is not relieved."""

@@ -94,6 +94,24 @@ def test_a_slower_worker_counts_by_its_steps_and_is_told_why():
     assert "keeps up again" in words[-1]
 
 
+@pytest.mark.parametrize("seconds", [0.4, 2.4])
+def test_a_worker_that_skips_steps_is_told_what_becomes_of_its_own_data(seconds):
+    balancer, _, words = balanced()
+    for _ in range(2):
+        hear(balancer, seconds, 0.1)
+    assert words[0].endswith("Data that only it has count for less. With pace=equal, all make every step")
+
+
+def test_with_own_data_a_slower_worker_makes_every_step_and_counts_by_its_samples():
+    balancer, strategy, words = balanced()
+    balancer.keep_own_batches()
+    balancer.count_by_data({0: 400, 1: 100}, 400, 4)
+    for _ in range(4):
+        hear(balancer, 2.4, 0.1)
+    assert (balancer.table.pace, strategy.work.tolist(), len(words)) == ([], [400, 100], 1)
+    assert "no other worker has its data" in words[0]
+
+
 def test_nobody_skips_steps_if_one_loop_cannot():
     balancer, strategy, words = balanced()
     for _ in range(4):
