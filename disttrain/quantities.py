@@ -40,6 +40,8 @@ def parse_size(text: str) -> int:
     """Parses a size such as ``25MiB`` or ``64 kB`` to bytes."""
     expected = f"must be a size such as 25MiB, 64kB or a number of bytes; known units: {', '.join(SIZES)}"
     amount, unit = _split(text, expected)
+    if not unit:
+        raise ValueError(f"must be a size with a unit, such as {amount}MB or {amount}GB")
     spelled = next((each for each in SIZES if each.lower() == unit.lower()), None)
     if spelled is None:
         raise ValueError(expected)

@@ -16,7 +16,7 @@ from disttrain.data.prepared import MANIFEST, PreparedConfig
 from disttrain.errors import UserError
 from disttrain.evaluating.samples import tokenizer_of
 from disttrain.models import trainers_folder
-from disttrain.models.lora import switch_adapters
+from disttrain.models.lora import adapter_settings, switch_adapters
 from disttrain.models.pretrained import SETTINGS, described_in, named, read_settings
 from disttrain.objectives import Preference
 from disttrain.recording.output import RunFolder
@@ -119,7 +119,8 @@ def _in_transformers(path: str, file: str | None, overrides: Sequence[str]) -> S
         config = config.model_copy(update={"data": data})
     if len(sources) > 1:
         stages: dict[str, Change] = {"base": partial(switch_adapters, on=False), "trained": partial(switch_adapters, on=True)}
-        bits = ", in 4 bits" if model.has_4_bits else "; if the adapter was trained by QLoRA, add model.lora.base_bits=4"
+        qlora = f"model.lora.base_bits=4 model.lora.rank={adapter_settings(described_in(sources[0]), None).get('r')}"
+        bits = ", in 4 bits" if model.has_4_bits else f"; if the adapter was trained by QLoRA, add {qlora}"
         return Subject(config, stages, {"trained": named(sources[0]), "base": named(sources[1]) + bits})
     if isinstance(config.objective, Preference):
         raise UserError(f"a preference loss compares a model with its base, which {path} does not name: measure its chosen "

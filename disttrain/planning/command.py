@@ -26,8 +26,9 @@ from disttrain.quantities import parse_both_ways, parse_duration, parse_size, pa
 from disttrain.random import seed_model
 from disttrain.recording.display import Display, readable_bytes
 from disttrain.strategies import AutoConfig, StrategyConfig
-from disttrain.strategies.auto.fitting import SECOND
+from disttrain.strategies.auto.fitting import BEARABLE, SECOND
 from disttrain.strategies.auto.messages import CURES, budget_text, decision_text, rounded_time
+from disttrain.strategies.auto.speedup import NEARLY
 from disttrain.training.settling import check_files
 from disttrain.worlds.world import CPU
 
@@ -98,6 +99,7 @@ def plan(
     among, own = compared(config, situation)
     display.table(COLUMNS, [row(each, subject.memory.total, each in own) for each in among + own])
     display.announce({"learns": "an estimate of how many times as fast as one machine a loss is reached"} | advice(situation))
+    display.announce({"or": better_row(situation, among)})
     display.announce({"bucket": through_a_bucket(strategy, situation)})
     for number, gain in not_worth_adding(situation).items():
         effect = f"makes the others learn only {gain - 1:.0%} faster" if gain >= 1 else f"slows the others down by {1 - gain:.0%}"
@@ -129,6 +131,15 @@ def advice(situation: Situation) -> dict[str, str]:
         "because": taken.worth.verdict(len(situation.workers)) + f"; {CURES}" * is_the_links_fault,
         "auto": f"would take {decision_text(situation.decision(), situation.load.fragments)}",
     }
+
+
+def better_row(situation: Situation, rows: Sequence[Forecast]) -> str:
+    """Names a strategy that is estimated to learn clearly faster than ``auto``'s; empty if there is none."""
+    best = max(rows, key=lambda each: each.speedup)
+    if best.strategy is None or best.speedup < NEARLY * max(1.0, forecast_of_auto(situation).speedup):
+        return ""
+    rule = f"auto averages whole gradients if workers would wait for at most {BEARABLE} % of a step, and otherwise makes rounds"
+    return f"{best}, which may learn faster in this run. But {rule}"
 
 
 # --- options -----------------------------------------------------------------------------------------------------------------

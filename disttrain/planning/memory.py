@@ -57,7 +57,7 @@ class Memory(NamedTuple):
 
     def show(self, display: Display, capacity: int | None, workers: int) -> None:
         place = "a GPU" if self.device.type == "cuda" else "a CPU"
-        alone = f". One machine needs no more only if it takes the batch in {workers} times as many passes" * (workers > 1)
+        alone = ". For one machine with the whole batch, add --workers 1" * (workers > 1)
         whom = f"each of {workers} workers" if workers > 1 else "one worker"
         display.announce({"memory": f"{readable_bytes(self.total)} for {whom}, on {place}{alone}"})
         sizes = {name: "?" if part.size is None else readable_bytes(part.size) for name, part in self.parts.items()}

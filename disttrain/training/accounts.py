@@ -53,6 +53,7 @@ class Account:
         if self.member is not None:
             self.earlier_tokens = self.clock.tokens
             self.member.begin(extras)
+            self._count_rounds()  # or a newcomer's first speed would have all tokens before its snapshot
 
     def end_step(
         self,

@@ -132,6 +132,10 @@ def test_a_run_learns_resumes_and_is_simulated_evaluated_and_exported(base, tmp_
     assert figures["base"]["loss"] > figures["trained"]["loss"] == pytest.approx(summary(run)["validation_loss"], rel=1e-5)
     assert command("export", run, "--adapter") == 0
     assert follow_the_hint(capsys)["model"].is_loaded_in_4bit
+    (file,) = load_config(config).config.data.paths
+    evaluate(str(run / "adapter"), file)
+    hinted = capsys.readouterr().out.partition("by QLoRA, add ")[2].splitlines()[0].split()
+    assert evaluate(str(run / "adapter"), file, hinted)["trained"] == pytest.approx(evaluate(str(run), file)["trained"], rel=1e-4)
 
 
 def test_mistakes_are_named(base, monkeypatch):

@@ -6,7 +6,7 @@ import torch
 from disttrain.compression import PowerSGD
 from disttrain.parameters import Layout, Unit
 from disttrain.planning.choice import Situation, Worker, forecast, forecast_of_auto, forecasts, not_worth_adding
-from disttrain.planning.command import advice
+from disttrain.planning.command import advice, better_row
 from disttrain.planning.prediction import Link, rehearse
 from disttrain.strategies import CompressedConfig, DDPConfig, ThinLinkConfig
 
@@ -65,6 +65,13 @@ def test_what_hardly_beats_one_machine_is_not_advised():
     hardly, enough = (advice(situation(1e6, speeds=(100, slower))) for slower in (4, 9))
     assert (hardly["take"], enough["take"]) == ("one machine alone", "strategy.name=ddp")
     assert hardly["auto"] == enough["auto"] == "would take gradients in every step, as ddp does with less memory"
+
+
+def test_a_row_that_beats_autos_choice_is_named():
+    short, thin, alone = situation(100, steps=16), situation(0.1), situation(100, speeds=(1,))
+    assert "thin_link" in advice(short)["auto"]
+    assert better_row(short, forecasts(short)).startswith("ddp_cast, which may learn faster")
+    assert better_row(thin, forecasts(thin)) == better_row(alone, forecasts(alone)) == ""
 
 
 def test_a_run_that_is_shorter_than_a_round_is_left_to_one_machine():

@@ -74,6 +74,7 @@ def test_the_parts_add_up_to_the_row_of_the_strategy_that_will_run(capsys, tmp_p
     for size in ("24", "0GB"):
         code, _, error = planned(capsys, write_config(tmp_path), "--memory", size)
         assert (code, error.partition(" must")[0]) == (2, "disttrain: --memory:")
+        assert size != "24" or "24GB" in error
 
 
 def test_a_plan_for_a_card_takes_the_defaults_of_a_gpu(tmp_path):

@@ -3,7 +3,7 @@
 import pytest
 
 from disttrain.elastic.protocol.connection import Patience
-from disttrain.elastic.protocol.messages import PROTOCOL, Contribution, Notice, Progress, Record, RunSpec
+from disttrain.elastic.protocol.messages import PROTOCOL, Contribution, Notice, Progress, Record, RunSpec, Validation
 from disttrain.elastic.protocol.status import status
 from disttrain.errors import UserError
 from tests.protocol.workers import QUICK, RealClock, Run
@@ -21,6 +21,13 @@ def written(notices=(), rounds=(), **newest):
         record = Record(number=number, contributions=parts, members=workers, notices=len(notices), tokens=100 * number, **newest)
         store.create(f"record/{number}", record.encode())
     return store
+
+
+def test_a_validation_has_its_step_for_the_last_one_comes_after_all_rounds():
+    store = written([("done", 0, "")])
+    part = Contribution(worker=0, step=600, size=0, progress=Progress(validation=Validation(step=500, samples=28, loss=0.5)))
+    store.create("record/1", Record(number=1, contributions=[part], members=[0], notices=1).encode())
+    assert "0.5000 on 28 samples, at step 500" in status(store, QUICK)
 
 
 def test_every_worker_has_a_line_and_a_run_of_dead_workers_is_not_called_training():

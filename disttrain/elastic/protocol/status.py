@@ -87,7 +87,7 @@ def _figure(parts: Sequence[Contribution]) -> str:
     latest = parts[-1].progress.validation if parts else None
     if latest is None or latest.loss is None:
         return ""
-    return f"{latest.loss:.4f} on {latest.samples:,} sample{'s' * (latest.samples != 1)}"
+    return f"{latest.loss:.4f} on {latest.samples:,} sample{'s' * (latest.samples != 1)}, at step {latest.step:,}"
 
 
 def _worker_state(run_state: RunState, worker: int, is_alive: bool) -> str:
