@@ -33,6 +33,7 @@ class Scaling:
         self._passes = 1
         self._is_own = self._has_overflowed = self._others_scale = False
         self._steps = 0
+        self._first_scale = 0.0
 
     def begin(self, scaler: torch.amp.GradScaler | None, passes: int, exchanges_gradients: bool) -> None:
         """All workers must call it. A step's gradients are the sum of so many ``passes``."""
@@ -68,8 +69,13 @@ class Scaling:
     def count_overflows(self, scaler: torch.amp.GradScaler | None) -> None:
         """Makes the optimizer's hooks run also in the steps that ``scaler`` skips."""
         if scaler is not None and scaler.is_enabled():
-            self._scaler = scaler
+            self._scaler, self._first_scale = scaler, scaler.get_scale()
             self._undo.enter_context(wrapped(scaler, "step", self._step))
+
+    def recover(self) -> None:
+        """Raises the scale again. Spoiled weights have halved it in every step, so that sound gradients would now round to 0."""
+        if self._scaler is not None and self._scaler.get_scale() < self._first_scale:
+            self._scaler.load_state_dict(self._scaler.state_dict() | {"scale": self._first_scale})
 
     def _step(self, step: Callable[..., Any], optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
         before = self._steps

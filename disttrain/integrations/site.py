@@ -275,6 +275,7 @@ class Site:
             attached.take(lambda: processes.broadcast(attached.strategy.x))
         if news.recoveries != self._recoveries:  # only now, because that copies the weights
             attached.forget_the_optimizers_state()
+            attached.scaling.recover()
         attached.counts.steps, attached.fresh_steps = news.step, news.fresh_steps
         self._steps, self.count, self._recoveries = news.last_step, news.num_sites, news.recoveries
         self.cut_off = self.cut_off or ("its first process has lost the run" if news.is_cut_off else "")
