@@ -62,6 +62,7 @@ class _News(NamedTuple):
     recoveries: int
     has_changed: int
     is_cut_off: int
+    awaits_recovery: int
 
 
 class Site:
@@ -266,9 +267,8 @@ class Site:
             self._has_diverged = bool(member.recovery.failure)
         if self._processes is None:
             return attached.counts.steps
-        own = _News(
-            attached.counts.steps, attached.fresh_steps, self._steps, self.count, self._recoveries, changed, self.cut_off != ""
-        )
+        flags = changed, self.cut_off != "", attached.counts.consecutive_skips > 0 and attached._awaits_recovery()
+        own = _News(attached.counts.steps, attached.fresh_steps, self._steps, self.count, self._recoveries, *flags)
         news = _News(*self._news.broadcast(torch.tensor([own], device="cpu"))[0].tolist())
         processes = self._processes
         if news.has_changed:
@@ -282,6 +282,8 @@ class Site:
         if news.has_changed:
             for state in _pulled_states(attached.optimizer):
                 state.copy_(processes.broadcast(state[None])[0])
+        if news.awaits_recovery and member is None:  # its own driver knows of no guard, and would give up
+            attached.counts.consecutive_skips = 0
         return attached.counts.steps
 
     def _follow(self, own_step: int, step: int) -> None:
