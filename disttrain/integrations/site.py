@@ -278,7 +278,8 @@ class Site:
             attached.scaling.recover()
         attached.counts.steps, attached.fresh_steps = news.step, news.fresh_steps
         self._steps, self.count, self._recoveries = news.last_step, news.num_sites, news.recoveries
-        self.cut_off = self.cut_off or ("its first process has lost the run" if news.is_cut_off else "")
+        if news.is_cut_off:
+            self.cut_off, self._has_diverged = self._on_the_first(lambda: [self.cut_off, self._has_diverged])
         if news.has_changed:
             for state in _pulled_states(attached.optimizer):
                 state.copy_(processes.broadcast(state[None])[0])

@@ -58,3 +58,10 @@ def test_all_processes_of_a_site_last_until_a_long_round_brings_it_back(workers,
     first, second = workers(2, in_a_site_of_two, tmp_path, new_line(str(tmp_path / "store")).text(), 32, range(2, 3))
     assert first == second
     assert first.isalnum()
+
+
+@pytest.mark.slow
+def test_all_processes_of_a_site_that_diverges_say_why(workers, tmp_path: Path) -> None:
+    first, second = workers(2, in_a_site_of_two, tmp_path, new_line(str(tmp_path / "store")).text(), 4, range(2, 64))
+    assert first == second
+    assert first.startswith("Diverged")
