@@ -52,6 +52,9 @@ class Checkpoints:
         if self._world.elastic and strategy.one_result:  # the guards keep its anchor sound
             return True
         if not all(all_finite(shard_of(each).detach().flatten()) for each in attached.module.parameters() if each.requires_grad):
+            # A guard will put this site back on the common model. But the leader would wait for any other worker's part.
+            if self._world.elastic and self._store.leads and step < self._stopping.at:
+                return False
             sound = f"the checkpoint of step {steps[0]} is kept" if (steps := self._store.steps()) else "there is no checkpoint"
             raise RuntimeError(f"diverged: after {step} steps the weights are not finite any more; {sound}")
         is_stuck = strategy.replicated and attached.counts.consecutive_skips >= STUCK_STEPS

@@ -2,6 +2,7 @@
 
 import json
 import os
+from pathlib import Path
 
 import pytest
 import torch
@@ -109,3 +110,25 @@ def test_an_elastic_run_that_diverges_saves_its_last_common_model(elastic, tmp_p
     assert store.steps()[0] == 16
     assert store.load(16).shared["strategy"]["anchor"].isfinite().all()
     assert all(each.isfinite().all() for each in store.load(16).own["model"].values())
+
+
+def is_spoiled_before_a_checkpoint(config: Path, folder: Path) -> int:
+    def in_step_9(session) -> None:
+        record = session.record
+
+        def record_and_spoil(*arguments, **options) -> None:
+            record(*arguments, **options)
+            if session.step == 9 and session.world.rank == 0:
+                next(session.attached.module.parameters()).data.fill_(torch.nan)
+
+        session.record = record_and_spoil
+
+    return train(config, folder, "strategy={name: dpsgd, period: 4}", before_fit=in_step_9)[1].get("recoveries", 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [1, 2])
+def test_a_checkpoint_does_not_end_a_site_under_gossip_that_is_about_to_recover(elastic, tmp_path: Path, size: int) -> None:
+    (tmp_path / "run").mkdir()
+    run = elastic(size, is_spoiled_before_a_checkpoint, write_config(tmp_path), tmp_path / "run")
+    assert list(run.results(25).values()) == [1, 0][:size]
