@@ -3,11 +3,12 @@
 from torch import Tensor, tensor
 
 from disttrain import random
-from disttrain.balance.balancer import Balancer
 from disttrain.data import Dataset, Order, make_order
 from disttrain.data.order import DERIVED
 from disttrain.data.partitions import NoneConfig
-from disttrain.worlds import ElasticWorld, World
+from disttrain.driver.attachment import Attachment
+from disttrain.errors import UserError
+from disttrain.worlds import ElasticWorld
 
 
 class OwnOrder(Order):
@@ -26,8 +27,9 @@ def own_seed(seed: int, worker: int) -> int:
     return random.key(seed, random.Stream.ORDER, DERIVED, worker)
 
 
-def count_by_samples(balancer: Balancer, world: World, samples: int, identity: str) -> None:
+def count_by_samples(attached: Attachment, samples: int, identity: str) -> None:
     """Lets every host count by its ``samples``. All workers must call it. Those with the same ``identity`` have the same data."""
+    balancer, strategy, world = attached.balancer, attached.strategy, attached.strategy.world
     balancer.keep_own_batches()
     if isinstance(world, ElasticWorld):
         sharing = sum(seat.place == world.seat.place for seat in world.seats.values())
@@ -35,6 +37,9 @@ def count_by_samples(balancer: Balancer, world: World, samples: int, identity: s
     else:
         everybody = world.exchange_facts({"samples": samples, "identity": identity})
         identities = [each["identity"] for each in everybody]
+        if strategy.sharded and any(each != identities[at - at % strategy.group_size] for at, each in enumerate(identities)):
+            raise UserError("training.own_data=true: under strategy.inner=fsdp, the workers of a group need the same data. Keep "
+                            "each group on one host, or set strategy.inner=zero1")  # fmt: skip
         importance = {worker: each["samples"] / identities.count(each["identity"]) for worker, each in enumerate(everybody)}
         sharing = identities.count(identity)
     balancer.count_by_data(importance, samples, balancer.table.slot * sharing)

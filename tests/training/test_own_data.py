@@ -132,3 +132,9 @@ def test_a_checkpoint_does_not_end_a_site_under_gossip_that_is_about_to_recover(
     (tmp_path / "run").mkdir()
     run = elastic(size, is_spoiled_before_a_checkpoint, write_config(tmp_path), tmp_path / "run")
     assert list(run.results(25).values()) == [1, 0][:size]
+
+
+@pytest.mark.slow
+def test_a_sharded_group_cannot_span_hosts_with_their_own_data(launched, hosts: Path) -> None:
+    said = launched(2, with_its_own_file, hosts, "strategy={name: diloco, period: 4, group_size: 2, inner: fsdp}")
+    assert all("the workers of a group need the same data" in each for each in said)
