@@ -14,6 +14,7 @@ import disttrain
 from disttrain.elastic.protocol.messages import RunTerms
 from disttrain.elastic.store import joining
 from disttrain.errors import UserError
+from disttrain.optim import MuonConfig, muon
 from disttrain.process.start import _entered
 from disttrain.selftest.problem import WIDTH, distance, held_out_loss, loss_of, network, samples, weights_of
 from disttrain.worlds.world import CPU
@@ -196,3 +197,18 @@ def test_adapters_that_trl_has_cast_get_a_cure_that_fits(caplog):
     disttrain.attach(model, torch.optim.SGD(model.parameters()), "auto").finish()
     assert "TRL casts the adapters" in caplog.text
     assert "bf16=True" not in caplog.text
+
+
+def test_muon_on_a_mac_pulls_its_momentum_as_on_a_cpu(line: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    pulled = []
+    monkeypatch.setattr(muon, "pull_", lambda *arguments, pull=muon.pull_: pulled.append(pull(*arguments)))
+    with machine(FakeCuda(device=MPS)):
+        model = network(MPS)
+        optimizer = MuonConfig().build(model)
+        exchange = disttrain.attach(model, optimizer, "thin_link", period=4, steps=8, join=line)
+        while not exchange.should_stop:
+            loss_of(model, samples(exchange.step)).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        exchange.finish()
+    assert pulled
