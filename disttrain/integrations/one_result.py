@@ -50,6 +50,9 @@ def conclude(
     if best is not None and site.world is not None:
         count = sum(bool(each.scores) for each in everybody)
         logger.info(f"the best checkpoint is that of step {best.step}, by the validation of {count} site{'s' * (count > 1)}")
+        for absent in sorted(site.world.seats.keys() - site.world.lost.keys() - {site.number, *(e.site for e in everybody)}):
+            logger.warning(f"{site.world.label(absent)} has no Trainer or was late, so it keeps the last weights: copy the best "
+                           "checkpoint to it")  # fmt: skip
     return best
 
 

@@ -1,12 +1,15 @@
 """Trainers as sites: they draw different samples, stop early together, and end with one best model."""
 
 import time
+from pathlib import Path
 
 import pytest
 import torch
 from torch import nn
 
 import disttrain
+from disttrain.elastic.protocol.messages import RunTerms
+from disttrain.elastic.store.joining import JoinLine, open_store
 from tests.integrations.hosts import TEXT, digest, llama, said, tokenizer
 from tests.integrations.test_joining import as_a_site, line as line
 from tests.waiting import wait_until
@@ -161,3 +164,31 @@ def test_trls_trainers_draw_other_samples_on_a_second_site_whatever_seed_they_re
     (found,) = launched(1, first_batches_of_trl, tmp_path, line, timeout=400)
     assert len(found) == 8
     assert [name for name, worker in found if worker and found[name, 0] == found[name, 1]] == []
+
+
+def beside_a_plain_loop(folder: Path, line: str) -> str:
+    from transformers import Trainer, TrainingArguments
+
+    number, words, model = as_a_site(), said(), Regression()
+    options = {"strategy": "thin_link", "join": line, "site_name": f"site{number}"}
+    if number:
+        optimizer = torch.optim.AdamW(model.parameters())
+        exchange = disttrain.attach(model, optimizer, steps=32, **options)
+        while not exchange.should_stop:
+            model(torch.randn(8, 8), torch.zeros(8))["loss"].backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        exchange.finish()
+    else:
+        rhythm = {"eval_strategy": "epoch", "save_strategy": "epoch", "load_best_model_at_end": True}
+        arguments = TrainingArguments(str(folder / "out"), use_cpu=True, report_to=[], max_steps=32, learning_rate=1e-3, **rhythm)
+        trainer = Trainer(model, arguments, train_dataset=rows(64, 0), eval_dataset=held_out(1))
+        disttrain.attach(trainer, **options)
+        trainer.train()
+    return words()
+
+
+def test_a_trainer_names_a_plain_loop_that_does_not_get_the_best_model(launched, tmp_path: Path, line: str) -> None:
+    with open_store(JoinLine.parse(line)) as store:
+        store.create("terms", RunTerms(least=2).encode())
+    assert "site site1 has no Trainer" in launched(2, beside_a_plain_loop, tmp_path, line)[0]
