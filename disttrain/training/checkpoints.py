@@ -10,6 +10,7 @@ from disttrain.checkpoint.state import KeptObjects, TrainingState
 from disttrain.checkpoint.stopping import Stopping
 from disttrain.checkpoint.store import CheckpointError, CheckpointStore, Snapshot
 from disttrain.compression.base import all_finite
+from disttrain.config.load import with_defaults
 from disttrain.errors import UserError
 from disttrain.parameters import shard_of
 from disttrain.training.accounts import Account
@@ -99,6 +100,8 @@ class Checkpoints:
     def _restore_training(self, snapshot: Snapshot, step: int) -> None:
         config, settings, strategy, world = self._config, self._results.settings, self._attached.strategy, self._world
         shared = snapshot.shared
+        if config.training.own_data and not self._store.leads:  # the saved data are the leader's, which compares them
+            settings = settings | {"data": with_defaults(shared["config"])["data"]}
         for key, old, new in refuse_other_run(shared["config"], settings, config.strategy, world.elastic):
             self._results.say(f"note: {key} is {new} now, was {old}")
         if shared["workers"] != world.size and not world.elastic:

@@ -12,7 +12,7 @@ from disttrain.config import ConfigError, load_config
 from disttrain.driver.member import Diverged
 from disttrain.errors import UserError
 from disttrain.recording.summary import summary_lines
-from tests.training.small_run import train, write_config
+from tests.training.small_run import interrupted, train, write_config
 
 CONFIG = """
 model: {name: gpt, width: 16, layers: 1, heads: 2}
@@ -138,3 +138,15 @@ def test_a_checkpoint_does_not_end_a_site_under_gossip_that_is_about_to_recover(
 def test_a_sharded_group_cannot_span_hosts_with_their_own_data(launched, hosts: Path) -> None:
     said = launched(2, with_its_own_file, hosts, "strategy={name: diloco, period: 4, group_size: 2, inner: fsdp}")
     assert all("the workers of a group need the same data" in each for each in said)
+
+
+def in_a_common_folder(config: Path, folder: Path, *overrides: str) -> str:
+    return train(config, folder, f"data.paths=[{config.parent / os.environ['RANK']}.jsonl]", *overrides)[0]
+
+
+@pytest.mark.slow
+def test_hosts_with_their_own_data_resume_from_a_common_folder(launched, hosts: Path) -> None:
+    straight, resumed = interrupted(
+        launched, 2, hosts / "run.yaml", hosts, "strategy.name=thin_link", function=in_a_common_folder
+    )
+    assert resumed == straight
