@@ -239,7 +239,7 @@ def attach(
         ddp.broadcast_buffers = False  # otherwise every forward waits for worker 0's
         strategy.find_unused_parameters = bool(ddp.find_unused_parameters or ddp.static_graph)
     strategy.weights_have_16_bits = 2 * sum(p.numel() for p in in_16_bits(vector.parameters.values())) > vector.layout.numel
-    strategy.named_parameters = dict(module.named_parameters())
+    strategy.parameters_abroad = {name: p for name, p in module.named_parameters() if p.device != vector.x.device}
     strategy.begin(vector.x, vector.layout, world, seed)
     if ddp is not None and not strategy.reduces_gradients:
         ddp.static_graph = False  # otherwise the first backward reduces gradients, even if DDP is to be silent

@@ -37,7 +37,6 @@ class Recovery:
 
         attached.take(go_back)
         attached.forget_the_optimizers_state()
-        attached.scaling.recover()
         strategy.soundness.refusal = None  # with those of the deltas that were in flight
         strategy.soundness.forget_steps()
         step = attached.counts.steps

@@ -286,12 +286,12 @@ class Stepping:
         self._rates.give_back()
         self._end_step()
         skips = self.counts.consecutive_skips
-        if skips >= MOST_NON_FINITE and not self.scaling.explains_overflows and not self._awaits_recovery():
+        if skips >= MOST_NON_FINITE and not self.scaling.explains_overflows and not self.awaits_recovery():
             reason = f"the gradients have not been finite for {skips} steps, up to step {self.counts.steps}"
             self.strategy.world.give_up(reason)
             raise RuntimeError(f"diverged: {reason}")
 
-    def _awaits_recovery(self) -> bool:
+    def awaits_recovery(self) -> bool:
         """Whether the weights are at fault, and a guard will yet put this site back on the common model: rounds may be long."""
         strategy = self.strategy
         if not strategy.world.elastic or self.counts.consecutive_skips >= MOST_NON_FINITE + 2 * strategy.period:
@@ -311,6 +311,7 @@ class Stepping:
         self._forgetting.forget()
         if self._weights is not None:
             self._weights.renew_copies()
+        self.scaling.recover()
         self._statistics.go_back()
         self.fresh_steps = self.counts.consecutive_skips = 0
 

@@ -50,7 +50,8 @@ def conclude(
     if best is not None and site.world is not None:
         count = sum(bool(each.scores) for each in everybody)
         logger.info(f"the best checkpoint is that of step {best.step}, by the validation of {count} site{'s' * (count > 1)}")
-        for absent in sorted(site.world.seats.keys() - site.world.lost.keys() - {site.number, *(e.site for e in everybody)}):
+        present = {site.number, *(each.site for each in everybody)}
+        for absent in sorted(site.world.seats.keys() - site.world.lost.keys() - present):
             logger.warning(f"{site.world.label(absent)} has no Trainer or was late, so it keeps the last weights: copy the best "
                            "checkpoint to it")  # fmt: skip
     return best

@@ -267,7 +267,7 @@ class Site:
             self._has_diverged = bool(member.recovery.failure)
         if self._processes is None:
             return attached.counts.steps
-        flags = changed, self.cut_off != "", attached.counts.consecutive_skips > 0 and attached._awaits_recovery()
+        flags = changed, self.cut_off != "", attached.counts.consecutive_skips > 0 and attached.awaits_recovery()
         own = _News(attached.counts.steps, attached.fresh_steps, self._steps, self.count, self._recoveries, *flags)
         news = _News(*self._news.broadcast(torch.tensor([own], device="cpu"))[0].tolist())
         processes = self._processes
@@ -275,7 +275,6 @@ class Site:
             attached.take(lambda: processes.broadcast(attached.strategy.x))
         if news.recoveries != self._recoveries:  # only now, because that copies the weights
             attached.forget_the_optimizers_state()
-            attached.scaling.recover()
         attached.counts.steps, attached.fresh_steps = news.step, news.fresh_steps
         self._steps, self.count, self._recoveries = news.last_step, news.num_sites, news.recoveries
         if news.is_cut_off:

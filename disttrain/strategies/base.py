@@ -75,8 +75,8 @@ class Strategy:
     """Shows the user a choice that is made during the run. None: the logger does."""
     loss_scale: Callable[[], float] | None = None
     """Returns the GradScaler's factor of this step's loss. A strategy that stores gradients must divide them by it."""
-    named_parameters: Mapping[str, Tensor] = {}
-    """The module's parameters, by the names in ``layout``. Of those with another device or dtype, ``x`` has only a copy."""
+    parameters_abroad: Mapping[str, Tensor] = {}
+    """The module's parameters on another device than ``x``, as on a Mac, by their names. ``x`` has only copies of them."""
     optional_state: ClassVar[tuple[str, ...]] = ()
     """Entries of ``shared`` that a saved state may have or lack, depending on the optimizer that has begun its run."""
 

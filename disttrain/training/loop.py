@@ -59,7 +59,7 @@ def fit(session: Session) -> dict[str, Any]:
         session.attached.module.compile()  # in place: unlike torch.compile(module), this leaves the parameters' names alone
     _announce(session, corpus, order, objective)
     if config.training.own_data:
-        count_by_samples(session.attached, len(corpus.train), corpus.fingerprint)
+        session.num_sharing_data = count_by_samples(session.attached, len(corpus.train), corpus.fingerprint)
     else:
         session.attached.balancer.divide_batches(fills_gaps=True)  # before a newcomer follows the others' decisions
     session.begin()

@@ -27,8 +27,11 @@ def own_seed(seed: int, worker: int) -> int:
     return random.key(seed, random.Stream.ORDER, DERIVED, worker)
 
 
-def count_by_samples(attached: Attachment, samples: int, identity: str) -> None:
-    """Lets every host count by its ``samples``. All workers must call it. Those with the same ``identity`` have the same data."""
+def count_by_samples(attached: Attachment, samples: int, identity: str) -> int:
+    """Lets every host count by its ``samples``, and returns the number of workers that have these. All workers must call it.
+
+    Those with the same ``identity`` have the same data.
+    """
     balancer, strategy, world = attached.balancer, attached.strategy, attached.strategy.world
     balancer.keep_own_batches()
     if isinstance(world, ElasticWorld):
@@ -43,3 +46,4 @@ def count_by_samples(attached: Attachment, samples: int, identity: str) -> None:
         importance = {worker: each["samples"] / identities.count(each["identity"]) for worker, each in enumerate(everybody)}
         sharing = identities.count(identity)
     balancer.count_by_data(importance, samples, balancer.table.slot * sharing)
+    return sharing

@@ -79,6 +79,7 @@ class Session:
         self._merged_with_others = self._is_closed = False
         self._recorded = 0
         self.site_rows: dict[int, Tensor] = {}  # each site's last validation on its own data
+        self.num_sharing_data = 1  # the workers that have this one's own data, which count once
         self.precision = config.precision_on(self.device)
         self.scaler = torch.amp.GradScaler("cpu", enabled=False)
         self.kept, self.pass_size = KeptObjects(), PassSize()

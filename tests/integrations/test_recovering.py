@@ -17,6 +17,7 @@ from tests.integrations.sites import adamw, line as line, loss_of, network
 
 @pytest.mark.slow
 def test_a_site_in_float16_learns_again_after_a_long_round_of_overflows(line: str) -> None:
+    torch.manual_seed(0)
     model = network()
     optimizer, scaler = adamw()(model), torch.amp.GradScaler("cpu", init_scale=1024.0)
     exchange = disttrain.attach(model, optimizer, "thin_link", period=48, steps=144, join=line, scaler=scaler)

@@ -59,6 +59,20 @@ def test_hosts_count_by_their_samples_and_all_have_every_figure(launched, hosts,
     assert f"validation at    worker 1: loss {figures[1]['loss']:.4f} on {held_out[1]} samples" in summary_lines(summary, "byte")
 
 
+def with_two_workers_on_the_second_host(folder):
+    rank = int(os.environ["RANK"])
+    paths = f"data.paths=[{folder / str(min(rank, 1))}.jsonl]"
+    return train(folder / "run.yaml", folder / f"run{rank}", paths, "training.batch_size=6")[1]
+
+
+def test_the_held_out_samples_of_a_host_with_two_workers_count_once(launched, hosts):
+    (hosts / "1.jsonl").write_text((hosts / "1.jsonl").read_text().replace("skin", "lungs"))  # all answers are equally long
+    summary = launched(3, with_two_workers_on_the_second_host, hosts)[0]
+    figures = [summary["site_validation"][worker] for worker in (0, 1)]
+    pooled = sum(each["loss"] * each["samples"] for each in figures) / sum(each["samples"] for each in figures)
+    assert summary["validation_loss"] == pytest.approx(pooled)
+
+
 def test_the_refusal_of_other_data_names_the_setting(launched, hosts):
     assert all("training.own_data=true" in each for each in launched(2, with_its_own_file, hosts, "training.own_data=false"))
 

@@ -100,7 +100,7 @@ class ThinLink(LocalUpdates):
                 raise ValueError(f"strategy.momentum_pull is for disttrain's Muon, not for {name}: remove it")
         elif self.config.momentum_pull != 0:
             parameters = (each for group in optimizer.param_groups for each in group["params"])
-            named = self.named_parameters
+            named = self.parameters_abroad
             by_name = {named[unit.name]: (0, unit) for unit in self.layout.units if unit.name in named}
             if places := by_name | self.layout.places(parameters, self.x):
                 self._muons.append((optimizer, places))
