@@ -105,6 +105,19 @@ def learning_rates(config, directory, *overrides):
     return [call.kwargs["lr"] for call in sgd.call_args_list if any(each.ndim == 2 for each in call.args[0])], between
 
 
+def tokens_at_the_start(config, directory, *overrides):
+    """Train until told; the step and the run's tokens from which this worker started."""
+    join, found = Session._join, []
+
+    def noting_join(session):
+        join(session)
+        found.append((session.step, session.account.clock.tokens))
+
+    with patch.object(Session, "_join", noting_join):
+        until_told(config, directory, *overrides)
+    return found[0]
+
+
 def summary_of(folder):
     return json.loads((folder / "summary.json").read_text())
 
@@ -182,6 +195,18 @@ def test_one_dies_one_joins_one_freezes_and_thaws_and_all_agree_after_every_step
     assert summary["status"] == "finished"
     assert summary["validation_accuracy"] > {"one_byte": 0.2, "co2": 0.7, "slowmo": 0.7}.get(strategy, 0.85)
     assert summary["lost_workers"].keys() == {"0"}
+
+
+@pytest.mark.slow
+def test_a_newcomers_first_speed_leaves_out_the_tokens_before_its_snapshot(elastic, config, tmp_path):
+    run = elastic(1, tokens_at_the_start, config, tmp_path / "run", "training.steps=100000")
+    run.wait_until(lambda: run.run_state.newest.step >= 20)
+    newcomer = run.join()
+    run.wait_for(newcomer)
+    (tmp_path / "run" / "enough").touch()
+    step, tokens = run.results()[newcomer]
+    assert step >= 20
+    assert tokens == pytest.approx(step * 48, abs=48)  # the step that ends a round is reported with the next one
 
 
 @pytest.mark.slow
