@@ -11,6 +11,7 @@ from types import SimpleNamespace
 from unittest.mock import patch
 
 import torch
+from torch.utils._device import _device_constructors
 
 from disttrain.checkpoint.state import plain
 from disttrain.worlds.world import LaneThread
@@ -155,6 +156,7 @@ def machine(gpu):
         "reset_peak_memory_stats": reset_peak,
     }
     generators = {"get_rng_state": lambda device=None: state, "set_rng_state": lambda state, device=None: None}
+    _device_constructors()  # torch keeps this list for ever; without the real `empty`, torch.device("meta") would allocate
     with gpu, ExitStack() as patches:
         for name, fake in (cuda | generators).items() if gpu.device == CUDA else ():
             patches.enter_context(patch.object(torch.cuda, name, fake))

@@ -3,8 +3,10 @@
 import pytest
 import torch
 from torch import nn
+from torch.utils._device import _device_constructors
 
 from tests.fake_cuda import FakeCuda
+from tests.fake_machine import machine
 
 
 @pytest.fixture
@@ -78,3 +80,12 @@ def test_leaves_torch_as_it_was():
     x = torch.ones(3, requires_grad=True)
     x.sum().backward()
     assert x.grad is not None
+
+
+def test_the_fake_machine_leaves_modules_on_the_meta_device_without_values():
+    _device_constructors.cache_clear()  # as in a process that has not yet used a device as a context
+    with machine(FakeCuda()), torch.device("meta"):
+        inside = nn.Linear(2, 2)
+    with torch.device("meta"):
+        afterwards = nn.Linear(2, 2)
+    assert (inside.weight.is_meta, afterwards.weight.is_meta) == (True, True)
