@@ -182,6 +182,7 @@ class Network:
         _run("ip", "link", "set", "bridge", "up")
         enter = functools.partial(_call_kernel, "unshare", CLONE_NEWNET)
         self._holders = [subprocess.Popen(["sleep", "infinity"], stdin=subprocess.DEVNULL, preexec_fn=enter) for _ in links]
+        self._shapers: dict[int, tuple[ShapedLink, int]] = {}  # each worker's link, and its shapers' handle
         for worker, link in enumerate(links):
             self._connect(worker)
             self.shape(worker, link)
@@ -199,10 +200,14 @@ class Network:
         return ["nsenter", "-t", str(self._holders[worker].pid), "-n", *command]
 
     def shape(self, worker: int, link: ShapedLink) -> None:
-        """Changes the bandwidth of a worker's link. Its queues keep their content."""
-        for command in shaping(f"w{worker}", link.down):
+        """Changes the bandwidth of a worker's link. If a bucket shrinks, the queues are dropped, and TCP sends them again."""
+        earlier, handle = self._shapers.get(worker, (link, 1))
+        if any(bucket_bytes(new) < bucket_bytes(old) for new, old in zip(link, earlier, strict=True)):
+            handle = 2 if handle == 1 else 1  # a waiting segment that is larger than the bucket would block its queue for ever
+        self._shapers[worker] = link, handle
+        for command in shaping(f"w{worker}", link.down, handle):
             _run(*command)
-        for command in shaping(INTERFACE, link.up):
+        for command in shaping(INTERFACE, link.up, handle):
             _run(*self.inside(worker, command))
 
     def cut(self, worker: int) -> None:
@@ -240,12 +245,13 @@ def segment_bytes(rate: int) -> int:
     return min(LARGEST_SEGMENT, bucket_bytes(rate) * 7 // 8)
 
 
-def shaping(device: str, rate: int) -> list[list[str]]:
+def shaping(device: str, rate: int, handle: int = 1) -> list[list[str]]:
+    """The commands that shape a device. With another ``handle`` than before, it gets a new shaper with an empty queue."""
     queue = max(LEAST_QUEUE, int(rate / 8 * QUEUE_SECONDS))  # long enough that TCP finds the rate without drops
     tbf = ["tbf", "rate", f"{rate}bit", "burst", str(bucket_bytes(rate)), "limit", str(queue)]
     return [
         ["ip", "link", "set", device, "gso_max_size", str(segment_bytes(rate))],
-        ["tc", "qdisc", "replace", "dev", device, "root", "handle", "1:", *tbf],
+        ["tc", "qdisc", "replace", "dev", device, "root", "handle", f"{handle}:", *tbf],
     ]
 
 
