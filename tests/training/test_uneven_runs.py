@@ -271,22 +271,23 @@ def test_sites_that_join_get_shares_by_their_speed_and_a_lost_ones_is_divided_ag
     speeds = ("launch.emulated_sample_time=80ms", "launch.emulated_speeds=[1, 2, 4]")
     run = elastic(1, site, config, folder, "strategy.name=thin_link", "strategy.period=8", *endless, *speeds)
 
-    def shares_are(*expected):
-        return lambda: time.sleep(0.1) or read_object(folder / "shares.json").get("shares", [[0, 0]])[-1][1] == [*expected]
+    def shares_are(*best):
+        """Where two divisions end at the same time, noise decides."""
+        return lambda: time.sleep(0.1) or read_object(folder / "shares.json").get("shares", [[0, 0]])[-1][1] in best
 
     run.wait_for(0)
     run.join()
-    run.wait_until(shares_are(5, 9), TIMEOUT)
+    run.wait_until(shares_are([5, 9], [4, 10]), TIMEOUT)  # 400 ms
     run.join()
-    run.wait_until(shares_are(3, 6, 12), TIMEOUT)
+    run.wait_until(shares_are([3, 6, 12]), TIMEOUT)
     run.wait_until(lambda since=run.run_state.newest.step: run.run_state.newest.step > since + 16)
     run.kill(1)
-    run.wait_until(shares_are(3, 0, 11), TIMEOUT)
+    run.wait_until(shares_are([3, 0, 11], [2, 0, 12]), TIMEOUT)  # 240 ms
     (folder / "enough").touch()
     results = run.results()
     assert results.keys() == {0, 2}, run.accounts()
     (digest, changes, slow), (other_digest, other_changes, fast) = results.values()
     assert (digest, changes) == (other_digest, other_changes)
-    step = changes[-1][0]
-    assert (len(slow[step]), len(fast[step])) == (3, 11)
+    step, shares = changes[-1]
+    assert [len(slow[step]), 0, len(fast[step])] == list(shares)
     assert len({*slow[step], *fast[step]}) == 14
