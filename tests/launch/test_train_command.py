@@ -53,7 +53,7 @@ def test_a_killed_worker_is_restarted_and_the_result_is_the_same(start, launched
     code, output, error = training.end(90)
     assert code == 0, error
     assert f"rank {rank} failed: it was killed by SIGKILL; starting all workers again, 2 restarts left" in error
-    assert step < 8 or "continuing from step" in output
+    assert step <= 14 or "continuing from step" in output  # a thread completes the first checkpoint; the second waits for it
     assert summary(tmp_path / "killed")["weights_sha256"] == summary(tmp_path / "straight")["weights_sha256"]
 
 
