@@ -57,12 +57,14 @@ class Format:
         return content
 
 
-CHECKPOINT = Format("checkpoint", 8)
-CONFIG = Format("config", 5)
+CHECKPOINT = Format("checkpoint", 9)
+CONFIG = Format("config", 6)
 """A run's ``config.yaml``, and the copy in its checkpoints."""
-ATTACH_STATE = Format("attach state", 3)
+ATTACH_STATE = Format("attach state", 4)
 """The ``state_dict`` of ``attach``, also inside the checkpoints of Trainer and Lightning."""
 TOKENS = Format("tokens", 2)
 """The manifest of a folder of prepared tokens."""
 PREPARATION = Format("preparation", 2)
 """The recipe of an unfinished folder of tokens."""
+TIMELINE = Format("timeline", 1)
+"""A worker's steps and ticks in an elastic run."""

@@ -43,6 +43,8 @@ class Balancer:
         row: the work of the next step, and ``last_row`` that of the last.
         weight: by how much this worker's loss of the next step counts, 1 with equal shares; ``last_weight`` likewise.
         has_skipped: whether this worker has skipped the last step.
+        outrun_until: it misses the steps up to this one, because an elastic run has made them without it.
+        slowest_step_seconds: the time that the slowest worker needs for a common step; 0 until all are measured.
         measures: whether workers tell each other their efforts.
         totals: each worker's efforts so far, added up.
         asks: whether the loop calls :meth:`trains`.
@@ -62,13 +64,14 @@ class Balancer:
         self.has_skipped = self.measures = self.asks = False
         self.hindrance = ""
         self.epochs: float | None = None
-        self.steps_taken = self.most = 0
+        self.steps_taken = self.most = self.outrun_until = 0
+        self.slowest_step_seconds = 0.0
         self._is_active = self._sets_pace = self._was_told_to_skip = self._has_own_data = False
         self._earlier_steps = 0  # of a resumed loop that counts from 0 again
         self._evidence = Evidence()
         self._unable: list[int] = []  # the workers whose loops cannot skip steps
         self._waited_for_slower = self._ahead = 0  # microseconds
-        self._last_window = 0  # the step at which it has ended
+        self._last_window = 0  # the tick at which it has ended
 
     def begin(
         self,
@@ -108,6 +111,20 @@ class Balancer:
     @property
     def step(self) -> int:
         return self._earlier_steps + self._counts.steps
+
+    @property
+    def tick(self) -> int:
+        """The step of the strategy's timetable, by which workers agree even if they train on while rounds are late."""
+        return self.step - self._strategy.steps_late
+
+    @property
+    def has_missed(self) -> bool:
+        return self.has_skipped and self.step <= self.outrun_until
+
+    @property
+    def keeps_pace(self) -> bool:
+        """Whether slower workers are to make all steps that the table has for them."""
+        return self._is_active and (self._has_own_data or not self._sets_pace)
 
     def end(self) -> None:
         """Lets the loop train in all further steps, because the strategy has let go of it."""
@@ -165,7 +182,9 @@ class Balancer:
 
     @property
     def _is_to_train(self) -> bool:
-        return not self._is_active or self.table.trains(self._world.rank, self.step + 1, self._strategy)
+        if not self._is_active:
+            return True
+        return self.step >= self.outrun_until and self.table.trains(self._world.rank, self.step + 1, self._strategy)
 
     def weigh(self, size_of: Callable[[int], float]) -> list[float] | None:
         """Lets the next step's gradients count by the number over which each worker's loss is the mean, such as its tokens.
@@ -214,7 +233,7 @@ class Balancer:
             usual = table.usual(step)
             work = [usual.of(each) * table.rate(each, step) * table.importance.get(each, 1.0) for each in self._own_workers]
             strategy.work = torch.tensor(work, dtype=torch.float64, device="cpu")
-        counts = table.counts(step)
+        counts = table.counts(step if self._sets_pace else self.tick + 1)  # the same on all, at a tick
         strategy.allow_for_skips([-(-max(counts) // count) for count in counts])
 
     # --- measurements ------------------------------------------------------------------------------------------------
@@ -234,7 +253,7 @@ class Balancer:
 
     def take_effort(self) -> Effort:
         """Ends a window, and returns this worker's measurement of it."""
-        self._last_window = self.step
+        self._last_window = self.tick
         effort = self._strategy.step_timer.lap()
         return effort._replace(queued=0 if self._trusts_clock else effort.queued, may_skip=int(self._may_skip), most=self.most)
 
@@ -246,7 +265,11 @@ class Balancer:
         """Takes one window's measurements of the workers that are there. All workers must, after the same step."""
         for worker, effort in efforts.items():
             self.totals[worker] = effort.plus(self.totals.get(worker, Effort()))
-        self._count_waiting(efforts)
+        if self._strategy.backlog is None or self.keeps_pace:
+            self._count_waiting(efforts)
+        if all(each.steps for each in efforts.values()):
+            times = (each.busy / each.steps * self.table.rate(worker, self.step) for worker, each in efforts.items())
+            self.slowest_step_seconds = max(times, default=0) / 1e6
         self._unable = [
             worker for worker, each in efforts.items() if (not each.may_skip if each.steps else worker in self._unable)
         ]
@@ -371,7 +394,7 @@ class Balancer:
                 self._evidence.restore(saved["evidence"])
             if self._sets_pace:
                 self.table.pace = _changes(saved["record"] or ())
-        self._last_window = self.step
+        self._last_window = self.tick
         self.prepare()
 
     def _has_the_workers_of(self, saved: Mapping[str, Any]) -> bool:

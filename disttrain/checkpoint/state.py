@@ -97,7 +97,7 @@ class TrainingState:
 
     def capture(self, shared: dict[str, Any], own: dict[str, Any]) -> Snapshot:
         """The present state, together with further entries of either kind. Its tensors are the live ones."""
-        self._strategy.settle()
+        self._attached.settle()
         model, buffers = parameters_and_buffers(self._module)
         base = left_out(self._module)
         replica: dict[str, Any] = {

@@ -202,6 +202,9 @@ class CheckpointStore:
         sync_folder(self.directory)
         for old in self.steps()[self.keep :]:
             self._remove(old)
+        for stray in self.directory.glob("step_*.partial-*"):  # the parts of workers that came too late
+            if stray.name < step_folder(step):
+                shutil.rmtree(stray, ignore_errors=True)
 
     def _remove(self, step: int) -> None:
         """Removes a checkpoint if it can. Its name goes first, so that half of it is never taken for a whole one."""

@@ -48,15 +48,23 @@ def plan(
 
 
 def simulate(
-    path: Config, /, *overrides: Overrides, workers: Workers, gradients: Gradients | None = None, speeds: str | None = None
+    path: Config, /, *overrides: Overrides, workers: Workers | None = None, gradients: Gradients | None = None, speeds: str | None = None, repeat: Folders = ()
 ) -> int:
     """Train many workers in this process, as rows of tensors: the same config, data, strategy and result as so many processes.
 
     Args:
         gradients: How gradients are computed. Default: chosen by the model's size.
         speeds: Each worker's speed, such as 3,1. They get the shares of the batch that fit these.
+        repeat: The folder of a finished elastic run, once for each of its hosts. The workers are that run's, and their rounds
+            are as late as they were there.
     """
+    if repeat and (workers or gradients or speeds):
+        raise UserError("--repeat takes the workers as they were in the run: remove --workers, --gradients and --speeds")
+    if not (repeat or workers):
+        raise UserError("say how many workers to simulate, such as --workers 4")
     preload("disttrain.config")
+    if workers is None:
+        return _repeat(path, overrides, repeat)
     from disttrain.config import load_config
     from disttrain.simulation.run import Simulation, check
 
@@ -64,6 +72,16 @@ def simulate(
     loaded = load_config(path, [*overrides, *shares])
     check(loaded, workers)
     return _run_here(loaded, lambda folder, stop_request: Simulation(loaded, workers, folder, stop_request, gradients))
+
+
+def _repeat(path: Path, overrides: Sequence[str], folders: Sequence[Path]) -> int:
+    from disttrain.config import load_config
+    from disttrain.simulation.repeat import Recording, Repetition
+    from disttrain.simulation.run import check
+
+    recording, loaded = Recording(folders), load_config(path, list(overrides))
+    check(loaded, recording.founders)
+    return _run_here(loaded, lambda folder, stop_request: Repetition(loaded, recording, folder, stop_request))
 
 
 def federated(path: Config, /, *overrides: Overrides, workers: Workers | None = None) -> int:

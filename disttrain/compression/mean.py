@@ -83,10 +83,10 @@ class Memory:
         for kind, state in self._views(unit, self._next).items():
             state.copy_(self.of(unit)[kind])
 
-    def keep_kinds(self, kinds: Sequence[str]) -> None:
-        """Leaves all states of these kinds as they are in this step."""
+    def keep_kinds(self, kinds: Sequence[str], rows: int | slice = slice(None)) -> None:
+        """Leaves the states of these kinds as they are in this step."""
         for kind in kinds:
-            self._next[kind].copy_(self.now[kind])
+            self._next[kind][rows] = self.now[kind][rows]
 
     def _stacked(self, units: Sequence[Unit], states: States) -> States:
         views = [self._views(unit, states) for unit in units]
@@ -199,10 +199,10 @@ class CompressedMean:
             self.feedback.start(proposal.x, result.mean, proposal.new)
         return [result.mean[0].clone() for result in exchanged], torch.stack([result.finite for result in exchanged]).all()
 
-    def advance(self, left_out: bool = False) -> None:
-        """Commits the exchange. A worker that was ``left_out`` of it has sent nothing, so its own states stay as they were."""
-        if left_out:
-            self.memory.keep_kinds(self.local_kinds)
+    def advance(self, left_out: bool | Sequence[int] = False) -> None:
+        """Commits the exchange. Rows that were ``left_out`` of it (True: all) have sent nothing, so their own states stay."""
+        for rows in [slice(None)] * left_out if isinstance(left_out, bool) else left_out:
+            self.memory.keep_kinds(self.local_kinds, rows)
         self.memory.advance()
         self.exchanges += 1
 

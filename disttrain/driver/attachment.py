@@ -156,10 +156,20 @@ class Attachment(Stepping):
         """Context in which the module's ``state_dict()`` is only written to a file, and so needs no memory of a GPU."""
         return nullcontext() if self._weights is None else self._weights.saving()
 
+    def settle(self) -> None:
+        """Brings the exchanges in flight into the strategy's state, before that is saved."""
+        if self.ticks is not None:
+            self.ticks.await_rounds_on_time()
+        self.strategy.settle()
+
     def own_state(self) -> dict[str, Any]:
         """Returns what the driver itself must remember. :meth:`make_room` and :meth:`restore_own` take it."""
         weights = {} if self._weights is None else self._weights.state(self._num_first_groups)
-        return weights | {"rate_factors": self._rates.state(), "pace": self.balancer.state()}
+        return weights | {
+            "rate_factors": self._rates.state(),
+            "pace": self.balancer.state(),
+            "backlog": self.strategy.backlog_state(),
+        }
 
     def make_room(self, saved: dict[str, Any]) -> None:
         """Begins a restore: trains the parameters and groups that were added during the saved run. All workers must call it."""
@@ -171,6 +181,7 @@ class Attachment(Stepping):
         self._rates.restore(saved.get("rate_factors", []))
         if self._weights is not None:
             self._weights.restore(saved)
+        self.strategy.restore_backlog(saved.get("backlog"))
         self.status.forget()
         self.balancer.restore(saved.get("pace"))
         self.listen()
@@ -178,7 +189,7 @@ class Attachment(Stepping):
     def state_dict(self) -> dict[str, Any]:
         """Returns a copy of this worker's state, in the host's memory. The loop's own checkpoint has worker 0's model."""
         self.reclaim()
-        self.strategy.settle()
+        self.settle()
         with self.live():
             own = {} if self.strategy.replicated else {"parameters": self.strategy.x, "optimizer": self.optimizer.state_dict()}
         state = {"strategy": self.strategy.shared | self.strategy.local, "worker": self._worker(), "driver": self.own_state()}

@@ -19,8 +19,10 @@ from torch import Tensor
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.bucket_bill import BucketBill
 from disttrain.driver.packing import pack, unpack
+from disttrain.driver.rates import WARM_UP_STEPS
 from disttrain.driver.recovery import Recovery
 from disttrain.driver.riding_status import RidingStatus
+from disttrain.driver.ticks import Ticks
 from disttrain.elastic.protocol import rules, snapshots
 from disttrain.elastic.protocol.connection import Cancelled
 from disttrain.elastic.protocol.entering import TOO_LATE
@@ -32,10 +34,15 @@ from disttrain.parameters import first_difference, in_dtypes_of, sha256_of
 from disttrain.process.differences import refuse_differences
 from disttrain.recording.output import RunFolder
 from disttrain.recording.rounds import RoundsFile
+from disttrain.recording.timeline import Head, Jump, Step, TimelineFile
+from disttrain.waits import Cause
 from disttrain.worlds.by_value import has_the_first_ones_base, is_frozen
 from disttrain.worlds.elastic_world import LEFT, ElasticWorld
 from disttrain.worlds.gathering_world import Participant
+from disttrain.worlds.world import CPU
 
+ROUNDS_IN_SIGHT = 4
+"""A loop that asks whether it trains goes through the steps of so many missed rounds, and so evaluates and saves in them."""
 SILENCES_TO_AGREE = 2
 """The time for agreeing on a step at which all stop, in units of ``Patience.silence``. Batch systems kill after 30 seconds."""
 
@@ -53,7 +60,7 @@ class Extras(Protocol):
 
     def capture_extras(self) -> Any: ...
 
-    def restore_extras(self, extras: Any) -> None: ...
+    def restore_extras(self, extras: Any, is_ahead: bool) -> None: ...
 
 
 class ElasticMember(Participant):
@@ -73,6 +80,10 @@ class ElasticMember(Participant):
         self._has_left = threading.Event()
         self._is_asked: Callable[[], bool] = lambda: False
         self._stops_all = False
+        self._timeline: TimelineFile | None = None
+        if attached.strategy.backlog is not None:
+            attached.ticks = Ticks(attached.strategy, attached.balancer, self.status, world)
+        self.ticks = attached.ticks
         world.participant = self
 
     # --- what the world asks -----------------------------------------------------------------------------------------
@@ -80,6 +91,19 @@ class ElasticMember(Participant):
     @property
     def step(self) -> int:
         return self.attached.counts.steps
+
+    @property
+    def tick(self) -> int:
+        return self.attached.balancer.tick
+
+    @property
+    def meeting_step(self) -> int:
+        """A worker that was left out of the last rounds may have gone beyond the last step."""
+        return min(self.step, self.status.last_step or self.step)
+
+    @property
+    def may_miss_meetings(self) -> bool:
+        return self.ticks is not None and self.status.last_step is None
 
     @property
     def anchor(self) -> Tensor | None:
@@ -90,7 +114,10 @@ class ElasticMember(Participant):
         return self._is_asked() and not self._stops_all
 
     def take_progress(self) -> Progress:
-        return self.status.take_progress(self.step)
+        return self.status.take_progress(self.tick)
+
+    def take_back(self, progress: Progress) -> None:
+        self.status.take_back(progress)
 
     def note_record(self, record: Record) -> None:
         self.status.note_record(record)
@@ -109,6 +136,12 @@ class ElasticMember(Participant):
     def write_rounds_to(self, folder: RunFolder) -> None:
         self._rounds_file = RoundsFile(folder)
 
+    def write_timeline_to(self, folder: RunFolder) -> None:
+        """Serves a loop that a simulation can repeat."""
+        if self.ticks is not None:
+            head = Head(worker=self.log.worker, site=self.world.rank, founders=self.world.size, run=self.log.run_state.spec.place)
+            self._timeline = self.ticks.timeline = TimelineFile(folder.timelines, head)
+
     # --- the start ---------------------------------------------------------------------------------------------------
 
     def begin(self, extras: Extras | None = None) -> None:
@@ -121,6 +154,9 @@ class ElasticMember(Participant):
         origins = world.exchange_facts({"origin": sha256_of({"x": x}) if self.step == 0 else ""})
         if not log.is_founder:
             self._join(has_origin=len(origins) > 1 and origins[0] == origins[-1])
+        elif self.step and self._timeline is not None:
+            self._timeline.end_with("it was resumed from a checkpoint")
+        self._note_the_runs_step()
         self._bill.begin()
         log.note_progress()
 
@@ -157,55 +193,103 @@ class ElasticMember(Participant):
 
     def end_step(self) -> None:
         """Runs after the status of every step, skipped ones too. If it loads a snapshot, :attr:`step` jumps."""
+        self._note_step()
         self.recovery.after_step()
         if self.recovery.failure:
             self.fail("its updates were not sound")
+        self._make_pressing_ticks()
         if self.log.has_lost_track and not self.log.connection.given_up:
             self._load()
-        elif self.log.orders and not self.log.is_cut_off and self.step != self._strategy.total_steps:
+            self._make_pressing_ticks()
+        elif self.log.orders and not self.log.is_cut_off and self._is_time_for_a_snapshot():
             self._write_snapshot()
+        if self.ticks is not None:
+            self.ticks.agree_on_the_last_step()
+        self._note_the_runs_step()
         self._bill.end_step(self.step)
         self.world.end_step()
 
+    def _make_pressing_ticks(self) -> None:
+        if (ticks := self.ticks) is None or not ticks.is_pressed:
+            return
+
+        def make_them() -> Tensor:
+            while ticks.is_pressed and ticks.tick():
+                pass
+            return self._strategy.x
+
+        self.attached.take(make_them)
+
+    def _note_the_runs_step(self) -> None:
+        """A worker makes the newest step of the others itself, for they may be waiting there to validate."""
+        if self.ticks is not None:
+            newest = self.log.run_state.newest
+            self.attached.balancer.outrun_until = max(newest.tick, newest.step - 1, self.status.last_step or 0)
+
+    def _note_step(self) -> None:
+        if (timeline := self._timeline) is None:
+            return
+        attached, balancer = self.attached, self.attached.balancer
+        if self._strategy.soundness.non_finite or self._strategy.soundness.refusal or self.log.has_strayed:
+            timeline.end_with("its gradients or updates were not all sound")
+        entry = Step(
+            does="misses" if balancer.has_missed else "skips" if balancer.has_skipped else "trains",
+            samples=dict(balancer.last_row.samples),
+            lacks_founders=self.world.lacks_founders,
+            warm_up=attached.fresh_steps / WARM_UP_STEPS,
+        )
+        timeline.note_step(self.step, entry)
+
     @property
     def is_behind(self) -> bool:
-        """Whether the next step is to be skipped: a later round has closed, or this worker is slow and its loop does not ask."""
-        is_behind = self.log.run_state.newest.step > self.step or self.attached.balancer.skips_unasked
-        return is_behind and not self.log.connection.given_up
+        """Whether the next step is to be skipped: the run is beyond it, or this worker is slow and its loop does not ask."""
+        balancer = self.attached.balancer
+        if self.ticks is None:
+            is_behind = self.log.run_state.newest.step > self.step
+        else:
+            in_sight = ROUNDS_IN_SIGHT * self._strategy.period if balancer.asks and self.status.last_step is None else 0
+            is_behind = balancer.outrun_until > self.step + in_sight
+        return (is_behind or balancer.skips_unasked) and not self.log.connection.given_up
 
     # --- snapshots ---------------------------------------------------------------------------------------------------
 
     def _state(self) -> dict[str, Tensor]:
         """Returns the live tensors that a newcomer needs, after all exchanges in flight have arrived."""
         strategy, module = self._strategy, self.attached.module
-        strategy.settle()
         if self.world.rounds is not None:
-            self.world.rounds.wait_for_rounds(self.step)
+            self.world.rounds.wait_for_rounds(self.tick)
+        strategy.settle()
         persistent = module.state_dict(keep_vars=True).keys()
         buffers = {f"buffer {name}": buffer for name, buffer in module.named_buffers() if name in persistent}
         own = {} if strategy.one_result else strategy.local | {"parameters": strategy.x}  # without an anchor, it copies ours
         return strategy.shared | buffers | own
 
-    def _write_snapshot(self) -> None:
+    def _is_time_for_a_snapshot(self) -> bool:
         """Prefers a step without an exchange in flight, for whose result it would have to wait and send one more copy."""
+        if self.ticks is not None:
+            return self.ticks.may_write_a_snapshot()
         self._steps_with_order += 1
         patience = self._strategy.cadence.gap  # fragments may always be in flight
-        if self.world.rounds is not None and not self.world.rounds.is_idle and self._steps_with_order < patience:
-            return
+        is_good = self.world.rounds is None or self.world.rounds.is_idle or self._steps_with_order >= patience
+        return is_good and self.step != self._strategy.total_steps
+
+    def _write_snapshot(self) -> None:
         self._steps_with_order = 0
         with self.attached.live():
             state = self._state()
             speeds = {"pace": self.attached.balancer.state(), "efforts": list(self.status.efforts)}
             more = None if self._extras is None else self._extras.capture_extras()
-            data = pack({"state": state, "counts": asdict(self.attached.counts), "more": more} | speeds)
+            data = pack({"state": state, "counts": asdict(self.attached.counts), "tick": self.tick, "more": more} | speeds)
         if not self.log.is_cut_off:
             snapshots.write(self.log, data)
 
     def _load(self) -> None:
-        live = self._state()
+        live, traffic = self._state(), self.world.traffic
+        may_keep, tick, step = not self.log.has_strayed, self.tick, self.step
         logger.info(f"{self.world.own_label} asks the others for the state of the run")
         try:
-            data = snapshots.load(self.log)
+            with traffic.because_of(Cause.CATCHING_UP), traffic.waiting(CPU, "snapshot"):
+                data = snapshots.load(self.log)
         except snapshots.NobodyLeft as error:
             self.log.connection.give_up(str(error))
             return
@@ -220,18 +304,25 @@ class ElasticMember(Participant):
         def restore() -> Tensor:
             for name, tensor in live.items():
                 tensor.copy_(received["state"][name])
-            self._strategy.join()
+            if not (may_keep and self._strategy.rejoin()):
+                self._strategy.join()
+                self.attached.fresh_steps = 0
+                self.status.forget()
             return self._strategy.x
 
         self.attached.take(restore)
-        self.attached.counts.restore(received["counts"])
-        self.attached.fresh_steps = 0
-        self.status.forget()
+        backlog = self._strategy.backlog
+        if not (is_ahead := backlog is not None and step > received["counts"]["steps"]):
+            self.attached.counts.restore(received["counts"])
+        if backlog is not None:
+            backlog.late = self.step - received["tick"]
+        if self._timeline is not None:
+            self._timeline.note_jump(Jump(from_tick=tick, from_step=step, to_tick=self.tick, to_step=self.step))
         self._strategy.soundness.forget_steps()
         self.attached.balancer.restore(received["pace"], of_this_run=True)
         self.status.restore_efforts(received["efforts"])
         if self._extras is not None:
-            self._extras.restore_extras(received["more"])
+            self._extras.restore_extras(received["more"], is_ahead)
         logger.info(f"step {self.step}: {self.world.own_label} has loaded the state of the run ({decimal(len(data))})")
 
     # --- the end -----------------------------------------------------------------------------------------------------
@@ -276,6 +367,8 @@ class ElasticMember(Participant):
             "lost_workers": lost,
             "cut_off": None if completed or not self.cut_off else cut_off,
             "recoveries": self.recovery.count,
+            "waits": dict(self.world.traffic.causes),
+            "late_steps": self._strategy.steps_late,
         }
 
     def say_goodbye(self, is_done: bool) -> None:

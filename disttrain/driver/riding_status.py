@@ -22,7 +22,7 @@ class RidingStatus(StatusExchange):
 
     Attributes:
         wish: that the run stops or is finished, at a step that all agree on.
-        efforts: those that are not heard yet, with the step at which they are due.
+        efforts: those that are not heard yet, with the tick at which they are due.
         validation: this site's latest, which rides with every round.
     """
 
@@ -33,7 +33,10 @@ class RidingStatus(StatusExchange):
         self.efforts: deque[tuple[int, dict[int, Effort]]] = deque()
         self.validation: Validation | None = None
         self._steps = self._tokens = 0  # since the last round
-        self._tokens_under_way: dict[int, int] = {}  # by the step of their round
+        self._tokens_under_way: dict[int, int] = {}  # by the tick of their round
+        self._taken_back: deque[Progress] = deque()
+        self._agreed_end: int | None = None
+        self._ends_early = strategy.backlog is None
         self._has_reported = False
         self._is_late = self._loop_ends_steps = True
 
@@ -49,22 +52,36 @@ class RidingStatus(StatusExchange):
     def forget(self) -> None:
         self._steps = self._tokens = 0
         self.own.take()
+        self._taken_back.clear()
 
     def end_step(self, step: int, stop: bool = False, finished: bool = False, at_once: bool = False) -> None:
         """Hears the rounds that are due. A stop request is the member's business, since it may come while this worker waits."""
         self._log.note_progress()
         if finished:
             self.wish = "finish"
+        self.hear_due_rounds()
+
+    def hear_due_rounds(self) -> None:
+        tick = self._balancer.tick
         if self._world.rounds is not None:
-            self._world.rounds.wait_for_due_rounds(step)  # they may have named this step as the last
-        while self.efforts and self.efforts[0][0] <= step:  # all have these by now, and perhaps no later one
+            self._world.rounds.wait_for_due_rounds(tick)  # they may have named this tick as the last
+        while self.efforts and self.efforts[0][0] <= tick:  # all have these by now, and perhaps no later one
             self._balancer.hear(self.efforts.popleft()[1])
+
+    def end_at(self, step: int, is_early: bool) -> None:
+        """Notes the last step of workers that have trained on. That of others is the last tick."""
+        self._agreed_end, self._ends_early = step, is_early
+
+    @property
+    def last_step(self) -> int | None:
+        """The step after which all stop, once they have agreed on one."""
+        return self._log.last.stop_at if self._strategy.backlog is None else self._agreed_end
 
     @property
     def stop(self) -> bool:
         """Whether all have agreed to stop after this step, or this worker is cut off for good."""
-        stop_at = self._log.last.stop_at
-        return bool(self._log.connection.given_up) or (stop_at is not None and self._balancer.step >= stop_at)
+        last = self.last_step if self._ends_early else None
+        return bool(self._log.connection.given_up) or (last is not None and self._balancer.step >= last)
 
     @property
     def finished(self) -> bool:
@@ -80,11 +97,20 @@ class RidingStatus(StatusExchange):
     def tokens(self) -> int:
         """The tokens of all workers since the run was last started. For rounds that are still open, it is an estimate."""
         last = self._log.last
-        self._tokens_under_way = {step: tokens for step, tokens in self._tokens_under_way.items() if step > last.step}
+        self._tokens_under_way = {tick: tokens for tick, tokens in self._tokens_under_way.items() if tick > last.tick}
         own = self._tokens + sum(self._tokens_under_way.values())
         return last.tokens + round(own * len(self._world.members) / (self._balancer.last_weight or 1))
 
-    def take_progress(self, step: int) -> Progress:
+    def take_back(self, progress: Progress) -> None:
+        """Runs on the lane. A strategy with a backlog keeps the work of a round that has closed without it."""
+        if self._strategy.backlog is not None:
+            self._taken_back.append(progress)
+
+    def take_progress(self, tick: int) -> Progress:
+        while self._taken_back:
+            earlier = self._taken_back.popleft()
+            self._steps += earlier.steps
+            self._tokens += earlier.tokens
         loss = self.own.take()
         progress = Progress(
             steps=self._steps,
@@ -92,14 +118,14 @@ class RidingStatus(StatusExchange):
             loss=loss if math.isfinite(loss) else None,
             wish=self.wish,
             lag=self._strategy.cadence.in_flight,
-            effort=self._take_effort(step),
+            effort=self._take_effort(tick),
             non_finite=self._strategy.soundness.faults,
             epochs=self._balancer.epochs,
             validation=self.validation,
         )
         if self._tokens:
-            self._tokens_under_way[step] = self._tokens
-        self.forget()
+            self._tokens_under_way[tick] = self._tokens
+        self._steps = self._tokens = 0
         return progress
 
     def _take_effort(self, step: int) -> Effort | None:
@@ -117,5 +143,5 @@ class RidingStatus(StatusExchange):
         """Runs on the lane, for every record that this worker goes through."""
         efforts = {self._world.site_of(each.worker): each.progress.effort for each in record.contributions}
         if any(efforts.values()):
-            due = record.step + max(each.progress.lag for each in record.contributions)
+            due = record.tick + max(each.progress.lag for each in record.contributions)
             self.efforts.append((due, {worker: Effort(*each or ()) for worker, each in efforts.items()}))

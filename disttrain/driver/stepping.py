@@ -26,6 +26,7 @@ from disttrain.driver.rates import WARM_UP_STEPS, Rates
 from disttrain.driver.riding_status import RidingStatus
 from disttrain.driver.scaling import Scaling
 from disttrain.driver.status import StatusExchange
+from disttrain.driver.ticks import Ticks
 from disttrain.driver.weights import Weights
 from disttrain.errors import UserError
 from disttrain.log import logger
@@ -75,6 +76,8 @@ class Stepping:
     """
 
     optimizer: Optimizer
+    ticks: Ticks | None = None
+    """Set by a member of an elastic run, if its strategy has a backlog."""
     fresh_steps = WARM_UP_STEPS
     """Steps of a warm-up of the learning rate so far. A newcomer sets it to 0, because its optimizer has no moments yet."""
 
@@ -90,6 +93,7 @@ class Stepping:
         self.counts, self.gradient_norm, self.seconds = StepCounts(), float("nan"), 0.0
         self.passes, self.passes_made, self.completes = 1, 0, True
         self._ddp = ddp
+        self._stalls = 0  # those of the consecutive skips that had no tick
         self._hook: GradientHook | None = None
         self._weights = None if vector is None else Weights(module, strategy, vector, ddp.parameters_to_ignore if ddp else ())
         self._clip_norm: float | None = None
@@ -286,6 +290,7 @@ class Stepping:
         self._rates.give_back()
         self._end_step()
         skips = self.counts.consecutive_skips
+        self._stalls = self._stalls + (self.ticks is not None and self.ticks.is_stalled) if skips else 0
         if skips >= MOST_NON_FINITE and not self.scaling.explains_overflows and not self.awaits_recovery():
             reason = f"the gradients have not been finite for {skips} steps, up to step {self.counts.steps}"
             self.strategy.world.give_up(reason)
@@ -294,7 +299,7 @@ class Stepping:
     def awaits_recovery(self) -> bool:
         """Whether the weights are at fault, and a guard will yet put this site back on the common model: rounds may be long."""
         strategy = self.strategy
-        if not strategy.world.elastic or self.counts.consecutive_skips >= MOST_NON_FINITE + 2 * strategy.period:
+        if not strategy.world.elastic or self.counts.consecutive_skips >= MOST_NON_FINITE + 2 * strategy.period + self._stalls:
             return False
         is_left_out = strategy.soundness.refusal is not None
         return is_left_out or not bool(torch.linalg.vector_norm(strategy.x, float("inf")) < SPOILED_WEIGHT)
@@ -328,7 +333,7 @@ class Stepping:
 
     def _close_step(self) -> None:
         with self._moving():
-            self.strategy.after_step()
+            (self.ticks or self.strategy).after_step()
         if self._drift is not None and self._drift.is_due(self.counts.steps) and not self._is_in_join():
             assert self._weights is not None
             state = replicated_state(self.optimizer, self._weights.vector.parameters.values())

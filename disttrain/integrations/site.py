@@ -32,6 +32,7 @@ from disttrain.process.start import end_earlier_entry, enter_run
 from disttrain.strategies import LocalConfig, OneByteConfig, StrategyConfig
 from disttrain.training.accounts import Account
 from disttrain.training.meeting import told_alike
+from disttrain.waits import Cause
 from disttrain.worlds import ElasticWorld, StackedWorld, TorchWorld, World
 from disttrain.worlds.elastic_world import LEFT
 from disttrain.worlds.same_start import make_equal
@@ -250,9 +251,9 @@ class Site:
 
     def _keep_up(self, before_the_end: int = 0) -> None:
         """Also learns whether the sites have agreed on an earlier end."""
-        assert self.world is not None
+        assert self._member is not None
         while True:
-            self._steps = min(self._steps, self.world.log.last.stop_at or self._steps)
+            self._steps = min(self._steps, self._member.status.last_step or self._steps)
             if not self._account.is_behind or self._account.step >= self._steps - before_the_end:
                 return
             self._account.skip_step()
@@ -302,7 +303,8 @@ class Site:
     def _merge(self, member: ElasticMember) -> None:
         """Makes the last exchanges at once, because the others wait for them."""
         attached = self.attached
-        attached.merge()
+        with member.world.traffic.because_of(Cause.END):
+            attached.merge()
         if member.log.is_cut_off:
             return
         self._keep_the_result()

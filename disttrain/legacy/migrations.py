@@ -113,12 +113,15 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (CHECKPOINT, 5): (6, _checkpoint_of_0_2),
     (CHECKPOINT, 6): (7, _checkpoint_of_0_3),
     (CHECKPOINT, 7): (8, _checkpoint_with_trained_towers),  # otherwise, its config lacks only settings that have defaults
+    (CHECKPOINT, 8): (9, _unchanged),  # without a backlog, no round was late
     (CONFIG, 1): (2, _unchanged),  # its retired settings are translated like those of any config, in settings.py
     (CONFIG, 2): (3, _config_of_0_2),
     (CONFIG, 3): (4, _config_of_0_3),
     (CONFIG, 4): (5, _with_trained_towers),  # other new settings have defaults that change nothing
+    (CONFIG, 5): (6, _unchanged),  # it lacks strategy.waits
     (ATTACH_STATE, 1): (2, _unchanged),
     (ATTACH_STATE, 2): (3, _attach_state_of_0_3),
+    (ATTACH_STATE, 3): (4, _unchanged),  # without a backlog, no round was late
     (TOKENS, 1): (2, _unchanged),
     (PREPARATION, 1): (2, _inputs_by_path),
 }

@@ -69,6 +69,7 @@ class RunFolder:
         self.best_weights = path / "best.safetensors"
         self.shares = path / "shares.json"
         self.rounds = path / "rounds.jsonl"
+        self.timelines = path / "timelines"
 
     def claim(self, resume: bool) -> None:
         try:

@@ -10,6 +10,7 @@ from disttrain.process.memory import peak_memory_bytes as peak_memory_bytes
 from disttrain.recording.display import _shown, counted_things, readable_bytes, readable_seconds
 from disttrain.recording.sites import label_in, site_lines
 from disttrain.recording.speeds import speed_lines
+from disttrain.waits import WORDS
 
 MEASURED = ("validation_", "worker_validation_", "mean_model_")
 """Prefixes of the names of validation metrics."""
@@ -61,11 +62,20 @@ def _network_lines(summary: dict[str, Any]) -> list[str]:
     saved = f", {1 - wire / ddp:.1%} less than torch DDP's {readable_bytes(ddp)}" if ddp > wire else ""
     lines = [f"sent per worker  {readable_bytes(wire)}{saved}"]
     if exposed is not None and summary["seconds"] and (wire or summary.get("workers") != 1):
-        slower = summary.get("waiting_for_slower_seconds", 0.0)
-        network, slower = max(0.0, exposed - slower) / summary["seconds"], slower / summary["seconds"]
-        more = f", and {slower:.1%} for a slower worker" if slower >= 0.0005 else ""
-        lines.append(f"waiting          {network:.1%} of the time for the network{more}")
+        lines.append(f"waiting          {_waits(summary)}")
+    if late := summary.get("late_steps"):
+        lines.append(f"late rounds      the run went on for {late:,} step{'s' * (late > 1)} meanwhile")
     return lines + speed_lines(summary)
+
+
+def _waits(summary: dict[str, Any]) -> str:
+    causes = {WORDS[cause]: seconds for cause, seconds in summary.get("waits", {}).items()}
+    rest = max(0.0, summary["exposed_seconds"] - sum(causes.values()))
+    slower = min(rest, summary.get("waiting_for_slower_seconds", 0.0))
+    shares = {words: seconds / summary["seconds"] for words, seconds in (causes | {"for a slower worker": slower}).items()}
+    network = f"{(rest - slower) / summary['seconds']:.1%} of the time for the network"
+    *first, last = [network, *(f"{share:.1%} {words}" for words, share in shares.items() if share >= 0.0005)]
+    return ", ".join([*first, f"and {last}"]) if first else last
 
 
 def _federated_lines(summary: dict[str, Any]) -> list[str]:

@@ -68,6 +68,12 @@ class Engine:
         if proceed:
             self.strategy.after_step()
 
+    @torch.no_grad()
+    def step_alone(self, row: int, update: int, warm_up: float) -> None:
+        """Steps one worker with its row of ``replicas.g``, at the schedule's rate of ``update``. The strategy takes no part."""
+        self._clip(self.replicas.g[row : row + 1])
+        self.optimizer.step_alone(row, update, warm_up)
+
     def _reduce(self, gradients: Tensor) -> Tensor:
         """Returns the gradients for the optimizers: ``[N, d]``, or ``[1, d]`` where all workers have the same."""
         strategy = self.strategy
@@ -156,6 +162,12 @@ class RowOptimizer:
         self.updates += counted
         self.seconds += time.perf_counter() - start
 
+    def step_alone(self, row: int, update: int, warm_up: float) -> None:
+        if self._stacked is not None:
+            self._split()
+        self._set_rates(self._single[row], update, warm_up)
+        self._single[row].step()
+
     def _step_all(self, optimizer: Optimizer, gradients: Tensor) -> None:
         everybodys = gradients.expand(len(self._replicas), -1)
         for name, gradient in self._replicas.layout.named(everybodys):
@@ -163,10 +175,11 @@ class RowOptimizer:
         self._set_rates(optimizer, int(self.updates[0]))
         optimizer.step()
 
-    def _set_rates(self, optimizer: Optimizer, update: int) -> None:
-        if self._multiplier is not None:
+    def _set_rates(self, optimizer: Optimizer, update: int, warm_up: float | None = None) -> None:
+        if self._multiplier is not None or warm_up is not None:
+            share = (warm_up or 1.0) * (1.0 if self._multiplier is None else self._multiplier(update))
             for group, peak in zip(optimizer.param_groups, self._peaks, strict=True):
-                group["lr"] = peak * self._multiplier(update)
+                group["lr"] = peak * share
 
     def _stack(self, optimizer: Optimizer) -> Optimizer:
         """Replaces the template's parameters in ``optimizer`` by all workers' stacked parameters, in the same groups."""

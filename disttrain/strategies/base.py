@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 
 from disttrain.component import ComponentConfig, Registry
 from disttrain.parameters import Layout, Unit
+from disttrain.strategies.backlog import Backlog
 from disttrain.strategies.soundness import Soundness
 from disttrain.worlds.timer import StepTimer
 from disttrain.worlds.traffic import all_reduce_wire_bytes
@@ -77,6 +78,10 @@ class Strategy:
     """Returns the GradScaler's factor of this step's loss. A strategy that stores gradients must divide them by it."""
     parameters_abroad: Mapping[str, Tensor] = {}
     """The module's parameters on another device than ``x``, as on a Mac, by their names. ``x`` has only copies of them."""
+    backlog: Backlog | None = None
+    """Set by :meth:`begin` if workers train on while rounds are late. :meth:`after_step` is then a tick: `driver/ticks.py`."""
+    given_step_seconds: float = 0.0
+    """The time of a step, if the user has stated it."""
     optional_state: ClassVar[tuple[str, ...]] = ()
     """Entries of ``shared`` that a saved state may have or lack, depending on the optimizer that has begun its run."""
 
@@ -111,6 +116,11 @@ class Strategy:
     def after_step(self) -> None:
         """Runs after a local step: closes the round if it is complete, and starts the next exchange."""
 
+    def count_step(self, is_missed: bool = False, row: int = 0) -> None:
+        """Runs after every step of a worker with a backlog. It has missed a step that the run has made without it."""
+        if self.backlog is not None and not is_missed:
+            self.backlog.count_step(row)
+
     def agree(self, values: Tensor) -> Tensor:
         """Averages small float64 facts ``[L, k]`` (losses, a stop request) over workers in lockstep; others keep their own.
 
@@ -132,6 +142,10 @@ class Strategy:
 
     def join(self) -> None:
         """Runs on a newcomer after it has copied another worker's state. Drops what only that other one may use."""
+
+    def rejoin(self, row: int = 0) -> bool:
+        """Runs before :meth:`join`. Returns whether the worker keeps its own model instead, for the work that is in it."""
+        return False
 
     def recover(self) -> None:
         """Puts this worker back on the common model, because a guard has left out its delta. Nothing of its own work stays."""
@@ -218,7 +232,17 @@ class Strategy:
     @property
     def counted_steps(self) -> int:
         """The steps that this strategy's own state has been through, if it counts them as ``steps``; else 0."""
-        return int(getattr(self, "steps", 0))
+        return int(getattr(self, "steps", 0)) + self.steps_late
+
+    @property
+    def steps_late(self) -> int:
+        """The steps so far that had no tick."""
+        return 0 if self.backlog is None else self.backlog.late
+
+    @property
+    def flights_due(self) -> list[InFlight]:
+        """The exchanges whose results the next tick needs."""
+        return []
 
     @cached_property
     def step_timer(self) -> StepTimer:
@@ -254,7 +278,17 @@ class Strategy:
         return {}
 
     def settle(self) -> None:
-        """Waits for what is in flight, and keeps it in the state until it is due; called before that is saved or restored."""
+        """Waits for what is in flight, and keeps it in the state until it is due; called before that is saved or restored.
+
+        With a backlog it does not wait, and the state is as if late exchanges had not begun.
+        """
+
+    def backlog_state(self) -> dict[str, Any] | None:
+        """Returns plain values that this worker saves beside :attr:`local`."""
+        return None
+
+    def restore_backlog(self, saved: dict[str, Any] | None) -> None:
+        """Restores them, after :attr:`shared` and :attr:`local`."""
 
     @property
     def shared(self) -> dict[str, Tensor]:

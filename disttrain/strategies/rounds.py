@@ -3,7 +3,7 @@
 If a checkpoint is written while an exchange is pending, its result is saved too, and applied when it is due.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import torch
 from torch import Tensor
@@ -40,13 +40,20 @@ class Pending:
         flight = self._flights.pop(slot, None)
         return None if flight is None else self._land(flight)
 
-    def settle(self) -> None:
+    def flights(self, slots: Iterable[int]) -> list[InFlight]:
+        return [self._flights[slot] for slot in slots if slot in self._flights]
+
+    @property
+    def settled_slots(self) -> list[int]:
+        return self._has_landed[0].nonzero().flatten().tolist()
+
+    def settle(self, waits: bool = True) -> None:
         if self._landed is None:
             self._landed = self._like.new_zeros(len(self._like), sum(self._sizes), device="cpu")
-        for slot, flight in self._flights.items():
-            self._part(slot).copy_(self._land(flight))
+        for slot in [slot for slot, flight in self._flights.items() if waits or flight.has_run]:
+            self._part(slot).copy_(self._land(self._flights[slot]))
             self._has_landed[:, slot] = True
-        self._flights.clear()
+            del self._flights[slot]
 
     def _part(self, slot: int) -> Tensor:
         assert self._landed is not None

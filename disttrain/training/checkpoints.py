@@ -42,10 +42,12 @@ class Checkpoints:
 
     def has_a_part(self) -> bool:
         """Returns whether this worker has a part in a checkpoint now. In an elastic run, its neighbours may not count on it."""
-        if self._account.member is None:
+        if (member := self._account.member) is None:
             return True
-        self._attached.strategy.settle()  # so that all have been through the same rounds
-        return self._world.rank in self._store.members()
+        self._attached.settle()  # so that all have been through the same rounds, unless these are late
+        log = member.log
+        may_be_expected = member.ticks is not None and not log.is_cut_off and log.run_state.newest.step <= member.step
+        return self._world.rank in self._store.members() or may_be_expected
 
     def is_worth_saving(self, step: int) -> bool:
         """Keeps a run that is blowing up from replacing its sound checkpoints. Raises if the weights are lost already."""
@@ -144,8 +146,10 @@ class Checkpoints:
         account, shares = self._account, self._attached.balancer.table.shares
         return account.earlier_tokens, account.clock.seconds, self._results.best.found, self._kept.capture(), shares
 
-    def restore_extras(self, extras: Any) -> None:
+    def restore_extras(self, extras: Any, is_ahead: bool = False) -> None:
+        """A worker that ``is_ahead`` of the snapshot stays at its own step, and so do its schedulers."""
         self._account.earlier_tokens, seconds, self._results.best.found, kept, shares = extras
         self._attached.balancer.restore_shares(shares, of_this_run=True)
-        self._kept.restore(kept, self._attached.optimizer)
+        if not is_ahead:
+            self._kept.restore(kept, self._attached.optimizer)
         self._account.clock.jump_to(seconds)

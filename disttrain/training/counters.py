@@ -21,11 +21,13 @@ class RunClock:
         self.tokens = 0
         self.aside = {"evaluation_seconds": 0.0, "checkpoint_seconds": 0.0}
         self._seconds_before, self._exposed_before = 0.0, 0.0
+        self._causes_before: dict[str, float] = {}
         self.start(0)
 
     def start(self, step: int) -> None:
         """Starts the clock after ``step``. Earlier waiting for other workers does not count."""
         self._traffic.forget_waiting(self._exposed_before)
+        self._traffic.causes = dict(self._causes_before)
         self._started = self._logged_at = self._timer.clock()
         self._logged_step, self._logged_tokens = step, self.tokens
 
@@ -59,7 +61,7 @@ class RunClock:
                 self._logged_at += seconds
 
     def state(self) -> dict[str, Any]:
-        return {"traffic": self._traffic.state(), "aside": self.aside}
+        return {"traffic": self._traffic.state(), "aside": self.aside, "waits": dict(self._traffic.causes)}
 
     def jump_to(self, seconds: float) -> None:
         """Sets the time while the clock runs."""
@@ -71,6 +73,8 @@ class RunClock:
     def restore(self, state: dict[str, Any]) -> None:
         self._traffic.restore(state["traffic"])
         self._exposed_before, self.aside = state["traffic"]["exposed_seconds"], state["aside"]
+        self._causes_before = state.get("waits", {})
+        self._traffic.causes = dict(self._causes_before)
 
 
 # This file shows the process's own network namespace; /sys/class/net shows the one in which it was mounted.

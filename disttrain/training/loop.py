@@ -62,6 +62,8 @@ def fit(session: Session) -> dict[str, Any]:
         session.num_sharing_data = count_by_samples(session.attached, len(corpus.train), corpus.fingerprint)
     else:
         session.attached.balancer.divide_batches(fills_gaps=True)  # before a newcomer follows the others' decisions
+    if session.account.member is not None:
+        session.account.member.write_timeline_to(session.folder)
     session.begin()
     try:
         for _ in steps(session, corpus, objective, order):

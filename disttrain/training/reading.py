@@ -7,12 +7,14 @@ import torch
 from torch import Tensor
 
 from disttrain.balance.allocation import Row
+from disttrain.config.schema import TrainingConfig
 from disttrain.data import Dataset, Order
 from disttrain.data.base import Task
 from disttrain.objectives.base import Objective
 from disttrain.objectives.logits import units_in
 from disttrain.training.passes import Pass, passes_of, weigher
 from disttrain.training.session import Session
+from disttrain.worlds import ElasticWorld
 
 
 class Reader:
@@ -65,14 +67,21 @@ class Reader:
 
 
 def slot_of(session: Session, order: Order, steps_made: int, worker: int) -> Tensor:
+    world = session.world
+    lacks_founders = isinstance(world, ElasticWorld) and world.lacks_founders
+    return slot_among(order, session.config.training, world.size, lacks_founders, steps_made, worker)
+
+
+def slot_among(
+    order: Order, training: TrainingConfig, founders: int, lacks_founders: bool, steps_made: int, worker: int
+) -> Tensor:
     """A worker's equal share of a step. A newcomer takes a founder's place, and samples that this one would see after the end.
 
     Once a founder is lost, workers move on to the next place in every step, so that its part of the data is still trained on.
     """
-    training, world = session.config.training, session.world
-    later, place = divmod(worker, world.size)
-    if world.elastic and not set(range(world.size)) <= set(world.members):
-        place = (place + steps_made) % world.size
+    later, place = divmod(worker, founders)
+    if lacks_founders:
+        place = (place + steps_made) % founders
     return order.batch(steps_made + later * training.steps, training.batch_size, torch.tensor([place], device="cpu"))[0]
 
 

@@ -38,6 +38,7 @@ from disttrain.training.passes import PassSize
 from disttrain.training.rescue import forget_rescue, rescue
 from disttrain.training.results import Results
 from disttrain.training.tracing import Tracing
+from disttrain.waits import Cause
 
 
 class Session:
@@ -114,6 +115,8 @@ class Session:
         if (member := self.account.member) is not None:
             member.listen(self.stopping.asked, stops_all=bool(member.log.run_state.spec.config) and member.log.is_neighbour(0))
             member.write_rounds_to(self.folder)
+            if member.ticks is not None and member.log.run_state.spec.config:  # so stop_after is the same on all
+                member.ticks.planned_end = self.stopping.at
         if self.strategy.warning:
             self._results.warn(self.strategy.warning)
         seed_worker(config.training.seed, world.rank)
@@ -271,7 +274,8 @@ class Session:
         if self._merged_at == self.step:
             return
         self._merged_at = self.step
-        self._merge_parameters()
+        with self.world.traffic.because_of(Cause.END):
+            self._merge_parameters()
         self._merged_with_others = not self._is_cut_off
         if not self.completed:
             self.stopping.interrupt(self.step)

@@ -35,10 +35,17 @@ def validate(session: Session, dataset: Dataset, objective: Objective) -> dict[s
     row = sum(weights) * torch.tensor([[*measured.values(), 1.0]], dtype=torch.float64, device="cpu")
     if training.own_data:
         totals = of_all_sites(session, row, measured["loss"], sum(map(len, own)))
+    elif _validates_alone(session):
+        totals = row[0]
     else:
         totals = session.strategy.agree(row)[0]
     means = (totals[:-1] / totals[-1]).tolist()
     return {f"validation_{name}": mean for name, mean in zip(measured, means, strict=True)}
+
+
+def _validates_alone(session: Session) -> bool:
+    """Workers that train on while rounds are late do not meet before the end, and may have the anchors of different rounds."""
+    return session.attached.ticks is not None and not session.completed
 
 
 def _own_batches(session: Session, num_samples: int) -> list[Tensor]:
@@ -52,7 +59,7 @@ def _own_batches(session: Session, num_samples: int) -> list[Tensor]:
     whole = torch.arange(batches * batch_size, device="cpu").split(batch_size)
     members, shares = world.members, session.attached.balancer.table.usual(session.step)
     divides = batch_size % len(members) == 0 if shares.is_even else batch_size >= len(members)
-    if not (divides and (session.strategy.replicated or session.strategy.one_result)):
+    if _validates_alone(session) or not (divides and (session.strategy.replicated or session.strategy.one_result)):
         return list(whole)
     sizes = divide(batch_size, [1 / shares.of(member) for member in members])
     return [indices.split(sizes)[members.index(world.rank)] for indices in whole]

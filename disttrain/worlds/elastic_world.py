@@ -11,11 +11,12 @@ A worker that is cut off hears only itself. So it always reaches the end of its 
 """
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any, Self
 
 import torch
+from torch import Tensor
 
 from disttrain.elastic.protocol import entering, sites
 from disttrain.elastic.protocol.connection import Patience, as_user_errors
@@ -25,6 +26,7 @@ from disttrain.elastic.protocol.run_state import RunState
 from disttrain.elastic.store.base import Store
 from disttrain.forwarding import legacy
 from disttrain.log import logger
+from disttrain.waits import Cause
 from disttrain.worlds.gathering_world import GatheringWorld
 from disttrain.worlds.round_lane import RoundLane
 from disttrain.worlds.traffic import Traffic
@@ -60,6 +62,7 @@ class ElasticWorld(GatheringWorld):
         if timeout is not None:
             log.run_state.set_patience(Patience.from_timeout(timeout.total_seconds()))
         self.rounds: RoundLane | None = None
+        self.lacks_founders = False  # as of the last step's end
         self._first_step: int | None = None
         self._has_waited = self._has_waited_in_vain = False
         self._ended_step = 0
@@ -167,26 +170,33 @@ class ElasticWorld(GatheringWorld):
 
     def begin(self) -> None:
         """Notes that training begins after the present step."""
-        self._first_step = self._ended_step = self.participant.step
+        self._first_step = self.participant.step
+        self.end_step()
         if self.log.worker == 0:
             self.log.connection.spawn(self.log.connection.create, ALL_SAID, b"")
 
     def end_step(self) -> None:
-        self._ended_step = self.participant.step
+        self._ended_step = self.participant.meeting_step
+        self.lacks_founders = not set(range(self.size)) <= set(self.members)
 
     @property
     def is_starting(self) -> bool:
         """Whether this worker has not trained yet. Founders then wait for each other without limit, and newcomers for nobody."""
         return self._first_step is None or self.participant.step == self._first_step
 
+    def _call(self, name: str, x: Tensor, wire_bytes: int | None, primitive: Callable[[Tensor], Tensor]) -> Tensor:
+        with self.traffic.because_of(Cause.MEETING):
+            return super()._call(name, x, wire_bytes, primitive)
+
     def _meet(self, payload: memoryview) -> Outcome | None:
-        starts, step = self.is_starting, self.participant.step
+        starts, step = self.is_starting, self.participant.meeting_step
         if starts and (self.size == 1 or not self.log.is_founder):
             return None
         moment = "start" if starts else f"{step}-{'after' if step == self._ended_step else 'in'}"
         self._calls_in_moment = self._calls_in_moment + 1 if moment == self._moment else 0
         self._moment = moment
-        outcome = self.log.exchange_aside(f"{moment}-{self._calls_in_moment}", 0 if starts else step, payload, needs_all=starts)
+        name, may_miss = f"{moment}-{self._calls_in_moment}", not starts and self.participant.may_miss_meetings
+        outcome = self.log.exchange_aside(name, 0 if starts else step, payload, needs_all=starts, may_miss=may_miss)
         self.count_sent_bytes()
         if self._first_step is None and (outcome is None or len(outcome.contributors) < self.size):
             raise RuntimeError(self.log.connection.given_up or "a worker was lost before all had begun to train")

@@ -25,6 +25,21 @@ class Participant:
         return 0
 
     @property
+    def tick(self) -> int:
+        """The step of the strategy's timetable. It is less if this worker has trained on while rounds were late."""
+        return self.step
+
+    @property
+    def meeting_step(self) -> int:
+        """The step at which the others expect this worker, for an exchange that does not enter the model."""
+        return self.step
+
+    @property
+    def may_miss_meetings(self) -> bool:
+        """Whether it rather trains on than waits out an outage for such an exchange."""
+        return False
+
+    @property
     def anchor(self) -> Tensor | None:
         """The model ``[1, d]`` that all workers have in common at this step, if there is one."""
         return None
@@ -37,6 +52,9 @@ class Participant:
     def take_progress(self) -> Progress:
         """Returns what rides with the next round."""
         return Progress()
+
+    def take_back(self, progress: Progress) -> None:
+        """Runs on the lane, if a round has closed without what was to ride with it."""
 
     def note_record(self, record: Record) -> None:
         """Runs for every record that this worker goes through."""

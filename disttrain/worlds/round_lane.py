@@ -2,9 +2,10 @@
 
 import math
 import threading
+import time
 import zlib
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from concurrent.futures import wait
 from functools import partial
 from typing import Any
@@ -16,6 +17,7 @@ from torch import Tensor
 from disttrain.elastic.protocol.guards import Guard, Payload
 from disttrain.elastic.protocol.log import Outcome
 from disttrain.elastic.protocol.messages import Progress
+from disttrain.waits import Cause
 from disttrain.worlds.gathering_world import GatheringWorld
 from disttrain.worlds.rules import LaneError
 from disttrain.worlds.torch_world import TorchLane, raw
@@ -26,14 +28,17 @@ SAMPLED_ENTRIES = 4096
 
 
 class Round(InFlight):
-    """A job of the lane, with the step at which it was started and what rides with it."""
+    """A job of the lane, with the step and the tick at which it was started, and what rides with it."""
 
     step: int
-    due_step: int
-    """The step by which all workers have read its record."""
+    tick: int
+    due_tick: int
+    """The tick by which all workers have read its record."""
+    started_at: float
+    held_up_by: Cause | None = None
     progress: Progress
     sample: Tensor | None
-    """Some entries of the anchor at that step."""
+    """Some entries of the anchor at that tick."""
     is_beside: bool
     has_sent: threading.Event
     """Is set once the next job may begin beside this one."""
@@ -47,11 +52,18 @@ class Round(InFlight):
     def is_taken(self) -> bool:
         return self._taken
 
-    def wait(self) -> None:
+    def take(self) -> Any:
+        result = super().take()
+        self._traffic.blame(self.held_up_by, self.waited_seconds)
+        return result
+
+    def wait(self, seconds: float | None = None) -> None:
         """Waits until the job has run, and leaves its result to whoever takes it."""
-        if not self._future.done():
+        if not self.has_run:
+            before = self._traffic.exposed_seconds
             with self._traffic.waiting(CPU, name_of(self.job)):
-                wait([self._future])
+                wait([self._future], seconds)
+            self._traffic.blame(self.held_up_by, self._traffic.exposed_seconds - before)
 
 
 class RoundLane(GatheringWorld, TorchLane):
@@ -80,24 +92,35 @@ class RoundLane(GatheringWorld, TorchLane):
         if self._is_inside:
             raise LaneError(f"{name_of(job)} was started by a job of a lane, and would wait for it for ever")
         participant = self._world.participant
-        step, anchor = participant.step, participant.anchor
-        sample = None if anchor is None else _sample(anchor, step)  # on a GPU, before the point that the job waits for
+        tick, anchor = participant.tick, participant.anchor
+        sample = None if anchor is None else _sample(anchor, tick)  # on a GPU, before the point that the job waits for
         round = Round(self.traffic, job, arguments, self._stream, self.debug)
-        round.step, round.progress, round.sample = step, participant.take_progress(), sample
+        round.step, round.tick, round.started_at = participant.step, tick, time.monotonic()
+        round.progress, round.sample = participant.take_progress(), sample
         round.is_beside, round.has_sent = is_beside, threading.Event()
-        round.due_step = step + round.progress.lag
+        round.due_tick = tick + round.progress.lag
         self._started.append(round)
         self._jobs.put(round)
         return round
 
-    def wait_for_rounds(self, up_to_step: int) -> None:
-        """Waits until this worker has been through all rounds that it has started up to that step."""
-        while self._started and self._started[0].step <= up_to_step:
+    def wait_for_rounds(self, up_to_tick: int) -> None:
+        """Waits until this worker has been through all rounds that it has started up to that tick."""
+        while self._started and self._started[0].tick <= up_to_tick:
             self._started.popleft().wait()
 
-    def wait_for_due_rounds(self, step: int) -> None:
-        """Waits for the rounds that could name ``step`` as the last. Each has its own lag, for the delay may change."""
-        self.wait_for_rounds(max((round.step for round in self._started if round.due_step <= step), default=-1))
+    def wait_for_due_rounds(self, tick: int) -> None:
+        """Waits for the rounds that could name ``tick`` as the last. Each has its own lag, for the delay may change."""
+        if (last := self.last_needed(tick)) is not None:
+            self.wait_for_rounds(last.tick)
+
+    def last_needed(self, tick: int, flights: Collection[InFlight] = ()) -> Round | None:
+        """Returns the round after which those that are due by ``tick`` have run, and the ``flights`` too."""
+        needed = max((round.tick for round in self._started if round.due_tick <= tick or round in flights), default=-1)
+        return next((round for round in reversed(self._started) if round.tick <= needed), None)
+
+    @property
+    def last_open(self) -> Round | None:
+        return next((round for round in reversed(self._started) if not round.has_run), None)
 
     @property
     def is_idle(self) -> bool:
@@ -146,7 +169,8 @@ class RoundLane(GatheringWorld, TorchLane):
             measure = None if update.norm is not None else partial(_measured, round.norm_of or length_of, x.dtype)
             round.guard = Guard(update.fragment, update.scale, measure, update.leeway)
             norm = update.norm if update.norm is not None and math.isfinite(update.norm) else None
-            round.progress = round.progress.model_copy(update={"span": update.steps, "norm": norm})
+            said = {"fragment": update.fragment, "span": update.steps, "norm": norm, "is_long": bool(update.long_rows)}
+            round.progress = round.progress.model_copy(update=said)
         round.norm_of = None
         return super()._gather(x)
 
@@ -156,6 +180,10 @@ class RoundLane(GatheringWorld, TorchLane):
             raise LaneError(f"{name_of(round.job)} was started beside other jobs, and so may call only one primitive")
         outcome, worker = self._exchange_payload(round, payload), self.log.worker
         self._world.count_sent_bytes()
+        if outcome is not None and worker not in outcome.contributors and not outcome.refusal:
+            self._world.participant.take_back(round.progress)
+        self.has_long_delta = round.progress.is_long if outcome is None else outcome.has_long_delta
+        round.held_up_by = round.held_up_by or (outcome and outcome.held_up_by)
         lasting = {name: getattr(round.progress, name) for name in ("wish", "lag", "validation")}
         round.progress, round.sample = Progress(**lasting), None  # it may gather again
         round.guard = None  # which holds the job's tensors
@@ -163,7 +191,8 @@ class RoundLane(GatheringWorld, TorchLane):
             round.refusal = Refusal(outcome.refusal, is_of_all=not outcome.contributors)
         contributors = [worker] if outcome is None else outcome.contributors
         self.left_out = worker not in contributors
-        round.left_out |= self.left_out
+        if self.left_out:
+            round.left_out_rows = [0]
         self.size = len(contributors)
         self.rank = 0 if self.left_out else contributors.index(worker)
         self.positions = torch.tensor([self.rank], device="cpu")
@@ -171,9 +200,9 @@ class RoundLane(GatheringWorld, TorchLane):
 
     def _exchange_payload(self, round: Round, payload: memoryview) -> Outcome | None:
         progress = round.progress.model_copy(update={"anchor": _checksum(round.sample)})
+        sent = self.log.send(round.step, payload, progress, late=round.step - round.tick)
         if not round.is_beside:
-            return self.log.exchange(round.step, payload, progress, round.guard)
-        sent = self.log.send(round.step, payload, progress)
+            return self.log.receive(sent, round.guard)
         round.has_sent.set()
         self._baton.release()
         try:
@@ -195,9 +224,9 @@ def _measured(norm_of: NormOf, dtype: torch.dtype, payload: Payload) -> float:
         return math.nan
 
 
-def _sample(anchor: Tensor, step: int) -> Tensor:
+def _sample(anchor: Tensor, tick: int) -> Tensor:
     stride = anchor.shape[1] // SAMPLED_ENTRIES + 1
-    return anchor[0, zlib.crc32(str(step).encode()) % stride :: stride].clone()
+    return anchor[0, zlib.crc32(str(tick).encode()) % stride :: stride].clone()
 
 
 def _checksum(sample: Tensor | None) -> tuple[float, float] | None:

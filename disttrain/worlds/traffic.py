@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, fields
 
 import torch
 
+from disttrain.waits import Cause
 from disttrain.worlds.trace import Trace
 
 _COUNTING = threading.Lock()  # a worker's lanes count into the same totals
@@ -32,6 +33,8 @@ class Traffic:
     trace: Trace | None = field(default=None, compare=False, repr=False)
     _stalls: list[tuple[torch.cuda.Event, torch.cuda.Event]] = field(default_factory=list, compare=False, repr=False)
     _waits: dict[object, float] = field(default_factory=dict, compare=False, repr=False)
+    causes: dict[str, float] = field(default_factory=dict, compare=False, repr=False)
+    """The parts of ``exposed_seconds`` whose cause is not the network."""
 
     def add(self, payload_bytes: int, wire_bytes: int) -> None:
         with _COUNTING:
@@ -61,6 +64,23 @@ class Traffic:
                 self.expose(time.perf_counter() - begun, what)
             else:
                 self.stall(event, timed_event(device))
+
+    @contextmanager
+    def because_of(self, cause: Cause | None) -> Iterator[None]:
+        """Gives the waiting inside this context a cause, unless it gets another in there."""
+        before = self._unexplained_seconds()
+        try:
+            yield
+        finally:
+            self.blame(cause, self._unexplained_seconds() - before)
+
+    def blame(self, cause: Cause | None, seconds: float) -> None:
+        if cause is not None and seconds > 0:
+            self.causes[cause.value] = self.causes.get(cause, 0.0) + seconds
+
+    def _unexplained_seconds(self) -> float:
+        self.count_stalls()
+        return self.exposed_seconds - sum(self.causes.values())
 
     def begin_wait(self) -> object:
         """Notes that training needs a message from now on; returns what to give to :meth:`end_wait` when it is there."""

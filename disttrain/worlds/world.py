@@ -49,6 +49,8 @@ class Update(NamedTuple):
     leeway: float
     norm: float | None = None
     """Its length, if the job's messages do not show that."""
+    long_rows: tuple[int, ...] = ()
+    """The workers here whose deltas are long: see `strategies/backlog.py`."""
 
 
 class NothingSound(Exception):
@@ -73,8 +75,8 @@ class InFlight:
     ``waited_seconds`` is how long :meth:`take` waited.
     """
 
-    left_out = False
-    """Whether the result lacks this worker's part, as it may in an elastic run."""
+    left_out_rows: Sequence[int] = ()
+    """The workers here whose parts the result lacks, as it may in an elastic run."""
     refusal: Refusal | None = None
     """Set if that is because the part was not sound."""
 
@@ -91,6 +93,15 @@ class InFlight:
         self._arguments, self._lent_at = arguments, None if stream is None else stream.mark()
         self._lent = [(each, each.clone()) for each in tensors_in(arguments)] if debug else []
         self.seconds = self.waited_seconds = 0.0
+
+    @property
+    def left_out(self) -> bool:
+        return bool(self.left_out_rows)
+
+    @property
+    def has_run(self) -> bool:
+        """Whether :meth:`take` would return at once."""
+        return self._future.done()
 
     def take(self) -> Any:
         if self._taken:
@@ -202,6 +213,8 @@ class World(ABC):
     """Whether exchanges cost money, as they do through a bucket."""
     left_out: bool = False
     """Whether the last gather lacks this worker's row."""
+    has_long_delta: bool = False
+    """Whether one of the deltas in the last gather is long."""
     is_newcomer: bool = False
     """Whether this process has entered a run that others have begun. It may have the number of one of them."""
 

@@ -77,6 +77,7 @@ class Connection:
         failures: the number of failed calls so far.
         lasting_failures: those of them in an outage, or of a call that keeps failing. They may also keep others from being heard.
         speaks: whether the user is told about long waits.
+        trains_on: whether this process trains on meanwhile.
         folder: stands before every name.
     """
 
@@ -88,6 +89,7 @@ class Connection:
         self.given_up = ""
         self.failures = self.lasting_failures = 0
         self.speaks = True
+        self.trains_on = False
         self.folder = ""
         self._is_out = False  # whether the user has been told of an outage that still lasts
         self._stuck_calls = self._answers = 0
@@ -217,13 +219,13 @@ class Connection:
                     if failing_since is None:
                         failing_since, answers_before = self.clock.monotonic(), self._answers
                     self._give_up_in_time(error, self.clock.monotonic() - failing_since)
-                    if not self._is_in_touch:
+                    if not self.is_in_touch:
                         self._tell_outage(error)
                     elif self._answers > answers_before:
                         lone_failures += 1
                         if lone_failures == QUIET_ATTEMPTS:
                             self._tell_stuck_call(error, 1)
-                    self.lasting_failures += not self._is_in_touch or lone_failures >= QUIET_ATTEMPTS
+                    self.lasting_failures += not self.is_in_touch or lone_failures >= QUIET_ATTEMPTS
                     self.wait_for(unless, _jittered(pause))
                     pause = min(2 * pause, self.patience.beat)
                 else:
@@ -243,7 +245,7 @@ class Connection:
             self.give_up(f"{error}, for {seconds:.0f} s")
 
     @property
-    def _is_in_touch(self) -> bool:
+    def is_in_touch(self) -> bool:
         return self.clock.wall() - self._answered_at < self.patience.poll + self.patience.beat
 
     def _note_answer(self) -> None:
@@ -271,7 +273,7 @@ class Connection:
             if error is None:
                 logger.info(relief)
             else:
-                logger.warning(f"{error}; this worker waits, and tries again")
+                logger.warning(f"{error}; this worker {'trains on' if self.trains_on else 'waits'}, and tries again")
 
 
 def _jittered(seconds: float) -> float:

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from disttrain.elastic.protocol import rules
-from disttrain.elastic.protocol.connection import LOOKS, Connection
+from disttrain.elastic.protocol.connection import LOOKS, Cancelled, Connection
 from disttrain.elastic.protocol.guards import Payload as Payload
 from disttrain.elastic.protocol.looks import Habit, Looks
 from disttrain.elastic.protocol.messages import INLINE_BYTES, Contribution, Record
@@ -24,6 +24,7 @@ from disttrain.elastic.protocol.pieces import STREAMS, Streams, Transfer
 from disttrain.elastic.protocol.run_state import RunState
 from disttrain.elastic.store.base import Damaged
 from disttrain.log import logger
+from disttrain.waits import Cause
 
 DOWNLOADS = 2 * STREAMS
 """The most pieces that a worker fetches at a time, from all others together."""
@@ -115,6 +116,8 @@ class Gathering:
     """
 
     _terms: Terms
+    held_up_by: Cause | None = None
+    """Why the round has been open for long, unless for the network."""
 
     def __init__(
         self, run_state: RunState, venue: Venue, own: Contribution, payload: Payload, on_progress: Callable[[], None]
@@ -144,7 +147,8 @@ class Gathering:
             if not (self.venue.is_closed or self._is_closed()):
                 self._take_part()
             self._connection.wait_for(self._is_closed)
-            assert self._record is not None
+            if self._record is None:
+                raise Cancelled
             return self._record, self._collect(self._record)
         finally:
             self.end()
@@ -152,6 +156,11 @@ class Gathering:
     def end(self) -> None:
         """Stops all that is still under way."""
         self._is_over = True
+
+    def end_in_an_outage(self) -> None:
+        while not self._connection.wait_for(self._is_closed, self._connection.patience.beat / 4):
+            if not self._connection.is_in_touch:
+                self.end()
 
     def _is_closed(self) -> bool:
         return self._record is not None or self._is_over
@@ -198,11 +207,14 @@ class Gathering:
         connection, members = self._connection, self._terms.previous.members
         self._expect(members)
         seen = {worker: self._signs(worker, 0, 0) for worker in members if worker != self.own.worker}
+        if self._lacks_workers():
+            self.held_up_by = Cause.TOO_FEW
         if not connection.wait_for(self._may_close, connection.patience.beat):
             for worker, signs in seen.items():
                 connection.spawn(self._listen_for_beats, worker, signs)
             if not connection.wait_for(self._may_close, connection.patience.beat):
-                if not self._missing() and self._headcount() < self._terms.least:
+                if self._lacks_workers():
+                    self.held_up_by = Cause.TOO_FEW
                     logger.info(f"step {self.own.step}: training waits until --min-workers {self._terms.least} are there")
                 while not connection.wait_for(self._may_close, connection.patience.beat):
                     if self._headcount() < self._terms.least:  # it is not stuck, and so goes on beating
@@ -248,19 +260,22 @@ class Gathering:
         connection, parcel = self._connection, self._parcels[worker]
         pause, is_to_tell = 0.0, not self._terms.waits_for_silent
         while not connection.wait_for(lambda: self._is_closed() or worker in self._whole(), pause):
-            round = self._run_state.newest.number + 1
+            round, was_up = self._run_state.newest.number + 1, self._head_is_up
             now = self._signs(worker, round, self._run_state.count_beats(round, worker, seen[1] if seen[0] == round else 0))
             parcel.quiet_looks = parcel.quiet_looks + 1 if now == seen else 0
             seen, pause = now, connection.patience.beat
             if is_to_tell and parcel.quiet_looks == LOOKS_BEFORE_TELLING and worker in self._missing():
                 is_to_tell = False
-                logger.info(f"step {self.own.step}: waiting for {self._run_state.label(worker)}, of which nothing is heard")
+                what = "training goes on without" if connection.trains_on and self.venue.number else "waiting for"
+                logger.info(f"step {self.own.step}: {what} {self._run_state.label(worker)}, of which nothing is heard")
+            if was_up and parcel.head is None and worker in self._missing():  # and the store has just answered
+                self.held_up_by = Cause.OTHER_SITE
             if parcel.head is None and self._terms.has_moved_on(worker):
                 parcel.will_not_come = True
             connection.wake()
 
     def _fits(self, part: Contribution) -> bool:
-        return (part.step, part.size) == (self.own.step, self.own.size)
+        return (part.tick, part.size) == (self.own.tick, self.own.size)
 
     def _whole(self) -> dict[int, Contribution]:
         """Returns the others' contributions whose payloads have arrived."""
@@ -282,6 +297,9 @@ class Gathering:
     def _headcount(self) -> int:
         return rules.headcount(self._terms.previous, self._run_state.notices, [self.own.worker, *self._whole()])
 
+    def _lacks_workers(self) -> bool:
+        return not self._missing() and self._headcount() < self._terms.least
+
     def _may_close(self) -> bool:
         if self._is_closed():
             return True
@@ -299,7 +317,7 @@ class Gathering:
 
     def _check(self, part: Contribution) -> None:
         if not self._fits(part):
-            there, here = (f"{each.size:,} bytes at step {each.step}" for each in (part, self.own))
+            there, here = (f"{each.size:,} bytes at step {each.tick}" for each in (part, self.own))
             other = self._run_state.label(part.worker)
             raise OutOfStep(f"{other} sends {there}, and this one {here}: all must run the same model and strategy")
 

@@ -75,14 +75,17 @@ def judge(guard: Guard, previous: Record, parts: Sequence[Contribution], payload
     reasons = {worker: reason for worker, delta in deltas.items() if (reason := _beyond_the_bound(guard, delta))}
     telling = {worker: delta for worker, delta in deltas.items() if worker not in reasons and delta.norm and delta.steps}
     usual = previous.usual.get(guard.fragment)
-    expected = {*deltas, *previous.members, *previous.loading, *(w for w, why in previous.lost.items() if why == SILENT)}
+    silent = (worker for worker, why in previous.lost.items() if why == SILENT)
+    expected = {*deltas, *previous.members, *previous.loading, *previous.paused, *silent}
     if len(expected) > 1 and guard.scale < math.inf:  # a site that is alone has no schedule but its own
         for worker in deltas.keys() - reasons.keys():
             others = [delta for other, delta in telling.items() if other != worker]
             if reason := _beyond_the_others(guard, deltas[worker], others, usual):
                 reasons[worker] = reason
-    usual = _next_usual(usual, [delta for worker, delta in telling.items() if worker not in reasons])
-    refused = tuple(Refusal(worker=worker, step=parts[0].step, reason=reasons[worker]) for worker in sorted(reasons))
+    unusual = {*reasons, *(each.worker for each in parts if each.progress.is_long)}
+    usual = _next_usual(usual, [delta for worker, delta in telling.items() if worker not in unusual])
+    step, late = parts[0].step, parts[0].late
+    refused = tuple(Refusal(worker=worker, step=step, late=late, reason=reasons[worker]) for worker in sorted(reasons))
     return Verdict(refused, previous.usual | ({} if usual is None else {guard.fragment: usual}))
 
 

@@ -12,12 +12,16 @@ from disttrain.elastic.protocol.guards import Guard
 from disttrain.elastic.protocol.messages import INLINE_BYTES, Contribution, Progress, Record
 from disttrain.elastic.protocol.run_state import RunState
 from disttrain.elastic.protocol.telling import Teller
+from disttrain.elastic.store.base import Damaged
 from disttrain.log import logger
+from disttrain.waits import Cause
 
 ROUNDS_TO_GAIN = 8
 """A worker that has replayed so many rounds without coming nearer asks the others to wait for it."""
 ROUNDS_AHEAD, BYTES_AHEAD = 8, 64 * 2**20
 """A worker that replays fetches so much in advance. Otherwise every round would cost it two round trips."""
+STEPS_TO_PAUSE = 3
+"""A worker that trains on pauses if it has done nothing for the time of so many steps, and has held up a round for a beat."""
 ROUNDS_TO_SWEEP, HEAVY_BYTES = 32, 16 * 2**20
 """A bucket bills a listing before each deletion. So it loses so many rounds at a time, unless a round has so many bytes."""
 
@@ -30,6 +34,8 @@ class Outcome:
     payloads: list[Payload]
     refusal: str = ""
     """Why a guard has left out this worker's payload, if one has."""
+    has_long_delta: bool = False
+    held_up_by: Cause | None = None
 
 
 class Log:
@@ -41,10 +47,12 @@ class Log:
     Attributes:
         last: the record of the last round that this worker has been through.
         has_lost_track: whether it has missed payloads, so that only a snapshot can bring it back.
+        has_strayed: whether that is because its anchor has drifted away. Its own model is then not to be trusted.
         last_sent: the last round for which it has begun an upload. It can never send another payload for that round.
         orders: the rounds that have ordered a snapshot from this worker, which is still to be written.
         state_bytes: about the size of a snapshot.
         total_steps: the length of the run, for ``disttrain status``; 0 if it is unknown.
+        step_seconds: the usual time of a step, if this worker trains on while rounds are late.
         on_record: is called with every record that this worker goes through.
     """
 
@@ -52,12 +60,14 @@ class Log:
         self.run_state, self.connection, self.worker = run_state, run_state.connection, worker
         self.last = rules.first_record(run_state.spec)
         self.has_lost_track = not self.is_founder
+        self.has_strayed = False
         self.last_sent = 0
         self._last_opened = 0
         self._ahead: dict[int, Gathering] = {}
         self._routes = Routes(self.connection)
         self.orders: deque[int] = deque()
         self.state_bytes = self.total_steps = 0
+        self.step_seconds = 0.0
         self.on_record: Callable[[Record], None] = lambda _: None
         self._progress_at = self.connection.clock.monotonic()
         self._ready_notice: float = -1  # the number of this worker's last "ready"; infinite while that is under way
@@ -79,6 +89,12 @@ class Log:
         """Whether rounds have no outcome now."""
         return self.has_lost_track or bool(self.connection.given_up)
 
+    @property
+    def lacks_workers(self) -> bool:
+        """Whether no round can close until more workers have come."""
+        run_state = self.run_state
+        return rules.headcount(run_state.newest, run_state.notices, [self.worker, *run_state.present]) < run_state.spec.least
+
     def note_progress(self) -> None:
         self._progress_at = self.connection.clock.monotonic()
 
@@ -96,7 +112,7 @@ class Log:
         """Takes part in the next round, or replays it if it has closed. Returns None if this worker is cut off."""
         return self.receive(self.send(step, payload, progress), guard)
 
-    def send(self, step: int, payload: Payload, progress: Progress | None = None) -> Gathering | None:
+    def send(self, step: int, payload: Payload, progress: Progress | None = None, late: int = 0) -> Gathering | None:
         """Opens the next round, without waiting. ``payload`` must stay as it is until the round has been received."""
         number, newest = self._last_opened + 1, self.run_state.newest
         self._last_opened = number
@@ -104,7 +120,7 @@ class Log:
             self.has_lost_track = True
         if self.is_cut_off:
             return None
-        own = self._contribution(step, payload, progress or Progress())
+        own = self._contribution(step, payload, progress or Progress(), late)
         if newest.number < number:
             self.last_sent = number
             return Gathering(self.run_state, self._venue(number, is_closed=False), own, payload, self.note_progress)
@@ -155,16 +171,23 @@ class Log:
                 f"step {record.step}: this site's model has drifted away from that of {run_state.label(senior)}, and is "
                 "replaced by it; if that happens again, check the memory and the GPUs of both hosts"
             )
-            self.has_lost_track = True
-        return Outcome(record.contributors, payloads, record.refusal_of(self.worker))
+            self.has_lost_track = self.has_strayed = True
+        has_long_delta = any(each.progress.is_long for each in record.contributions)
+        held_up_by = Cause.CATCHING_UP if round.venue.is_closed else round.held_up_by
+        return Outcome(record.contributors, payloads, record.refusal_of(self.worker), has_long_delta, held_up_by)
 
     def _await_notices(self, record: Record) -> None:
         """Waits for the notices that say who a record's workers are."""
         self.connection.wait_for(lambda: len(self.run_state.notices) >= record.notices)
 
-    def exchange_aside(self, name: str, step: int, payload: Payload, needs_all: bool = False) -> Outcome | None:
-        """Exchanges what does not enter the model, such as a validation loss. Workers that skip ``step`` may skip this."""
-        if self.is_cut_off:
+    def exchange_aside(
+        self, name: str, step: int, payload: Payload, needs_all: bool = False, may_miss: bool = False
+    ) -> Outcome | None:
+        """Exchanges what does not enter the model, such as a validation loss. Workers that skip ``step`` may skip this.
+
+        One that ``may_miss`` it gets None, as soon as the store is found not to answer.
+        """
+        if self.is_cut_off or (may_miss and not self.connection.is_in_touch):
             return None
 
         def propose(parts: Sequence[Contribution], _: Mapping[int, Payload]) -> Record:
@@ -175,21 +198,29 @@ class Log:
         if not needs_all:
             terms = replace(terms, has_moved_on=partial(self._is_beyond, step))
         own = self._contribution(step, payload, Progress())
-        record, payloads = self._gather(Gathering(self.run_state, venue, own, payload, self.note_progress), terms)
+        meeting = Gathering(self.run_state, venue, own, payload, self.note_progress)
+        if may_miss:
+            self.connection.spawn(meeting.end_in_an_outage)
+        record, payloads = self._gather(meeting, terms)
         if record is not None and record.author == self.worker and len(payload) <= INLINE_BYTES:
             self.connection.spawn(self.connection.delete, venue.folder)
         return None if record is None or payloads is None else Outcome(record.contributors, payloads)
 
     def _is_beyond(self, step: int, worker: int) -> bool:
         newest = self.run_state.newest
-        if newest.step > step:
-            return True
-        head = self.connection.get(f"round/{newest.number + 1}/from/{worker}/head")
-        return head is not None and Contribution.from_head(head)[0].step > step
+        return newest.step > step or self._step_in(newest.number + 1, worker) > step
 
-    def _contribution(self, step: int, payload: Payload, progress: Progress) -> Contribution:
+    def _step_in(self, round: int, worker: int) -> int:
+        """Returns the step at which a worker has come to a round; 0 if it has not."""
+        try:
+            head = self.connection.get(f"round/{round}/from/{worker}/head", may_be_damaged=True)
+        except Damaged:
+            return 0
+        return 0 if head is None else Contribution.from_head(head)[0].step
+
+    def _contribution(self, step: int, payload: Payload, progress: Progress, late: int = 0) -> Contribution:
         inline = bytes(payload) if len(payload) <= INLINE_BYTES else b""
-        return Contribution(worker=self.worker, step=step, size=len(payload), inline=inline, progress=progress)
+        return Contribution(worker=self.worker, step=step, late=late, size=len(payload), inline=inline, progress=progress)
 
     def _gather(self, round: Gathering, terms: Terms) -> tuple[Record | None, list[Payload] | None]:
         try:
@@ -244,7 +275,7 @@ class Log:
         """Continues after a round that this worker has not been through, because it has the state after it."""
         self._await_notices(record)
         self.last = record
-        self.has_lost_track = self._teller.was_in = False
+        self.has_lost_track = self.has_strayed = self._teller.was_in = False
         self._last_opened = record.number
         while self._ahead:
             self._ahead.popitem()[1].end()
@@ -275,8 +306,22 @@ class Log:
             self._beat_in(self.run_state.newest.number + 1, patience)
 
     def _beat_in(self, round: int, patience: Patience) -> None:
-        connection, beats = self.connection, 0
+        connection, beats, looks = self.connection, 0, 0
         while not connection.wait_for(lambda: self.run_state.newest.number >= round, patience.beat):
             if not self.has_lost_track and connection.clock.monotonic() - self._progress_at < patience.stuck:
                 connection.create(f"round/{round}/alive/{self.worker}/{beats}", b"")
                 beats += 1
+                looks = looks + 1 if connection.trains_on and self._holds_up(round) else 0
+                if looks > 1:
+                    self.run_state.post("pause", self.worker)
+                    self._ready_notice = -1
+
+    def _holds_up(self, round: int) -> bool:
+        """Returns whether this worker's loop stands still, while another that has steps left has come to a round."""
+        present, connection = self.run_state.present, self.connection
+        if self._last_opened >= round or self.worker not in present or self.run_state.newest.is_near_the_end:
+            return False
+        if connection.clock.monotonic() - self._progress_at < STEPS_TO_PAUSE * self.step_seconds:
+            return False
+        steps = (self._step_in(round, worker) for worker in present if worker != self.worker)
+        return any(0 < step != self.total_steps for step in steps)

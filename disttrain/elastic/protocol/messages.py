@@ -25,10 +25,10 @@ from pydantic import BaseModel, ConfigDict, Field, NonNegativeInt, PositiveInt, 
 
 from disttrain.elastic.store.base import Refused
 
-PROTOCOL = 3
+PROTOCOL = 4
 """The version of these messages and of their rules."""
-READABLE = (2, PROTOCOL)
-"""Version 2 lacks only fields that have defaults. Its runs can be read, but its workers could not read ours."""
+READABLE = (2, 3, PROTOCOL)
+"""Versions 2 and 3 lack only fields that have defaults. Their runs can be read, but their workers could not read ours."""
 NAME = r"\w[\w.@-]{0,63}"
 """The form of a site's name."""
 INLINE_BYTES = 512
@@ -88,6 +88,7 @@ class Notice(WireMessage):
     - hello: a new worker asks for a number. It gets the next one after the founders and all earlier hellos.
       If it ``replaces`` a worker, it is that one's site again: see `sites.py`.
     - load: it needs a snapshot, and nobody should wait for it.
+    - pause: its loop makes no steps for now, because it evaluates, say. Nobody should wait for it.
     - ready: it has caught up, and the others should wait for it again.
     - gone: its process has ended before the run, for the reason in ``text``.
     - done: it has reached the run's end, or the step at which all have agreed to stop.
@@ -97,7 +98,7 @@ class Notice(WireMessage):
     - abandoned: the launcher that served the hub has died. Its own host says so, and no worker trains on.
     """
 
-    kind: Literal["hello", "load", "ready", "gone", "done", "halt", "call", "here", "heir", "abandoned"]
+    kind: Literal["hello", "load", "pause", "ready", "gone", "done", "halt", "call", "here", "heir", "abandoned"]
     nonce: str
     """Tells its author that it is its own, after a lost answer."""
     worker: NonNegativeInt | None = None
@@ -129,11 +130,15 @@ class Progress(WireMessage):
     loss: float | None = None
     wish: Literal["stop", "finish"] | None = None
     lag: NonNegativeInt = 0
-    """So many steps after this round, every worker has read its record."""
+    """So many ticks after this round, every worker has read its record."""
     anchor: tuple[float, float] | None = None
     """The norm and the sum of some entries of its anchor, which are the same entries for all."""
     effort: Annotated[tuple[NonNegativeInt, ...], Field(max_length=6)] | None = None
     """A measurement of its speed, in some rounds: see ``worlds/timer.py``."""
+    fragment: NonNegativeInt | None = None
+    """That of its delta, if the payload is one."""
+    is_long: bool = False
+    """Whether that delta has the steps of several rounds: see ``strategies/backlog.py``."""
     span: NonNegativeInt = 0
     """The optimizer's steps that are in this payload."""
     norm: float | None = None
@@ -148,10 +153,17 @@ class Progress(WireMessage):
 class Contribution(WireMessage):
     worker: NonNegativeInt
     step: NonNegativeInt
-    """The run's step at which the round closes. It is the same for all, as is ``size``."""
+    """The run's step, as far as this worker has come."""
+    late: NonNegativeInt = 0
+    """The steps that it has made while rounds were late."""
     size: NonNegativeInt
     inline: bytes = b""
     progress: Progress = Progress()
+
+    @property
+    def tick(self) -> int:
+        """The place of the round in the strategy's timetable. It is the same for all, as is ``size``."""
+        return self.step - self.late
 
     def head(self, first_piece: bytes = b"") -> bytes:
         """Returns the object that begins a payload. So a small payload takes one request."""
@@ -169,6 +181,7 @@ class Refusal(WireMessage):
 
     worker: NonNegativeInt
     step: NonNegativeInt
+    late: NonNegativeInt = 0
     reason: Annotated[str, Field(pattern=r"^[ -~]{1,200}$")]
 
 
@@ -201,6 +214,8 @@ class Record(WireMessage):
     """The workers that have been members and are none now, with the reason."""
     loading: dict[int, int] = {}
     """The workers that are catching up from a snapshot, with the round that has ordered it."""
+    paused: dict[int, int] = {}
+    """The workers that make no steps for now, with the first round that has not waited for them."""
     snapshot_by: NonNegativeInt | None = None
     kept_from: PositiveInt = 1
     """The payloads of earlier rounds may have been deleted."""
@@ -211,6 +226,7 @@ class Record(WireMessage):
     steps: NonNegativeInt = 0
     """The length of the whole run, if its author knows it."""
     stop_at: NonNegativeInt | None = None
+    """The last tick."""
     finished: bool = False
     """Whether the run counts as finished at ``stop_at``."""
 
@@ -220,9 +236,17 @@ class Record(WireMessage):
 
     @property
     def step(self) -> int:
-        if self.contributions:
-            return self.contributions[0].step
-        return self.refused[0].step if self.refused else 0
+        """The run's step: that of the contributor that has come furthest."""
+        return max((each.step for each in self.contributions or self.refused), default=0)
+
+    @property
+    def tick(self) -> int:
+        return next((each.step - each.late for each in self.contributions or self.refused), 0)
+
+    @property
+    def is_near_the_end(self) -> bool:
+        """Whether only the last exchanges of a finished run are left."""
+        return self.finished or 0 < self.steps <= self.step
 
     def refusal_of(self, worker: int) -> str:
         return next((each.reason for each in self.refused if each.worker == worker), "")

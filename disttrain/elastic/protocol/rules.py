@@ -11,7 +11,7 @@ from disttrain.elastic.protocol.messages import Contribution, Notice, Record, Re
 FEWEST_KEPT, MOST_KEPT = 8, 512
 """Bounds for the number of rounds whose payloads are kept."""
 LOADING_FACTOR = 16
-"""So many times as many rounds are kept for a worker that loads a snapshot."""
+"""So many times as many rounds are kept for a worker that loads a snapshot, or pauses."""
 ANCHOR_TOLERANCE = 1e-3
 """Unlike GPUs round differently, so anchors may differ by this share of their norm."""
 SILENT = "it fell silent"
@@ -45,9 +45,10 @@ def awaited(previous: Record, notices: Sequence[Notice]) -> list[int]:
 
 
 def headcount(previous: Record, notices: Sequence[Notice], contributors: Sequence[int]) -> int:
-    """Counts contributors, and workers that are catching up. These need further rounds to get in."""
+    """Counts contributors, and workers that pause or are catching up. These need further rounds to get in."""
     last = news(previous, notices)
-    coming = {worker for worker in (*previous.loading, *last) if worker not in last or last[worker].kind in ("load", "ready")}
+    known = (*previous.loading, *previous.paused, *last)
+    coming = {worker for worker in known if worker not in last or last[worker].kind in ("load", "pause", "ready")}
     return len(coming | set(contributors))
 
 
@@ -85,6 +86,10 @@ def next_record(
     ready = [worker for worker, notice in last.items() if notice.kind == "ready"]
     candidates = dict.fromkeys([*(worker for worker in previous.members if worker in contributors), *contributors, *ready])
     members = tuple(worker for worker in candidates if worker not in last or worker in ready)
+    paused = {worker: since for worker, since in previous.paused.items() if worker not in {*members, *last}}
+    paused |= {worker: number for worker, notice in last.items() if notice.kind == "pause"}
+    if previous.is_near_the_end:  # all are to get the result, and the hub may end with the run
+        members, paused = (*members, *paused), {}
 
     lost = previous.lost | {worker: SILENT for worker in previous.members if worker not in last}
     lost |= {worker: notice.text for worker, notice in last.items() if notice.kind == "gone"}
@@ -95,10 +100,11 @@ def next_record(
     settled = {*contributors, *previous.members, *(last.keys() - ready)}  # they have caught up, or never will
     loading = {worker: since for worker, since in loading.items() if worker not in settled}
     loading |= dict.fromkeys(asking, number)
+    pauses = [since for since in (previous.paused | paused).values() if number - since < LOADING_FACTOR * kept]
 
     figures = _figures(spec, notices, parts)
     held_out = previous.held_out | {site: each.samples for site, each in figures.items() if each.samples}
-    stop_at, finished = _ending(spec, previous, notices, parts, members, _has_learned_enough(figures, held_out))
+    stop_at, finished = _ending(spec, previous, notices, parts, [*members, *paused], _has_learned_enough(figures, held_out))
     sound = [each for each in parts if each.worker not in {refusal.worker for refusal in refused}]
     return Record(
         number=number,
@@ -111,8 +117,9 @@ def next_record(
         notices=len(notices),
         lost={worker: reason for worker, reason in lost.items() if worker not in members},
         loading=loading,
+        paused=paused,
         snapshot_by=next(iter(members), author) if asking else None,
-        kept_from=max(previous.kept_from, min([number + 1 - kept, *loading.values()])),
+        kept_from=max(previous.kept_from, min([number + 1 - kept, *loading.values(), *pauses])),
         tokens=previous.tokens + sum(each.progress.tokens for each in sound),
         held_out=held_out,
         stop_at=stop_at,
@@ -128,7 +135,7 @@ def _ending(
     members: Sequence[int],
     is_enough: bool,
 ) -> tuple[int | None, bool]:
-    """Returns the step at which all stop, if any, and whether the run is then finished."""
+    """Returns the tick at which all stop, if any, and whether the run is then finished."""
     if previous.stop_at is not None:
         return previous.stop_at, previous.finished
     wishes = {each.progress.wish for each in parts} - {None}
@@ -138,7 +145,7 @@ def _ending(
     orphaned = spec.stops and all(place_of[worker] != spec.place for worker in members)
     if not wishes and not orphaned:
         return None, False
-    return parts[0].step + max(each.progress.lag for each in parts), "finish" in wishes
+    return parts[0].tick + max(each.progress.lag for each in parts), "finish" in wishes
 
 
 def _figures(spec: RunSpec, notices: Sequence[Notice], parts: Sequence[Contribution]) -> dict[int, Validation]:

@@ -277,7 +277,9 @@ class RunState:
         while not connection.wait_for(condition, connection.patience.beat):
             round = self.newest.number + 1
             known = seen[2] if seen[0] == round else {}
-            beats = {worker: self.count_beats(round, worker, known.get(worker, 0)) for worker in self.present}
+            beats = {
+                worker: self.count_beats(round, worker, known.get(worker, 0)) for worker in (*self.present, *self.newest.paused)
+            }
             now = (round, connection.lasting_failures, beats)
             quiet_looks = quiet_looks + 1 if now == seen else 0
             seen = now

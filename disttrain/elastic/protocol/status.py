@@ -45,7 +45,7 @@ def _shows_life(run_state: RunState) -> bool:
 
 def _state(run_state: RunState, is_alive: bool) -> str:
     if run_state.is_over:
-        was_stopped = run_state.newest.stop_at is not None and not run_state.newest.finished
+        was_stopped = run_state.newest.stop_at is not None and not run_state.newest.is_near_the_end
         was_halted = any(notice.kind == "halt" for notice in run_state.notices)
         return "The run was stopped." if was_stopped or was_halted else "The run has finished."
     if run_state.is_abandoned:
@@ -98,6 +98,8 @@ def _worker_state(run_state: RunState, worker: int, is_alive: bool) -> str:
     news = rules.news(run_state.newest, run_state.notices).get(worker)
     if worker in run_state.newest.loading or (news and news.kind == "load"):
         return "loads a snapshot"
+    if news.kind == "pause" if news else worker in run_state.newest.paused:
+        return "pauses"
     if news:
         return "is ready for the next round"
     return f"lost: {run_state.newest.lost[worker]}" if worker in run_state.newest.lost else "is joining"

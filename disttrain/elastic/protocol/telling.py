@@ -20,7 +20,8 @@ class Teller:
     def tell(self, previous: Record, record: Record) -> None:
         is_in = self._worker in record.contributors or bool(record.refusal_of(self._worker))
         if is_in != self.was_in:
-            what = "takes part" if is_in else "was left out of a round, and catches up"
+            why = "has paused" if self._worker in record.paused else "was left out of a round"
+            what = "takes part" if is_in else f"{why}, and catches up"
             logger.info(f"step {record.step}: {self._run_state.seats[self._worker].own_label} {what}")
         self.was_in = is_in
         if is_in and self._worker == self._speaker(record):
@@ -37,10 +38,15 @@ class Teller:
         for worker in previous.members:
             if worker in record.lost:
                 logger.info(f"step {record.step}: {seats[worker].label} is lost: {record.lost[worker]}; {count}")
+            elif worker in record.paused:
+                logger.info(f"step {record.step}: {seats[worker].label} pauses, to evaluate or save perhaps; {count}")
         for worker in record.members:
             if worker not in previous.members and worker != self._worker:
-                was_here = any(seats[other].number == seats[worker].number for other in record.lost | previous.lost)
-                logger.info(f"step {record.step}: {seats[worker].label} {'is back' if was_here else 'joins'}; {count}")
+                absent = (*record.lost, *previous.lost, *previous.paused)
+                what = "is back" if any(seats[other].number == seats[worker].number for other in absent) else "joins"
+                if worker in previous.paused and previous.is_near_the_end:
+                    what = "is awaited for the last exchanges"
+                logger.info(f"step {record.step}: {seats[worker].label} {what}; {count}")
 
     def _tell_faults(self, record: Record) -> None:
         label = self._run_state.label

@@ -13,6 +13,8 @@ from disttrain.worlds.world import CPU
 REMEMBERED = 3
 TIMES = ("step", "fastest_step", "exchange", "latency")
 """Measures that a report may lack, as after a resume."""
+UNPROBED = LinkSpeed(2**62, 0)
+"""The link of an elastic run sets no limit but through the times of its exchanges."""
 HOPE = 4
 """A link may be so many times as fast as it has seemed, because short messages and compression hide its speed."""
 
@@ -69,7 +71,7 @@ class Estimates:
 
     @property
     def link(self) -> LinkSpeed:
-        return self._given_link or LinkSpeed(*self._probed[0].tolist())
+        return self._given_link or (UNPROBED if self.load.elastic else LinkSpeed(*self._probed[0].tolist()))
 
     @property
     def hoped_link(self) -> LinkSpeed:

@@ -126,7 +126,7 @@ def probe(world: World, timer: StepTimer, enough_bytes: int, device: torch.devic
     byte = torch.zeros(rows, 1, dtype=torch.uint8, device=CPU)
     _timed(world, timer, byte)  # all begin together
     latency = min(_timed(world, timer, byte) for _ in range(2))
-    copies = 1 if world.elastic else max(1, world.size - 1)  # through a hub, a payload is sent once
+    copies = max(1, world.size - 1)
     most = max(1, min(enough_bytes, LARGEST_PROBE) // copies)
     size = first = min(most, max(1, FIRST_PROBE // copies))
     noise = torch.Generator().manual_seed(0)

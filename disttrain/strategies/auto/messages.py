@@ -16,13 +16,6 @@ def link_text(bits_per_second: float, latency_seconds: float) -> str:
     return f"{written}, latency {format_duration(latency)}"
 
 
-def probe_text(speed: str, through_a_store: bool) -> str:
-    """A probe through a hub or bucket also times the encryption, the store's own work, and the closing of a round."""
-    if through_a_store:
-        return f"a short probe through the run's store carried {speed}, and the link itself may be faster"
-    return f"the link carries {speed}"
-
-
 def budget_text(bits_per_second: float, step_seconds: float, parameters: int) -> str:
     bits = bits_per_second * step_seconds / parameters
     return f"{f'{bits:.2g}' if bits < 10 else f'{bits:,.0f}'} bits for each parameter and step"

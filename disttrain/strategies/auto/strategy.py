@@ -1,7 +1,8 @@
 """``auto``: ``thin_link`` with rounds as short as the link allows, or averaged gradients if the link is fast enough for them.
 
 Workers make their first steps alone, and time them. Then they probe the link with messages that grow only while they are quick,
-and choose. So a thin link never has to carry a whole gradient.
+and choose. So a thin link never has to carry a whole gradient. An elastic run has only rounds to choose from, and needs no probe:
+it begins with the shortest, and its first exchanges show the link.
 
 Once in a round, each worker reports how long its steps and an exchange have taken. The reports are integers, and travel on the
 lane of the exchanges. The median of the last three decides, so one slow round changes nothing. All that decides is in the state.
@@ -81,7 +82,9 @@ class Auto(ThinLink):
 
     def __init__(self, config: "AutoConfig") -> None:
         common = {key: value for key, value in config if key in StrategyConfig.model_fields and key != "name"}
-        super().__init__(ThinLinkConfig(period=SHORTEST_ROUND, fragments=FRAGMENTS, offload=config.offload, **common))
+        common |= {"offload": config.offload, "waits": config.waits}
+        super().__init__(ThinLinkConfig(period=SHORTEST_ROUND, fragments=FRAGMENTS, **common))
+        self.given_step_seconds = config.step_time or 0.0
         self.settings, self.find_unused_parameters = config, config.find_unused_parameters
         self._choice = torch.tensor([Choice()], device=CPU)
         self._known = Estimates(config.given_link, None if config.step_time is None else max(1, round(config.step_time * SECOND)))
@@ -141,13 +144,30 @@ class Auto(ThinLink):
             optimizers.copy_first_state(self._optimizers, self.lane)
         return super().before_step()
 
-    def after_step(self) -> None:
+    @property
+    def flights_due(self) -> list[InFlight]:
+        return super().flights_due + self._reports.flights([0] if self.choice.read_at == self.steps + 1 else [])
+
+    def count_step(self, is_missed: bool = False, row: int = 0) -> None:
+        super().count_step(is_missed, row)
+        if not is_missed:
+            self._end_timed_step()
+        self._reporter.begin_step()
+
+    def _end_timed_step(self) -> None:
         self._reporter.end_step(1.0 if self.work is None else float(self.work[0]))
+
+    def after_step(self) -> None:
+        if self.backlog is None:
+            self._end_timed_step()
         choice, step = self.choice, self.steps + 1
+        if self.backlog is not None and choice.way == Way.UNDECIDED and step + 1 == choice.probe_at:
+            self._reports.post(0, self._meet())  # a step early, so that the choice need not wait for it
+            self._note(read_at=step + 1)
         if choice.reports_in(step) and self.exchange_due:
-            self._reports.post(0, self.lane.start(self._reporter.meet, self.lane, self._own_reports()))
+            self._reports.post(0, self._meet())
             pause = min(self.period, max(SHORTEST_ROUND, step - choice.since))  # early reports soon correct a probe's error
-            self._note(report_from=step + pause, read_at=step + self.delay)
+            self._note(report_from=step + pause * self._knows_the_link, read_at=step + self.delay)
         if choice.way == Way.ROUNDS:
             super().after_step()
         else:
@@ -160,7 +180,8 @@ class Auto(ThinLink):
                 self._tell_worth()
         if self.choice.way != Way.UNDECIDED and not self._has_told:
             self._tell("goes on with")
-        self._reporter.begin_step()
+        if self.backlog is None:
+            self._reporter.begin_step()
 
     def average(self, lane: World, fragment: Fragment, delta: Tensor) -> tuple[Tensor, Tensor, int]:
         averaged = super().average(lane, fragment, delta)
@@ -168,6 +189,13 @@ class Auto(ThinLink):
         return averaged
 
     # --- measurements ------------------------------------------------------------------------------------------------
+
+    @property
+    def _knows_the_link(self) -> bool:
+        return not self.world.elastic or self.settings.link is not None or self._known.measures.exchange > 0
+
+    def _meet(self) -> InFlight:
+        return self.lane.start(self._reporter.meet, self.lane, self._own_reports())
 
     def _own_reports(self) -> Tensor:
         """Returns ``[L, k]``. Gradients need equal weights, and a change to gradients needs optimizers of one kind."""
@@ -192,16 +220,15 @@ class Auto(ThinLink):
     # --- choosing ----------------------------------------------------------------------------------------------------
 
     def _choose(self) -> None:
-        """Probes the link while all workers wait, and changes to the way that suits it."""
-        before = self.choice.way
-        self._reports.discard()
+        """Changes to the way that suits the link. If that is probed, all workers wait meanwhile."""
+        before, report = self.choice.way, self._reports.take(0)
         if before == Way.UNDECIDED:
-            first = _summary(self.lane.start(self._reporter.meet, self.lane, self._own_reports()))
+            first = _summary(self._meet()) if report is None else report
             self._known.assume(**Measures(*first[0].tolist())._asdict())
             if not self._known.measures.step:  # the run was resumed just now
                 self._note(probe_at=self.steps + FIRST_STEPS)
                 return
-        if self.settings.link is None:
+        if self.settings.link is None and not self.world.elastic:
             self._known.note_probe(self._probe())
         self._note(since=self.steps, report_from=self.steps + 1, workers=self._known.measures.workers)
         self._reporter.forget_exchange()
@@ -242,9 +269,10 @@ class Auto(ThinLink):
         self.x.copy_(self.lane.broadcast(self.x))
 
     def _adapt(self, latest: Measures) -> None:
+        has_known_the_link = self._knows_the_link
         self._known.hear(latest)
         if self.choice.way == Way.ROUNDS:
-            self._adapt_rounds()
+            self._adapt_rounds(is_the_first_measurement=not has_known_the_link)
         elif self.averages_gradients:
             if latest.fingerprints > 1:
                 self._undo_drift()
@@ -253,11 +281,11 @@ class Auto(ThinLink):
             if self._has_skips or not suits:
                 self._note(probe_at=self.steps + 1)
 
-    def _adapt_rounds(self) -> None:
+    def _adapt_rounds(self, is_the_first_measurement: bool) -> None:
         choice, measures, rounds = self.choice, self._known.measures, RoundSettings(self.period, self.delay)
         self._note(late=self._longest_step // 2)
         better = rounds._replace(delay=max(1, min(rounds.period, rounds.delay + self.choice.late - choice.late)))
-        if self.settings.adapts:
+        if self._knows_the_link and (self.settings.adapts or is_the_first_measurement):
             better = adapted(better, self._timing(measures), self._timing(self._known.worst))
         if better != rounds:
             self.retime(*better)
@@ -265,7 +293,7 @@ class Auto(ThinLink):
             self._tell("changes to")
         elif self._known.has_steady_workers and measures.workers != choice.workers:
             self._note(workers=measures.workers)
-        may_probe = self.settings.adapts and self.steps >= 2 * choice.since + 4 * SHORTEST_ROUND
+        may_probe = self.settings.adapts and not self.world.elastic and self.steps >= 2 * choice.since + 4 * SHORTEST_ROUND
         may_shorten = self.period > SHORTEST_ROUND and self._known.seems_faster
         if may_probe and (may_shorten or self._decide(self._known.hoped_link) is None):
             self._note(probe_at=self.steps + 1)  # ever more seldom, so that workers cannot keep changing their way
@@ -280,7 +308,7 @@ class Auto(ThinLink):
             return speedup_of_gradients(speed, measures.step / (measures.step + measures.waiting))
         optimizer = type(self._optimizers[0]).__name__.lower() if self._optimizers else ""
         link_steps = len(self.fragments) * measures.exchange / measures.step
-        computing = min(1.0, self.period * measures.step / max(1, timing.round))
+        computing = min(1.0, self.period * measures.step / max(1, timing.round)) if self.backlog is None else 1.0
         return speedup_of_rounds(speed, computing, self.period, link_steps, optimizer, self.total_steps)
 
     @property
@@ -293,14 +321,16 @@ class Auto(ThinLink):
 
     def _tell(self, verb: str) -> None:
         self._has_told = True
-        if not self._speaks:
+        if not self._speaks or (self.lane.left_out and verb == "changes to"):  # which is old news to a worker that replays
             return
         measures, link = self._known.measures, self._known.link
         found = [f"a step takes {messages.rounded_time(measures.step)}"]
-        if self.steps == self.choice.since:
+        if not self._knows_the_link:
+            found.append("the first exchanges will show whether the link needs longer rounds")
+        elif self.steps == self.choice.since:
             rate = self.settings.link or 8 * link.bytes_per_second
             speed = messages.link_text(rate, link.latency / SECOND)
-            found.append(f"the link is set to {speed}" if self.settings.link else messages.probe_text(speed, self.world.elastic))
+            found.append(f"the link {'is set to' if self.settings.link else 'carries'} {speed}")
             found.append(messages.budget_text(rate, measures.step / SECOND, self.layout.numel))
         elif self.choice.way == Way.ROUNDS:
             found.append(f"a fragment's exchange {messages.rounded_time(measures.exchange)}")
@@ -308,13 +338,13 @@ class Auto(ThinLink):
             found.append("rounds are longer than the link needs, because a bucket bills every exchange")
         rounds = RoundSettings(self.period, self.delay) if self.choice.way == Way.ROUNDS else None
         chosen = messages.decision_text(rounds, len(self.fragments))
-        (self.tell or logger.info)(f"step {self.steps}: auto {verb} {chosen} ({'; '.join(found)})")
+        (self.tell or logger.info)(f"step {self.counted_steps}: auto {verb} {chosen} ({'; '.join(found)})")
         self._tell_worth()
 
     def _tell_worth(self) -> None:
         """Says whether the workers beat one machine, if that is news. After a resume, the measures may be of other workers."""
         workers = self._known.measures.workers
-        if not self._speaks or workers == 1 or workers != len(self.world.members):
+        if not (self._speaks and self._knows_the_link) or workers == 1 or workers != len(self.world.members):
             return
         worth = self.worth
         self._judged_workers = workers
@@ -344,7 +374,7 @@ class Auto(ThinLink):
     @property
     def lag(self) -> int:
         way = self.choice.way
-        return super().lag if way == Way.ROUNDS else self.steps * (way == Way.UNDECIDED)
+        return super().lag if way == Way.ROUNDS else self.counted_steps * (way == Way.UNDECIDED)
 
     def evaluation(self) -> Tensor:
         return self.x[:1] if self.choice.way == Way.GRADIENTS else super().evaluation()
@@ -358,7 +388,7 @@ class Auto(ThinLink):
 
     def settle(self) -> None:
         super().settle()
-        self._reports.settle()
+        self._reports.settle(waits=self.backlog is None)
 
     @property
     def shared(self) -> dict[str, Tensor]:
@@ -383,8 +413,11 @@ class AutoConfig(StrategyConfig):
     latency: Annotated[Duration, Field(ge=0)] = 0.0
     """The time that a message takes from one worker to another. It is measured if the link is."""
     step_time: Annotated[Duration, Field(gt=0)] | None = None
-    """The time of a step. null: it is measured. If this and link are set, the choice depends on no clock, so the run can be
-    repeated exactly, and simulated."""
+    """The time of a step. null: it is measured. If this and link are set, the choice depends on no clock, so a run without
+    late rounds can be repeated exactly, and simulated."""
+    waits: bool = False
+    """Whether the workers of an elastic run wait for a round that is late. Otherwise they train on, and its mean lands when it
+    arrives. The workers of other runs always wait."""
     adapts: bool = True
     """Choose again if the link or the steps change for some rounds. false: keep the first choice."""
     find_unused_parameters: bool = False

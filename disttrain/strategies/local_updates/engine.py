@@ -110,7 +110,7 @@ class LocalUpdates(InRounds):
         return self.delay if self.steps > 0 and 0 in self.timetable.ages(self.steps) else 0
 
     def steps_in_rounds(self, steps: int) -> int:
-        return self.steps - int(self.timetable.state[0, SINCE])
+        return self.steps + self.steps_late - int(self.timetable.state[0, SINCE])
 
     @property
     def gradients_due(self) -> bool:
@@ -202,13 +202,18 @@ class LocalUpdates(InRounds):
 
     def post(self, fragment: Fragment, delta: Tensor) -> None:
         """Starts to average a fragment's deltas ``[L, d_f]``, which are lent until :meth:`take`."""
-        share = 1.0
+        work = self.work
         if self.world.elastic:
-            self._updates[fragment.number], share = self.soundness.next_update(fragment.number, fragment.of(self.anchor))
-        self._weighings[fragment.number] = EQUAL if self.work is None else Weighing(self.work * share)
+            self._updates[fragment.number], work = self._describe(fragment)
+        self._weighings[fragment.number] = EQUAL if work is None else Weighing(work)
         gathers_once = self.groups is None and (not self._means or self._means[0].shows_deltas)
         start = self.lane.start_beside if gathers_once else self.lane.start
         self._pending.post(fragment.number, start(self.average, self.lane, fragment, delta))
+
+    def _describe(self, fragment: Fragment) -> tuple[Update, Tensor | None]:
+        """Returns what an elastic run is told of the deltas that are being posted, and the work ``[L]`` behind them."""
+        update, share = self.soundness.next_update(fragment.number, fragment.of(self.anchor))
+        return update, None if self.work is None else self.work * share
 
     def average(self, lane: World, fragment: Fragment, delta: Tensor) -> tuple[Tensor, Tensor, int]:
         """Runs on the lane: returns the mean ``[1, d_f]`` of ``[L, d_f]``, whether all were finite, and the fragment's number."""
@@ -250,8 +255,11 @@ class LocalUpdates(InRounds):
             raise RuntimeError(f"diverged: after {int(self._steps)} steps {TOO_LARGE if finite else NOT_FINITE}")
         self.soundness.refusal = self.soundness.refusal or flight.refusal
         if self._means:
-            self._means[number].advance(flight.left_out)
-        self.note_arrival(self.fragments[number], flight.left_out)
+            self._means[number].advance(flight.left_out_rows)
+        if self.backlog is not None:
+            self.backlog.note_arrival(number, flight.left_out_rows)
+        else:
+            self.note_arrival(self.fragments[number], flight.left_out)
         self._seconds_waited += flight.waited_seconds
         self._seconds_in_flight += flight.seconds
         return mean
@@ -302,7 +310,7 @@ class LocalUpdates(InRounds):
 
     def settle(self) -> None:
         if self.delay:
-            self._pending.settle()
+            self._pending.settle(waits=self.backlog is None)
 
     def restart(self, origin: Tensor) -> None:
         self._pending.discard()

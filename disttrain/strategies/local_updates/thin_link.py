@@ -37,8 +37,9 @@ from disttrain.optim import Muon
 from disttrain.parameters import Layout, Unit
 from disttrain.strategies.base import strategies
 from disttrain.strategies.local_updates import defaults
-from disttrain.strategies.local_updates.engine import Landing, LocalUpdates, LocalUpdatesConfig
+from disttrain.strategies.local_updates.engine import Landing, LocalUpdatesConfig
 from disttrain.strategies.local_updates.fragments import Fragment, equal_fragments
+from disttrain.strategies.local_updates.late import LateUpdates
 from disttrain.strategies.local_updates.offload import is_short_of_memory, state_bytes
 from disttrain.strategies.local_updates.outer import OuterStep, make_isotropic_
 from disttrain.strategies.local_updates.overshoot import Overshoot
@@ -50,10 +51,12 @@ LAST_EXCHANGES, LAST_EXCHANGES_IN_16_BITS = 3, 8
 NEGLIGIBLE = 0.05
 """These exchanges stop when a mean's largest entry is below this share of the largest in the whole run."""
 MOST_MISSES = 2
-"""A worker whose delta is left out of a round sends it with the next. After more rounds in a row, it drops it as too old."""
+"""A worker whose delta is left out of a round sends it with the next. After more rounds in a row, one that waits drops it."""
+LONG = 0.0
+"""Stands for the senders of an exchange with a long delta, which gets a plain step."""
 
 
-class ThinLink(LocalUpdates):
+class ThinLink(LateUpdates):
     temporary_copies = 2.0
     optional_state = ("senders",)
     may_retime = False
@@ -110,12 +113,15 @@ class ThinLink(LocalUpdates):
     def _fit_outer(self, number: int) -> None:
         """Fits the outer step to the senders of a fragment's exchange, unless the user has set a part of it."""
         config, senders = self.config, float(self._senders[0, number])
-        if number in self._ending:
+        if self._is_plain(number):
             self.outer = OuterStep()
         elif self._chooses_long_steps:
             self.outer = defaults.for_fragments(senders, self._steps_are, self.period, self.total_steps, self._has_adapters)
         else:
             self.outer = config.outer if config.sets_outer_step else defaults.for_whole_models(senders, self._run_pulls)
+
+    def _is_plain(self, number: int) -> bool:
+        return number in self._ending or float(self._senders[0, number]) == LONG
 
     @property
     def _chooses_long_steps(self) -> bool:
@@ -146,7 +152,7 @@ class ThinLink(LocalUpdates):
     def average(self, lane: World, fragment: Fragment, delta: Tensor) -> tuple[Tensor, Tensor, int]:
         averaged = super().average(lane, fragment, delta)
         senders = self._weighings[fragment.number].effective_number(lane.size // self.group_size)
-        self._senders[0, fragment.number] = max(1.0, senders)  # only now does an elastic run know them
+        self._senders[0, fragment.number] = LONG if lane.has_long_delta else max(1.0, senders)  # only now are they known
         return averaged
 
     def note_arrival(self, fragment: Fragment, left_out: bool) -> None:
@@ -165,23 +171,28 @@ class ThinLink(LocalUpdates):
         if self._chooses_long_steps and self._overshoot.is_shown_by(fragment.number, mean):
             self.outer = OuterStep()
             fragment.of(self.momentum).zero_()
-        if fragment.number not in self._ending:
-            self._pull_momenta(fragment, mean)
+        left_out, apart = ([], []) if self.backlog is None else self.backlog.land(fragment.number, self.period)
+        if not self._is_plain(fragment.number):
+            self._pull_momenta(fragment, mean, left_out)
         if self.outer.isotropic:
             make_isotropic_(mean, fragment.layout, self.x.device, self.layout.d)
         direction = super().apply(fragment, mean)
         x, sent = fragment.of(self.x), fragment.of(self.sent)
+        for row in left_out:  # it takes back nothing, so its work is part of its next delta
+            sent[row].zero_()
         for piece in pieces(sent, fragment.layout.d):  # all at once would need another copy of the model
             shift = sent[:, piece].to(self.dtype, copy=True).sub_(direction[:, piece], alpha=self.outer.lr)
+            for row in apart:
+                shift[row].zero_()
             x[:, piece].add_(shift.to(x.device))
         return direction
 
-    def _pull_momenta(self, fragment: Fragment, mean: Tensor) -> None:
+    def _pull_momenta(self, fragment: Fragment, mean: Tensor, left_out: list[int]) -> None:
         here = {unit.name: (unit, inside) for unit, inside in zip(fragment.units, fragment.layout.units, strict=True)}
         for muon, places in self._muons:
             deltas, first_rows = {}, {}
             for parameter, (row, whole) in places.items():
-                if whole.name in here and muon.state.get(parameter):
+                if whole.name in here and row not in left_out and muon.state.get(parameter):
                     unit, inside = here[whole.name]
                     deltas[parameter] = unit.of(self.sent[row]), inside.of(mean[0])
                     first_rows[parameter] = (unit.offset - whole.offset) // max(1, prod(whole.shape[1:]))
@@ -217,7 +228,8 @@ class ThinLink(LocalUpdates):
             compressed.forget_errors()
         self.land(fragment)
         most = LAST_EXCHANGES_IN_16_BITS if self._in_16_bits else LAST_EXCHANGES
-        for _ in range(min(steps, 1) if compressed is None else most):
+        has_news = steps > 0 or self.backlog is not None  # where ``steps`` counts only ticks
+        for _ in range(int(has_news) if compressed is None else most):
             self.close(fragment)
             yield
             self.land(fragment)
@@ -237,7 +249,7 @@ class ThinLink(LocalUpdates):
     def settle(self) -> None:
         super().settle()
         if self.may_retime:  # exchanges of an earlier delay may be in flight
-            self._pending.settle()
+            self._pending.settle(waits=self.backlog is None)
 
     @property
     def description(self) -> str:
@@ -245,6 +257,8 @@ class ThinLink(LocalUpdates):
         chosen = [f"momentum_pull {self._pull:g}"] if self._pull else []
         if self._pull or self._run_pulls or self.num_fragments > 1:
             notes.append(", ".join([*chosen, self.outer.description]))
+        if self.backlog is not None:
+            notes.append("workers train on if a round is late")
         if self._means and self._in_16_bits and self.config.feedback == EF14():
             notes.append("errors do not decay, for the weights have 16 bits")
         return "; ".join(filter(None, [*notes, self._offload_note]))
@@ -256,6 +270,8 @@ class ThinLink(LocalUpdates):
 
     @property
     def warning(self) -> str:
+        if not (self.config.waits or self.world.elastic or self.may_retime):
+            return "strategy.waits=false is for elastic runs: these workers wait for a late round"
         if self._chooses_long_steps:  # which give way to plain ones if they overshoot
             return ""
         most = 2 * (1 + self.outer.momentum) / (1 + 2 * self.outer.momentum)  # Nesterov's limit, if workers reach their minimum
@@ -264,7 +280,8 @@ class ThinLink(LocalUpdates):
     @property
     def shared(self) -> dict[str, Tensor]:
         largest = {"largest": self._largest} if self._means else {}
-        senders = {"senders": self._senders} if self._run_pulls or self.num_fragments > 1 else {}
+        counts_senders = self._run_pulls or self.num_fragments > 1 or not self.config.waits
+        senders = {"senders": self._senders} if counts_senders else {}
         timetable = {"timetable": self.timetable.state} if self.may_retime else {}
         overshoot = {"last_means": self._overshoot.state} if self.num_fragments > 1 else {}
         return super().shared | largest | senders | timetable | overshoot
@@ -281,6 +298,7 @@ class ThinLinkConfig(LocalUpdatesConfig):
 
     name: Literal["thin_link"] = "thin_link"
     runs: ClassVar = ThinLink
+    state_depends_on: ClassVar = ("waits",)
     period: int = Field(8, ge=1)
     """Local steps in a round. More of them send fewer bytes, and cost more in loss."""
     fragments: int = Field(1, ge=1)
@@ -294,6 +312,9 @@ class ThinLinkConfig(LocalUpdatesConfig):
     """Local steps that an exchange may take, up to a whole round. Workers wait if it takes longer. Fewer are a little better for
     the loss. With a whole round, the momentum pull gains nothing. With fragments, the default is period ÷ fragments,
     rounded up."""
+    waits: bool = True
+    """false: in an elastic run, workers train on if an exchange takes longer than the delay, and its mean lands when it arrives.
+    The weights then depend on the clock."""
     momentum_pull: Annotated[float, Field(ge=0, le=1)] | None = None
     """For Muon: the share of the way by which each worker moves its momentum towards the mean of all, when an exchange lands. It
     sends nothing more. null: 0.8 with disttrain's Muon, and none with other optimizers. Without fragments, 0 also changes the
@@ -351,6 +372,8 @@ class ThinLinkConfig(LocalUpdatesConfig):
         super().check_settings()
         if self.delay > self.period:
             raise ValueError(f"delay={self.delay} must be at most period={self.period}: one exchange is on its way at a time")
+        if not (self.waits or self.delay):
+            raise ValueError("waits=false lets means land late, and delay=0 at once: set delay=1, or remove waits")
         if self.fragments > 1 and self.inner == "fsdp":
             raise ValueError(f"inner=fsdp exchanges all shards at once: fragments={self.fragments} must be 1, or take zero1")
         if self.isotropic and self.inner == "fsdp":

@@ -1,0 +1,190 @@
+"""Lets a worker of an elastic run train on while a round is late.
+
+All workers take the strategy through the same ticks (`strategies/backlog.py`), and so through the same rounds, reports and
+changes of period. Only the step at which a worker makes a tick is its own. While a mean is late, steps go on and ticks do not.
+Ticks that are lost this way are not made up for, so that a link has no queue to work off after an outage.
+
+The run ends at a tick that a record names. The last step is the furthest that a worker has made by then.
+"""
+
+import math
+import statistics
+import sys
+import time
+from collections import deque
+
+import torch
+
+from disttrain.balance.balancer import Balancer
+from disttrain.balance.speeds import SHORTEST_STEP
+from disttrain.driver.riding_status import RidingStatus
+from disttrain.log import logger
+from disttrain.recording.timeline import TimelineFile
+from disttrain.strategies.base import Strategy
+from disttrain.waits import Cause
+from disttrain.worlds.elastic_world import ElasticWorld
+from disttrain.worlds.round_lane import Round
+from disttrain.worlds.world import CPU
+
+MOST_STEPS_ALONE = 1000
+"""A worker whose model is so many steps beyond its usual rounds waits: `docs/explanations/late_rounds.md`."""
+LEAST_MARGIN_SECONDS = 1.0
+"""Where a worker waits for a round that is on time, it does so for at least this long."""
+POLL_SECONDS = 0.05
+TIMED_STEPS = 5
+
+
+class Ticks:
+    """Makes the ticks of a strategy with a backlog. The caller lets the strategy move the parameters meanwhile.
+
+    Attributes:
+        planned_end: the last step, unless the workers agree on an earlier one.
+        timeline: where the ticks are written down, if anywhere.
+    """
+
+    def __init__(self, strategy: Strategy, balancer: Balancer, status: RidingStatus, world: ElasticWorld) -> None:
+        assert strategy.backlog is not None
+        assert world.rounds is not None
+        self._strategy, self._backlog, self._balancer, self._status = strategy, strategy.backlog, balancer, status
+        self._log, self._lane, self._traffic = world.log, world.rounds, world.traffic
+        self.planned_end = strategy.total_steps or sys.maxsize
+        self.timeline: TimelineFile | None = None
+        self._stalled = 0  # the steps since the last tick
+        self._has_told_of_the_limit = False
+        self._busy_at: int | None = None
+        self._step_times: deque[int] = deque(maxlen=TIMED_STEPS)
+        self._log.connection.trains_on = True
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the last step had no tick."""
+        return self._stalled > 0
+
+    # --- ticks -------------------------------------------------------------------------------------------------------
+
+    def after_step(self) -> None:
+        self._time_step()
+        self._strategy.count_step(is_missed=self._balancer.has_missed)
+        self._backlog.late += 1
+        if not self.tick():
+            self._stalled += 1
+
+    @property
+    def is_pressed(self) -> bool:
+        """Whether ticks are to be made without steps: their rounds have closed already, or no step is left."""
+        return self._backlog.late > 0 and (self._is_replaying or self._is_at_the_end)
+
+    def tick(self) -> bool:
+        """Makes the next tick if its means have arrived, or are worth waiting for. Returns whether it has."""
+        tick, strategy = self._balancer.tick + 1, self._strategy
+        if tick > self._last_tick or self.owes_a_snapshot:
+            return False
+        if not self._arrives(self._lane.last_needed(tick, strategy.flights_due)) or self._log.is_cut_off:
+            return False
+        if self._is_at_the_end and tick < self.planned_end:
+            self._status.wish = self._status.wish or "stop"
+        self._backlog.late -= 1
+        self._stalled = 0
+        strategy.after_step()
+        self._note(tick)
+        self._status.hear_due_rounds()
+        self._balancer.prepare()
+        return True
+
+    def _note(self, tick: int) -> None:
+        if self.timeline is not None:
+            self.timeline.note_tick(tick, self._backlog.late, self._strategy.work, self._strategy.shared.get("timetable"))
+
+    @property
+    def _is_replaying(self) -> bool:
+        return self._log.run_state.newest.tick > self._balancer.tick
+
+    def _time_step(self) -> None:
+        before, (self._busy_at, _) = self._busy_at, self._strategy.step_timer.read()
+        if before is not None and not self._balancer.has_skipped:
+            self._step_times.append(self._busy_at - before)
+            self._log.step_seconds = statistics.median_low(self._step_times) / 1e6
+
+    # --- the waits that remain ---------------------------------------------------------------------------------------
+
+    def _arrives(self, round: Round | None) -> bool:
+        while round is not None and not round.has_run:
+            cause, seconds = self._patience(round)
+            if (left := round.started_at + seconds - time.monotonic()) <= 0:
+                return False
+            with self._traffic.because_of(cause):
+                round.wait(min(left, POLL_SECONDS))
+        return True
+
+    def _patience(self, round: Round) -> tuple[Cause | None, float]:
+        """Returns why this worker would wait for a round, and for how many seconds after its start."""
+        patience, balancer = self._log.connection.patience, self._balancer
+        if self._log.lacks_workers:
+            return Cause.TOO_FEW, math.inf
+        if self._is_at_the_end:
+            return Cause.END, math.inf
+        if self._is_replaying and time.monotonic() < round.started_at + patience.silence:
+            return Cause.CATCHING_UP, patience.silence
+        if self._is_at_the_limit():
+            return Cause.LIMIT, math.inf
+        if balancer.has_missed:
+            return None, 0.0
+        if balancer.keeps_pace:  # so it never gets faster than the slowest worker, which would have to miss steps
+            slowest = balancer.slowest_step_seconds
+            return None, self._margin(slowest) + self._stalled * slowest if slowest else patience.silence
+        is_tiny = 1e9 * self._log.step_seconds < SHORTEST_STEP  # any hiccup would take hundreds of such steps
+        return None, max(patience.beat * is_tiny, (round.due_tick - round.tick) * self._strategy.given_step_seconds)
+
+    def _margin(self, step_seconds: float) -> float:
+        cadence = self._strategy.cadence
+        return max(LEAST_MARGIN_SECONDS, 2 * (cadence.gap + cadence.delay) * step_seconds)
+
+    def _is_at_the_limit(self) -> bool:
+        alone = self._backlog.longest()
+        is_there = alone >= MOST_STEPS_ALONE + 2 * self._strategy.period
+        if is_there and not self._has_told_of_the_limit:
+            logger.warning(f"step {self._balancer.step}: {alone:,} steps of this site have not reached the run, and more would "
+                           "hardly help its model: it waits until rounds close again")  # fmt: skip
+        self._has_told_of_the_limit = is_there
+        return is_there
+
+    # --- saving ------------------------------------------------------------------------------------------------------
+
+    def await_rounds_on_time(self) -> None:
+        """Runs before a checkpoint, which takes the deltas of late rounds for not sent."""
+        if (round := self._lane.last_open) is not None and not self.is_stalled:
+            margin = self._margin(max(self._log.step_seconds, self._strategy.given_step_seconds))
+            with self._traffic.because_of(Cause.CHECKPOINT):
+                round.wait(max(0.0, round.started_at + margin - time.monotonic()))
+
+    @property
+    def owes_a_snapshot(self) -> bool:
+        """Whether ticks rest until nothing is in flight, so that a snapshot can be written without waiting."""
+        return bool(self._log.orders) and self._log.last.stop_at is None and not self._is_at_the_end
+
+    def may_write_a_snapshot(self) -> bool:
+        return self.owes_a_snapshot and self._arrives(self._lane.last_open) and self.owes_a_snapshot
+
+    # --- the end -----------------------------------------------------------------------------------------------------
+
+    @property
+    def _is_at_the_end(self) -> bool:
+        return self._balancer.step >= self.planned_end
+
+    @property
+    def _last_tick(self) -> int:
+        return min(self.planned_end, self._log.last.stop_at or self.planned_end)
+
+    def agree_on_the_last_step(self) -> None:
+        """Does so after the last tick. Unless somebody is known to have made all steps, one more record has the furthest."""
+        tick, log = self._balancer.tick, self._log
+        if tick < self._last_tick or self._status.last_step is not None:
+            return
+        with self._traffic.because_of(Cause.END):
+            self._lane.wait_for_rounds(tick)
+            if max(tick, log.last.step) < self.planned_end:
+                self._lane.gather(torch.zeros(1, 1, dtype=torch.uint8, device=CPU))
+        self._note(tick + 1)  # with the work by which the last exchanges count
+        if not log.is_cut_off:
+            last = min(max(tick, log.last.step), self.planned_end)
+            self._status.end_at(last, is_early=last < self.planned_end)

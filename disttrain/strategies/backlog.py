@@ -1,0 +1,118 @@
+"""Counts the steps that have not reached the anchor yet, for workers that train on while rounds are late.
+
+Such a worker has two counts. Its *steps* are its loop's. The *ticks* are the steps of the strategy's timetable, which all workers
+go through alike. A tick follows each step, unless it needs a mean that is late. Three rules follow from the two counts:
+
+- A delta weighs by its steps for each tick.
+- A *long* delta, with the steps of several rounds, gets a plain outer step.
+- A worker with a long delta that is left out stays *apart*: its model does not follow the anchor. The others learn much the same
+  meanwhile, so the two models are averaged when it is back. A short delta is kept on top of the anchor.
+
+`docs/explanations/late_rounds.md` has the measurements.
+"""
+
+from collections.abc import Sequence
+from dataclasses import astuple, dataclass
+from typing import Any, NamedTuple
+
+LONG_ROUNDS = 3
+"""A delta is long if it has the steps of more than so many rounds."""
+
+
+class Claim(NamedTuple):
+    """What one worker says of its delta."""
+
+    share: float
+    """A factor for its work; 1 if nothing was late."""
+    span: int
+    """The steps by which its model may be away from the anchor."""
+    is_long: bool
+
+
+@dataclass
+class _Account:
+    """One worker's work on one fragment."""
+
+    counted_at: int
+    """The tick of the last delta that has counted."""
+    closed_at: int
+    """The tick of the last delta that has landed or was left out."""
+    sent_at: int
+    steps: int = 0
+    """Since ``counted_at``."""
+    sent_steps: int = 0
+    share: float = 1.0
+    is_left_out: bool = False
+    is_apart: bool = False
+
+    def claim(self, tick: int, period: int) -> Claim:
+        most = tick - self.counted_at
+        ticks = most if self.is_apart else min(max(self.steps, tick - self.closed_at), most)
+        if ticks > 0:  # otherwise this sends the rest of the last delta
+            self.share = self.steps / ticks
+        self.sent_at, self.sent_steps = tick, self.steps
+        is_long = self.steps > LONG_ROUNDS * max(period, tick - self.closed_at)
+        return Claim(self.share, max(self.steps, most * self.is_apart), is_long or self.is_apart)
+
+    def land(self, period: int) -> None:
+        self.closed_at = self.sent_at
+        self.is_apart = self.is_left_out and (self.is_apart or self.steps > LONG_ROUNDS * period)
+        if not self.is_left_out:
+            self.steps -= self.sent_steps
+            self.counted_at, self.sent_steps = self.sent_at, 0
+
+
+class Backlog:
+    """The accounts of the workers that live in this process, by row and fragment.
+
+    Attributes:
+        late: the steps of this process less the ticks.
+    """
+
+    def __init__(self, num_rows: int, num_fragments: int) -> None:
+        self.late = 0
+        self.rows = [[_Account(0, 0, 0) for _ in range(num_fragments)] for _ in range(num_rows)]
+
+    def count_step(self, row: int) -> None:
+        for account in self.rows[row]:
+            account.steps += 1
+
+    def longest(self, row: int = 0) -> int:
+        """Returns the most steps of a worker that some fragment of the anchor lacks."""
+        return max(account.steps for account in self.rows[row])
+
+    # --- a round -----------------------------------------------------------------------------------------------------
+
+    def claims(self, fragment: int, tick: int, period: int) -> list[Claim]:
+        """Closes a fragment's round."""
+        return [accounts[fragment].claim(tick, period) for accounts in self.rows]
+
+    def note_arrival(self, fragment: int, left_out: Sequence[int]) -> None:
+        for row, accounts in enumerate(self.rows):
+            accounts[fragment].is_left_out = row in left_out
+
+    def land(self, fragment: int, period: int) -> tuple[list[int], list[int]]:
+        """Returns the rows that the mean has left out, and those of them that stay apart."""
+        accounts = [each[fragment] for each in self.rows]
+        for account in accounts:
+            account.land(period)
+        left_out = [row for row, account in enumerate(accounts) if account.is_left_out]
+        return left_out, [row for row in left_out if accounts[row].is_apart]
+
+    # --- when the anchor is replaced ---------------------------------------------------------------------------------
+
+    def clear(self, row: int, tick: int) -> None:
+        """Notes that a worker's model is the anchor."""
+        self.rows[row] = [_Account(tick, tick, tick) for _ in self.rows[row]]
+
+    def set_apart(self, row: int) -> None:
+        """Notes that a worker keeps its model, while the anchor and the pending means are another worker's."""
+        for account in self.rows[row]:
+            account.is_left_out = account.is_apart = True
+
+    def state(self) -> dict[str, Any]:
+        return {"late": self.late, "rows": [[astuple(account) for account in accounts] for accounts in self.rows]}
+
+    def restore(self, saved: dict[str, Any]) -> None:
+        self.late = saved["late"]
+        self.rows = [[_Account(*account) for account in accounts] for accounts in saved["rows"]]

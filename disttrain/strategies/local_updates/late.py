@@ -1,0 +1,85 @@
+"""The engine's side of training on while rounds are late. The rules are in `strategies/backlog.py`."""
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from disttrain.parameters import Layout
+from disttrain.strategies.backlog import LONG_ROUNDS, Backlog
+from disttrain.strategies.local_updates.engine import LocalUpdates
+from disttrain.strategies.local_updates.fragments import Fragment
+from disttrain.worlds.world import CPU, InFlight, Update, World
+
+
+class LateUpdates(LocalUpdates):
+    """Has a backlog in an elastic run, unless the config says that it ``waits``. A subclass tells that of every landing."""
+
+    def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
+        super().begin(x, layout, world, seed)
+        self.backlog = Backlog(len(x), len(self.fragments)) if world.elastic and not self.config.waits else None
+
+    @property
+    def flights_due(self) -> list[InFlight]:
+        tick = self.steps + 1
+        turns = enumerate(zip(self.timetable.ages(tick), self.timetable.landings(tick), strict=True))
+        return self._pending.flights(number for number, (age, lands) in turns if lands or not age)
+
+    @property
+    def lag(self) -> int:
+        return max(super().lag, 0 if self.backlog is None else self.backlog.longest())
+
+    def _describe(self, fragment: Fragment) -> tuple[Update, Tensor | None]:
+        update, work = super()._describe(fragment)
+        if self.backlog is None:
+            return update, work
+        claims = self.backlog.claims(fragment.number, self.steps, self.period)
+        shares = torch.tensor([each.share for each in claims], dtype=torch.float64, device=CPU)
+        if long_rows := tuple(row for row, each in enumerate(claims) if each.is_long):
+            update = update._replace(steps=claims[long_rows[0]].span, long_rows=long_rows)
+        return update, shares if work is None else work * shares
+
+    # --- coming back -------------------------------------------------------------------------------------------------
+
+    def join(self) -> None:
+        super().join()
+        self._clear_backlog()
+
+    def rejoin(self, row: int = 0) -> bool:
+        if self.backlog is None:
+            return super().rejoin(row)
+        for state in self.local.values():
+            state[row] = 0
+        if self.backlog.longest(row) > LONG_ROUNDS * self.period:
+            self.backlog.set_apart(row)
+            return True
+        self.x[row].copy_(self.anchor[0])
+        self.backlog.clear(row, self.steps)
+        return False
+
+    def recover(self) -> None:
+        if self.backlog is not None:
+            self._pending.settle()  # late exchanges hold this worker's tensors too
+        super().recover()
+
+    def _clear_backlog(self) -> None:
+        if self.backlog is not None:
+            for row in range(len(self.x)):
+                self.backlog.clear(row, self.steps)
+
+    # --- checkpoints -------------------------------------------------------------------------------------------------
+
+    def backlog_state(self) -> dict[str, Any] | None:
+        if self.backlog is None:
+            return None
+        return self.backlog.state() | {"tick": self.steps, "settled": self._pending.settled_slots}
+
+    def restore_backlog(self, saved: dict[str, Any] | None) -> None:
+        """Workers save at one step. The one that has written the shared state may have been at another tick then."""
+        if self.backlog is None or saved is None:
+            self._clear_backlog()
+            return
+        self.backlog.restore(saved)
+        if (saved["tick"], saved["settled"]) != (self.steps, self._pending.settled_slots):
+            self.backlog.late += saved["tick"] - self.steps
+            self.backlog.set_apart(0)

@@ -1,0 +1,27 @@
+"""The causes for which a worker of an elastic run waits. A wait without one is for the network."""
+
+from enum import StrEnum
+
+
+class Cause(StrEnum):
+    """Its value is its key in a summary's ``waits``."""
+
+    TOO_FEW = "too_few_sites"
+    OTHER_SITE = "other_site"
+    CATCHING_UP = "catching_up"
+    LIMIT = "too_long_alone"
+    CHECKPOINT = "checkpoint"
+    MEETING = "meeting"
+    END = "last_exchanges"
+
+
+WORDS: dict[str, str] = {
+    Cause.TOO_FEW: "for --min-workers",
+    Cause.OTHER_SITE: "for a site that had sent nothing",
+    Cause.CATCHING_UP: "to catch up with the run",
+    Cause.LIMIT: "after too many steps alone",
+    Cause.CHECKPOINT: "for rounds before a checkpoint",
+    Cause.MEETING: "for the other sites' figures",
+    Cause.END: "for the last exchanges",
+}
+"""Each completes "3 % of the time …"."""
