@@ -1,4 +1,4 @@
-"""Workers that name this under ``imports`` take ``STEP_SECONDS`` longer for a step, and write down what they did.
+"""Workers that name this under ``imports`` stretch their steps to ``STEP_SECONDS``, and write down what they did.
 
 They write into the folder that ``DISTTRAIN_DIARIES`` names. Once that holds a file ``enough``, they finish the run.
 """
@@ -31,6 +31,7 @@ launch: {{threads: 1}}
 """A run that needs almost no processor, and goes on until it is enough."""
 
 count, after_step = RidingStatus.count, LocalUpdates.after_step
+_computed_seconds: float | None = None
 
 
 def read_diaries(folder: Path) -> dict[int, list[dict[str, Any]]]:
@@ -48,15 +49,28 @@ def anchors_by_step(folder: Path) -> dict[int, set[str]]:
     return anchors
 
 
-def _note(worker: int, **entry: Any) -> None:
+def note(worker: int, **entry: Any) -> None:
     with Path(os.environ[VARIABLE], f"{worker}.diary").open("a") as file:
         file.write(json.dumps(entry) + "\n")
 
 
+def stretch_step() -> float:
+    """Sleeps for ``STEP_SECONDS``, less what this thread has computed since the last step. Returns the time.
+
+    So no step is shorter than that, and every wait comes on top of it.
+    """
+    global _computed_seconds
+    computed = 0.0 if _computed_seconds is None else time.thread_time() - _computed_seconds
+    time.sleep(max(0.0, STEP_SECONDS - computed))
+    ended_at = time.time()
+    _computed_seconds = time.thread_time()
+    return ended_at
+
+
 def _count_slowly(status: RidingStatus, *arguments: Any, **named: Any) -> None:
-    time.sleep(STEP_SECONDS)
+    ended_at = stretch_step()
     count(status, *arguments, **named)
-    _note(status._log.worker, trained=time.time(), step=status._balancer.step)
+    note(status._log.worker, trained=ended_at, step=status._balancer.step)
     if Path(os.environ[VARIABLE], "enough").exists():
         status.wish = "finish"
 
@@ -64,7 +78,7 @@ def _count_slowly(status: RidingStatus, *arguments: Any, **named: Any) -> None:
 def _after_step_with_diary(strategy: LocalUpdates) -> None:
     after_step(strategy)
     if not strategy.world.log.is_cut_off:
-        _note(strategy.world.rank, step=int(strategy.steps), anchor=sha256_of({"anchor": strategy.anchor}))
+        note(strategy.world.rank, step=int(strategy.steps), anchor=sha256_of({"anchor": strategy.anchor}))
 
 
 if VARIABLE in os.environ:

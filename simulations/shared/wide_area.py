@@ -101,7 +101,6 @@ class WideArea:
             ip link add hub type veth peer name eth0 netns {self.hub.pid}
             ip address add 198.18.0.1/24 dev hub; ip link set hub up""")
         self.hub.do(f"ip address add {HUB}/24 dev eth0; ip link set eth0 up; ip route add default via 198.18.0.1")
-        self.addresses: list[str] = []
         directions = [each for site, line in enumerate(lines.values()) for each in self._connect(site, line)]
         multiprocessing.get_context("fork").Process(target=_carry, args=(directions, self._is_cut), daemon=True).start()
 
@@ -111,7 +110,6 @@ class WideArea:
         up = "ip address add {0}/24 dev {1}; ip link set {1} up txqueuelen 10000"
         _on_the_router(f"ip link set wire netns {self.sites[site].pid}; " + up.format(f"{subnet}.1", f"site{site}"))
         self.sites[site].do(up.format(f"{subnet}.2", "wire") + "; ip route add default dev wire")
-        self.addresses.append(f"{subnet}.2")
         if line.nat:
             subprocess.run(["nft", "-f", "-"], input=NAT.format(site=site), text=True, check=True)
         return [_Direction(site, inner, outer, line.up, line), _Direction(site, outer, inner, line.down, line)]
