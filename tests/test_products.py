@@ -8,6 +8,7 @@ from disttrain.compression.mean import ALONE, CompressedMean, CompressedMeanConf
 from disttrain.optim.muon import newton_schulz
 from disttrain.parameters import lay_out
 from disttrain.products import lengths, product
+from disttrain.strategies.local_updates.defaults import STRIP_WIDTH
 from disttrain.strategies.local_updates.outer import THIN, isotropic, make_isotropic_
 from disttrain.worlds import StackedWorld
 from tests.compression.vectors import gaussian
@@ -44,6 +45,16 @@ def test_muon_in_float32_is_not_in_tf32(gpu):
 def test_the_isotropic_step_is_that_of_a_cpu_even_for_a_delta_of_low_rank(gpu, rows, columns, most, rank):
     delta = (gaussian(rows, rank, seed=0) @ gaussian(rank, columns, seed=1)).sign().float()
     assert error(isotropic(delta.cuda()), isotropic(delta).double()) < most
+
+
+def test_strips_are_those_of_a_cpu_and_spare_the_gpu_float64(gpu):
+    layout = lay_out([("matrix", torch.empty(300, STRIP_WIDTH + 2))])
+    mean = gaussian(1, layout.d).sign().float()
+    there = mean.cuda()
+    make_isotropic_(there, layout, CUDA, layout.d, STRIP_WIDTH)
+    assert torch.float64 not in gpu.dtypes
+    make_isotropic_(mean, layout, mean.device, layout.d, STRIP_WIDTH)
+    assert error(there, mean.double()) < 1e-4
 
 
 def test_more_adapters_of_one_shape_launch_no_more_kernels(gpu):

@@ -19,6 +19,8 @@ FEW_ROUNDS = 24
 """A run with fewer rounds has no time to correct long outer steps."""
 GROWTH_IN_FRAGMENTS, GROWTH_IF_ISOTROPIC, MOST_OUTER_LR_IN_FRAGMENTS = 0.27, 0.6, 1.8
 MOMENTUM = 0.5
+STRIP_WIDTH = 256
+"""Wider matrices are made isotropic in strips. Narrower strips would take float64 on a GPU too, which most cards do slowly."""
 
 
 def for_whole_models(senders: float, pulls: bool) -> OuterStep:
@@ -40,4 +42,5 @@ def for_fragments(senders: float, steps: Steps, period: int, total_steps: int | 
     is_long = total_steps is None or total_steps >= FEW_ROUNDS * period
     isotropic = is_long and steps is Steps.NORMALISED
     lr = min(max(senders, 2) ** (GROWTH_IF_ISOTROPIC if isotropic else GROWTH_IN_FRAGMENTS), MOST_OUTER_LR_IN_FRAGMENTS)
-    return OuterStep(lr, MOMENTUM if is_long and not adapters else 0.0, nesterov=True, isotropic=isotropic)
+    momentum = MOMENTUM if is_long and not adapters else 0.0
+    return OuterStep(lr, momentum, nesterov=True, isotropic=isotropic, strip_width=STRIP_WIDTH if isotropic else None)

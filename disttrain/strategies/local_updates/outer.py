@@ -18,7 +18,7 @@ from torch import Tensor
 
 from disttrain.batching import in_batches
 from disttrain.optim.muon import iterated
-from disttrain.parameters import Layout, Unit
+from disttrain.parameters import Layout
 
 THIN = 128
 """Up to this smaller side, as adapters have it, even a GPU that is slow in float64 hardly notices."""
@@ -42,16 +42,29 @@ def isotropic(matrices: Tensor) -> Tensor:
     return polar.mul_(size).to(matrices.dtype)
 
 
-def make_isotropic_(mean: Tensor, layout: Layout, device: torch.device, model_entries: int) -> None:
-    """Overwrites each matrix in ``mean [1, d]``. Those of one shape are computed together, on ``device``."""
-    by_shape: dict[tuple[int, ...], list[Unit]] = {}
+def strips_of(matrix: Tensor, strip_width: int | None) -> tuple[Tensor, ...]:
+    """Returns views that divide a matrix's smaller side about equally, into parts of at most ``strip_width``."""
+    rows, columns = matrix.shape
+    if strip_width is None or min(rows, columns) <= strip_width:
+        return (matrix,)
+    return matrix.tensor_split(-(-min(rows, columns) // strip_width), dim=int(rows > columns))
+
+
+def make_isotropic_(
+    mean: Tensor, layout: Layout, device: torch.device, model_entries: int, strip_width: int | None = None
+) -> None:
+    """Overwrites each matrix in ``mean [1, d]``, whole or strip by strip. Equal shapes are computed together, on ``device``.
+
+    The work for each entry is proportional to the smaller side, so strips keep it from growing with the model's width.
+    """
+    by_shape: dict[tuple[int, ...], list[Tensor]] = {}
     for unit in layout.units:
         if len(unit.shape) == 2:
-            by_shape.setdefault(unit.shape, []).append(unit)
+            for strip in strips_of(unit.of(mean[0]), strip_width):
+                by_shape.setdefault(strip.shape, []).append(strip)
     limit = min(MOST_STACKED, int(STACK_SHARE * model_entries))
-    for units in by_shape.values():
-        for stack in in_batches(units, lambda unit: unit.numel, limit):
-            places = [unit.of(mean[0]) for unit in stack]
+    for strips in by_shape.values():
+        for places in in_batches(strips, Tensor.numel, limit):
             results = isotropic(torch.stack(places).to(device)).to(mean.device)
             torch._foreach_copy_(places, list(results.contiguous()))
 
@@ -65,6 +78,7 @@ class OuterStep:
     nesterov: bool = False
     clip: float | None = None
     isotropic: bool = False  # applied by the caller, which knows the matrices
+    strip_width: int | None = None  # for the isotropic step; None: whole matrices
 
     @property
     def description(self) -> str:

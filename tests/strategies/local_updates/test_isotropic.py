@@ -3,11 +3,13 @@
 import pytest
 import torch
 from hypothesis import given, strategies as st
+from torch.utils.flop_counter import FlopCounterMode
 
 from disttrain.compression import Identity
 from disttrain.parameters import lay_out
 from disttrain.strategies import ThinLinkConfig
-from disttrain.strategies.local_updates.outer import isotropic
+from disttrain.strategies.local_updates.defaults import STRIP_WIDTH
+from disttrain.strategies.local_updates.outer import isotropic, make_isotropic_
 from disttrain.worlds import StackedWorld
 from tests.compression.vectors import SEEDS, gaussian
 
@@ -23,6 +25,47 @@ def test_singular_vectors_stay_and_values_come_near_their_mean(m, n, seed):
 
 def test_a_matrix_that_has_not_moved_stays():
     assert not isotropic(torch.zeros(3, 4)).any()
+
+
+def in_strips(matrix, strip_width):
+    mean = matrix.reshape(1, -1).clone()
+    make_isotropic_(mean, lay_out([("matrix", matrix)], alignment=1), matrix.device, 2**20, strip_width)
+    return mean.view(matrix.shape)
+
+
+@pytest.mark.parametrize("heights", [[4, 4], [3, 2], [4, 4, 3]])
+def test_strips_divide_the_smaller_side_and_each_is_isotropic(heights):
+    matrix = gaussian(sum(heights), 13)
+    expected = torch.cat([isotropic(strip) for strip in matrix.split(heights)])
+    torch.testing.assert_close(in_strips(matrix, 4), expected)
+    torch.testing.assert_close(in_strips(matrix.T, 4), expected.T)
+
+
+@pytest.mark.parametrize("shape", [(4, 40), (40, 4), (4, 4), (1, 9)])
+def test_a_matrix_no_wider_than_a_strip_keeps_its_bits(shape):
+    assert torch.equal(in_strips(gaussian(*shape), 4), in_strips(gaussian(*shape), None))
+
+
+def test_the_work_for_each_entry_does_not_grow_with_the_width():
+    def operations(width):
+        with FlopCounterMode(display=False) as counter:
+            in_strips(gaussian(width, width), 8)
+        return counter.get_total_flops() / width**2
+
+    assert 0 < operations(128) <= operations(16)
+
+
+@pytest.mark.parametrize(("settings", "strip_width"), [({}, STRIP_WIDTH), ({"isotropic": True}, None)])
+def test_only_the_step_that_the_run_chooses_takes_strips(settings, strip_width):
+    delta = gaussian(STRIP_WIDTH + 16, STRIP_WIDTH + 16)
+    layout = lay_out([("first", delta), ("second", delta)])
+    strategy = ThinLinkConfig(period=2, fragments=2, delay=0, compressor=Identity(), **settings).build()
+    strategy.begin(delta.new_zeros(2, layout.d), layout, StackedWorld(2))
+    strategy.follow(torch.optim.AdamW([torch.zeros(1)]))
+    strategy.x -= delta.flatten().repeat(2)
+    strategy.after_step()
+    length = strategy.outer.lr * (1 + strategy.outer.momentum)
+    torch.testing.assert_close(layout.units[1].of(strategy.anchor[0]), -length * in_strips(delta, strip_width))
 
 
 @pytest.mark.parametrize("delay", [0, 1, 2])
