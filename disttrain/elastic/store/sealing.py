@@ -64,8 +64,9 @@ class SealedStore(Store):
         damaged = Damaged(f"{name} at {self._place} is not what a member of this run wrote: it was changed, cut or replaced")
         if len(sealed) < SEAL_BYTES or not sealed.startswith(_VERSION):
             raise damaged
+        ciphertext = memoryview(sealed)[_HEAD_BYTES:]
         try:
-            return self._cipher.decrypt(sealed[len(_VERSION) : _HEAD_BYTES], sealed[_HEAD_BYTES:], self._context(name))
+            return self._cipher.decrypt(sealed[len(_VERSION) : _HEAD_BYTES], ciphertext, self._context(name))
         except InvalidTag:
             raise damaged from None
 

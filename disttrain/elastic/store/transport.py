@@ -3,7 +3,6 @@
 import asyncio
 import concurrent.futures
 import errno
-import io
 import os
 import socket
 import ssl
@@ -18,6 +17,7 @@ from yarl import URL
 
 from disttrain.elastic.store import base
 from disttrain.elastic.store.base import Damaged, NobodyListens, Refused, StoreError, StoreTraffic, Unreachable
+from disttrain.elastic.store.bodies import IncomingBody, OutgoingBody
 from disttrain.elastic.store.metering import MeteredSocket
 
 KEEP_ALIVE_SECONDS = 55.0  # routers and proxies begin to forget idle connections after a minute
@@ -156,7 +156,7 @@ class Transport:
         channel = self._idle.pop() if self._idle else _Channel(self._traffic)
 
         async def exchange() -> Answer:
-            data = None if body is None else io.BytesIO(body)
+            data = None if body is None else OutgoingBody(body)
             async with channel.session.request(
                 method, url, headers=headers, data=data, proxy=proxy, ssl=self._tls, allow_redirects=False
             ) as response:
@@ -179,12 +179,12 @@ class Transport:
         return answer
 
     async def _read(self, response: aiohttp.ClientResponse, max_bytes: int) -> bytes:
-        body = bytearray()
+        body = IncomingBody(min(response.content_length or 0, max_bytes))
         async for chunk in response.content.iter_any():
-            body += chunk
+            body.add(chunk)
             if max(len(body), response.content_length or 0) > max_bytes:
                 raise Damaged(f"{self._place} answers with more than the {max_bytes} bytes that are allowed")
-        return bytes(body)
+        return body.whole()
 
     def _explain(self, error: Exception, proxy: URL | None) -> StoreError:
         place = self._place + (f", through the proxy {proxy.host}:{proxy.port}," if proxy else "")
