@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING
 
-from disttrain.cli.options import Config, Gradients, Overrides, Workers, speeds_of
+from disttrain.cli.options import Config, Folders, Gradients, Overrides, Workers, speeds_of
+from disttrain.errors import UserError
 from disttrain.import_path import preload
 from disttrain.launch.claimed import claimed_folder
 from disttrain.process.shutdown import DONE, FAILED, STOPPED, StopRequest
@@ -48,7 +50,13 @@ def plan(
 
 
 def simulate(
-    path: Config, /, *overrides: Overrides, workers: Workers | None = None, gradients: Gradients | None = None, speeds: str | None = None, repeat: Folders = ()
+    path: Config,
+    /,
+    *overrides: Overrides,
+    workers: Workers | None = None,
+    gradients: Gradients | None = None,
+    speeds: str | None = None,
+    repeat: Folders = None,
 ) -> int:
     """Train many workers in this process, as rows of tensors: the same config, data, strategy and result as so many processes.
 
@@ -60,11 +68,11 @@ def simulate(
     """
     if repeat and (workers or gradients or speeds):
         raise UserError("--repeat takes the workers as they were in the run: remove --workers, --gradients and --speeds")
-    if not (repeat or workers):
+    if repeat:
+        return _repeat(path, overrides, repeat)
+    if workers is None:
         raise UserError("say how many workers to simulate, such as --workers 4")
     preload("disttrain.config")
-    if workers is None:
-        return _repeat(path, overrides, repeat)
     from disttrain.config import load_config
     from disttrain.simulation.run import Simulation, check
 
@@ -74,7 +82,8 @@ def simulate(
     return _run_here(loaded, lambda folder, stop_request: Simulation(loaded, workers, folder, stop_request, gradients))
 
 
-def _repeat(path: Path, overrides: Sequence[str], folders: Sequence[Path]) -> int:
+def _repeat(path: str, overrides: Sequence[str], folders: Sequence[Path]) -> int:
+    preload("disttrain.config")
     from disttrain.config import load_config
     from disttrain.simulation.repeat import Recording, Repetition
     from disttrain.simulation.run import check

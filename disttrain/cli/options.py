@@ -31,6 +31,7 @@ Restarts = Annotated[int, Parameter(validator=Number(gte=0), help="Restarts afte
 Step = Annotated[int, Parameter(validator=Number(gte=0))]
 Gradients = Literal["vmap", "loop"]
 Buffers = Literal["local", "average", "recalibrate"]
+Folders = Annotated[tuple[Path, ...] | None, Parameter(negative_iterable=())]
 Run = Annotated[Path, Parameter(name="RUN", help="Folders of runs.", required=True)]
 
 

@@ -41,8 +41,6 @@ from disttrain.worlds.elastic_world import LEFT, ElasticWorld
 from disttrain.worlds.gathering_world import Participant
 from disttrain.worlds.world import CPU
 
-ROUNDS_IN_SIGHT = 4
-"""A loop that asks whether it trains goes through the steps of so many missed rounds, and so evaluates and saves in them."""
 SILENCES_TO_AGREE = 2
 """The time for agreeing on a step at which all stop, in units of ``Patience.silence``. Batch systems kill after 30 seconds."""
 
@@ -156,7 +154,8 @@ class ElasticMember(Participant):
             self._join(has_origin=len(origins) > 1 and origins[0] == origins[-1])
         elif self.step and self._timeline is not None:
             self._timeline.end_with("it was resumed from a checkpoint")
-        self._note_the_runs_step()
+        if self.ticks is not None:
+            self.ticks.follow_the_runs_step()
         self._bill.begin()
         log.note_progress()
 
@@ -194,6 +193,7 @@ class ElasticMember(Participant):
     def end_step(self) -> None:
         """Runs after the status of every step, skipped ones too. If it loads a snapshot, :attr:`step` jumps."""
         self._note_step()
+        self.world.pass_meetings()
         self.recovery.after_step()
         if self.recovery.failure:
             self.fail("its updates were not sound")
@@ -205,7 +205,7 @@ class ElasticMember(Participant):
             self._write_snapshot()
         if self.ticks is not None:
             self.ticks.agree_on_the_last_step()
-        self._note_the_runs_step()
+            self.ticks.follow_the_runs_step()
         self._bill.end_step(self.step)
         self.world.end_step()
 
@@ -214,17 +214,16 @@ class ElasticMember(Participant):
             return
 
         def make_them() -> Tensor:
-            while ticks.is_pressed and ticks.tick():
-                pass
+            ticks.make_pressing_ones()
             return self._strategy.x
 
         self.attached.take(make_them)
 
-    def _note_the_runs_step(self) -> None:
-        """A worker makes the newest step of the others itself, for they may be waiting there to validate."""
-        if self.ticks is not None:
-            newest = self.log.run_state.newest
-            self.attached.balancer.outrun_until = max(newest.tick, newest.step - 1, self.status.last_step or 0)
+    @property
+    def is_behind(self) -> bool:
+        """Whether the next step is to be skipped: the run is beyond it, or this worker is slow and its loop does not ask."""
+        is_behind = self.log.run_state.newest.step > self.step if self.ticks is None else self.ticks.jumps
+        return (is_behind or self.attached.balancer.skips_unasked) and not self.log.connection.given_up
 
     def _note_step(self) -> None:
         if (timeline := self._timeline) is None:
@@ -239,17 +238,6 @@ class ElasticMember(Participant):
             warm_up=attached.fresh_steps / WARM_UP_STEPS,
         )
         timeline.note_step(self.step, entry)
-
-    @property
-    def is_behind(self) -> bool:
-        """Whether the next step is to be skipped: the run is beyond it, or this worker is slow and its loop does not ask."""
-        balancer = self.attached.balancer
-        if self.ticks is None:
-            is_behind = self.log.run_state.newest.step > self.step
-        else:
-            in_sight = ROUNDS_IN_SIGHT * self._strategy.period if balancer.asks and self.status.last_step is None else 0
-            is_behind = balancer.outrun_until > self.step + in_sight
-        return (is_behind or balancer.skips_unasked) and not self.log.connection.given_up
 
     # --- snapshots ---------------------------------------------------------------------------------------------------
 

@@ -28,6 +28,8 @@ from disttrain.worlds.world import CPU
 
 MOST_STEPS_ALONE = 1000
 """A worker whose model is so many steps beyond its usual rounds waits: `docs/explanations/late_rounds.md`."""
+ROUNDS_IN_SIGHT = 4
+"""A loop that asks whether it trains goes through the steps of so many missed rounds, and so evaluates and saves in them."""
 LEAST_MARGIN_SECONDS = 1.0
 """Where a worker waits for a round that is on time, it does so for at least this long."""
 POLL_SECONDS = 0.05
@@ -39,6 +41,7 @@ class Ticks:
 
     Attributes:
         planned_end: the last step, unless the workers agree on an earlier one.
+        jumps: whether the next step is missed behind the loop's back.
         timeline: where the ticks are written down, if anywhere.
     """
 
@@ -50,7 +53,8 @@ class Ticks:
         self.planned_end = strategy.total_steps or sys.maxsize
         self.timeline: TimelineFile | None = None
         self._stalled = 0  # the steps since the last tick
-        self._has_told_of_the_limit = False
+        self._missed = 0  # in a row
+        self.jumps = self._has_told_of_the_limit = False
         self._busy_at: int | None = None
         self._step_times: deque[int] = deque(maxlen=TIMED_STEPS)
         self._log.connection.trains_on = True
@@ -66,7 +70,7 @@ class Ticks:
         self._time_step()
         self._strategy.count_step(is_missed=self._balancer.has_missed)
         self._backlog.late += 1
-        if not self.tick():
+        if not self._tick():
             self._stalled += 1
 
     @property
@@ -74,15 +78,20 @@ class Ticks:
         """Whether ticks are to be made without steps: their rounds have closed already, or no step is left."""
         return self._backlog.late > 0 and (self._is_replaying or self._is_at_the_end)
 
-    def tick(self) -> bool:
+    def make_pressing_ones(self) -> None:
+        """Runs when the loop has ended a step. Only then may it wait for the end: before, others may wait to validate with it."""
+        while self.is_pressed and self._tick(awaits_the_end=self._is_at_the_end):
+            pass
+
+    def _tick(self, awaits_the_end: bool = False) -> bool:
         """Makes the next tick if its means have arrived, or are worth waiting for. Returns whether it has."""
         tick, strategy = self._balancer.tick + 1, self._strategy
         if tick > self._last_tick or self.owes_a_snapshot:
             return False
-        if not self._arrives(self._lane.last_needed(tick, strategy.flights_due)) or self._log.is_cut_off:
+        if not self._arrives(self._lane.last_needed(tick, strategy.flights_due), awaits_the_end) or self._log.is_cut_off:
             return False
         if self._is_at_the_end and tick < self.planned_end:
-            self._status.wish = self._status.wish or "stop"
+            self._status.wish = self._status.wish or ("finish" if self.planned_end == strategy.total_steps else "stop")
         self._backlog.late -= 1
         self._stalled = 0
         strategy.after_step()
@@ -105,24 +114,33 @@ class Ticks:
             self._step_times.append(self._busy_at - before)
             self._log.step_seconds = statistics.median_low(self._step_times) / 1e6
 
+    def follow_the_runs_step(self) -> None:
+        """Lets a worker miss the steps that the others have made, but for their newest: they may wait there to validate."""
+        balancer, newest, last = self._balancer, self._log.run_state.newest, self._status.last_step
+        balancer.outrun_until = max(newest.tick, newest.step - 1, last or 0)
+        behind = balancer.outrun_until - balancer.step
+        in_sight = ROUNDS_IN_SIGHT * self._strategy.period if balancer.asks and last in (None, self.planned_end) else 0
+        self.jumps = behind > 0 and (self.jumps or self._missed + behind > in_sight)
+        self._missed = self._missed + 1 if behind > 0 else 0
+
     # --- the waits that remain ---------------------------------------------------------------------------------------
 
-    def _arrives(self, round: Round | None) -> bool:
+    def _arrives(self, round: Round | None, awaits_the_end: bool = False) -> bool:
         while round is not None and not round.has_run:
-            cause, seconds = self._patience(round)
+            cause, seconds = self._patience(round, awaits_the_end)
             if (left := round.started_at + seconds - time.monotonic()) <= 0:
                 return False
             with self._traffic.because_of(cause):
                 round.wait(min(left, POLL_SECONDS))
         return True
 
-    def _patience(self, round: Round) -> tuple[Cause | None, float]:
+    def _patience(self, round: Round, awaits_the_end: bool) -> tuple[Cause | None, float]:
         """Returns why this worker would wait for a round, and for how many seconds after its start."""
         patience, balancer = self._log.connection.patience, self._balancer
         if self._log.lacks_workers:
             return Cause.TOO_FEW, math.inf
         if self._is_at_the_end:
-            return Cause.END, math.inf
+            return Cause.END, math.inf if awaits_the_end else 0.0
         if self._is_replaying and time.monotonic() < round.started_at + patience.silence:
             return Cause.CATCHING_UP, patience.silence
         if self._is_at_the_limit():

@@ -179,6 +179,7 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
         if site.should_stop:
             control.should_training_stop = True
             control.should_save |= bool(site.cut_off) or self._trainer.args.save_strategy == "steps"
+            control.should_evaluate |= bool(jump) and site.has_the_result and self._trainer.args.eval_strategy == "steps"
 
     def _wrap_methods(self) -> None:
         trainer, training = self._trainer, self._training

@@ -233,6 +233,12 @@ class _Assigned(Participant):
     step = property(lambda self: self.functions["step"]())
     anchor = property(lambda self: self.functions["anchor"]())
     is_leaving = property(lambda self: self.functions["is_leaving"]())
+    tick = property(lambda self: self.step + self.before.tick - self.before.step)
+    meeting_step = property(lambda self: self.step + self.before.meeting_step - self.before.step)
+    may_miss_meetings = property(lambda self: self.before.may_miss_meetings)
+
+    def take_back(self, progress: Progress) -> None:
+        self.before.take_back(progress)
 
     def take_progress(self) -> Progress:
         return self.functions["take_progress"]()

@@ -50,8 +50,8 @@ class LateRows:
         self.ticks = self.tokens = 0
         self.steps = [0] * len(timelines)
         self.losses: list[float] = []
-        self.world = RecordedWorld(len(timelines), lambda fragment: contributors(self.ticks, fragment))
-        self.world.ids = torch.tensor([each.head.site for each in timelines])
+        sites = [each.head.site for each in timelines]
+        self.world = RecordedWorld(sites, self._founders, lambda fragment: contributors(self.ticks, fragment))
         self.replicas, self.strategy = Replicas(module, len(timelines)), _without_a_clock(config).build_strategy()
         self.strategy.tell = lambda _: None
         optimizing = config.optimizer.build, config.lr_multiplier, training.clip_norm, training.seed

@@ -66,7 +66,7 @@ class Recording:
 
 
 def _timelines(hosts: Sequence[RunFolder]) -> list[Timeline]:
-    timelines = []
+    timelines: list[Timeline] = []
     for host in hosts:
         if not (paths := sorted(host.timelines.glob("worker*.jsonl"))):
             raise UserError(f"{host.path} has no timelines: name the folder of an elastic run whose strategy has waits=false")

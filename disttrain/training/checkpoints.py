@@ -46,8 +46,12 @@ class Checkpoints:
             return True
         self._attached.settle()  # so that all have been through the same rounds, unless these are late
         log = member.log
-        may_be_expected = member.ticks is not None and not log.is_cut_off and log.run_state.newest.step <= member.step
-        return self._world.rank in self._store.members() or may_be_expected
+        if member.ticks is not None and not log.is_cut_off and member.step < self._stopping.at:
+            if log.run_state.newest.step <= member.step:
+                return True  # the leader may know better that it is a member
+            if log.worker not in (present := log.run_state.present) and any(map(log.is_neighbour, present)):
+                return False  # they have saved without it
+        return self._world.rank in self._store.members()
 
     def is_worth_saving(self, step: int) -> bool:
         """Keeps a run that is blowing up from replacing its sound checkpoints. Raises if the weights are lost already."""

@@ -37,11 +37,11 @@ class RunClock:
         return self._seconds_before + self._timer.clock() - self._started
 
     def lap(self, step: int) -> tuple[float, float]:
-        """Tokens per second and seconds per step since the last call, without validation."""
+        """Tokens per second and seconds per step since the last call, without validation. An estimate of tokens may fall."""
         now = self._timer.clock()
         seconds, tokens, steps = now - self._logged_at, self.tokens - self._logged_tokens, step - self._logged_step
         self._logged_at, self._logged_step, self._logged_tokens = now, step, self.tokens
-        return tokens / seconds, seconds / max(1, steps)
+        return max(0, tokens) / seconds, seconds / max(1, steps)
 
     @contextmanager
     def during(self, what: Literal["evaluation", "checkpoint"]) -> Iterator[None]:

@@ -21,7 +21,7 @@ from torch import Tensor
 from disttrain.elastic.protocol import entering, sites
 from disttrain.elastic.protocol.connection import Patience, as_user_errors
 from disttrain.elastic.protocol.log import Log, Outcome
-from disttrain.elastic.protocol.messages import Facts, Record
+from disttrain.elastic.protocol.messages import Facts, Meeting, Record
 from disttrain.elastic.protocol.run_state import RunState
 from disttrain.elastic.store.base import Store
 from disttrain.forwarding import legacy
@@ -175,6 +175,10 @@ class ElasticWorld(GatheringWorld):
         if self.log.worker == 0:
             self.log.connection.spawn(self.log.connection.create, ALL_SAID, b"")
 
+    def pass_meetings(self) -> None:
+        """Notes that this worker comes to no more exchanges inside the present step."""
+        self.log.next_meeting = Meeting(step=self.participant.meeting_step, is_after=True)
+
     def end_step(self) -> None:
         self._ended_step = self.participant.meeting_step
         self.lacks_founders = not set(range(self.size)) <= set(self.members)
@@ -196,6 +200,8 @@ class ElasticWorld(GatheringWorld):
         self._calls_in_moment = self._calls_in_moment + 1 if moment == self._moment else 0
         self._moment = moment
         name, may_miss = f"{moment}-{self._calls_in_moment}", not starts and self.participant.may_miss_meetings
+        if not starts:
+            self.log.next_meeting = Meeting(step=step, is_after=step == self._ended_step, call=self._calls_in_moment)
         outcome = self.log.exchange_aside(name, 0 if starts else step, payload, needs_all=starts, may_miss=may_miss)
         self.count_sent_bytes()
         if self._first_step is None and (outcome is None or len(outcome.contributors) < self.size):

@@ -14,13 +14,16 @@ Contributors = Callable[[int], Sequence[int]]
 
 
 class RecordedWorld(StackedLane):
-    """It is its own lane, as all lanes of an elastic run are one. Gathers of anything but deltas have all rows."""
+    """It is its own lane, as all lanes of an elastic run are one. Gathers of anything but deltas have all rows.
+
+    ``sites`` has each row's. As in a real run, ``size`` is the number of workers that began it.
+    """
 
     elastic = True
 
-    def __init__(self, size: int, contributors: Contributors) -> None:
-        rows = torch.arange(size, device="cpu")
-        super().__init__(rows, rows, debug=False)
+    def __init__(self, sites: Sequence[int], founders: int, contributors: Contributors) -> None:
+        super().__init__(torch.tensor(sites, device="cpu"), torch.arange(len(sites), device="cpu"), debug=False)
+        self.size = founders
         self._contributors = contributors
         self._update: Update | None = None
         self._left_out: set[int] = set()

@@ -183,7 +183,7 @@ class RoundLane(GatheringWorld, TorchLane):
         if outcome is not None and worker not in outcome.contributors and not outcome.refusal:
             self._world.participant.take_back(round.progress)
         self.has_long_delta = round.progress.is_long if outcome is None else outcome.has_long_delta
-        round.held_up_by = round.held_up_by or (outcome and outcome.held_up_by)
+        round.held_up_by = round.held_up_by or (None if outcome is None else outcome.held_up_by)
         lasting = {name: getattr(round.progress, name) for name in ("wish", "lag", "validation")}
         round.progress, round.sample = Progress(**lasting), None  # it may gather again
         round.guard = None  # which holds the job's tensors

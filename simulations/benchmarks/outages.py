@@ -6,14 +6,14 @@ The task and the rates are those of `link_budget`, whose results have the losses
 `thin_link` in 8 fragments with `waits=false`, as rows of one process. Either the hub is away, so that no round closes, or the
 second site is cut off, and the first goes on closing rounds.
 
-quarter  The share of DDP's gain in 2,000 steps, with four outages of 125 steps: two of each kind. For comparison, the sites
-         wait while the hub is away, and one that is cut off makes no steps.
+quarter  The share of DDP's gain in 2,000 steps, with four outages of 125 steps: two of each kind.
 lengths  One outage of the hub, between 500 steps before and 500 after it. AdamW, and one seed.
 """
 
 import argparse
 import json
 import statistics
+import sys
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
@@ -32,19 +32,17 @@ from simulations.shared.places import CONFIGS, RESULTS
 from simulations.shared.tables import markdown
 
 STRATEGY = ("name=thin_link", "period=8", "fragments=8", "waits=false")
-LENGTHS, AROUND = (0, 500, 1000, 2000, 4000), 500
+LENGTHS, AROUND = (0, 1000, 2000, 4000), 500
 
 
 class Outage(NamedTuple):
-    kind: Literal["hub", "cut", "idle"]
-    """In the last two, rounds close without the last site. An idle one makes no steps."""
+    kind: Literal["hub", "cut"]
+    """In the second, rounds close without the last site."""
     after: int
     steps: int
 
 
 QUARTER = (Outage("hub", 250, 125), Outage("cut", 700, 125), Outage("hub", 1150, 125), Outage("cut", 1600, 125))
-WAITING = (Outage("idle", 575, 125), Outage("idle", 1350, 125))
-"""The same in a run that is shorter by the hub's outages."""
 
 
 def timelines_with(outages: Sequence[Outage], sites: int) -> tuple[list[Timeline], set[int]]:
@@ -59,10 +57,7 @@ def timelines_with(outages: Sequence[Outage], sites: int) -> tuple[list[Timeline
                 timeline.ticks.change(first, late=late)
             continue
         without |= set(range(first - 1, first + steps))
-        if kind == "idle":
-            timelines[-1].steps.change(after + 1, does="misses")
-            timelines[-1].steps.change(after + steps + 1, does="trains")
-        for replayed in range(steps + 1) if kind == "cut" else ():
+        for replayed in range(steps + 1):
             timelines[-1].ticks.change(first + replayed, late=late + steps - replayed)
     return timelines, without
 
@@ -78,12 +73,16 @@ def loss_of(training: Training, outages: Sequence[Outage]) -> float:
     rows = LateRows(config, module, corpus, objective, timelines, lambda tick, _: range(training.workers - (tick in without)))
     while min(rows.steps) < training.steps:
         rows.tick()
-    return measure(config.training, corpus.validation, objective, rows.replicas.load(rows.finish()))["loss"]
+    loss = measure(config.training, corpus.validation, objective, rows.replicas.load(rows.finish()))["loss"]
+    print(f"{training.name}, outages {[each.steps for each in outages]}: {loss:.4f}", file=sys.stderr, flush=True)
+    return loss
 
 
 def pair(optimizer: str) -> tuple[Training, dict[str, list[float]]]:
     """Returns two sites at DDP's rate, and the losses of the baselines by seed."""
-    row = next(each for each in json.loads((RESULTS / "link_budget.json").read_text())["shares"] if each["optimizer"] == optimizer)
+    row = next(
+        each for each in json.loads((RESULTS / "link_budget.json").read_text())["shares"] if each["optimizer"] == optimizer
+    )
     return Training(optimizer, STRATEGY, workers=2, lr=row["rates"][1]), row["losses"]
 
 
@@ -92,18 +91,18 @@ def quarter(pool: ProcessPoolExecutor, seeds: int) -> str:
     for optimizer in ("adamw", "muon"):
         ours, baselines = pair(optimizer)
         alone, ddp = (statistics.mean(baselines[name][:seeds]) for name in ("alone", "ddp"))
-        cases = [(ours, ()), (ours, QUARTER), (replace(ours, steps=ours.steps - 250), WAITING)]
-        runs = [[pool.submit(loss_of, replace(each, seed=seed), outages) for seed in range(seeds)] for each, outages in cases]
+        runs = [[pool.submit(loss_of, replace(ours, seed=seed), outages) for seed in range(seeds)] for outages in ((), QUARTER)]
         shares = [share_of_gain(alone, ddp, statistics.mean(run.result() for run in each)) for each in runs]
         lines.append([optimizer, *(f"{share:.2f}" for share in shares), f"{shares[1] / shares[0]:.2f}"])
-    return markdown(["optimizer", "no outage", "sites train on", "sites wait", "training on ÷ no outage"], lines)
+    return markdown(["optimizer", "no outage", "with outages", "ratio"], lines)
 
 
 def lengths(pool: ProcessPoolExecutor, seeds: int) -> str:
     ours = replace(pair("adamw")[0], seed=0)
     trainings = [replace(ours, steps=2 * AROUND + steps) for steps in LENGTHS]
-    together = pool.map(loss_of, trainings, [[Outage("hub", AROUND, steps)] for steps in LENGTHS])
-    alone = pool.map(loss_of, [replace(each, workers=1) for each in trainings], [()] * len(LENGTHS))
+    outages = [[Outage("hub", AROUND, steps)] for steps in LENGTHS]
+    together = pool.map(loss_of, trainings, outages)
+    alone = pool.map(loss_of, [replace(each, workers=1) for each in trainings], outages)  # with its own outer steps, too
     lines = [[f"{steps:,}", f"{two:.3f}", f"{one:.3f}"] for steps, two, one in zip(LENGTHS, together, alone, strict=True)]
     return markdown(["steps in the outage", "loss of two sites", "of one site in the same time"], lines)
 

@@ -284,7 +284,7 @@ class Gathering:
 
     def _missing(self) -> list[int]:
         """Returns the members that are still worth waiting for."""
-        awaited = rules.awaited(self._terms.previous, self._run_state.notices)
+        awaited = rules.awaited(self._terms.previous, self._run_state.notices, also_paused=not self.venue.number)
         whole = self._whole()
         return [worker for worker in awaited if worker in self._parcels and worker not in whole and self._may_come(worker)]
 

@@ -9,7 +9,7 @@ from disttrain.elastic.protocol import guards, rules
 from disttrain.elastic.protocol.connection import Cancelled, Patience
 from disttrain.elastic.protocol.gathering import Gathering, OutOfStep, Payload, Routes, Terms, Venue
 from disttrain.elastic.protocol.guards import Guard
-from disttrain.elastic.protocol.messages import INLINE_BYTES, Contribution, Progress, Record
+from disttrain.elastic.protocol.messages import INLINE_BYTES, Contribution, Meeting, Progress, Record
 from disttrain.elastic.protocol.run_state import RunState
 from disttrain.elastic.protocol.telling import Teller
 from disttrain.elastic.store.base import Damaged
@@ -53,6 +53,7 @@ class Log:
         state_bytes: about the size of a snapshot.
         total_steps: the length of the run, for ``disttrain status``; 0 if it is unknown.
         step_seconds: the usual time of a step, if this worker trains on while rounds are late.
+        next_meeting: the earliest exchange aside to which it may still come.
         on_record: is called with every record that this worker goes through.
     """
 
@@ -68,6 +69,7 @@ class Log:
         self.orders: deque[int] = deque()
         self.state_bytes = self.total_steps = 0
         self.step_seconds = 0.0
+        self.next_meeting = Meeting()
         self.on_record: Callable[[Record], None] = lambda _: None
         self._progress_at = self.connection.clock.monotonic()
         self._ready_notice: float = -1  # the number of this worker's last "ready"; infinite while that is under way
@@ -194,7 +196,10 @@ class Log:
             return Record(number=0, author=self.worker, contributions=tuple(sorted(parts, key=lambda each: each.worker)))
 
         venue = Venue(f"aside/{name}/", f"agreed/{name}", Routes(self.connection))
-        terms = Terms(self.run_state.newest, propose, waits_for_silent=needs_all)
+        newest = self.run_state.newest  # a worker may have paused for this very exchange
+        terms = Terms(
+            newest.model_copy(update={"members": (*newest.members, *newest.paused)}), propose, waits_for_silent=needs_all
+        )
         if not needs_all:
             terms = replace(terms, has_moved_on=partial(self._is_beyond, step))
         own = self._contribution(step, payload, Progress())
@@ -208,7 +213,12 @@ class Log:
 
     def _is_beyond(self, step: int, worker: int) -> bool:
         newest = self.run_state.newest
-        return newest.step > step or self._step_in(newest.number + 1, worker) > step
+        round = newest.number + 1
+        if newest.step > step or self._step_in(round, worker) > step:
+            return True
+        beats = self.run_state.count_beats(round, worker) if self.connection.trains_on else 0  # it may have opened no round
+        beat = self.connection.get(f"round/{round}/alive/{worker}/{beats - 1}") if beats else None
+        return bool(beat and Meeting.decode(beat).follows(self.next_meeting))
 
     def _step_in(self, round: int, worker: int) -> int:
         """Returns the step at which a worker has come to a round; 0 if it has not."""
@@ -309,7 +319,8 @@ class Log:
         connection, beats, looks = self.connection, 0, 0
         while not connection.wait_for(lambda: self.run_state.newest.number >= round, patience.beat):
             if not self.has_lost_track and connection.clock.monotonic() - self._progress_at < patience.stuck:
-                connection.create(f"round/{round}/alive/{self.worker}/{beats}", b"")
+                beat = self.next_meeting.encode() if connection.trains_on else b""
+                connection.create(f"round/{round}/alive/{self.worker}/{beats}", beat)
                 beats += 1
                 looks = looks + 1 if connection.trains_on and self._holds_up(round) else 0
                 if looks > 1:

@@ -1,4 +1,4 @@
-"""Every object that workers write into the store, and its name. All but pieces and beats are JSON.
+"""Every object that workers write into the store, and its name. All but pieces are JSON.
 
 ::
 
@@ -10,7 +10,7 @@
     successor                   text           the join line of the heir that continues an abandoned run
     round/R/from/W/head         Contribution   R = 1, 2, 3, ...: worker W's part in round R; then a newline and piece 0
     round/R/from/W/I            bytes          I = 1, 2, 3, ...: piece I of its payload
-    round/R/alive/W/K           empty          a beat of worker W, while round R is open for long
+    round/R/alive/W/K           Meeting        a beat of worker W, while round R is open for long; empty if W waits for rounds
     record/R                    Record         closes round R; never deleted
     aside/NAME/from/W/...                      as in a round, for numbers that do not enter the model
     agreed/NAME                 Record         closes that exchange
@@ -110,6 +110,17 @@ class Notice(WireMessage):
     replaces: NonNegativeInt | None = None
     claim: str = ""
     """In a hello: equal only for workers that cannot live at the same time, because they need the same lock."""
+
+
+class Meeting(WireMessage):
+    """The place of an exchange that does not enter the model: in or after a step, and after so many others there."""
+
+    step: NonNegativeInt = 0
+    is_after: bool = False
+    call: NonNegativeInt = 0
+
+    def follows(self, other: "Meeting") -> bool:
+        return (self.step, self.is_after, self.call) > (other.step, other.is_after, other.call)
 
 
 class Validation(WireMessage):

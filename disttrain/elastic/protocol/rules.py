@@ -38,10 +38,11 @@ def news(previous: Record, notices: Sequence[Notice]) -> dict[int, Notice]:
     return {each.worker: each for each in notices[previous.notices :] if each.worker is not None}
 
 
-def awaited(previous: Record, notices: Sequence[Notice]) -> list[int]:
+def awaited(previous: Record, notices: Sequence[Notice], also_paused: bool = False) -> list[int]:
     """Returns the members that have not excused themselves since ``previous``."""
     last = news(previous, notices)
-    return [worker for worker in previous.members if worker not in last or last[worker].kind == "ready"]
+    staying = ("ready", "pause") if also_paused else ("ready",)
+    return [worker for worker in previous.members if worker not in last or last[worker].kind in staying]
 
 
 def headcount(previous: Record, notices: Sequence[Notice], contributors: Sequence[int]) -> int:
@@ -88,19 +89,21 @@ def next_record(
     members = tuple(worker for worker in candidates if worker not in last or worker in ready)
     paused = {worker: since for worker, since in previous.paused.items() if worker not in {*members, *last}}
     paused |= {worker: number for worker, notice in last.items() if notice.kind == "pause"}
+    kept = kept_rounds(state_bytes, sum(each.size for each in parts))
+    overdue = [worker for worker, since in paused.items() if number - since >= LOADING_FACTOR * kept]  # it may have died
+    paused = {worker: since for worker, since in paused.items() if worker not in overdue}
     if previous.is_near_the_end:  # all are to get the result, and the hub may end with the run
         members, paused = (*members, *paused), {}
 
     lost = previous.lost | {worker: SILENT for worker in previous.members if worker not in last}
+    lost |= dict.fromkeys(overdue, SILENT)
     lost |= {worker: notice.text for worker, notice in last.items() if notice.kind == "gone"}
 
-    kept = kept_rounds(state_bytes, sum(each.size for each in parts))
     asking = [worker for worker, notice in last.items() if notice.kind == "load"]
     loading = {worker: since for worker, since in previous.loading.items() if number - since < LOADING_FACTOR * kept}
     settled = {*contributors, *previous.members, *(last.keys() - ready)}  # they have caught up, or never will
     loading = {worker: since for worker, since in loading.items() if worker not in settled}
     loading |= dict.fromkeys(asking, number)
-    pauses = [since for since in (previous.paused | paused).values() if number - since < LOADING_FACTOR * kept]
 
     figures = _figures(spec, notices, parts)
     held_out = previous.held_out | {site: each.samples for site, each in figures.items() if each.samples}
@@ -119,7 +122,7 @@ def next_record(
         loading=loading,
         paused=paused,
         snapshot_by=next(iter(members), author) if asking else None,
-        kept_from=max(previous.kept_from, min([number + 1 - kept, *loading.values(), *pauses])),
+        kept_from=max(previous.kept_from, min([number + 1 - kept, *loading.values(), *previous.paused.values()])),
         tokens=previous.tokens + sum(each.progress.tokens for each in sound),
         held_out=held_out,
         stop_at=stop_at,

@@ -35,10 +35,10 @@ class Teller:
     def _tell_changes(self, previous: Record, record: Record) -> None:
         seats = self._run_state.seats
         count = "1 takes part" if len(record.members) == 1 else f"{len(record.members)} take part"
-        for worker in previous.members:
+        for worker in (*previous.members, *previous.paused):
             if worker in record.lost:
                 logger.info(f"step {record.step}: {seats[worker].label} is lost: {record.lost[worker]}; {count}")
-            elif worker in record.paused:
+            elif worker in record.paused.keys() - previous.paused.keys():
                 logger.info(f"step {record.step}: {seats[worker].label} pauses, to evaluate or save perhaps; {count}")
         for worker in record.members:
             if worker not in previous.members and worker != self._worker:

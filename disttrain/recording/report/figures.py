@@ -100,7 +100,7 @@ def points(run: RunRecord, axis: Axis, key: str) -> list[tuple[float, float]]:
 
 INCHES = (4.5, 3.1)
 PARTS = {"compute": "#9db8d2", "optimizer": "#4c7aa8", "waiting for the network": "#D55E00"}
-SLOWER = {"waiting for slower workers": "#E69F00"}
+OTHER_WAITS = {"waiting for slower workers": "#E69F00", "waiting for other causes": "#CC79A7"}
 """A further part, of runs that have measured their workers' speeds."""
 NOT_OF_A_SINGLE_RUN = ("tokens", "seconds", "virtual_seconds")
 """Axes that look like the first one's if a run has a constant speed."""
@@ -211,10 +211,10 @@ def split_of(run: RunRecord) -> dict[str, float] | None:
     optimizer, exposed = last.get("optimizer_seconds") or 0.0, last["exposed_seconds"]  # on a GPU, it is part of compute
     overhead = last.get("evaluation_seconds", 0.0) + last.get("checkpoint_seconds", 0.0)
     compute = max(0.0, last["seconds"] - overhead - optimizer - exposed)
-    slower = min(exposed, run.number("waiting_for_slower_seconds") or 0.0)
-    parts = dict(zip(PARTS, (compute, optimizer, exposed - slower), strict=True)) | dict.fromkeys(
-        SLOWER if slower else (), slower
-    )
+    others = min(exposed, run.total("waits"))
+    slower = min(exposed - others, run.number("waiting_for_slower_seconds") or 0.0)
+    parts = dict(zip(PARTS, (compute, optimizer, exposed - others - slower), strict=True))
+    parts |= {part: seconds for part, seconds in zip(OTHER_WAITS, (slower, others), strict=True) if seconds}
     return {part: seconds / last["step"] for part, seconds in parts.items()}
 
 
@@ -225,8 +225,8 @@ def split_figure(runs: Sequence[RunRecord]) -> list[Figure]:
 
     def draw(axes: Any) -> None:
         left = [0.0] * len(runs)
-        has_slower = any(split.keys() & SLOWER for split in splits if split)
-        for part, colour in (PARTS | SLOWER if has_slower else PARTS).items():
+        waits = {part: colour for part, colour in OTHER_WAITS.items() if any(part in split for split in splits if split)}
+        for part, colour in (PARTS | waits).items():
             widths = [0.0 if split is None else split.get(part, 0.0) * 1e3 for split in splits]
             axes.barh(range(len(runs)), widths, left=left, color=colour, label=part, height=0.6)
             left = [a + b for a, b in zip(left, widths, strict=True)]

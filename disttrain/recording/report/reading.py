@@ -32,6 +32,11 @@ class RunRecord:
     rounds: Rounds = field(default_factory=Rounds)
     """The contributors of an elastic run."""
 
+    def total(self, key: str) -> float:
+        """The sum of the positive numbers in one of the summary's tables."""
+        table = self.summary.get(key)
+        return sum(max(0.0, _finite(each) or 0.0) for each in table.values()) if isinstance(table, dict) else 0.0
+
     def number(self, *keys: str) -> float | None:
         """The first of these numbers that is known: from the summary, or else from the last record that has it."""
         for key in keys:

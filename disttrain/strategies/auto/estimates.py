@@ -70,6 +70,11 @@ class Estimates:
         return len(self._reports[0, :, Measures._fields.index("workers")].unique()) == 1
 
     @property
+    def has_the_link(self) -> bool:
+        """False until an elastic run has timed its first exchanges."""
+        return not self.load.elastic or self._given_link is not None or self.measures.exchange > 0
+
+    @property
     def link(self) -> LinkSpeed:
         return self._given_link or (UNPROBED if self.load.elastic else LinkSpeed(*self._probed[0].tolist()))
 

@@ -53,7 +53,9 @@ def summed_up(rows: Tensor) -> Measures:
     """Returns the measures for the workers' reports ``[workers, k]``."""
     reports = [Report(*row) for row in rows.tolist()]
     steps = [each.step for each in reports if each.step] or [0]
-    speeds = [each.work * SECOND**2 // each.step for each in reports if each.step and each.work] or [1] * len(reports)
+    speeds = [each.work * SECOND**2 // each.step for each in reports if each.step and each.work]
+    untimed = sum(not each.step for each in reports)  # they have only just come, or caught up
+    speeds = speeds + [min(speeds)] * untimed if speeds else [1] * len(reports)
     return Measures(
         step=max(steps),
         fastest_step=min(steps),

@@ -19,10 +19,9 @@ from pydantic import Field
 from torch import Tensor
 from torch.optim import Optimizer
 
-from disttrain.log import logger
 from disttrain.parameters import Layout
 from disttrain.quantities import PAYLOAD_SHARE, BitRate, Duration
-from disttrain.strategies.auto import messages, optimizers
+from disttrain.strategies.auto import optimizers
 from disttrain.strategies.auto.decision import Load, decide
 from disttrain.strategies.auto.estimates import Estimates
 from disttrain.strategies.auto.fitting import (
@@ -32,17 +31,15 @@ from disttrain.strategies.auto.fitting import (
     RoundSettings,
     Timing,
     adapted,
-    is_thrifty,
     suits_gradients,
 )
 from disttrain.strategies.auto.measuring import LinkSpeed, Measures, Reporter, probe, summed_up
-from disttrain.strategies.auto.speedup import Speedup, speedup_of_gradients, speedup_of_rounds
+from disttrain.strategies.auto.telling import Chosen, Teller
 from disttrain.strategies.auto.thrift import Thrift
 from disttrain.strategies.base import Cadence, StrategyConfig, strategies
 from disttrain.strategies.local_updates.fragments import Fragment
 from disttrain.strategies.local_updates.thin_link import ThinLink, ThinLinkConfig
 from disttrain.strategies.rounds import Pending
-from disttrain.worlds.same_start import speaks
 from disttrain.worlds.world import CPU, InFlight, World
 
 FIRST_STEPS = 4
@@ -90,10 +87,9 @@ class Auto(ThinLink):
         self._known = Estimates(config.given_link, None if config.step_time is None else max(1, round(config.step_time * SECOND)))
         self._reports = Pending([len(Measures._fields)], self._choice, _summary)
         self._optimizers: list[Optimizer] = []
-        self._has_told = self._has_skips = False
+        self._has_skips = False
         self._longest_step = 1  # in common steps
-        self._judged_workers = 0
-        self._verdicts: set[tuple[int, bool]] = set()  # each is told once, for near the limit they would take turns
+        self._teller = Teller(self, self._known, config.link)
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         self.averages_gradients = self.may_average_gradients and not world.elastic and world.size > 1
@@ -167,7 +163,7 @@ class Auto(ThinLink):
         if choice.reports_in(step) and self.exchange_due:
             self._reports.post(0, self._meet())
             pause = min(self.period, max(SHORTEST_ROUND, step - choice.since))  # early reports soon correct a probe's error
-            self._note(report_from=step + pause * self._knows_the_link, read_at=step + self.delay)
+            self._note(report_from=step + pause * self._known.has_the_link, read_at=step + self.delay)
         if choice.way == Way.ROUNDS:
             super().after_step()
         else:
@@ -176,9 +172,8 @@ class Auto(ThinLink):
             self._choose()
         elif step == self.choice.read_at and (report := self._reports.take(0)) is not None:
             self._adapt(Measures(*report[0].tolist()))
-            if self._has_told and self._known.has_steady_workers and self._known.measures.workers != self._judged_workers:
-                self._tell_worth()
-        if self.choice.way != Way.UNDECIDED and not self._has_told:
+            self._teller.judge_other_workers(self._chosen)
+        if self.choice.way != Way.UNDECIDED and not self._teller.has_told:
             self._tell("goes on with")
         if self.backlog is None:
             self._reporter.begin_step()
@@ -189,10 +184,6 @@ class Auto(ThinLink):
         return averaged
 
     # --- measurements ------------------------------------------------------------------------------------------------
-
-    @property
-    def _knows_the_link(self) -> bool:
-        return not self.world.elastic or self.settings.link is not None or self._known.measures.exchange > 0
 
     def _meet(self) -> InFlight:
         return self.lane.start(self._reporter.meet, self.lane, self._own_reports())
@@ -269,7 +260,7 @@ class Auto(ThinLink):
         self.x.copy_(self.lane.broadcast(self.x))
 
     def _adapt(self, latest: Measures) -> None:
-        has_known_the_link = self._knows_the_link
+        has_known_the_link = self._known.has_the_link
         self._known.hear(latest)
         if self.choice.way == Way.ROUNDS:
             self._adapt_rounds(is_the_first_measurement=not has_known_the_link)
@@ -285,12 +276,13 @@ class Auto(ThinLink):
         choice, measures, rounds = self.choice, self._known.measures, RoundSettings(self.period, self.delay)
         self._note(late=self._longest_step // 2)
         better = rounds._replace(delay=max(1, min(rounds.period, rounds.delay + self.choice.late - choice.late)))
-        if self._knows_the_link and (self.settings.adapts or is_the_first_measurement):
+        if self._known.has_the_link and (self.settings.adapts or is_the_first_measurement):
             better = adapted(better, self._timing(measures), self._timing(self._known.worst))
         if better != rounds:
             self.retime(*better)
             self._note(report_from=min(choice.report_from, self.steps + better.period))
-            self._tell("changes to")
+            if not self.lane.left_out:  # or it is old news, which this worker replays
+                self._tell("changes to")
         elif self._known.has_steady_workers and measures.workers != choice.workers:
             self._note(workers=measures.workers)
         may_probe = self.settings.adapts and not self.world.elastic and self.steps >= 2 * choice.since + 4 * SHORTEST_ROUND
@@ -301,60 +293,17 @@ class Auto(ThinLink):
     # --- telling -----------------------------------------------------------------------------------------------------
 
     @property
-    def worth(self) -> Speedup:
-        measures = self._known.measures
-        speed, timing = measures.speed / 1000, self._timing(measures)
-        if self.choice.way == Way.GRADIENTS:
-            return speedup_of_gradients(speed, measures.step / (measures.step + measures.waiting))
+    def _chosen(self) -> Chosen:
+        rounds = RoundSettings(self.period, self.delay) if self.choice.way == Way.ROUNDS else None
         optimizer = type(self._optimizers[0]).__name__.lower() if self._optimizers else ""
-        link_steps = len(self.fragments) * measures.exchange / measures.step
-        computing = min(1.0, self.period * measures.step / max(1, timing.round)) if self.backlog is None else 1.0
-        return speedup_of_rounds(speed, computing, self.period, link_steps, optimizer, self.total_steps)
+        return Chosen(rounds, self._timing(self._known.measures), optimizer)
+
+    def _tell(self, verb: str) -> None:
+        self._teller.tell(verb, self._chosen, is_by_the_link=self.steps == self.choice.since)
 
     @property
     def _is_alone(self) -> bool:
         return self.world.size == 1 and not self.world.elastic
-
-    @property
-    def _speaks(self) -> bool:
-        return bool(self._known.measures.step) and speaks(self.world) and not self._is_alone
-
-    def _tell(self, verb: str) -> None:
-        self._has_told = True
-        if not self._speaks or (self.lane.left_out and verb == "changes to"):  # which is old news to a worker that replays
-            return
-        measures, link = self._known.measures, self._known.link
-        found = [f"a step takes {messages.rounded_time(measures.step)}"]
-        if not self._knows_the_link:
-            found.append("the first exchanges will show whether the link needs longer rounds")
-        elif self.steps == self.choice.since:
-            rate = self.settings.link or 8 * link.bytes_per_second
-            speed = messages.link_text(rate, link.latency / SECOND)
-            found.append(f"the link {'is set to' if self.settings.link else 'carries'} {speed}")
-            found.append(messages.budget_text(rate, measures.step / SECOND, self.layout.numel))
-        elif self.choice.way == Way.ROUNDS:
-            found.append(f"a fragment's exchange {messages.rounded_time(measures.exchange)}")
-        if is_thrifty(self._timing(measures)):
-            found.append("rounds are longer than the link needs, because a bucket bills every exchange")
-        rounds = RoundSettings(self.period, self.delay) if self.choice.way == Way.ROUNDS else None
-        chosen = messages.decision_text(rounds, len(self.fragments))
-        (self.tell or logger.info)(f"step {self.counted_steps}: auto {verb} {chosen} ({'; '.join(found)})")
-        self._tell_worth()
-
-    def _tell_worth(self) -> None:
-        """Says whether the workers beat one machine, if that is news. After a resume, the measures may be of other workers."""
-        workers = self._known.measures.workers
-        if not (self._speaks and self._knows_the_link) or workers == 1 or workers != len(self.world.members):
-            return
-        worth = self.worth
-        self._judged_workers = workers
-        if (workers, worth.beats_one_machine) in self._verdicts:
-            return
-        self._verdicts.add((workers, worth.beats_one_machine))
-        if worth.beats_one_machine:
-            (self.tell or logger.info)(worth.verdict(workers))
-        else:
-            logger.warning(f"{worth.verdict(workers)}; {messages.CURES}")
 
     @property
     def description(self) -> str:

@@ -9,15 +9,18 @@ from disttrain.parameters import Layout
 from disttrain.strategies.backlog import LONG_ROUNDS, Backlog
 from disttrain.strategies.local_updates.engine import LocalUpdates
 from disttrain.strategies.local_updates.fragments import Fragment
+from disttrain.strategies.local_updates.outer import OuterStep
+from disttrain.strategies.local_updates.own_rounds import FIRST_ROUND, OwnRounds
 from disttrain.worlds.world import CPU, InFlight, Update, World
 
 
 class LateUpdates(LocalUpdates):
-    """Has a backlog in an elastic run, unless the config says that it ``waits``. A subclass tells that of every landing."""
+    """Has a backlog in an elastic run, unless the config says that it ``waits``. A subclass calls :meth:`_note_landing`."""
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         super().begin(x, layout, world, seed)
         self.backlog = Backlog(len(x), len(self.fragments)) if world.elastic and not self.config.waits else None
+        self._own_rounds: dict[tuple[int, int], OwnRounds] = {}  # by row and fragment
 
     @property
     def flights_due(self) -> list[InFlight]:
@@ -39,6 +42,45 @@ class LateUpdates(LocalUpdates):
             update = update._replace(steps=claims[long_rows[0]].span, long_rows=long_rows)
         return update, shares if work is None else work * shares
 
+    def _note_landing(self, fragment: Fragment) -> tuple[list[int], list[int]]:
+        """Returns the rows that the mean has left out, and those of them whose models it must not move."""
+        if self.backlog is None:
+            return [], []
+        left_out, apart = self.backlog.land(fragment.number, self.period)
+        for row in set(range(len(self.x))) - set(apart):
+            self._own_rounds.pop((row, fragment.number), None)
+        return left_out, apart
+
+    def _keep_what_was_not_sent(self, fragment: Fragment) -> None:
+        """Moves the errors of long deltas into the workers' models. They would fade before they are learned again."""
+        compressed, x = self._means[fragment.number], fragment.of(self.x)
+        for unit in compressed.layout.units:
+            unit.flat(x).sub_(compressed.memory.of(unit)["error"].to(x.device))
+        compressed.forget_errors()
+
+    # --- while no mean lands -----------------------------------------------------------------------------------------
+
+    @property
+    def _outer_step_alone(self) -> OuterStep | None:
+        """The run's outer step, if it also helps a worker that is on its own."""
+        return None
+
+    def count_step(self, is_missed: bool = False, row: int = 0) -> None:
+        super().count_step(is_missed, row)
+        period = self.period
+        if is_missed or self.backlog is None or self.backlog.longest(row) < FIRST_ROUND * period:
+            return
+        if (outer := self._outer_step_alone) is None:
+            return
+        for fragment, account in zip(self.fragments, self.backlog.rows[row], strict=True):
+            is_late = account.is_apart or account.steps > self.steps + 1 - account.counted_at
+            if is_late and account.steps >= FIRST_ROUND * period and account.steps % period == 0:
+                x, place = fragment.of(self.x)[row : row + 1], (row, fragment.number)
+                if place in self._own_rounds:
+                    self._own_rounds[place].close_(x, outer, fragment.layout, self.layout.d)
+                else:
+                    self._own_rounds[place] = OwnRounds(x, fragment.of(self.momentum))
+
     # --- coming back -------------------------------------------------------------------------------------------------
 
     def join(self) -> None:
@@ -50,6 +92,7 @@ class LateUpdates(LocalUpdates):
             return super().rejoin(row)
         for state in self.local.values():
             state[row] = 0
+        self._own_rounds = {place: each for place, each in self._own_rounds.items() if place[0] != row}
         if self.backlog.longest(row) > LONG_ROUNDS * self.period:
             self.backlog.set_apart(row)
             return True
@@ -63,6 +106,7 @@ class LateUpdates(LocalUpdates):
         super().recover()
 
     def _clear_backlog(self) -> None:
+        self._own_rounds.clear()
         if self.backlog is not None:
             for row in range(len(self.x)):
                 self.backlog.clear(row, self.steps)

@@ -52,6 +52,8 @@ NEGLIGIBLE = 0.05
 """These exchanges stop when a mean's largest entry is below this share of the largest in the whole run."""
 MOST_MISSES = 2
 """A worker whose delta is left out of a round sends it with the next. After more rounds in a row, one that waits drops it."""
+LEFT_ALONE = 1.001
+"""The senders of a worker that trains on without the others. It keeps the outer step of two, so that the run keeps its rate."""
 LONG = 0.0
 """Stands for the senders of an exchange with a long delta, which gets a plain step."""
 
@@ -127,6 +129,15 @@ class ThinLink(LateUpdates):
     def _chooses_long_steps(self) -> bool:
         return self.config.leaves_outer_step_open and self._steps_are is not defaults.Steps.PROPORTIONAL
 
+    @property
+    def _outer_step_alone(self) -> OuterStep | None:
+        outer = defaults.for_fragments(2, self._steps_are, self.period, self.total_steps, self._has_adapters)
+        return outer if self._chooses_long_steps and outer.isotropic and not self._has_adapters else None
+
+    @property
+    def _errors_fade(self) -> bool:
+        return bool(self._means) and getattr(self.config.feedback, "decay", 1) < 1
+
     def retime(self, period: int, delay: int, anew: bool = False) -> None:
         """Changes the length of rounds and their delay. All workers must call it between the same two steps.
 
@@ -152,7 +163,8 @@ class ThinLink(LateUpdates):
     def average(self, lane: World, fragment: Fragment, delta: Tensor) -> tuple[Tensor, Tensor, int]:
         averaged = super().average(lane, fragment, delta)
         senders = self._weighings[fragment.number].effective_number(lane.size // self.group_size)
-        self._senders[0, fragment.number] = LONG if lane.has_long_delta else max(1.0, senders)  # only now are they known
+        least = LEFT_ALONE if self.backlog is not None and self._senders[0, fragment.number] != 1 else 1.0
+        self._senders[0, fragment.number] = LONG if lane.has_long_delta else max(least, senders)  # only now are they known
         return averaged
 
     def note_arrival(self, fragment: Fragment, left_out: bool) -> None:
@@ -171,11 +183,11 @@ class ThinLink(LateUpdates):
         if self._chooses_long_steps and self._overshoot.is_shown_by(fragment.number, mean):
             self.outer = OuterStep()
             fragment.of(self.momentum).zero_()
-        left_out, apart = ([], []) if self.backlog is None else self.backlog.land(fragment.number, self.period)
+        left_out, apart = self._note_landing(fragment)
         if not self._is_plain(fragment.number):
             self._pull_momenta(fragment, mean, left_out)
         if self.outer.isotropic:
-            make_isotropic_(mean, fragment.layout, self.x.device, self.layout.d)
+            make_isotropic_(mean, fragment.layout, self.x.device, self.layout.d, self.outer.strip_width)
         direction = super().apply(fragment, mean)
         x, sent = fragment.of(self.x), fragment.of(self.sent)
         for row in left_out:  # it takes back nothing, so its work is part of its next delta
@@ -185,6 +197,8 @@ class ThinLink(LateUpdates):
             for row in apart:
                 shift[row].zero_()
             x[:, piece].add_(shift.to(x.device))
+        if self._errors_fade and float(self._senders[0, fragment.number]) == LONG and fragment.number not in self._ending:
+            self._keep_what_was_not_sent(fragment)
         return direction
 
     def _pull_momenta(self, fragment: Fragment, mean: Tensor, left_out: list[int]) -> None:
@@ -219,8 +233,7 @@ class ThinLink(LateUpdates):
         If errors fade, the anchor moves to about the mean of the workers' models, without an outer step. Old errors are dropped,
         because workers have made up for them. A pending exchange moves only the anchor: no step is left to make up for its error.
         """
-        compressed = self._means[fragment.number] if self._means else None
-        fades = compressed is not None and getattr(self.config.feedback, "decay", 1) < 1
+        compressed, fades = self._means[fragment.number] if self._means else None, self._errors_fade
         if compressed is not None and fades:
             self._ending.add(fragment.number)
             if (mean := self.take(fragment)) is not None:

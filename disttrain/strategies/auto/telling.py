@@ -1,0 +1,83 @@
+"""Tells the user what ``auto`` has chosen, why, and whether that beats one machine."""
+
+from typing import NamedTuple
+
+from disttrain.log import logger
+from disttrain.strategies.auto import messages
+from disttrain.strategies.auto.estimates import Estimates
+from disttrain.strategies.auto.fitting import SECOND, RoundSettings, Timing, is_thrifty
+from disttrain.strategies.auto.speedup import Speedup, speedup_of_gradients, speedup_of_rounds
+from disttrain.strategies.base import Strategy
+from disttrain.worlds.same_start import speaks
+
+
+class Chosen(NamedTuple):
+    rounds: RoundSettings | None
+    """None for gradients."""
+    timing: Timing
+    optimizer: str
+
+
+class Teller:
+    """``given_link`` is the user's setting, in bits per second."""
+
+    def __init__(self, strategy: Strategy, known: Estimates, given_link: float | None) -> None:
+        self._strategy, self._known, self._given_link = strategy, known, given_link
+        self.has_told = False
+        self._judged_workers = 0
+        self._verdicts: set[tuple[int, bool]] = set()  # each is told once, for near the limit they would take turns
+
+    @property
+    def _speaks(self) -> bool:
+        world = self._strategy.world
+        return bool(self._known.measures.step) and speaks(world) and (world.size > 1 or world.elastic)
+
+    def tell(self, verb: str, chosen: Chosen, is_by_the_link: bool) -> None:
+        """A choice follows from the link's speed, or else from the times of exchanges."""
+        self.has_told = True
+        if not self._speaks:
+            return
+        strategy, measures, link = self._strategy, self._known.measures, self._known.link
+        found = [f"a step takes {messages.rounded_time(measures.step)}"]
+        if not self._known.has_the_link:
+            found.append("the first exchanges will show whether the link needs longer rounds")
+        elif is_by_the_link:
+            rate = self._given_link or 8 * link.bytes_per_second
+            speed = messages.link_text(rate, link.latency / SECOND)
+            found.append(f"the link {'is set to' if self._given_link else 'carries'} {speed}")
+            found.append(messages.budget_text(rate, measures.step / SECOND, strategy.layout.numel))
+        elif chosen.rounds is not None:
+            found.append(f"a fragment's exchange {messages.rounded_time(measures.exchange)}")
+        if is_thrifty(chosen.timing):
+            found.append("rounds are longer than the link needs, because a bucket bills every exchange")
+        decision = messages.decision_text(chosen.rounds, chosen.timing.fragments)
+        (strategy.tell or logger.info)(f"step {strategy.counted_steps}: auto {verb} {decision} ({'; '.join(found)})")
+        self._tell_worth(chosen)
+
+    def judge_other_workers(self, chosen: Chosen) -> None:
+        if self.has_told and self._known.has_steady_workers and self._known.measures.workers != self._judged_workers:
+            self._tell_worth(chosen)
+
+    def _tell_worth(self, chosen: Chosen) -> None:
+        """Says whether the workers beat one machine, if that is news. After a resume, the measures may be of other workers."""
+        workers = self._known.measures.workers
+        if not (self._speaks and self._known.has_the_link) or workers == 1 or workers != len(self._strategy.world.members):
+            return
+        worth = self._worth(chosen)
+        self._judged_workers = workers
+        if (workers, worth.beats_one_machine) in self._verdicts:
+            return
+        self._verdicts.add((workers, worth.beats_one_machine))
+        if worth.beats_one_machine:
+            (self._strategy.tell or logger.info)(worth.verdict(workers))
+        else:
+            logger.warning(f"{worth.verdict(workers)}; {messages.CURES}")
+
+    def _worth(self, chosen: Chosen) -> Speedup:
+        strategy, measures, (rounds, timing, optimizer) = self._strategy, self._known.measures, chosen
+        speed = measures.speed / 1000
+        if rounds is None:
+            return speedup_of_gradients(speed, measures.step / (measures.step + measures.waiting))
+        link_steps = timing.fragments * measures.exchange / measures.step
+        computing = min(1.0, rounds.period * measures.step / max(1, timing.round)) if strategy.backlog is None else 1.0
+        return speedup_of_rounds(speed, computing, rounds.period, link_steps, optimizer, strategy.total_steps)
