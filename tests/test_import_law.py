@@ -33,7 +33,7 @@ ORDER = [  # from the top to the bottom; a room imports from its own and lower l
     {"versions"},
     {"component"},
     {"import_path", "batching", "quantities", "wrapping"},
-    {"errors", "log", "forwarding", "disk"},
+    {"errors", "log", "forwarding", "disk", "waits"},
 ]
 HEIGHT = {name: -level for level, names in enumerate(ORDER) for name in names}
 

@@ -71,6 +71,7 @@ def begin_among(world: TorchWorld, model: nn.Module, optimizers: Sequence[Optimi
         if config.buffers == "recalibrate":
             raise ValueError("buffers=recalibrate needs training data, which disttrain.Run has: take average")
         strategy.total_steps = steps
+        strategy.may_be_late = True
         attached = attach(model, strategy, world, seed, request.scaler, uneven=not world.elastic)
         meet_optimizers(world, strategy, optimizer)
         attached.follow(optimizer, sees_overflow=False, wrappers=wrappers)

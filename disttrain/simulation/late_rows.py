@@ -54,6 +54,7 @@ class LateRows:
         self.world = RecordedWorld(sites, self._founders, lambda fragment: contributors(self.ticks, fragment))
         self.replicas, self.strategy = Replicas(module, len(timelines)), _without_a_clock(config).build_strategy()
         self.strategy.tell = lambda _: None
+        self.strategy.may_be_late = True
         optimizing = config.optimizer.build, config.lr_multiplier, training.clip_norm, training.seed
         self.engine = Engine(self.replicas, self.strategy, self.world, *optimizing)
         if self.strategy.backlog is None:

@@ -78,6 +78,8 @@ class Strategy:
     """Returns the GradScaler's factor of this step's loss. A strategy that stores gradients must divide them by it."""
     parameters_abroad: Mapping[str, Tensor] = {}
     """The module's parameters on another device than ``x``, as on a Mac, by their names. ``x`` has only copies of them."""
+    may_be_late: bool = False
+    """Whether the driver can put off :meth:`after_step`, and calls :meth:`count_step`; set before :meth:`begin`."""
     backlog: Backlog | None = None
     """Set by :meth:`begin` if workers train on while rounds are late. :meth:`after_step` is then a tick: `driver/ticks.py`."""
     given_step_seconds: float = 0.0

@@ -45,7 +45,7 @@ class Pending:
 
     @property
     def settled_slots(self) -> list[int]:
-        return self._has_landed[0].nonzero().flatten().tolist()
+        return [slot for slot, has_landed in enumerate(self._has_landed[0]) if has_landed]
 
     def settle(self, waits: bool = True) -> None:
         if self._landed is None:

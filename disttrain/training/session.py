@@ -68,6 +68,7 @@ class Session:
         self.strategy, self._resumes = config.build_strategy(), meeting.resumes
         self._results = Results(config, self.folder, world)
         self.strategy.tell = self._results.say
+        self.strategy.may_be_late = True
         self.emulated, self.should_stop = self._results.is_emulated, False
         planned_end = min(config.training.steps, config.training.stop_after or sys.maxsize)
         self.stopping = Stopping(stop_request, self.folder.path / f".stop-{meeting.token}", self.strategy.lockstep, planned_end)

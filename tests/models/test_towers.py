@@ -81,7 +81,8 @@ def test_a_run_of_0_2_keeps_the_adapters_in_its_tower(gemma, tmp_path, monkeypat
     rounds = "strategy={name: local_sgd, period: 2}"
     assert train_here(config, tmp_path / "straight", rounds, "model.train_towers=true") == 0
     with monkeypatch.context() as earlier_release:  # which had other formats, and no such key
-        earlier_release.setattr(versions.Format, "stamp", property(lambda self: {"format": self.version - 1, "release": "0.2.0"}))
+        formats = {versions.CHECKPOINT: 7, versions.CONFIG: 4}
+        earlier_release.setattr(versions.Format, "stamp", property(lambda self: {"format": formats[self], "release": "0.2.0"}))
         earlier_release.setattr("disttrain.training.checkpoints.Checkpoints._capture", without_the_key())
         assert train_here(config, run, rounds, "model.train_towers=true", "training.stop_after=2") == 0
     assert json.loads(next(run.glob("checkpoints/*/manifest.json")).read_text())["format"] == 7

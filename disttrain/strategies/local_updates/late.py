@@ -19,7 +19,8 @@ class LateUpdates(LocalUpdates):
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         super().begin(x, layout, world, seed)
-        self.backlog = Backlog(len(x), len(self.fragments)) if world.elastic and not self.config.waits else None
+        trains_on = world.elastic and self.may_be_late and not self.config.waits
+        self.backlog = Backlog(len(x), len(self.fragments)) if trains_on else None
         self._own_rounds: dict[tuple[int, int], OwnRounds] = {}  # by row and fragment
 
     @property

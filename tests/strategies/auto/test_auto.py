@@ -265,8 +265,8 @@ def test_other_workers_get_their_own_verdict_and_the_same_choice_is_not_repeated
     assert "3 workers learn about" in told[1]
 
 
-def test_what_a_store_has_carried_is_not_called_the_links_speed(pair, monkeypatch):
+def test_an_elastic_run_claims_no_speed_of_its_link_and_no_gain_before_its_first_exchanges(pair, monkeypatch):
     monkeypatch.setattr(StackedWorld, "elastic", True)
-    monkeypatch.setattr("disttrain.strategies.auto.strategy.probe", lambda *_: measuring.LinkSpeed(3_425_000, 19_500))
-    said = pair(1).train(FIRST_STEPS).told[0]
-    assert "a short probe through the run's store carried 27.4mbit, latency 19.5ms, and the link itself may be faster" in said
+    (said,) = pair(1).train(FIRST_STEPS).told
+    assert "period=8 fragments=8 delay=1" in said
+    assert said.endswith("the first exchanges will show whether the link needs longer rounds)")
