@@ -25,7 +25,7 @@ class Claim(NamedTuple):
     share: float
     """A factor for its work; 1 if nothing was late."""
     span: int
-    """The steps by which its model may be away from the anchor."""
+    """The steps by which an absence may have taken its model from the anchor. The guards allow for them."""
     is_long: bool
 
 
@@ -42,6 +42,7 @@ class _Account:
     """Since ``counted_at``."""
     sent_steps: int = 0
     share: float = 1.0
+    span: int = 0
     is_left_out: bool = False
     is_apart: bool = False
 
@@ -51,8 +52,9 @@ class _Account:
         if ticks > 0:  # otherwise this sends the rest of the last delta
             self.share = self.steps / ticks
         self.sent_at, self.sent_steps = tick, self.steps
-        is_long = self.steps > LONG_ROUNDS * max(period, tick - self.closed_at)
-        return Claim(self.share, max(self.steps, most * self.is_apart), is_long or self.is_apart)
+        is_long = self.is_apart or self.steps > LONG_ROUNDS * max(period, tick - self.closed_at)
+        self.span = max(self.span, self.steps * is_long, most * self.is_apart)
+        return Claim(self.share, self.span, is_long)
 
     def land(self, period: int) -> None:
         self.closed_at = self.sent_at
@@ -60,6 +62,7 @@ class _Account:
         if not self.is_left_out:
             self.steps -= self.sent_steps
             self.counted_at, self.sent_steps = self.sent_at, 0
+            self.span = 2 * self.span // 3  # signs leave about so much of a delta to the next
 
 
 class Backlog:

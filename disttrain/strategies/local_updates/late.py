@@ -39,8 +39,8 @@ class LateUpdates(LocalUpdates):
             return update, work
         claims = self.backlog.claims(fragment.number, self.steps, self.period)
         shares = torch.tensor([each.share for each in claims], dtype=torch.float64, device=CPU)
-        if long_rows := tuple(row for row, each in enumerate(claims) if each.is_long):
-            update = update._replace(steps=claims[long_rows[0]].span, long_rows=long_rows)
+        long_rows = tuple(row for row, each in enumerate(claims) if each.is_long)
+        update = update._replace(steps=max(update.steps, *(each.span for each in claims)), long_rows=long_rows)
         return update, shares if work is None else work * shares
 
     def _note_landing(self, fragment: Fragment) -> tuple[list[int], list[int]]:

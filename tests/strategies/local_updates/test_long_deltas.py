@@ -91,3 +91,16 @@ def test_the_setting_is_refused_without_a_delay_and_named_in_a_run_that_is_not_e
     strategy = ThinLinkConfig(waits=False).build()
     strategy.begin(torch.zeros(2, LAYOUT.d), LAYOUT, StackedWorld(2))
     assert "is for elastic runs" in strategy.warning
+
+
+def test_the_guards_allow_for_a_long_delta_and_for_the_rest_of_it_that_follows():
+    strategy, change, spans, lengths = begun(), torch.randn(LAYOUT.d, generator=torch.Generator().manual_seed(0)), [], []
+    train(strategy, 0, 900, change)
+    for _ in range(3):
+        train(strategy, 0, 4, change)
+        tick(strategy, 4)
+        spans.append(strategy._updates[0].steps)
+        lengths.append(float(strategy.sent[0].norm() / change.norm()))
+    assert lengths[1] > 400
+    assert spans[0] > spans[1] > spans[2]
+    assert all(length < 1.1 * span for length, span in zip(lengths, spans, strict=True))
