@@ -82,14 +82,18 @@ def test_a_run_of_0_2_keeps_the_adapters_in_its_tower(gemma, tmp_path, monkeypat
     assert train_here(config, tmp_path / "straight", rounds, "model.train_towers=true") == 0
     with monkeypatch.context() as earlier_release:  # which had other formats, and no such key
         formats = {versions.CHECKPOINT: 7, versions.CONFIG: 4}
-        earlier_release.setattr(versions.Format, "stamp", property(lambda self: {"format": formats[self], "release": "0.2.0"}))
+        earlier_release.setattr(
+            versions.Format, "stamp", property(lambda self: {"format": formats.get(self, 1), "release": "0.2.0"})
+        )
         earlier_release.setattr("disttrain.training.checkpoints.Checkpoints._capture", without_the_key())
         assert train_here(config, run, rounds, "model.train_towers=true", "training.stop_after=2") == 0
     assert json.loads(next(run.glob("checkpoints/*/manifest.json")).read_text())["format"] == 7
     assert train_here(config, run, rounds, "training.resume=auto") == 0
     assert summary(run)["weights_sha256"] == summary(tmp_path / "straight")["weights_sha256"]
     stored = (run / "config.yaml").read_text()
-    (run / "config.yaml").write_text(stored.replace("format 5", "format 4").replace("  train_towers: true\n", ""))
+    (run / "config.yaml").write_text(
+        stored.replace(f"format {versions.CONFIG.version}", "format 4").replace("  train_towers: true\n", "")
+    )
     assert "train_towers" not in (run / "config.yaml").read_text()
     assert command("export", run) == 0
     assert not load_config(config).config.model.train_towers
