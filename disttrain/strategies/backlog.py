@@ -20,7 +20,7 @@ LONG_ROUNDS = 3
 
 
 class Claim(NamedTuple):
-    """What one worker says of its delta."""
+    """One worker's description of its delta."""
 
     share: float
     """A factor for its work; 1 if nothing was late."""

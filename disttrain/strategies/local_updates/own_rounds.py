@@ -18,7 +18,7 @@ FIRST_ROUND = 2
 
 
 class OwnRounds:
-    """Those of one worker's fragment ``x [1, d_f]``. They begin now, with the run's outer ``momentum``."""
+    """The rounds of one worker's fragment ``x [1, d_f]``. They begin now, with the run's outer ``momentum``."""
 
     def __init__(self, x: Tensor, momentum: Tensor) -> None:
         self._momentum = momentum.to(CPU, copy=True)
