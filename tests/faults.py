@@ -26,6 +26,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from disttrain.elastic.store.base import Unreachable
 from disttrain.strategies import Strategy
 from disttrain.worlds import TorchWorld
 
@@ -166,3 +167,16 @@ def _corrupted(name: str, arguments: tuple[Any, ...], byte: int) -> tuple[Any, .
     flat = first.detach().view(-1).view(torch.uint8)
     flat[byte % flat.numel()] ^= 0xFF
     return (*arguments[:place], first if isinstance(message, torch.Tensor) else [first, *others], *arguments[place + 1 :])
+
+
+def cut_the_link(world, is_down) -> None:
+    """Lets all requests of an elastic worker to its store fail while ``is_down()``."""
+    connection = world.log.connection
+    repeat = connection._repeat
+
+    def through_the_link(call):
+        if is_down():
+            raise Unreachable("the link is down")
+        return call()
+
+    connection._repeat = lambda call, *rest: repeat(lambda: through_the_link(call), *rest)

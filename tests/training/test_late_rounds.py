@@ -10,7 +10,6 @@ import pytest
 from disttrain.cli.in_process import simulate
 from disttrain.config import load_config
 from disttrain.elastic.protocol import rules
-from disttrain.elastic.store.base import Unreachable
 from disttrain.errors import UserError
 from disttrain.parameters import sha256_of
 from disttrain.process.rank_info import RankInfo
@@ -19,6 +18,7 @@ from disttrain.recording.output import RunFolder
 from disttrain.simulation.repeat import Recording
 from disttrain.training.loop import fit
 from disttrain.training.session import Session
+from tests.faults import cut_the_link
 from tests.training.test_elastic import summary_of
 
 CONFIG = """
@@ -47,20 +47,14 @@ def train(config, directory, outages, seconds, *overrides):
     RunFolder(directory).claim(resume=True)
     loaded = load_config(config, [f"run.directory={directory}", *overrides])
     session = Session(loaded.config, RankInfo.from_environment(), StopRequest().listen())
-    rank, connection, record = session.world.rank, session.world.log.connection, session.record
-    repeat, steps = connection._repeat, [0]
-
-    def through_the_link(call):
-        if steps[-1] in outages.get(rank, ()):
-            raise Unreachable("the link is down")
-        return call()
+    rank, record, steps = session.world.rank, session.record, [0]
 
     def slow_record(loss, *arguments, **named):
         time.sleep(seconds[rank] * (loss is not None))
         record(loss, *arguments, **named)
         steps.append(session.step)
 
-    connection._repeat = lambda call, *rest: repeat(lambda: through_the_link(call), *rest)
+    cut_the_link(session.world, lambda: steps[-1] in outages.get(rank, ()))
     session.record = slow_record
     fit(session)
     return session.step, sha256_of(dict(session.attached.module.named_parameters()))
