@@ -25,7 +25,8 @@ from torch.optim import Optimizer
 from disttrain.errors import UserError
 from disttrain.optim.base import OptimizerConfig, Role
 from disttrain.optim.torch_optimizers import Beta
-from disttrain.parameters import is_sharded, named
+from disttrain.parameters import named, shard_of
+from disttrain.worlds.shards import division_of, own_gradient
 from disttrain.worlds.world import World
 
 
@@ -44,12 +45,13 @@ class MatrixBlock:
 
     @property
     def part(self) -> Tensor:
-        return self.parameter.detach()[self.start : self.stop]
+        return shard_of(self.parameter)[self.start : self.stop]
 
     @property
     def shape(self) -> tuple[int, ...]:
         """The shape of the block's momentum: ``[m, n]``, or ``[..., m, n]`` for a batch of matrices."""
-        return tuple(self.part.flatten(1).shape if self.flat else self.part.shape)
+        rows, rest = self.stop - self.start, self.parameter.shape[1:]
+        return (rows, prod(rest)) if self.flat else (rows, *rest)
 
     @property
     def matrices(self) -> tuple[int, int, int]:
@@ -59,8 +61,11 @@ class MatrixBlock:
 
     @property
     def gradient(self) -> Tensor:
-        assert self.parameter.grad is not None
-        return self.parameter.grad[self.start : self.stop].reshape(self.matrices)
+        return own_gradient(self.parameter)[self.start : self.stop].reshape(self.matrices)
+
+
+def state_dtype(parameter: Tensor) -> torch.dtype:
+    return torch.float64 if parameter.dtype == torch.float64 else torch.float32
 
 
 def blocks(group: Mapping[str, Any]) -> Iterator[MatrixBlock]:
@@ -75,8 +80,10 @@ def blocks(group: Mapping[str, Any]) -> Iterator[MatrixBlock]:
 
 def _check(name: str, parameter: Tensor, role: str) -> None:
     shape = f"{name} has shape {list(parameter.shape)}"
-    if is_sharded(parameter):
-        raise UserError(f"{name} is a DTensor, of which a worker sees a part: replicate it, or set algorithm='adamw'")
+    try:
+        division_of(parameter)
+    except ValueError as error:
+        raise UserError(f"{name} {error}: use fully_shard without tensor parallelism, or set algorithm='adamw'") from None
     if parameter.ndim < 2:
         raise UserError(f"{shape}, which is no matrix: put it into a group with algorithm='adamw'")
     if parameter.ndim > 2 and role == "matrix":
@@ -98,9 +105,9 @@ WireDtype = Literal["bfloat16", "float32"]
 Key = TypeVar("Key")
 
 
-def deal(costs: Mapping[Key, float], workers: int) -> dict[Key, int]:
-    """Assigns an owner to each key: the costliest first, each to the worker with the least work so far."""
-    loads, owners = [0.0] * workers, {}
+def deal(costs: Mapping[Key, float], workers: int, loads: list[float] | None = None) -> dict[Key, int]:
+    """Assigns an owner to each key: the costliest first, each to the worker with the least work so far, which ``loads`` keeps."""
+    loads, owners = loads or [0.0] * workers, {}
     for key in sorted(costs, key=lambda key: -costs[key]):
         owners[key] = loads.index(min(loads))
         loads[owners[key]] += costs[key]

@@ -5,27 +5,39 @@ for matrices, or by ``"adamw"``, for the rest. Matrices of one shape are stacked
 
 State is float32 whatever the parameters' dtype (float64 for float64), exists from the start, and each tensor owns its memory.
 Gradients are never written to. If a gradient is not finite, the step changes neither parameters nor state.
+
+Parameters may be DTensors: see ``sharded_matrices.py``.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
+from functools import cached_property
 from inspect import Parameter, Signature, signature, unwrap
-from itertools import chain
 from math import prod
 from typing import Any, ClassVar
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.optim.adamw import adamw
 from torch.optim.optimizer import ParamsT
 
 from disttrain.errors import UserError
 from disttrain.log import logger
-from disttrain.optim.base import fused_by_default
-from disttrain.optim.matrices import ADAMW, OF_THE_MODULE, MatrixBlock, MatrixOptimizerConfig, Sharding, WireDtype, blocks
+from disttrain.optim.matrices import (
+    ADAMW,
+    OF_THE_MODULE,
+    MatrixBlock,
+    MatrixOptimizerConfig,
+    Sharding,
+    WireDtype,
+    blocks,
+    state_dtype,
+)
 from disttrain.optim.precision import AUTO, ChosenDtype
-from disttrain.parameters import named
+from disttrain.optim.sharded_matrices import ShardedMatrices
+from disttrain.optim.wide_adamw import adamw_state, step_adamw
+from disttrain.parameters import named, shard_of
+from disttrain.worlds.shards import holds_everywhere, placed_like
 from disttrain.worlds.world import World
 
 STRUCTURE = {"params", "param_names", "role", "algorithm"}
@@ -129,6 +141,13 @@ class MatrixOptimizer(Optimizer):
     def _groups(self) -> Iterator[Group]:
         return (group for group in self.param_groups if group["algorithm"] != ADAMW)
 
+    def _blocks(self) -> dict[MatrixBlock, Group]:
+        return {block: group for group in self._groups() for block in blocks(group)}
+
+    @cached_property
+    def _sharded(self) -> ShardedMatrices:
+        return ShardedMatrices()
+
     def _owns(self, block: MatrixBlock) -> bool:
         return self.sharding is None or self.sharding.owns(block)
 
@@ -137,26 +156,65 @@ class MatrixOptimizer(Optimizer):
         if odd := [name for name, parameter in named(group) if not parameter.is_floating_point()]:
             raise ValueError(f"{odd[0]} is not of a real floating-point dtype")
         if group["algorithm"] == ADAMW:
-            self.state.update({parameter: _adamw_state(parameter) for parameter in group["params"]})
+            self.state.update({parameter: adamw_state(parameter) for parameter in group["params"]})
             return
+        self._sharded.add({block: self.cost(*block.matrices, group) for block in blocks(group)})
         states = {block: self._zeros(block, group) for block in blocks(group) if self._owns(block)}
         self.state.update({parameter: {} for parameter in group["params"]})
         for block, state in states.items():
             self.state[block.parameter] |= state
 
     def _zeros(self, block: MatrixBlock, group: Group) -> State:
-        like: dict[str, Any] = {"dtype": _state_dtype(block.parameter), "device": block.parameter.device}
+        like: dict[str, Any] = {"dtype": state_dtype(block.parameter), "device": block.parameter.device}
         shapes = self.state_shapes(block.shape, group)
+        if self._sharded.is_anothers(block):  # torch's checkpoints expect the same names on all processes
+            shapes = dict.fromkeys(shapes, (0,))
         entries = {f"{entry}{block.suffix}": torch.zeros(shape, **like) for entry, shape in shapes.items()}
         return {f"step{block.suffix}": torch.tensor(0.0, device="cpu"), **entries}
+
+    def _owners_entries(self) -> dict[tuple[Tensor, str], tuple[MatrixBlock, tuple[int, ...]]]:
+        """The block and the shape of each entry of the state that only the owner of a sharded matrix has."""
+        return {
+            (block.parameter, entry + block.suffix): (block, shape)
+            for block, group in (self._blocks() if self._sharded else {}).items()
+            if block in self._sharded
+            for entry, shape in self.state_shapes(block.shape, group).items()
+        }
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns the state, as torch does. With sharded matrices all processes must call it, and each gets a shard."""
+
+        def shard(_: Optimizer, packed: dict[str, Any]) -> None:
+            states = packed["state"]
+            numbers: dict[Tensor, int] = {parameter: number for number, parameter in enumerate(self._parameters())}
+            for (parameter, entry), (block, shape) in self._owners_entries().items():
+                state = states[numbers[parameter]]
+                states[numbers[parameter]] = state | {entry: self._sharded.for_saving(block, state[entry], shape)}
+
+        with self.register_state_dict_post_hook(shard, prepend=True):
+            return super().state_dict()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restores the result of ``state_dict()`` in float32; torch alone would round it to the parameters' dtypes.
 
         If a group has another algorithm, or some state is missing or has another shape (as with another ``rank``), it raises a
-        ValueError and loads nothing.
+        ValueError and loads nothing. With sharded matrices all processes must call it, with their shards or the whole state.
         """
         saved, own, before = dict[Any, Any](), dict(self.state), self.param_groups
+        owners_entries = self._owners_entries()
+
+        def shape_of(parameter: Tensor, entry: str) -> Sequence[int]:
+            found = owners_entries.get((parameter, entry))
+            return found[1] if found else own[parameter][entry].shape
+
+        def loaded(parameter: Tensor, entry: str) -> Tensor:
+            value = own[parameter][entry]
+            if not saved[parameter]:
+                return torch.zeros_like(value)
+            given = torch.as_tensor(saved[parameter][entry])
+            if found := owners_entries.get((parameter, entry)):
+                return self._sharded.from_saved(found[0], given, value)
+            return placed_like(given, value).to(value.device, value.dtype, copy=True)
 
         def take(_: Optimizer, given: dict[str, Any]) -> dict[str, Any]:
             numbers = [number for group in given["param_groups"] for number in group["params"]]
@@ -166,19 +224,14 @@ class MatrixOptimizer(Optimizer):
                     raise ValueError(f"the state is of {other.get('algorithm')!r}, this optimizer's of {group['algorithm']!r}")
                 for name, parameter in named(group):
                     if held := saved.get(parameter):  # without any state, it starts anew
-                        _check_fits(name, held, self.state[parameter])
+                        _check_fits(name, held, {entry: shape_of(parameter, entry) for entry in own[parameter]})
             return given | {"state": {}}
 
         def restore(_: Optimizer) -> None:
             for group, old in zip(self.param_groups, before, strict=True):
                 group.update({key: value for key, value in old.items() if key not in group})  # settings newer than the state
-            for parameter, held in saved.items():
-                self.state[parameter] = {
-                    entry: torch.as_tensor(held[entry]).to(value.device, value.dtype, copy=True)
-                    if held
-                    else torch.zeros_like(value)
-                    for entry, value in own[parameter].items()
-                }
+            for parameter in saved:
+                self.state[parameter] = {entry: loaded(parameter, entry) for entry in own[parameter]}
 
         # These hooks run inside all others, which may change the state before it is loaded, and read it afterwards.
         with self.register_load_state_dict_pre_hook(take), self.register_load_state_dict_post_hook(restore, prepend=True):
@@ -189,7 +242,7 @@ class MatrixOptimizer(Optimizer):
         return [parameter for group in self.param_groups for parameter in group["params"]]
 
     def __getstate__(self) -> dict[str, Any]:
-        if self.sharding is not None:
+        if self.sharding is not None or self._sharded:
             raise ValueError("an optimizer whose work is dealt out cannot be copied or pickled: other workers keep its state")
         return {**super().__getstate__(), "config": self.config}
 
@@ -241,30 +294,43 @@ class MatrixOptimizer(Optimizer):
             return loss
         for group in self.param_groups:
             if group["algorithm"] == ADAMW:
-                _step_adamw(group, self.state)
-        groups = {block: group for group in self._groups() for block in blocks(group)}
-        stacks = ((group, alike, age) for group in self._groups() for age, alike in self._stacks(group))
-        moves = chain.from_iterable(self._advance(*each) for each in stacks)  # one stack after the other
-        for block, direction in moves if self.sharding is None else self.sharding.exchange(dict(moves)):
-            self._move(groups[block], block, direction)
+                step_adamw(group, self.state)
+        self._step_matrices(self._blocks())
         return loss
 
-    def _stacks(self, group: Group) -> Iterator[tuple[int, list[MatrixBlock]]]:
-        """Yields blocks that this worker computes together, which are alike, and the number of their updates so far."""
+    def _step_matrices(self, groups: Mapping[MatrixBlock, Group]) -> None:
+        stepped = [block for block in groups if block.parameter.grad is not None and self._owns(block)]
+        moves = self._directions({block: block.gradient for block in stepped if block not in self._sharded}, groups)
+        for block, direction in moves if self.sharding is None else self.sharding.exchange(dict(moves)):
+            self._move(groups[block], block, block.part, direction)
+        for move in self._sharded.moves(lambda gradients: self._directions(gradients, groups), STACK_ENTRIES):
+            self._move(groups[move.block], *move)
+        for block in stepped:
+            self.state[block.parameter][f"step{block.suffix}"] += 1
+
+    def _directions(
+        self, gradients: Mapping[MatrixBlock, Tensor], groups: Mapping[MatrixBlock, Group]
+    ) -> Iterator[tuple[MatrixBlock, Tensor]]:
+        for age, alike in self._stacks(gradients, groups):  # one stack after the other
+            yield from self._advance(groups[alike[0]], alike, gradients, age)
+
+    def _stacks(self, own: Iterable[MatrixBlock], groups: Mapping[MatrixBlock, Group]) -> Iterator[tuple[int, list[MatrixBlock]]]:
+        """Yields blocks that are computed together, which are alike, and the number of their updates so far."""
         alike: dict[Any, list[MatrixBlock]] = {}
-        for block in blocks(group):
-            if block.parameter.grad is not None and self._owns(block):
-                age = int(self.state[block.parameter][f"step{block.suffix}"])
-                kind = (age, block.matrices[1:], block.parameter.dtype, block.parameter.device)
-                alike.setdefault(kind, []).append(block)
+        for block in own:
+            age = int(self.state[block.parameter][f"step{block.suffix}"])
+            kind = (age, id(groups[block]), block.matrices[1:], block.parameter.dtype, block.parameter.device)
+            alike.setdefault(kind, []).append(block)
         for (age, *_), each in alike.items():
             most = max(1, STACK_ENTRIES // max(prod(block.matrices) for block in each))
             yield from ((age, each[start : start + most]) for start in range(0, len(each), most))
 
-    def _advance(self, group: Group, alike: list[MatrixBlock], age: int) -> Iterable[tuple[MatrixBlock, Tensor]]:
+    def _advance(
+        self, group: Group, alike: list[MatrixBlock], gradients: Mapping[MatrixBlock, Tensor], age: int
+    ) -> Iterable[tuple[MatrixBlock, Tensor]]:
         """Updates the state with the gradients; returns the blocks that move, with their directions ``[count, m, n]``."""
-        dtype = _state_dtype(alike[0].parameter)
-        g = _stacked([block.gradient.to(dtype) for block in alike])
+        dtype = state_dtype(alike[0].parameter)
+        g = _stacked([gradients[block].to(dtype) for block in alike])
         held = {
             entry: [self.state[block.parameter][entry + block.suffix] for block in alike]
             for entry in self.state_shapes(alike[0].shape, group)
@@ -277,13 +343,11 @@ class MatrixOptimizer(Optimizer):
             for value, new in zip(values, state[entry].split(counts), strict=True):
                 if value.data_ptr() != new.data_ptr():
                     value.copy_(new.view(value.shape))
-        for block in alike:
-            self.state[block.parameter][f"step{block.suffix}"] += 1
         return () if moved is None else zip(alike, moved.split(counts), strict=True)
 
-    def _move(self, group: Group, block: MatrixBlock, direction: Tensor) -> None:
-        part, lr = block.part, float(group["lr"])
-        decay = 1 - lr * group["weight_decay"]
+    def _move(self, group: Group, block: MatrixBlock, part: Tensor, direction: Tensor, moves: Tensor | float = 1.0) -> None:
+        lr = float(group["lr"])
+        decay = moves * (1 - lr * group["weight_decay"]) + (1 - moves)
         if not self.decay_follows:
             part.mul_(decay)
         part.add_(direction.reshape(part.shape), alpha=-lr * self.scale(*block.matrices[1:], group))
@@ -298,7 +362,9 @@ class MatrixOptimizer(Optimizer):
         Each worker computes the directions of its own matrices and keeps their state. All directions are gathered once a step, in
         this dtype. The owner applies the rounded values, too, so all workers stay equal.
         """
-        costs = {block: self.cost(*block.matrices, group) for group in self._groups() for block in blocks(group)}
+        if self._sharded:
+            raise ValueError("the matrices are sharded, so their work is dealt out already: leave out shard()")
+        costs = {block: self.cost(*block.matrices, group) for block, group in self._blocks().items()}
         if not costs:
             raise ValueError("there is no matrix to deal out")
         self.sharding = Sharding(world, costs, dtype)
@@ -314,17 +380,13 @@ class MatrixOptimizer(Optimizer):
         return owners
 
 
-def _state_dtype(parameter: Tensor) -> torch.dtype:
-    return torch.float64 if parameter.dtype == torch.float64 else torch.float32
-
-
-def _check_fits(name: str, saved: dict[str, Any], own: State) -> None:
-    for entry, value in own.items():
+def _check_fits(name: str, saved: dict[str, Any], shapes: Mapping[str, Sequence[int]]) -> None:
+    for entry, own in shapes.items():
         if entry not in saved:
             raise ValueError(f"{name}: the state to load has no {entry}; was it split otherwise, or dealt out?")
         shape = torch.as_tensor(saved[entry]).shape  # a step may be a number, as in old torch
-        if shape != value.shape:
-            raise ValueError(f"{name}: the state to load has {entry} {list(shape)} where this optimizer has {list(value.shape)}")
+        if shape != own:
+            raise ValueError(f"{name}: the state to load has {entry} {list(shape)} where this optimizer has {list(own)}")
 
 
 def _stacked(parts: Sequence[Tensor]) -> Tensor:
@@ -336,39 +398,5 @@ def _finite(gradients: Sequence[Tensor]) -> bool:
     """Whether all entries are finite, and their squares, which second moments consist of, do not overflow."""
     if any(gradient.is_sparse for gradient in gradients):
         raise RuntimeError("a sparse gradient cannot be stepped: make the embedding with sparse=False")
-    norms = [torch.linalg.vector_norm(gradient, dtype=_state_dtype(gradient)) for gradient in gradients]
-    return not norms or bool(torch.stack([norm.to(norms[0].device) for norm in norms]).isfinite().all())
-
-
-# --- AdamW: torch's own function, with state in float32 ------------------------------------------------------------------
-
-
-def _adamw_state(parameter: nn.Parameter) -> State:
-    moment = torch.zeros_like(parameter, dtype=_state_dtype(parameter))
-    step = torch.zeros((), device=parameter.device if fused_by_default([parameter]) else "cpu")  # where torch's kernel expects it
-    return {"step": step, "exp_avg": moment, "exp_avg_sq": moment.clone()}
-
-
-def _step_adamw(group: Group, state: dict[Tensor, State]) -> None:
-    """Updates the parameters that have a gradient; those of fewer than 32 bits in a float32 copy."""
-    stepped = [p for p in group["params"] if p.grad is not None]
-    wide = [p.to(_state_dtype(p)) for p in stepped]  # the parameter itself if it is wide enough
-    adamw(
-        wide,
-        [p.grad.to(w.dtype) for p, w in zip(stepped, wide, strict=True)],
-        [state[p]["exp_avg"] for p in stepped],
-        [state[p]["exp_avg_sq"] for p in stepped],
-        [],
-        [state[p]["step"] for p in stepped],
-        amsgrad=False,
-        beta1=group["betas"][0],
-        beta2=group["betas"][1],
-        lr=group["lr"],
-        weight_decay=group["weight_decay"],
-        eps=group.get("eps", 1e-8),
-        maximize=False,
-        fused=fused_by_default(stepped),
-    )
-    for p, w in zip(stepped, wide, strict=True):
-        if w is not p:
-            p.copy_(w)
+    norms = [torch.linalg.vector_norm(shard_of(gradient), dtype=state_dtype(gradient)) for gradient in gradients]
+    return not norms or holds_everywhere(torch.stack([norm.to(norms[0].device) for norm in norms]).isfinite().all(), gradients)

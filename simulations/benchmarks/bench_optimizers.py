@@ -5,8 +5,8 @@
 Prints seconds of a step as medians over interleaved turns: torch.optim.AdamW, torch.optim.Muon, our Muon, SOAP and COSMOS, and
 COSMOS one matrix after the other with a Householder QR each (tests/reference/cosmos_loop.py). Newton–Schulz runs in ``--dtype``,
 except in torch's Muon, which knows bfloat16 only. The limit is what the products of Newton–Schulz would take at the speed of one
-large matrix product, measured in the same run. Then processes with one thread each step all matrices redundantly, or dealt out.
-All layers of PLM mini are alike: two stand for twelve.
+large matrix product, measured in the same run. Then processes with one thread each step all matrices redundantly, dealt out, or
+sharded as by FSDP. All layers of PLM mini are alike: two stand for twelve.
 """
 
 import argparse
@@ -18,6 +18,7 @@ import torch
 import torch.distributed as dist
 import torch.multiprocessing as mp
 from torch import nn
+from torch.distributed.tensor import Shard, distribute_tensor, init_device_mesh
 from torch.optim import Optimizer
 
 from disttrain.data.base import TokenTask
@@ -70,13 +71,15 @@ def alone(options: argparse.Namespace) -> None:
 
 
 def shared(rank: int, ranks: int, port: int, options: argparse.Namespace) -> None:
-    """One of several processes: redundant, dealt out in 32 bits, and in 16."""
+    """One of several processes: redundant, dealt out in 32 bits and in 16, sharded, and with the machine to itself."""
     torch.set_num_threads(1)
     dist.init_process_group("gloo", f"tcp://127.0.0.1:{port}", rank=rank, world_size=ranks)
     matrices, world = matrices_of(options.layers), TorchWorld()
     optimizers = {name: COSMOS(named(matrices), ns_dtype=options.dtype) for name in ("redundant", "float32", "bfloat16")}
     optimizers["float32"].shard(world, "float32")
     optimizers["bfloat16"].shard(world, "bfloat16")
+    optimizers["FSDP"] = COSMOS(sharded(matrices, ranks), ns_dtype=options.dtype)
+    optimizers["alone"] = COSMOS(matrices if rank == 0 else [{"params": []}], ns_dtype=options.dtype)
     seconds = measured(optimizers, options.turns, before=lambda: world.mean(torch.ones(1, 1)))
     if rank == 0:
         shares = ", ".join(f"{name} {each:.2f} s ({each / seconds['redundant']:.2f})" for name, each in seconds.items())
@@ -107,6 +110,14 @@ def matrices_of(layers: int) -> list[nn.Parameter]:
     for p in matrices:
         p.grad = torch.randn_like(p)
     return matrices
+
+
+def sharded(matrices: list[nn.Parameter], ranks: int) -> list[nn.Parameter]:
+    mesh = init_device_mesh("cpu", (ranks,))
+    shards = [nn.Parameter(distribute_tensor(p.detach().clone(), mesh, [Shard(0)])) for p in matrices]
+    for shard, p in zip(shards, matrices, strict=True):
+        shard.grad = distribute_tensor(p.grad, mesh, [Shard(0)])
+    return shards
 
 
 def named(matrices: list[nn.Parameter]) -> list[tuple[str, nn.Parameter]]:

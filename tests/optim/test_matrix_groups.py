@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from disttrain.optim import COSMOS, SOAP, Muon, matrix_optimizer
+from disttrain.optim import COSMOS, SOAP, Muon, wide_adamw
 from tests.optim.contract import SHAPES, each_dtype, each_optimizer, give_gradients, groups, parameters, saved, train
 from tests.optim.matrices import deviation
 
@@ -325,7 +325,7 @@ def test_a_group_that_cannot_be_stepped_is_refused_and_not_added(group, words):
 def test_a_fused_adamw_finds_its_step_where_its_parameters_are(monkeypatch):
     on_device = nn.Parameter(torch.ones(4, device="meta"))
     for fused, device in ((True, "meta"), (None, "cpu")):
-        monkeypatch.setattr(matrix_optimizer, "fused_by_default", lambda _, fused=fused: fused)
+        monkeypatch.setattr(wide_adamw, "fused_by_default", lambda _, fused=fused: fused)
         optimizer = Muon([{"params": [on_device], "algorithm": "adamw"}])
         assert optimizer.state[on_device]["step"].device.type == device
 

@@ -1,0 +1,125 @@
+"""Steps matrices that torch's FSDP has sharded, although Muon, SOAP and COSMOS need them whole.
+
+Each matrix has one owner among the processes that hold it, and only the owner has its state. In a step, one all-to-all brings the
+gradients to their owners, and another takes the directions back (as in Dion, arXiv 2504.05295). That happens in waves, so that a
+process has few matrices whole at a time.
+
+A saved state knows no owners: its tensors are DTensors, which torch's checkpoints can give to any number of processes.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import chain, zip_longest
+from math import prod
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from disttrain.optim.matrices import MatrixBlock, deal, state_dtype
+from disttrain.parameters import shard_of
+from disttrain.worlds.shards import Cut, Holders, division_of, own_gradient
+
+Directions = Callable[[Mapping[MatrixBlock, Tensor]], Iterable[tuple[MatrixBlock, Tensor]]]
+"""Turns whole gradients ``[count, m, n]`` into the directions of the blocks that move."""
+
+
+class _Place(NamedTuple):
+    holders: Holders
+    owner: int
+    cost: float
+    cut: Cut
+    rows: slice
+    """The block's rows in this process's shard of the parameter."""
+
+
+class Move(NamedTuple):
+    block: MatrixBlock
+    part: Tensor
+    """This process's part of the block."""
+    direction: Tensor
+    moves: Tensor
+    """1 or 0. It stays a tensor, so that nobody waits for a GPU."""
+
+
+class ShardedMatrices:
+    """The blocks of an optimizer that are divided among processes. All of these must make the same calls."""
+
+    def __init__(self) -> None:
+        self._places: dict[MatrixBlock, _Place] = {}
+        self._loads: dict[Holders, list[float]] = {}
+
+    def add(self, costs: Mapping[MatrixBlock, float]) -> None:
+        """Gives owners to those of the blocks that are sharded, by the ``costs`` of their steps."""
+        divided = {block: division for block in costs if (division := division_of(block.parameter))}
+        for holders in dict.fromkeys(holders for holders, _ in divided.values()):
+            theirs = {block: costs[block] for block in divided if divided[block][0] == holders}
+            for block, owner in deal(theirs, holders.size, self._loads.setdefault(holders, [0.0] * holders.size)).items():
+                cut, rows = divided[block][1], (block.start, block.stop)
+                self._places[block] = _Place(holders, owner, costs[block], cut.of_rows(*rows), cut.rows_at(holders.rank, *rows))
+
+    def __contains__(self, block: MatrixBlock) -> bool:
+        return block in self._places
+
+    def __len__(self) -> int:
+        return len(self._places)
+
+    def is_anothers(self, block: MatrixBlock) -> bool:
+        place = self._places.get(block)
+        return place is not None and place.owner != place.holders.rank
+
+    # --- a step ------------------------------------------------------------------------------------------------------
+
+    def moves(self, directions: Directions, most_entries: int) -> Iterator[Move]:
+        """Yields a move for each block with a gradient. An owner takes ``most_entries`` at a time, or the largest block's."""
+        alike: dict[tuple[Holders, torch.dtype], list[MatrixBlock]] = {}
+        for block, place in sorted(self._places.items(), key=lambda item: -item[1].cost):
+            if block.parameter.grad is not None:
+                alike.setdefault((place.holders, block.parameter.dtype), []).append(block)
+        for (holders, _), blocks in alike.items():
+            most = max(most_entries, *(prod(block.shape) for block in blocks))
+            shares = ([block for block in blocks if self._places[block].owner == rank] for rank in range(holders.size))
+            for wave in zip_longest(*(_portions(share, most) for share in shares), fillvalue=()):
+                yield from self._wave(holders, list(chain(*wave)), directions)
+
+    def _wave(self, holders: Holders, blocks: list[MatrixBlock], directions: Directions) -> Iterator[Move]:
+        places = [self._places[block] for block in blocks]
+        cuts, owners = [place.cut for place in places], [place.owner for place in places]
+        own = [block for block in blocks if not self.is_anothers(block)]
+        parts = [own_gradient(block.parameter)[place.rows] for block, place in zip(blocks, places, strict=True)]
+        gradients = zip(own, holders.collect(cuts, owners, parts), strict=True)
+        found = dict(directions({block: gradient.view(block.matrices) for block, gradient in gradients}))
+        zero = parts[0].new_zeros((), dtype=state_dtype(blocks[0].parameter))
+        wholes = [found.get(block, zero.expand(block.matrices)) for block in own]
+        flags = [zero.new_full((holders.size,), block in found) for block in own]
+        received = holders.spread(cuts + [holders.cut([holders.size])] * len(blocks), 2 * owners, wholes + flags, zero)
+        for number, (block, place) in enumerate(zip(blocks, places, strict=True)):
+            yield Move(block, shard_of(block.parameter)[place.rows], received[number], received[len(blocks) + number][0])
+
+    # --- saved states ------------------------------------------------------------------------------------------------
+
+    def for_saving(self, block: MatrixBlock, held: Tensor, shape: tuple[int, ...]) -> Tensor:
+        """Returns a copy of an entry of the owner's state, sharded by its rows."""
+        holders, owner, *_ = self._places[block]
+        cut = holders.cut(shape)
+        [part] = holders.spread([cut], [owner], [] if self.is_anothers(block) else [held], held)
+        return holders.joined(part.clone(), cut)
+
+    def from_saved(self, block: MatrixBlock, saved: Tensor, held: Tensor) -> Tensor:
+        """Returns what this process is to hold of a saved entry, which may be whole, in place of ``held``."""
+        if division := division_of(saved):
+            holders, owner, *_ = self._places[block]
+            wholes = holders.collect([division[1]], [owner], [shard_of(saved).to(held)])
+            return wholes[0] if wholes else held
+        return held if self.is_anothers(block) else shard_of(saved).to(held, copy=True)
+
+
+def _portions(blocks: Iterable[MatrixBlock], most_entries: int) -> Iterator[list[MatrixBlock]]:
+    portion: list[MatrixBlock] = []
+    entries = 0
+    for block in blocks:
+        if entries + prod(block.shape) > most_entries:
+            yield portion
+            portion, entries = [], 0
+        portion.append(block)
+        entries += prod(block.shape)
+    yield portion

@@ -1,0 +1,45 @@
+"""AdamW for what is no matrix: torch's own function, with state in float32 whatever the parameters' dtype."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim.adamw import adamw
+
+from disttrain.optim.base import fused_by_default
+from disttrain.optim.matrices import state_dtype
+from disttrain.parameters import shard_of
+from disttrain.worlds.shards import own_gradient
+
+
+def adamw_state(parameter: nn.Parameter) -> dict[str, Tensor]:
+    moment = torch.zeros_like(parameter, dtype=state_dtype(parameter))
+    step = torch.zeros((), device=parameter.device if fused_by_default([parameter]) else "cpu")  # where torch's kernel expects it
+    return {"step": step, "exp_avg": moment, "exp_avg_sq": moment.clone()}
+
+
+def step_adamw(group: Mapping[str, Any], state: Mapping[Tensor, Mapping[str, Tensor]]) -> None:
+    """Updates the parameters that have a gradient, or this process's shards; those of fewer than 32 bits in a float32 copy."""
+    stepped = [p for p in group["params"] if p.grad is not None]
+    own = [shard_of(p) for p in stepped]
+    wide = [p.to(state_dtype(p)) for p in own]  # the parameter itself if it is wide enough
+    adamw(
+        wide,
+        [own_gradient(p).to(w.dtype) for p, w in zip(stepped, wide, strict=True)],
+        [shard_of(state[p]["exp_avg"]) for p in stepped],
+        [shard_of(state[p]["exp_avg_sq"]) for p in stepped],
+        [],
+        [state[p]["step"] for p in stepped],
+        amsgrad=False,
+        beta1=group["betas"][0],
+        beta2=group["betas"][1],
+        lr=group["lr"],
+        weight_decay=group["weight_decay"],
+        eps=group.get("eps", 1e-8),
+        maximize=False,
+        fused=fused_by_default(stepped),
+    )
+    for p, w in zip(own, wide, strict=True):
+        if w is not p:
+            p.copy_(w)

@@ -1,0 +1,150 @@
+"""Moves tensors between the shards of torch's DTensor and one process that needs them whole.
+
+torch has that for one tensor and all processes. Here many tensors, each with an owner of its own, share one all-to-all.
+"""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from math import prod
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from disttrain.parameters import is_sharded, shard_of
+
+
+class Cut(NamedTuple):
+    """How a tensor of ``shape`` is divided along ``axis``: ``sizes`` has the length of each process's part, in their order."""
+
+    shape: tuple[int, ...]
+    axis: int
+    sizes: tuple[int, ...]
+
+    def shape_at(self, rank: int) -> tuple[int, ...]:
+        return *self.shape[: self.axis], self.sizes[rank], *self.shape[self.axis + 1 :]
+
+    def parts(self, whole: Tensor) -> tuple[Tensor, ...]:
+        return whole.reshape(self.shape).split(list(self.sizes), self.axis)
+
+    def rows_at(self, rank: int, start: int, stop: int) -> slice:
+        """Returns where a process's part has the whole tensor's rows from ``start`` to ``stop``."""
+        if self.axis:
+            return slice(start, stop)
+        first = sum(self.sizes[:rank])
+        return slice(*(min(max(row - first, 0), self.sizes[rank]) for row in (start, stop)))
+
+    def of_rows(self, start: int, stop: int) -> "Cut":
+        places = (self.rows_at(rank, start, stop) for rank in range(len(self.sizes)))
+        sizes = self.sizes if self.axis else tuple(each.stop - each.start for each in places)
+        return Cut((stop - start, *self.shape[1:]), self.axis, sizes)
+
+
+@dataclass(frozen=True)
+class Holders:
+    """The processes along one axis of a device mesh. All must call :meth:`collect` and :meth:`spread` with the same cuts."""
+
+    mesh: Any
+    mesh_axis: int
+
+    @property
+    def size(self) -> int:
+        return int(self.mesh.size(self.mesh_axis))
+
+    @property
+    def rank(self) -> int:
+        return int(self.mesh.get_local_rank(self.mesh_axis))
+
+    def cut(self, shape: Sequence[int], axis: int = 0) -> Cut:
+        """Returns the cut that DTensor makes. The last processes may get less, or nothing."""
+        most = -(-shape[axis] // self.size)
+        return Cut(tuple(shape), axis, tuple(min(max(shape[axis] - rank * most, 0), most) for rank in range(self.size)))
+
+    def collect(self, cuts: Sequence[Cut], owners: Sequence[int], parts: Sequence[Tensor]) -> list[Tensor]:
+        """Takes this process's part of every tensor, all of one dtype. Returns the whole of those that it owns."""
+        ranks, own = range(self.size), _owned_by(self.rank, cuts, owners)
+        sent = [_owned_by(rank, parts, owners) for rank in ranks]
+        received = self._exchange(sent, [[cut.shape_at(rank) for cut in own] for rank in ranks], parts[0])
+        return [torch.cat(pieces, cut.axis) for cut, *pieces in zip(own, *received, strict=True)]
+
+    def spread(self, cuts: Sequence[Cut], owners: Sequence[int], wholes: Sequence[Tensor], like: Tensor) -> list[Tensor]:
+        """The inverse of :meth:`collect`. ``like`` has the dtype and the device, for a process may own nothing."""
+        ranks, here = range(self.size), self.rank
+        pieces = [cut.parts(whole) for cut, whole in zip(_owned_by(here, cuts, owners), wholes, strict=True)]
+        shapes = [[cut.shape_at(here) for cut in _owned_by(rank, cuts, owners)] for rank in ranks]
+        received = list(map(iter, self._exchange([[each[rank] for each in pieces] for rank in ranks], shapes, like)))
+        return [next(received[owner]) for owner in owners]
+
+    def _exchange(self, sent: list[list[Tensor]], shapes: list[list[tuple[int, ...]]], like: Tensor) -> list[list[Tensor]]:
+        """Sends tensors to each process, and receives some of given shapes from each. Its own are not copied."""
+        here = self.rank
+        kept, sent[here], shapes[here] = sent[here], [], []
+        outgoing, sizes_out, places = _buffer([[tuple(each.shape) for each in tensors] for tensors in sent], like)
+        for theirs, tensors in zip(places, sent, strict=True):
+            for place, tensor in zip(theirs, tensors, strict=True):
+                place.copy_(tensor)
+        incoming, sizes_in, received = _buffer(shapes, like)
+        dist.all_to_all_single(incoming, outgoing, sizes_in, sizes_out, group=self.mesh.get_group(self.mesh_axis))
+        received[here] = kept
+        return received
+
+    def joined(self, part: Tensor, cut: Cut) -> Tensor:
+        """Returns the DTensor of which this process has ``part``."""
+        from torch.distributed.tensor import DTensor, Replicate, Shard  # takes half a second to import
+
+        placements = [Shard(cut.axis) if axis == self.mesh_axis else Replicate() for axis in range(self.mesh.ndim)]
+        whole = torch.empty(cut.shape, device="meta")
+        return DTensor.from_local(part, self.mesh, placements, shape=whole.shape, stride=whole.stride())
+
+
+def _owned_by(rank: int, things: Sequence[Any], owners: Sequence[int]) -> list[Any]:
+    return [each for each, owner in zip(things, owners, strict=True) if owner == rank]
+
+
+def _buffer(shapes: list[list[tuple[int, ...]]], like: Tensor) -> tuple[Tensor, list[int], list[list[Tensor]]]:
+    """Returns a flat tensor, the number of entries for each process, and views of the ``shapes`` for each."""
+    sizes = [sum(map(prod, theirs)) for theirs in shapes]
+    flat = like.new_empty(sum(sizes))
+    places = iter(flat.split([prod(shape) for theirs in shapes for shape in theirs]) if any(shapes) else ())
+    return flat, sizes, [[next(places).view(shape) for shape in theirs] for theirs in shapes]
+
+
+def division_of(tensor: Any) -> tuple[Holders, Cut] | None:
+    """Returns who has which part of a DTensor; None if each process has all of it. Raises a ValueError for other placements."""
+    if not is_sharded(tensor):
+        return None
+    mesh, placements = tensor.device_mesh, tensor.placements
+    axes = [axis for axis, each in enumerate(placements) if mesh.size(axis) > 1 and not each.is_replicate()]
+    if not axes:
+        return None
+    if len(axes) > 1 or type(placements[axes[0]]).__name__ != "Shard":
+        raise ValueError(f"is placed as {placements}, and not sharded along one axis of its mesh")
+    holders = Holders(mesh, axes[0])
+    return holders, holders.cut(tensor.shape, placements[axes[0]].dim)
+
+
+def placed_like(tensor: Any, like: Any) -> Tensor:
+    """Returns a tensor, whole or sharded, in the placements of ``like``, if that is a DTensor. All processes must call it."""
+    if not is_sharded(like):
+        return tensor
+    if is_sharded(tensor):
+        return tensor if tensor.placements == like.placements else tensor.redistribute(placements=like.placements)
+    from torch.distributed.tensor import distribute_tensor
+
+    return distribute_tensor(tensor, like.device_mesh, like.placements, src_data_rank=None)
+
+
+def own_gradient(parameter: Tensor) -> Tensor:
+    """Returns the gradient of this process's part of a parameter."""
+    assert parameter.grad is not None
+    return shard_of(placed_like(parameter.grad, parameter)) if is_sharded(parameter) else parameter.grad
+
+
+def holds_everywhere(fact: Tensor, tensors: Iterable[Any]) -> bool:
+    """Returns whether a fact holds on all processes that have a part of one of these tensors. All of them must call it."""
+    for mesh in dict.fromkeys(each.device_mesh for each in tensors if is_sharded(each)):
+        fact = fact.to(mesh.device_type, torch.int32)
+        for axis in range(mesh.ndim):
+            dist.all_reduce(fact, dist.ReduceOp.MIN, group=mesh.get_group(axis))
+    return bool(fact)
