@@ -4,6 +4,7 @@ Scripts rely on the names of the files. ``metrics.jsonl`` has one record for eac
 """
 
 import json
+import secrets
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -81,8 +82,9 @@ class RunFolder:
                 raise UserError(f"run.directory={self.path} holds a run that has ended without a checkpoint, as simulations do, "
                                 "and cannot be continued: name another directory")  # fmt: skip
             self.logs.mkdir(parents=True, exist_ok=True)
-            write_atomically(self.path / ".writable", "")  # the folder of an earlier run need not be
-            (self.path / ".writable").unlink()
+            trial = self.path / f".writable-{secrets.token_hex(4)}"  # hosts that share the folder may try at once
+            write_atomically(trial, "")  # the folder of an earlier run need not be writable
+            trial.unlink()
         except OSError as error:
             raise UserError(f"run.directory={self.path} cannot be used: {error.strerror}; name another directory") from None
 

@@ -2,6 +2,7 @@
 
 import errno
 import json
+from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import patch
 
 import pytest
@@ -66,3 +67,9 @@ def test_a_damaged_summary_does_not_keep_a_run_from_going_on(tmp_path, summary):
     (folder.checkpoints / "step_00000001").mkdir(parents=True)
     folder.summary.write_bytes(summary)
     folder.claim(resume=True)
+
+
+def test_hosts_that_share_a_folder_may_claim_it_at_once(tmp_path):
+    with ThreadPoolExecutor(4) as hosts:
+        list(hosts.map(RunFolder(tmp_path).claim, [True] * 200))
+    assert [each.name for each in tmp_path.iterdir()] == ["logs"]
