@@ -86,7 +86,7 @@ class ParameterVector:
         named = list(self.parameters.items())
         check_alike(named, dtypes=False)
         dtype = reduce(torch.promote_types, {p.dtype for _, p in named})
-        self.layout = lay_out(named, alignment or max(1, CACHE_LINE_BYTES // dtype.itemsize))
+        self.layout = lay_out(named, alignment or alignment_of(dtype))
         self.x = torch.zeros(1, self.layout.d, dtype=dtype, device=exchange_device(named[0][1].device))
         self._places = dict(self.layout.named(self.x[0]))
         self._abroad = [name for name, p in named if p.dtype == dtype and p.device != self.x.device]
@@ -211,6 +211,10 @@ def check_alike(named: list[tuple[str, nn.Parameter]], dtypes: bool = True) -> N
                 f"trainable parameters must share one {common}: {first_name} is {first.dtype} on {first.device}, "
                 f"{name} is {parameter.dtype} on {parameter.device}; {cure}"
             )
+
+
+def alignment_of(dtype: torch.dtype) -> int:
+    return max(1, CACHE_LINE_BYTES // dtype.itemsize)
 
 
 def lay_out(named: Sequence[tuple[str, Tensor]], alignment: int = 1) -> Layout:

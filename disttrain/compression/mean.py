@@ -110,13 +110,22 @@ class CompressedMean:
         move the entry to and fro for ever. Disable it for exchanges that are to send nothing but errors."""
 
     def begin(
-        self, layout: Layout, world: World, dtype: torch.dtype, device: torch.device, seed: int, may_drop: bool = True
+        self,
+        layout: Layout,
+        world: World,
+        dtype: torch.dtype,
+        device: torch.device,
+        seed: int,
+        may_drop: bool = True,
+        whole: Layout | None = None,
     ) -> None:
         """Lays out the parameters' states, and chooses the exchange. Vectors have at most the precision of ``dtype``.
 
-        With ``may_drop``, the caller may leave out :meth:`advance` after an exchange, as if there had been none.
+        With ``may_drop``, the caller may leave out :meth:`advance` after an exchange, as if there had been none. If ``layout``
+        has only some of a worker's parameters, ``whole`` has all.
         """
         self.layout, self.world, self.seed = layout, world, seed
+        self._whole = whole or layout
         reducer = self.reducer_name
         if world.elastic and reducer == "auto" and not self.compressor.is_linear:
             reducer = "gather"  # two phases would divide states among workers
@@ -129,7 +138,7 @@ class CompressedMean:
         in_place = not may_drop and isinstance(self.feedback, EF14)  # which reads an error before it writes the new one
         self.memory = Memory(layout, sizes, rows, like, in_place)
         self.exchanges = torch.zeros(1, 1, dtype=torch.int64, device="cpu")  # that were committed
-        self._numbers = {unit.name: number for number, unit in enumerate(layout.units)}
+        self._numbers = {unit.name: number for each in (layout, self._whole) for number, unit in enumerate(each.units)}
         for unit in layout.units:
             self.exchange.start(self._numbers[unit.name], self.memory.of(unit), seed)
 
@@ -275,7 +284,7 @@ class CompressedMean:
     @property
     def wire_bytes(self) -> int:
         size = 2 if self.world.elastic else self.world.size  # through a store, a payload is sent once
-        return self.exchange.wire_bytes(self.layout.units, size)
+        return self.exchange.wire_bytes(self._whole.units, size)
 
     @property
     def description(self) -> str:
@@ -297,13 +306,17 @@ Group = tuple[list[Unit], Tensor]
 """c parameters of one shape, and their vectors ``[c, L, d]``."""
 
 
-def alike(units: Sequence[Unit], vectors: Sequence[Tensor]) -> list[Group]:
-    """Groups parameters by shape. Their order is that of a message, and so the same on every device."""
-    by_shape: dict[tuple[int, ...], list[int]] = {}
+def by_shape(units: Sequence[Unit]) -> list[list[int]]:
+    """Groups the numbers of parameters by shape. Their order is that of a message, and so the same on every device."""
+    numbers: dict[tuple[int, ...], list[int]] = {}
     for number, unit in enumerate(units):
-        by_shape.setdefault(unit.shape, []).append(number)
+        numbers.setdefault(unit.shape, []).append(number)
+    return list(numbers.values())
+
+
+def alike(units: Sequence[Unit], vectors: Sequence[Tensor]) -> list[Group]:
     groups: list[list[int]] = []
-    for numbers in by_shape.values():
+    for numbers in by_shape(units):
         x = vectors[numbers[0]]
         groups += [[number] for number in numbers] if x.numel() > ALONE.get(x.device.type, sys.maxsize) else [numbers]
     return [([units[n] for n in numbers], stack([vectors[n] for n in numbers])) for numbers in groups]

@@ -4,7 +4,7 @@ The steps themselves are in ``stepping.py``.
 """
 
 import copy
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from types import SimpleNamespace
 from typing import Any
@@ -21,7 +21,7 @@ from disttrain.driver.rates import WARM_UP_STEPS as WARM_UP_STEPS
 from disttrain.driver.stepping import PassesMissing as PassesMissing, StepCounts as StepCounts, Stepping, followed as followed
 from disttrain.driver.trained import in_16_bits, is_quantized, rounding_warning
 from disttrain.log import logger
-from disttrain.parameters import ParameterVector, first_difference
+from disttrain.parameters import ParameterVector, first_difference, sha256_of
 from disttrain.strategies.base import Strategy
 from disttrain.versions import ATTACH_STATE
 from disttrain.worlds.rules import tensors_in
@@ -91,6 +91,14 @@ class Attachment(Stepping):
             if parameters.data_ptr() != self.strategy.x.data_ptr():
                 self.strategy.x.copy_(parameters)
 
+    def copy_of_the_weights(self) -> Tensor:
+        """Returns this process's trained weights in the host's memory, for :meth:`put_back`."""
+        with self.live():
+            return self.strategy.x.to(CPU, copy=True)
+
+    def put_back(self, copy: Tensor) -> None:
+        self.take(lambda: copy)
+
     def catch_up(self, skip_step: Callable[[], None] | None = None) -> None:
         """Takes part in the exchanges of workers that still train, until all have called this. See :meth:`allow_uneven_ends`.
 
@@ -150,6 +158,29 @@ class Attachment(Stepping):
         settle_buffers(self.strategy.buffer_policy, self.module, own, self.strategy.world, None, on_all=True)
         return self.detach()
 
+    # --- the whole model, as an elastic run knows it -------------------------------------------------------------------------
+
+    def frozen(self) -> Mapping[str, Tensor]:
+        return {name: parameter for name, parameter in self.module.named_parameters() if not parameter.requires_grad}
+
+    def sha256_of_the_vector(self) -> str:
+        return sha256_of({"x": self.strategy.x})
+
+    def sample_of_the_anchor(self, places: slice) -> Tensor | None:
+        anchor = self.strategy.shared.get("anchor")
+        return None if anchor is None else anchor[0, places].clone()
+
+    def shared_state(self) -> dict[str, Tensor]:
+        """Returns the strategy's. Whoever overwrites its tensors calls :meth:`keep_shared_state`, for they may be copies."""
+        return self.strategy.shared
+
+    def keep_shared_state(self, state: dict[str, Tensor]) -> None:
+        """Does nothing here, where they are the strategy's own."""
+
+    @property
+    def shared_bytes(self) -> int:
+        return sum(each.nbytes for each in self.strategy.shared.values())
+
     # --- checkpoints ---------------------------------------------------------------------------------------------------------
 
     def saving(self) -> AbstractContextManager[None]:
@@ -191,7 +222,7 @@ class Attachment(Stepping):
         self.reclaim()
         self.settle()
         with self.live():
-            own = {} if self.strategy.replicated else {"parameters": self.strategy.x, "optimizer": self.optimizer.state_dict()}
+            own = {} if self.strategy.replicated else {"parameters": self.strategy.x, "optimizer": self._optimizers_state()}
         state = {"strategy": self.strategy.shared | self.strategy.local, "worker": self._worker(), "driver": self.own_state()}
         on_the_host = {id(each): each.detach().to(CPU, copy=True) for each in tensors_in(own | state)}
         return copy.deepcopy(own | state, on_the_host) | ATTACH_STATE.stamp
@@ -216,8 +247,14 @@ class Attachment(Stepping):
         if "parameters" in state_dict:
             with self.live():
                 self.strategy.x.copy_(state_dict["parameters"])
-            self.optimizer.load_state_dict(state_dict["optimizer"])
+            self._load_optimizers_state(state_dict["optimizer"])
         self.restore_own(state_dict.get("driver", {}))
+
+    def _optimizers_state(self) -> dict[str, Any]:
+        return self.optimizer.state_dict()
+
+    def _load_optimizers_state(self, saved: dict[str, Any]) -> None:
+        self.optimizer.load_state_dict(saved)
 
     def _worker(self) -> list[int]:
         if self.strategy.world.elastic:

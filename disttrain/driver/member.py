@@ -30,15 +30,15 @@ from disttrain.elastic.protocol.messages import Progress, Record, Validation
 from disttrain.errors import UserError
 from disttrain.frozen import sha256_of_values
 from disttrain.log import logger
-from disttrain.parameters import first_difference, in_dtypes_of, sha256_of
+from disttrain.parameters import first_difference, in_dtypes_of
 from disttrain.process.differences import refuse_differences
 from disttrain.recording.output import RunFolder
 from disttrain.recording.rounds import RoundsFile
 from disttrain.recording.timeline import Head, Jump, Step, TimelineFile
 from disttrain.waits import Cause
-from disttrain.worlds.by_value import has_the_first_ones_base, is_frozen
+from disttrain.worlds.by_value import has_the_first_ones_base
 from disttrain.worlds.elastic_world import LEFT, ElasticWorld
-from disttrain.worlds.gathering_world import Participant
+from disttrain.worlds.gathering_world import Participant, sampled_places
 from disttrain.worlds.world import CPU
 
 SILENCES_TO_AGREE = 2
@@ -103,9 +103,8 @@ class ElasticMember(Participant):
     def may_miss_meetings(self) -> bool:
         return self.ticks is not None and self.status.last_step is None
 
-    @property
-    def anchor(self) -> Tensor | None:
-        return self._strategy.shared.get("anchor")
+    def sample_of_the_anchor(self) -> Tensor | None:
+        return self.attached.sample_of_the_anchor(sampled_places(self._strategy.layout.d, self.tick))
 
     @property
     def is_leaving(self) -> bool:
@@ -147,9 +146,9 @@ class ElasticMember(Participant):
         self._extras = extras
         log, world, x = self.log, self.world, self._strategy.x
         log.total_steps = self._strategy.total_steps or 0
-        log.state_bytes = sum(each.nbytes for each in self._strategy.shared.values()) + x.nbytes * (not self._strategy.one_result)
+        log.state_bytes = self.attached.shared_bytes + x.nbytes * (not self._strategy.one_result)
         refuse_differences(world, "model", self._model_facts(), "Load the same model on every host, and train the same part")
-        origins = world.exchange_facts({"origin": sha256_of({"x": x}) if self.step == 0 else ""})
+        origins = world.exchange_facts({"origin": self.attached.sha256_of_the_vector() if self.step == 0 else ""})
         if not log.is_founder:
             self._join(has_origin=len(origins) > 1 and origins[0] == origins[-1])
         elif self.step and self._timeline is not None:
@@ -162,10 +161,9 @@ class ElasticMember(Participant):
     def _model_facts(self) -> dict[str, str]:
         units = self._strategy.layout.units
         shapes = hashlib.sha256(" ".join(f"{unit.name} {list(unit.shape)}" for unit in units).encode()).hexdigest()
-        module = self.attached.module
-        frozen = sha256_of_values({name: each for name, each in module.named_parameters() if is_frozen(each)})
+        frozen = sha256_of_values(self.attached.frozen())
         first = self.world.exchange_facts({"frozen": frozen})[0]["frozen"]
-        frozen = first if has_the_first_ones_base(module, self.world) else frozen
+        frozen = first if has_the_first_ones_base(self.attached.frozen(), self.world) else frozen
         return {
             "the trained parameters": f"{len(units)} with {self._strategy.layout.numel:,} entries, hash {shapes[:8]}",
             "the frozen weights": f"hash {frozen[:16]}",
@@ -250,7 +248,7 @@ class ElasticMember(Participant):
         persistent = module.state_dict(keep_vars=True).keys()
         buffers = {f"buffer {name}": buffer for name, buffer in module.named_buffers() if name in persistent}
         own = {} if strategy.one_result else strategy.local | {"parameters": strategy.x}  # without an anchor, it copies ours
-        return strategy.shared | buffers | own
+        return self.attached.shared_state() | buffers | own
 
     def _is_time_for_a_snapshot(self) -> bool:
         """Prefers a step without an exchange in flight, for whose result it would have to wait and send one more copy."""
@@ -292,6 +290,7 @@ class ElasticMember(Participant):
         def restore() -> Tensor:
             for name, tensor in live.items():
                 tensor.copy_(received["state"][name])
+            self.attached.keep_shared_state(live)
             if not (may_keep and self._strategy.rejoin()):
                 self._strategy.join()
                 self.attached.fresh_steps = 0

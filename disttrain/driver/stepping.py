@@ -301,8 +301,10 @@ class Stepping:
         strategy = self.strategy
         if not strategy.world.elastic or self.counts.consecutive_skips >= MOST_NON_FINITE + 2 * strategy.period + self._stalls:
             return False
-        is_left_out = strategy.soundness.refusal is not None
-        return is_left_out or not bool(torch.linalg.vector_norm(strategy.x, float("inf")) < SPOILED_WEIGHT)
+        return strategy.soundness.refusal is not None or self._has_spoiled_weights()
+
+    def _has_spoiled_weights(self) -> bool:
+        return not bool(torch.linalg.vector_norm(self.strategy.x, float("inf")) < SPOILED_WEIGHT)
 
     def trains(self, decided: bool | None = None) -> bool:
         """Returns whether this worker trains in the next step. Another process of its site may have ``decided`` that."""

@@ -25,6 +25,12 @@ from disttrain.strategies.base import Strategy
 from disttrain.worlds.same_start import make_equal, speaks
 from disttrain.worlds.world import CPU, World
 
+LOADED_IN_THE_MIDDLE = (
+    "weights were loaded in the middle of an elastic run, whose other workers would not have them: "
+    "load them before attach() or prepare(), or after the last step"
+)
+NO_MORE_PARAMETERS = "an elastic run cannot train more parameters later: let all of them require gradients from the start"
+
 
 class Weights:
     """The trained parameters of ``module``, in the ``vector`` with which ``strategy`` has begun.
@@ -134,8 +140,7 @@ class Weights:
             return False
         has_begun = self._step > 0 or self._world.is_newcomer  # a newcomer has the run's state by now
         if self._world.elastic and has_begun and self._step != self._strategy.total_steps:
-            raise UserError("weights were loaded in the middle of an elastic run, whose other workers would not have them: "
-                            "load them before attach() or prepare(), or after the last step")  # fmt: skip
+            raise UserError(LOADED_IN_THE_MIDDLE)
         self._strategy.restart(self.vector.x[:1])
         if self._roll is not None:
             self._roll.origin = checksum(self.vector.x) + self._step
@@ -162,7 +167,7 @@ class Weights:
         if self._others is None or not self._others.trained():
             return False
         if self._world.elastic:
-            raise UserError("an elastic run cannot train more parameters later: let all of them require gradients from the start")
+            raise UserError(NO_MORE_PARAMETERS)
         if self._roll is not None:
             self._roll.widen(step)
         if self._apart:

@@ -19,6 +19,7 @@ from disttrain.config import load_config
 from disttrain.config.load import Settings, validate
 from disttrain.config.yaml import Origin
 from disttrain.driver.attachment import Attachment, followed
+from disttrain.driver.sharded.model import sharded_parts
 from disttrain.errors import UserError, users_mistakes
 from disttrain.integrations.beginning import Request, begin_alone, begin_among
 from disttrain.integrations.first_broadcast import tell_the_cost
@@ -38,7 +39,7 @@ TRAINERS = {"transformers.trainer": "disttrain.integrations.trainer", "lightning
 """Modules whose trainers need a callback, and the module that has it."""
 SHARDS = {"FullyShardedDataParallel", "DTensor", "DeepSpeedEngine"}
 """Types of modules and parameters of which a worker holds only a part. DeepSpeed may not be installed, so these are names."""
-SHARDED = "a strategy exchanges whole models over DDP, and this one is sharded: switch DeepSpeed or FSDP off"
+SHARDED = "a sharded model needs torch's fully_shard, a loop of your own and join=LINE: otherwise switch DeepSpeed or FSDP off"
 
 
 def attach(
@@ -69,8 +70,8 @@ def attach(
 
     Args:
         model: a module in torch's DDP, or what Accelerate's ``prepare`` or Fabric's ``setup`` returned; a plain module if the
-            strategy exchanges no gradients, or if there is one process. Or a Trainer of transformers, TRL or Lightning, before it
-            trains: it then finishes by itself.
+            strategy exchanges no gradients, or if there is one process; with ``join``, also one after torch's ``fully_shard``.
+            Or a Trainer of transformers, TRL or Lightning, before it trains: it then finishes by itself.
         optimizer: the optimizer whose steps count. For a Trainer of transformers or TRL: an optimizer's config, such as
             ``MuonConfig()``, or None for the Trainer's own.
         strategy: a strategy's name, its config, or a YAML file with a ``strategy`` section.
@@ -161,14 +162,15 @@ def begin(
     optimizers = _nested_optimizers(optimizer)
     request = replace(request, scaler=request.scaler or _scaler_of(optimizers[0]))
     optimizer = optimizers[-1]
-    if SHARDS & {type(each).__name__ for each in (*model.modules(), *model.parameters())}:
+    is_a_sharded_site = bool(sharded_parts(module)) and site is not None and not site.lingers  # as a Trainer's does
+    if not is_a_sharded_site and SHARDS & {type(each).__name__ for each in (*model.modules(), *model.parameters())}:
         raise UserError(SHARDED)
     with users_mistakes():
         check_alike([(name, p) for name, p in module.named_parameters() if p.requires_grad], dtypes=False)
     if optimizer in followed:
         raise UserError("this optimizer already has a strategy: call finish() on it first")
     if site is not None:
-        if module is model and dist.is_initialized() and dist.get_world_size() > 1:
+        if module is model and not is_a_sharded_site and dist.is_initialized() and dist.get_world_size() > 1:
             raise UserError("the processes of a site average their gradients themselves: put the model into torch's DDP")
         if isinstance(model, DistributedDataParallel):  # it may have skipped its broadcast, and a run hands on only what trains
             start_alike(module, world or connect(model), model.parameters_to_ignore)

@@ -12,10 +12,15 @@ from torch.optim import Optimizer
 from disttrain.balance.allocation import Row
 from disttrain.balance.settings import PaceSetting, given_pace
 from disttrain.driver.attachment import attach
+from disttrain.driver.sharded.attachment import ShardedSite
+from disttrain.driver.sharded.engines import engine_for
+from disttrain.driver.sharded.model import sharded_parts
+from disttrain.driver.sharded.part import ShardedPart
 from disttrain.elastic.names import check_name
 from disttrain.errors import UserError, users_mistakes
 from disttrain.log import logger
-from disttrain.strategies import StrategyConfig
+from disttrain.process.rendezvous import prepare_gloo
+from disttrain.strategies import LocalConfig, StrategyConfig
 from disttrain.training.accounts import Account
 from disttrain.training.function import model_facts, refuse_other_function
 from disttrain.training.meeting import meet_attached, meet_optimizers
@@ -52,7 +57,9 @@ class Request:
             check_name(self.site_name)
 
 
-def begin_among(world: TorchWorld, model: nn.Module, optimizers: Sequence[Optimizer], request: Request) -> Account:
+def begin_among(
+    world: TorchWorld, model: nn.Module, optimizers: Sequence[Optimizer], request: Request, part: ShardedPart | None = None
+) -> Account:
     """The last of ``optimizers`` steps, and the others wrap it. Raises a UserError if the strategy does not fit the loop."""
     config, steps = request.strategy, request.steps
     *wrappers, optimizer = optimizers
@@ -72,7 +79,10 @@ def begin_among(world: TorchWorld, model: nn.Module, optimizers: Sequence[Optimi
             raise ValueError("buffers=recalibrate needs training data, which disttrain.Run has: take average")
         strategy.total_steps = steps
         strategy.may_be_late = True
-        attached = attach(model, strategy, world, seed, request.scaler, uneven=not world.elastic)
+        if part is None:
+            attached = attach(model, strategy, world, seed, request.scaler, uneven=not world.elastic)
+        else:
+            attached = ShardedSite(model, strategy, part, world, seed)
         meet_optimizers(world, strategy, optimizer)
         attached.follow(optimizer, sees_overflow=False, wrappers=wrappers)
     pace = str({step: list(counts) for step, counts in given_pace(request.pace)} or request.pace)
@@ -119,3 +129,34 @@ def begin_alone(module: nn.Module, optimizers: Sequence[Optimizer], config: Stra
     attached = attach(module, config.build(), StackedWorld(1), seed)
     attached.follow(optimizers[-1], sees_overflow=False, wrappers=optimizers[:-1])
     return Account(attached, name)
+
+
+def part_of(module: nn.Module, optimizer: Optimizer, request: Request) -> ShardedPart | None:
+    """Returns this process's part of a site's sharded module; None if that is whole. All raise the same UserError."""
+    if not sharded_parts(module):
+        return None
+    if request.scaler is not None and request.scaler.is_enabled():
+        raise UserError("a sharded site takes no GradScaler: compute in bfloat16 or float32")
+    prepare_gloo()
+    with users_mistakes():
+        part = ShardedPart(module, engine_for(request.strategy))
+    known = {id(parameter) for parameter in part.model.parameters.values()}
+    if any(id(parameter) not in known for group in optimizer.param_groups for parameter in group["params"]):
+        raise UserError("the optimizer has parameters that the sharded model does not have: build it after fully_shard")
+    if part.crew.is_first and not type(optimizer).__module__.startswith(("torch.optim.", "disttrain.")):
+        logger.warning(f"if {type(optimizer).__name__} keeps copies of the weights, as schedule-free ones do, take another: "
+                       "in a sharded site they do not follow the rounds")  # fmt: skip
+    return part
+
+
+def begin_behind_the_first(
+    module: nn.Module, optimizers: Sequence[Optimizer], request: Request, part: ShardedPart | None, briefing: dict[str, Any]
+) -> Account:
+    """Begins in a site's further processes, which leave the run to the first one."""
+    if part is None:
+        account = begin_alone(module, optimizers, LocalConfig(), request.strategy.name)
+        account.attached.scaling.count_overflows(request.scaler)
+        return account
+    attached = ShardedSite.following(module, engine_for(request.strategy), part, briefing)
+    attached.follow(optimizers[-1], sees_overflow=False, wrappers=optimizers[:-1])
+    return Account(attached, request.strategy.name)

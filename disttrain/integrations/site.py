@@ -2,11 +2,11 @@
 
 The site's loop counts its own steps, and the run's common step may jump ahead of them. A site with several processes averages
 their gradients by its own DDP, and is one contributor: its first process takes part in the run, and hands on what that changes.
+Under FSDP, the others take their share of its work instead: see `driver/sharded/`.
 """
 
 import atexit
 from collections.abc import Callable, Mapping, Sequence
-from datetime import timedelta
 from typing import Any, NamedTuple
 
 import torch
@@ -19,26 +19,26 @@ from disttrain.driver.buffers import settle_buffers
 from disttrain.driver.copies import merge_average
 from disttrain.driver.member import Diverged, ElasticMember, TooLate
 from disttrain.driver.schedulers import advance
+from disttrain.driver.sharded.attachment import ShardedSite
+from disttrain.driver.sharded.crew import WAIT_FOR_THE_FIRST, Crew
+from disttrain.driver.sharded.model import sharded_parts
 from disttrain.elastic.protocol.connection import Patience
 from disttrain.elastic.protocol.entering import TOO_LATE
 from disttrain.errors import UserError, tell_plainly, users_mistakes
-from disttrain.integrations.beginning import Request, begin_alone, begin_among
+from disttrain.integrations.beginning import Request, begin_among, begin_behind_the_first, part_of
 from disttrain.integrations.drawing import seed_of
 from disttrain.log import logger
 from disttrain.optim import Muon
 from disttrain.parameters import exchange_device
 from disttrain.process.rendezvous import prepare_gloo
 from disttrain.process.start import end_earlier_entry, enter_run
-from disttrain.strategies import LocalConfig, OneByteConfig, StrategyConfig
+from disttrain.strategies import OneByteConfig, StrategyConfig
 from disttrain.training.accounts import Account
 from disttrain.training.meeting import told_alike
 from disttrain.waits import Cause
 from disttrain.worlds import ElasticWorld, StackedWorld, TorchWorld, World
 from disttrain.worlds.elastic_world import LEFT
 from disttrain.worlds.same_start import make_equal
-
-WAIT_FOR_THE_FIRST = timedelta(days=1)
-"""The first process of a site has limits of its own for its waits."""
 
 
 class CutOff(RuntimeError):
@@ -83,6 +83,8 @@ class Site:
     """
 
     _account: Account
+    _crew: Crew | None = None
+    """The processes of a sharded site, once all have begun."""
 
     def __init__(self, line: str, name: str | None = None, lingers: bool = False) -> None:
         end_earlier_entry(line, name, self._give_way)
@@ -141,11 +143,25 @@ class Site:
     def _on_the_first(self, act: Callable[[], Any]) -> Any:
         """Calls ``act`` in the first process, and returns its result in all. If it raises a UserError, all do."""
         try:
+            if self._crew is not None:
+                return self._crew.agreed(self._crew.lead(act))
             return act() if self._processes is None else told_alike(self._news, act, acts=self._news.rank == 0)
         except UserError as error:
             self.leave()
             tell_plainly(error)
             raise
+
+    def _as_the_member(self, act: Callable[[ElasticMember], None]) -> None:
+        """Calls ``act`` in the first process. Only those of a sharded site wait for it."""
+
+        def if_it_is_here() -> None:
+            if self._member is not None:
+                act(self._member)
+
+        if self._crew is None:
+            if_it_is_here()
+        else:
+            self._crew.lead(if_it_is_here)
 
     def reseed(self) -> None:
         """Gives every site but the first other random numbers, so that sites with the same data shuffle them differently."""
@@ -156,23 +172,28 @@ class Site:
 
     def attach(self, module: nn.Module, optimizers: Sequence[Optimizer], request: Request) -> Account:
         """Begins the strategy on a module without its DDP. The last of ``optimizers`` steps, and the others wrap it."""
-        if request.steps is None:
+        try:
+            if request.steps is None:
+                raise UserError("sites must agree on the length of the run: give attach() steps=..., or the Trainer max_steps")
+            part = part_of(module, optimizers[-1], request)
+        except UserError:
             self.leave()
-            raise UserError("sites must agree on the length of the run: give attach() steps=..., or the Trainer max_steps")
+            raise
         self._steps = request.steps
         self._hooks.append(optimizers[-1].register_step_pre_hook(self._before_step))
 
-        def begin() -> None:
+        def begin() -> dict[str, Any]:
             assert self.world is not None
             self.world.device = exchange_device(next(module.parameters()).device)
-            self._account = begin_among(self.world, module, optimizers, request)
+            self._account = begin_among(self.world, module, optimizers, request, part)
             if not self.is_newcomer:
                 self._announce("has started the run")
+            return self.attached.briefing() if isinstance(self.attached, ShardedSite) else {}
 
-        self._on_the_first(begin)
+        briefing = self._on_the_first(begin)
         if self.world is None:
-            self._account = begin_alone(module, optimizers, LocalConfig(), request.strategy.name)
-            self.attached.scaling.count_overflows(request.scaler)
+            self._account = begin_behind_the_first(module, optimizers, request, part, briefing)
+        self._crew = None if part is None else part.crew
         self._hooks.append(optimizers[-1].register_step_post_hook(self._after_step))
         return self._account
 
@@ -197,7 +218,7 @@ class Site:
             raise UserError("a site that trains in a run cannot go back to a saved state: load it before the first step")
         self._has_started = True
         counts = self.attached.counts
-        step = self.attached.strategy.counted_steps if step is None else step
+        step = self._on_the_first(lambda: self.attached.strategy.counted_steps) if step is None else step
         counts.steps = counts.updates = 0 if self.is_newcomer else step
         self.attached.balancer.restore(None)  # at that step
 
@@ -236,11 +257,7 @@ class Site:
         if self._result is not None:
             self._undo_step(self._result)
             return
-        if (member := self._member) is not None:
-            self._account.end_step()
-            self._keep_up()
-            if member.step >= self._steps and not member.log.is_cut_off:
-                self._merge(member)
+        self._as_the_member(self._end_step)
         step = self._hand_on(changed=self.attached.strategy.x._version != self._version_before)
         self._follow(self._step_before + 1, step)
         self.should_stop = step >= self._steps or bool(self.cut_off)
@@ -248,6 +265,12 @@ class Site:
             self._keep_the_result()
             if self._processes is not None:
                 self._merge_copies(self._processes, takes_mean=False)
+
+    def _end_step(self, member: ElasticMember) -> None:
+        self._account.end_step()
+        self._keep_up()
+        if member.step >= self._steps and not member.log.is_cut_off:
+            self._merge(member)
 
     def _keep_up(self, before_the_end: int = 0) -> None:
         """Also learns whether the sites have agreed on an earlier end."""
@@ -268,6 +291,7 @@ class Site:
             self._has_diverged = bool(member.recovery.failure)
         if self._processes is None:
             return attached.counts.steps
+        changed &= self._crew is None  # whose processes have made the changes themselves
         flags = changed, self.cut_off != "", attached.counts.consecutive_skips > 0 and attached.awaits_recovery()
         own = _News(attached.counts.steps, attached.fresh_steps, self._steps, self.count, self._recoveries, *flags)
         news = _News(*self._news.broadcast(torch.tensor([own], device="cpu"))[0].tolist())
@@ -337,6 +361,8 @@ class Site:
 
     def merge_at_the_end(self, average: nn.Module) -> None:
         """Notes a copy of the model that the last step is to merge. Sites are not in the same step at any other time."""
+        if sharded_parts(average):
+            raise UserError("merge_average() needs a whole copy of the model, and this one is sharded: leave it out")
         if any(each is average for each in self._averages):
             return
         if self.should_stop or self._has_left:
@@ -348,11 +374,10 @@ class Site:
 
     def _keep_the_result(self) -> None:
         if self._result is None:
-            with self.attached.live():
-                self._result = self.attached.strategy.x.to("cpu", copy=True)
+            self._result = self.attached.copy_of_the_weights()
 
     def _undo_step(self, result: Tensor) -> None:
-        self.attached.take(lambda: result)
+        self.attached.put_back(result)
         self.attached.counts.steps = self._steps
         if not self._has_warned and self._member is not None:
             self._has_warned = True
@@ -361,20 +386,21 @@ class Site:
 
     def finish(self) -> None:
         """Lets go of the model. A site that ends before the run leaves it, with the last weights that all have shared."""
-        attached, member = self.attached, self._member
         if not self.should_stop and self._has_started:
-            if member is not None:
-                others = set(member.log.run_state.present) - {self.worker}
-                self.leave()
-                attached.take(attached.strategy.evaluation if others else attached.strategy.finish)
-                if others:
-                    logger.warning("this site has ended at step %d of %d, and the others go on", member.step, self._steps)
-                self._keep_the_result()
+            self._as_the_member(self._end_early)
             self._hand_on(changed=True)
         if not (self.lingers and self.has_the_result):
             self.leave()
         self._let_go()
-        attached.detach()
+        self.attached.detach()
+
+    def _end_early(self, member: ElasticMember) -> None:
+        strategy, others = self.attached.strategy, set(member.log.run_state.present) - {self.worker}
+        self.leave()
+        self.attached.take(strategy.evaluation if others else strategy.finish)
+        if others:
+            logger.warning("this site has ended at step %d of %d, and the others go on", member.step, self._steps)
+        self._keep_the_result()
 
     def close(self) -> None:
         """Leaves the run and the optimizer, and sends nothing else."""

@@ -375,7 +375,7 @@ class MatrixOptimizer(Optimizer):
     def owners(self) -> dict[Tensor, list[int]]:
         """The workers that keep the state of a parameter's matrices, in their order; empty unless they are dealt out."""
         owners: dict[Tensor, list[int]] = {}
-        for block, owner in ({} if self.sharding is None else self.sharding.owners).items():
+        for block, owner in (self.sharding or self._sharded).owners.items():
             owners.setdefault(block.parameter, []).append(owner)
         return owners
 

@@ -169,7 +169,7 @@ class Muon(MatrixOptimizer):
         Deltas may have some rows only, from the parameter's entry in ``first_rows`` on. Those count as a matrix of their own.
         """
         for block in (block for group in self._groups() for block in blocks(group)):
-            if block.parameter not in deltas or not self._owns(block):
+            if block.parameter not in deltas or not self._owns(block) or self._sharded.is_anothers(block):
                 continue
             both, first = deltas[block.parameter], (first_rows or {}).get(block.parameter, 0)
             start, stop = max(block.start, first), min(block.stop, first + len(both[0]))

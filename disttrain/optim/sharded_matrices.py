@@ -63,6 +63,10 @@ class ShardedMatrices:
     def __len__(self) -> int:
         return len(self._places)
 
+    @property
+    def owners(self) -> dict[MatrixBlock, int]:
+        return {block: self._places[block].owner for block in sorted(self._places, key=lambda block: block.start)}
+
     def is_anothers(self, block: MatrixBlock) -> bool:
         place = self._places.get(block)
         return place is not None and place.owner != place.holders.rank

@@ -47,10 +47,11 @@ class Pending:
     def settled_slots(self) -> list[int]:
         return [slot for slot, has_landed in enumerate(self._has_landed[0]) if has_landed]
 
-    def settle(self, waits: bool = True) -> None:
+    def settle(self, waits: bool = True, agreed: Callable[[list[int]], list[int]] = list) -> None:
+        """Without waiting, the processes of a worker may find different results there; ``agreed`` chooses for all."""
         if self._landed is None:
             self._landed = self._like.new_zeros(len(self._like), sum(self._sizes), device="cpu")
-        for slot in [slot for slot, flight in self._flights.items() if waits or flight.has_run]:
+        for slot in agreed([slot for slot, flight in self._flights.items() if waits or flight.has_run]):
             self._part(slot).copy_(self._land(self._flights[slot]))
             self._has_landed[:, slot] = True
             del self._flights[slot]

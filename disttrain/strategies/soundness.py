@@ -24,12 +24,14 @@ class Soundness:
         faults: those of them that a GradScaler does not explain.
         refusal: why a delta was left out, until the worker has gone back to the common model.
         optimizer: the kind of the run's first worker's optimizer; None until the driver knows it.
+        measure: returns the length of a fragment of the common model, and the number of its entries.
     """
 
     def __init__(self, has_limits: bool) -> None:
         self.non_finite = self.faults = 0
         self.refusal: Refusal | None = None
         self.optimizer: OptimizerKind | None = None
+        self.measure: Callable[[int, Tensor], tuple[float, int]] = lambda _, common: (length_of(common), common.numel())
         self._has_limits = has_limits
         self._finite = 0
         self._counts_at_last_delta: dict[int, tuple[int, int]] = {}
@@ -70,7 +72,7 @@ class Soundness:
     def _scale(self, fragment: int, common: Tensor) -> float:
         """The first round's scale stays, or a model that blows up slowly would take the bound with it."""
         if fragment not in self._scales:
-            self._scales[fragment] = scale_of(length_of(common), common.numel()) if self._has_limits else math.inf
+            self._scales[fragment] = scale_of(*self.measure(fragment, common)) if self._has_limits else math.inf
         return self._scales[fragment]
 
     @property

@@ -3,6 +3,8 @@
 No hash is equal after every such rounding. So a sample of the entries has to agree as far as 16 bits can tell.
 """
 
+from collections.abc import Mapping
+
 import torch
 from torch import Tensor, nn
 
@@ -31,12 +33,12 @@ def is_frozen(tensor: Tensor) -> bool:
     return isinstance(tensor, nn.Parameter) and not tensor.requires_grad
 
 
-def has_the_first_ones_base(module: nn.Module, world: World) -> bool:
+def has_the_first_ones_base(frozen: Mapping[str, Tensor], world: World) -> bool:
     """Returns whether this worker's frozen weights are those of worker 0, in other dtypes. All workers must call it."""
-    frozen = [each for each in module.parameters() if is_frozen(each)]
     size = max(2, SAMPLED_OF_A_MODEL // max(1, len(frozen)))
-    sample = [entry for each in frozen for entry in sample_of(each, size).nan_to_num().tolist()]
-    own = {"frozen_dtypes": sorted({str(each.dtype) for each in frozen}), "frozen_sample": [f"{each:.4g}" for each in sample]}
+    found = [(str(each.dtype), sample_of(each, size).nan_to_num().tolist()) for each in frozen.values()]
+    sample = [entry for _, entries in found for entry in entries]
+    own = {"frozen_dtypes": sorted({dtype for dtype, _ in found}), "frozen_sample": [f"{each:.4g}" for each in sample]}
     first = world.exchange_facts(own)[0]
     if first["frozen_dtypes"] == own["frozen_dtypes"] or len(first["frozen_sample"]) != len(sample):
         return False

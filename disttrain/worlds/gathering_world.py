@@ -1,6 +1,7 @@
 """The common part of an elastic world and of its lane: primitives that follow from the gather."""
 
 import threading
+import zlib
 from collections.abc import Callable
 
 import numpy as np
@@ -14,6 +15,14 @@ from disttrain.worlds.stacked_world import rank_ordered_mean
 from disttrain.worlds.torch_world import TorchWorld, raw
 from disttrain.worlds.traffic import Traffic
 from disttrain.worlds.world import NothingSound
+
+SAMPLED_ENTRIES = 4096
+"""So many entries of the anchor are compared in a round, and other ones in the next."""
+
+
+def sampled_places(entries: int, tick: int) -> slice:
+    stride = entries // SAMPLED_ENTRIES + 1
+    return slice(zlib.crc32(str(tick).encode()) % stride, None, stride)
 
 
 class Participant:
@@ -43,6 +52,10 @@ class Participant:
     def anchor(self) -> Tensor | None:
         """The model ``[1, d]`` that all workers have in common at this step, if there is one."""
         return None
+
+    def sample_of_the_anchor(self) -> Tensor | None:
+        anchor = self.anchor
+        return None if anchor is None else anchor[0, sampled_places(anchor.shape[1], self.tick)].clone()
 
     @property
     def is_leaving(self) -> bool:

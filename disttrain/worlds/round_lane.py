@@ -3,7 +3,6 @@
 import math
 import threading
 import time
-import zlib
 from collections import deque
 from collections.abc import Callable, Collection
 from concurrent.futures import wait
@@ -22,9 +21,6 @@ from disttrain.worlds.gathering_world import GatheringWorld
 from disttrain.worlds.rules import LaneError
 from disttrain.worlds.torch_world import TorchLane, raw
 from disttrain.worlds.world import CPU, InFlight, LaneThread, NormOf, Refusal, Update, length_of, name_of
-
-SAMPLED_ENTRIES = 4096
-"""So many entries of the anchor are compared in a round, and other ones in the next."""
 
 
 class Round(InFlight):
@@ -92,8 +88,7 @@ class RoundLane(GatheringWorld, TorchLane):
         if self._is_inside:
             raise LaneError(f"{name_of(job)} was started by a job of a lane, and would wait for it for ever")
         participant = self._world.participant
-        tick, anchor = participant.tick, participant.anchor
-        sample = None if anchor is None else _sample(anchor, tick)  # on a GPU, before the point that the job waits for
+        tick, sample = participant.tick, participant.sample_of_the_anchor()  # on a GPU, before the point that the job waits for
         round = Round(self.traffic, job, arguments, self._stream, self.debug)
         round.step, round.tick, round.started_at = participant.step, tick, time.monotonic()
         round.progress, round.sample = participant.take_progress(), sample
@@ -222,11 +217,6 @@ def _measured(norm_of: NormOf, dtype: torch.dtype, payload: Payload) -> float:
         return norm_of(message)
     except IndexError:
         return math.nan
-
-
-def _sample(anchor: Tensor, tick: int) -> Tensor:
-    stride = anchor.shape[1] // SAMPLED_ENTRIES + 1
-    return anchor[0, zlib.crc32(str(tick).encode()) % stride :: stride].clone()
 
 
 def _checksum(sample: Tensor | None) -> tuple[float, float] | None:

@@ -77,13 +77,14 @@ def start_alike(module: nn.Module, world: World, ignored: Collection[str] = ()) 
 @torch.no_grad()
 def make_equal(
     tensors: Mapping[str, Tensor], world: World, average: bool = False, what: str = "buffers", is_trusted: bool = True
-) -> None:
+) -> list[str]:
     """Overwrites the tensors that differ between workers with worker 0's; with ``average``, floats with their mean.
 
     A worker's floats do not count if it is not trusted, or if they are not finite or huge, unless that holds for all workers.
+    Returns the names of those that have differed.
     """
     receivers, widened = _compare(tensors, world)
-    live, tensors = tensors, {**tensors, **widened}
+    live, tensors = tensors, {name: tensors[name] for name in receivers} | widened
     transfer = _Transfer(world, sum(tensors[name].nbytes for name in receivers))
     if transfer.total_bytes >= QUIET_BYTES:
         transfer.announce(f"the workers' {what} differ", "merging")
@@ -95,6 +96,7 @@ def make_equal(
         transfer.overwrite([tensors[name] for name in merged if tensors[name].dtype == dtype], primitive, dtype)
     _copy(tensors, {name: ranks for name, ranks in receivers.items() if name not in merged}, transfer)
     _narrow(live, widened)
+    return list(receivers)
 
 
 def _narrow(tensors: Mapping[str, Tensor], widened: Mapping[str, Tensor]) -> None:

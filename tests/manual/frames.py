@@ -102,6 +102,12 @@ def three_hosts(terminal, block):
         serving.kill()
 
 
+def with_a_line(terminal, block):
+    terminal.variables["LINE"] = new_line("./shared").text()
+    terminal.run(*block.commands)
+    assert len(list(Path("result").glob("*.distcp"))) == 2
+
+
 def in_ranks(ranks, function):
     return lambda terminal, block: terminal.call(ranks, function, block.text)
 

@@ -13,6 +13,7 @@ Most methods have one fragment, with all parameters.
 
 from collections.abc import Sequence
 from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -27,10 +28,11 @@ from disttrain.strategies.base import Cadence
 from disttrain.strategies.groups import Groups
 from disttrain.strategies.local_updates.config import Landing as Landing, LocalUpdatesConfig as LocalUpdatesConfig
 from disttrain.strategies.local_updates.fragments import Fragment, fragments_of
+from disttrain.strategies.local_updates.part import Part
 from disttrain.strategies.local_updates.timetable import DELAY, PERIOD, SINCE, Timetable
 from disttrain.strategies.rounds import InRounds, Pending
 from disttrain.worlds.traffic import all_reduce_wire_bytes
-from disttrain.worlds.weighing import EQUAL, Weighing
+from disttrain.worlds.weighing import EQUAL
 from disttrain.worlds.world import InFlight, Lane, NothingSound, Update, World, length_of
 
 NOTING_STEPS = 2
@@ -46,6 +48,8 @@ class LocalUpdates(InRounds):
 
     one_result = True
     groups: Groups | None = None
+    part = Part()
+    """Set before :meth:`begin` if ``x`` has only some of the layout's parameters. ``fragments`` then have those."""
     home: torch.device | None = None
     """The device of the anchor and all other state, and of the exchanges; None: that of the parameters."""
 
@@ -59,7 +63,8 @@ class LocalUpdates(InRounds):
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         super().begin(x, layout, world, seed)
-        self.fragments = self.divide(layout)
+        self.whole_fragments = self.divide(layout)
+        self.fragments = self.part.of(self.whole_fragments)
         self.timetable = Timetable(self.period, self.delay, [fragment.lead for fragment in self.fragments])
         self.lane = world.lane("deltas")
         if self.group_size > 1 and self.groups is None:  # with fsdp, attach_sharded() has made them
@@ -69,12 +74,13 @@ class LocalUpdates(InRounds):
         self.momentum = torch.zeros_like(self.anchor) if self.outer.momentum else self.anchor.new_zeros(1, 0)
         self._means = [CompressedMean(self.config) for _ in self.fragments] if self.config.compresses else []
         self._between = None if self.groups is None else self.groups.between(self.sharded)
-        for fragment, mean in zip(self.fragments, self._means, strict=False):
+        for fragment, whole, mean in zip(self.fragments, self.whole_fragments, self._means, strict=False):
             key = random.key(seed, random.Stream.COMPRESSION, fragment.number)
-            mean.begin(fragment.layout, self._between or world, self.dtype, self.anchor.device, key, may_drop=world.elastic)
+            mean.begin(fragment.layout, self._between or world, self.dtype, self.anchor.device, key, world.elastic, whole.layout)
         self._weighings = [EQUAL] * len(self.fragments)  # of each fragment's latest exchange
         self._updates: dict[int, Update] = {}  # likewise, in an elastic run
         self.soundness.lay_out_anew()
+        self.soundness.measure = self.part.measure
         self._pending = Pending([fragment.layout.d for fragment in self.fragments], self.anchor, self._receive)
         self._seconds_in_flight = self._seconds_waited = 0.0
 
@@ -148,7 +154,7 @@ class LocalUpdates(InRounds):
             return
         for fragment, age, lands in zip(self.fragments, self.timetable.ages(steps), self.timetable.landings(steps), strict=True):
             if age == steps and self._notes_changes and self._means[fragment.number].holds_errors:
-                self._means[fragment.number].note_changes(self.delta(fragment))
+                self.note_changes(fragment)
             if lands:
                 self.land(fragment)
             if age == 0:
@@ -158,6 +164,18 @@ class LocalUpdates(InRounds):
     def _notes_changes(self) -> bool:
         """Whether this step of a first round notes which entries have changed. In long rounds, a few steps show enough."""
         return bool(self._means) and (len(self.fragments) == 1 or self.steps <= NOTING_STEPS)
+
+    def note_changes(self, fragment: Fragment) -> None:
+        self._means[fragment.number].note_changes(self.delta(fragment))
+
+    def clock(self) -> list[Any]:
+        """Returns all that changes between the closes and landings of rounds."""
+        return [self._steps, self.timetable.state, self.backlog and self.backlog.state()]
+
+    def set_clock(self, clock: list[Any]) -> None:
+        self._steps, self.timetable.state, backlog = clock
+        if self.backlog is not None:
+            self.backlog.restore(backlog)
 
     def open(self) -> None:
         self.anchor.copy_(self.x[:1])
@@ -205,7 +223,8 @@ class LocalUpdates(InRounds):
         work = self.work
         if self.world.elastic:
             self._updates[fragment.number], work = self._describe(fragment)
-        self._weighings[fragment.number] = EQUAL if work is None else Weighing(work)
+        compressed = self._means[fragment.number] if self._means else None
+        self._weighings[fragment.number] = self.part.weighing(fragment, work, compressed)
         gathers_once = self.groups is None and (not self._means or self._means[0].shows_deltas)
         start = self.lane.start_beside if gathers_once else self.lane.start
         self._pending.post(fragment.number, start(self.average, self.lane, fragment, delta))
@@ -301,7 +320,7 @@ class LocalUpdates(InRounds):
     def metrics(self) -> dict[str, float]:
         """The anchor's length and, unless on a GPU, the duration of exchanges and the share of it that was hidden."""
         values = {}
-        if not self.sharded:  # no worker has the whole anchor
+        if self.part.is_whole and not self.sharded:  # otherwise no process has the whole anchor
             values["anchor_norm"] = float(lengths(self.evaluation() if self.dtype == self.x.dtype else self.anchor))
         if self._seconds_in_flight > 0 and self.x.device.type != "cuda":
             values["communication_seconds"] = self._seconds_in_flight
@@ -310,7 +329,7 @@ class LocalUpdates(InRounds):
 
     def settle(self) -> None:
         if self.delay:
-            self._pending.settle(waits=self.backlog is None)
+            self._pending.settle(waits=self.backlog is None, agreed=self.part.agreed)
 
     def restart(self, origin: Tensor) -> None:
         self._pending.discard()
@@ -352,7 +371,7 @@ class LocalUpdates(InRounds):
     def _round_bytes(self) -> int:
         if self._means:
             return sum(mean.wire_bytes for mean in self._means)
-        sizes, entry_bytes = [fragment.layout.d for fragment in self.fragments], self.anchor.element_size()
+        sizes, entry_bytes = [fragment.layout.d for fragment in self.whole_fragments], self.anchor.element_size()
         if self.groups is not None and not self.sharded:
             return sum(self.groups.wire_bytes(d, entry_bytes) for d in sizes)
         if self.world.elastic:  # through a store, a delta is sent once

@@ -71,16 +71,21 @@ class LateUpdates(LocalUpdates):
         period = self.period
         if is_missed or self.backlog is None or self.backlog.longest(row) < FIRST_ROUND * period:
             return
-        if (outer := self._outer_step_alone) is None:
+        if self._outer_step_alone is None:
             return
         for fragment, account in zip(self.fragments, self.backlog.rows[row], strict=True):
             is_late = account.is_apart or account.steps > self.steps + 1 - account.counted_at
             if is_late and account.steps >= FIRST_ROUND * period and account.steps % period == 0:
-                x, place = fragment.of(self.x)[row : row + 1], (row, fragment.number)
-                if place in self._own_rounds:
-                    self._own_rounds[place].close_(x, outer, fragment.layout, self.layout.d)
-                else:
-                    self._own_rounds[place] = OwnRounds(x, fragment.of(self.momentum))
+                self.close_own_round(fragment, row)
+
+    def close_own_round(self, fragment: Fragment, row: int) -> None:
+        outer = self._outer_step_alone
+        assert outer is not None
+        x, place = fragment.of(self.x)[row : row + 1], (row, fragment.number)
+        if place in self._own_rounds:
+            self._own_rounds[place].close_(x, outer, fragment.layout, self.layout.d)
+        else:
+            self._own_rounds[place] = OwnRounds(x, fragment.of(self.momentum))
 
     # --- coming back -------------------------------------------------------------------------------------------------
 

@@ -14,6 +14,11 @@ LEAST_COSINE = -0.05
 SMOOTHING = 0.6
 
 
+def sampled(entries: int) -> slice:
+    stride = entries // SAMPLED | 1  # odd, or it might meet a single column of a matrix
+    return slice(0, SAMPLED * stride, stride)
+
+
 class Overshoot:
     """Compares each fragment's successive means on a sample of entries.
 
@@ -26,8 +31,7 @@ class Overshoot:
 
     def is_shown_by(self, number: int, mean: Tensor) -> bool:
         """Takes a fragment's new mean ``[1, d_f]``. The sums are exactly rounded, so all hosts answer alike."""
-        stride = mean.shape[1] // SAMPLED | 1  # odd, or it might meet a single column of a matrix
-        now = mean[0, ::stride][:SAMPLED].to("cpu", torch.float64)
+        now = mean[0, sampled(mean.shape[1])].to("cpu", torch.float64)
         before = self.state[0, number, 1 : 1 + len(now)]
         product, first, second = (math.fsum((a * b).tolist()) for a, b in ((now, before), (now, now), (before, before)))
         before.copy_(now)

@@ -65,10 +65,10 @@ class ThinLink(LateUpdates):
     """Whether :meth:`retime` may be called; set it before :meth:`begin`."""
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
-        self._in_16_bits = self.weights_have_16_bits or x.element_size() == 2
+        self.in_16_bits = self.weights_have_16_bits or x.element_size() == 2
         if world.elastic:  # its sites may differ, and must end with the same exchanges
-            self._in_16_bits = world.exchange_facts({"in_16_bits": self._in_16_bits})[0]["in_16_bits"]
-        if self._in_16_bits and self.config.has_usual_feedback:
+            self.in_16_bits = world.exchange_facts({"in_16_bits": self.in_16_bits})[0]["in_16_bits"]
+        if self.in_16_bits and self.config.has_usual_feedback:
             self.config = self.config.model_copy(update={"feedback": EF14()})
         needed = state_bytes(self.config.leaves_outer_step_open or self.config.outer_momentum > 0, world.elastic)
         offload = is_short_of_memory(x, needed) if self.config.offload is None else self.config.offload
@@ -107,7 +107,7 @@ class ThinLink(LateUpdates):
             parameters = (each for group in optimizer.param_groups for each in group["params"])
             named = self.parameters_abroad
             by_name = {named[unit.name]: (0, unit) for unit in self.layout.units if unit.name in named}
-            if places := by_name | self.layout.places(parameters, self.x):
+            if places := by_name | self.layout.places((each for each in parameters if each not in by_name), self.x):
                 self._muons.append((optimizer, places))
                 self._pull = self.config.momentum_pull or defaults.PULL
         self._fit_outer(0)
@@ -177,10 +177,10 @@ class ThinLink(LateUpdates):
 
     def apply(self, fragment: Fragment, mean: Tensor) -> Tensor:
         low, high = mean.aminmax()  # a norm might round differently on another host, and drain() would hang
-        self._latest[:, fragment.number] = torch.maximum(-low, high)
+        self._latest[:, fragment.number] = self.part.largest(torch.maximum(-low, high))
         self._largest[:, fragment.number].clamp_(min=self._latest[:, fragment.number])
         self._fit_outer(fragment.number)
-        if self._chooses_long_steps and self._overshoot.is_shown_by(fragment.number, mean):
+        if self._chooses_long_steps and self._overshoot.is_shown_by(fragment.number, self.part.for_overshoot(fragment, mean)):
             self.outer = OuterStep()
             fragment.of(self.momentum).zero_()
         left_out, apart = self._note_landing(fragment)
@@ -203,14 +203,18 @@ class ThinLink(LateUpdates):
 
     def _pull_momenta(self, fragment: Fragment, mean: Tensor, left_out: list[int]) -> None:
         here = {unit.name: (unit, inside) for unit, inside in zip(fragment.units, fragment.layout.units, strict=True)}
+        starts = {unit.name: unit.offset for unit in self.whole_fragments[fragment.number].units}
         for muon, places in self._muons:
-            deltas, first_rows = {}, {}
+            deltas, names, first_rows = {}, {}, {}
             for parameter, (row, whole) in places.items():
-                if whole.name in here and row not in left_out and muon.state.get(parameter):
+                if whole.name not in starts or row in left_out or not muon.state.get(parameter):
+                    continue
+                names[parameter] = whole.name
+                first_rows[parameter] = (starts[whole.name] - whole.offset) // max(1, prod(whole.shape[1:]))
+                if whole.name in here:
                     unit, inside = here[whole.name]
                     deltas[parameter] = unit.of(self.sent[row]), inside.of(mean[0])
-                    first_rows[parameter] = (unit.offset - whole.offset) // max(1, prod(whole.shape[1:]))
-            muon.pull_momentum(deltas, self._pull, first_rows)
+            muon.pull_momentum(self.part.at_their_momenta(deltas, fragment, muon, names), self._pull, first_rows)
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
@@ -240,7 +244,7 @@ class ThinLink(LateUpdates):
                 fragment.of(self.anchor).sub_(mean)
             compressed.forget_errors()
         self.land(fragment)
-        most = LAST_EXCHANGES_IN_16_BITS if self._in_16_bits else LAST_EXCHANGES
+        most = LAST_EXCHANGES_IN_16_BITS if self.in_16_bits else LAST_EXCHANGES
         has_news = steps > 0 or self.backlog is not None  # where ``steps`` counts only ticks
         for _ in range(int(has_news) if compressed is None else most):
             self.close(fragment)
@@ -262,7 +266,7 @@ class ThinLink(LateUpdates):
     def settle(self) -> None:
         super().settle()
         if self.may_retime:  # exchanges of an earlier delay may be in flight
-            self._pending.settle(waits=self.backlog is None)
+            self._pending.settle(waits=self.backlog is None, agreed=self.part.agreed)
 
     @property
     def description(self) -> str:
@@ -272,7 +276,7 @@ class ThinLink(LateUpdates):
             notes.append(", ".join([*chosen, self.outer.description]))
         if self.backlog is not None:
             notes.append("workers train on if a round is late")
-        if self._means and self._in_16_bits and self.config.feedback == EF14():
+        if self._means and self.in_16_bits and self.config.feedback == EF14():
             notes.append("errors do not decay, for the weights have 16 bits")
         return "; ".join(filter(None, [*notes, self._offload_note]))
 

@@ -1,0 +1,227 @@
+"""The driver in each process of a sharded site."""
+
+import hashlib
+import math
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from disttrain.driver.attachment import Attachment
+from disttrain.driver.copies import differing_average, merge_common
+from disttrain.driver.sharded.engines import Engines
+from disttrain.driver.sharded.part import ShardedPart
+from disttrain.driver.sharded.relay import RelayedLane
+from disttrain.driver.stepping import SPOILED_WEIGHT
+from disttrain.driver.weights import LOADED_IN_THE_MIDDLE, NO_MORE_PARAMETERS
+from disttrain.errors import UserError
+from disttrain.log import logger
+from disttrain.parameters import as_shard, is_sharded, shard_of
+from disttrain.strategies.base import Strategy
+from disttrain.strategies.local_updates.engine import LocalUpdates
+from disttrain.strategies.optimizer_kind import OptimizerKind, Steps
+from disttrain.worlds.same_start import make_equal
+from disttrain.worlds.stacked_world import StackedWorld
+from disttrain.worlds.world import World
+
+
+class _Follower(Strategy):
+    """The strategy of a site's further processes. It does nothing by itself, and has the state of their engine."""
+
+    def __init__(self, engine: LocalUpdates) -> None:
+        super().__init__()
+        self._engine = engine
+        self.begin(engine.x, engine.layout, StackedWorld(1))
+
+    def follow(self, optimizer: Optimizer) -> None:
+        self._engine.follow(optimizer)
+
+    def evaluation(self) -> Tensor:
+        return self._engine.evaluation()
+
+    def settle(self) -> None:
+        self._engine.settle()
+
+    @property
+    def shared(self) -> dict[str, Tensor]:
+        return self._engine.shared
+
+    @property
+    def local(self) -> dict[str, Tensor]:
+        return self._engine.local
+
+
+class ShardedSite(Attachment):
+    """Begins ``engine`` on this process's ``part`` of a module. What the loop calls, it must call in all processes."""
+
+    def __init__(self, module: nn.Module, engine: Strategy, part: ShardedPart, world: World, seed: int) -> None:
+        assert isinstance(engine, LocalUpdates)
+        engine.part, engine.parameters_abroad = part, part.model.trained
+        engine.weights_have_16_bits = part.x.element_size() == 2
+        engine.begin(part.x, part.division.layout, world, seed)
+        super().__init__(module, engine if part.crew.is_first else _Follower(engine))
+        self._engine, self._engines, self._crew, self._model = engine, Engines(engine, part), part.crew, part.model
+        self._is_spoiled = self._was_loaded = self._has_ended = False
+        self._ends.callback(module.register_load_state_dict_post_hook(lambda *_: setattr(self, "_was_loaded", True)).remove)
+        self._ends.callback(setattr, self, "_has_ended", True)
+
+    def briefing(self) -> dict[str, Any]:
+        """Returns what the first process has learned from the run at its start, for :meth:`following`."""
+        engine, kind = self._engine, self._engine.soundness.optimizer
+        assert kind is not None
+        return {
+            "site": engine.world.rank,
+            "is_newcomer": engine.world.is_newcomer,
+            "seed": engine.seed,
+            "steps": engine.total_steps,
+            "optimizer": [kind.steps.name, kind.is_muon],
+            "in_16_bits": getattr(engine, "in_16_bits", None),
+        }
+
+    @classmethod
+    def following(cls, module: nn.Module, engine: LocalUpdates, part: ShardedPart, briefing: dict[str, Any]) -> "ShardedSite":
+        world = RelayedLane(briefing["site"], briefing, part.x.device, lambda: attached._engines.sample_anchor())
+        world.is_newcomer = briefing["is_newcomer"]
+        steps, is_muon = briefing["optimizer"]
+        engine.total_steps, engine.may_be_late = briefing["steps"], True
+        engine.soundness.optimizer = OptimizerKind(Steps[steps], is_muon)
+        attached: ShardedSite = cls(module, engine, part, world, briefing["seed"])
+        return attached
+
+    # --- a step ------------------------------------------------------------------------------------------------------
+
+    def norm(self, gradients: list[Tensor]) -> Tensor:
+        own = nn.utils.get_total_norm([shard_of(gradient) for gradient in gradients])
+        norm = self._crew.sum(own.to("cpu", torch.float64).square()).sqrt()
+        if not math.isfinite(norm):
+            self._is_spoiled = self._crew.any(not all((shard.abs() < SPOILED_WEIGHT).all() for shard in self._model.shards))
+        return norm
+
+    def _has_spoiled_weights(self) -> bool:
+        return self._is_spoiled
+
+    def _prepare_step(self) -> None:
+        was_loaded, self._was_loaded = self._was_loaded, False
+        if was_loaded and (self.counts.steps or self._engine.world.is_newcomer) and self.counts.steps != self._engine.total_steps:
+            raise UserError(LOADED_IN_THE_MIDDLE)
+        super()._prepare_step()
+
+    def _widen_if_needed(self, step: int) -> None:
+        known = {id(parameter) for parameter in self._model.trained.values()}
+        if any(p.grad is not None and id(p) not in known for group in self.optimizer.param_groups for p in group["params"]):
+            raise UserError(NO_MORE_PARAMETERS)
+
+    def _open_step(self) -> bool:
+        self._crew.lead(self.strategy.before_step)
+        return True
+
+    def _close_step(self) -> None:
+        self._crew.lead(super()._close_step)
+
+    # --- the weights -------------------------------------------------------------------------------------------------
+
+    def _moving(self) -> AbstractContextManager[None]:
+        return nullcontext()  # the engine's tasks move just the fragments that they need
+
+    @contextmanager
+    def live(self) -> Iterator[None]:
+        self._engines.read()
+        version = self.strategy.x._version
+        yield
+        if self.strategy.x._version != version:
+            self._engines.write()
+
+    @torch.no_grad()
+    def take(self, result: Callable[[], Tensor]) -> None:
+        """Runs in the first process. A result that is not the vector itself is the strategy's evaluation."""
+        if result().data_ptr() != self.strategy.x.data_ptr():
+            self._engines.take_evaluation()
+
+    def exported(self) -> AbstractContextManager[None]:
+        return nullcontext() if self._has_ended else super().exported()
+
+    @contextmanager
+    def _holding_others(self, parameters: Tensor) -> Iterator[None]:
+        own = self.copy_of_the_weights()
+        self.strategy.x.copy_(parameters)
+        self._engines.write()
+        try:
+            yield
+        finally:
+            if not self._was_loaded:
+                self.put_back(own)
+
+    def copy_of_the_weights(self) -> Tensor:
+        return self._model.copy()
+
+    def put_back(self, copy: Tensor) -> None:
+        self._model.put_back(copy)
+
+    def merge_copies(self, world: World, average: bool = True) -> None:
+        """Makes the exchanges that the sites with whole models make. Inside the site, only buffers can differ."""
+        if not world.elastic:
+            make_equal(dict(self.module.named_buffers()), world)
+            return
+        merge_common({}, world, "optimizers' weights", average)
+        frozen = self._model.one_by_one([name for name, p in self._model.frozen.items() if p.is_floating_point()])
+        if differing := make_equal(frozen, world, average, what="frozen parameters"):
+            logger.warning(f"the sites' frozen parameters differ by now, first {differing[0]}: a sharded site keeps its own")
+        differing_average(self.module, world)
+
+    # --- the whole model, as the run knows it ------------------------------------------------------------------------
+
+    def frozen(self) -> Mapping[str, Tensor]:
+        return self._model.one_by_one(self._model.frozen)
+
+    def sha256_of_the_vector(self) -> str:
+        digest, layout, whole = hashlib.sha256(b"x"), self.strategy.layout, self._model.one_by_one(self._model.trained)
+        for unit, end in zip(layout.units, [*(unit.offset for unit in layout.units[1:]), layout.d], strict=True):
+            digest.update(whole[unit.name].cpu().reshape(-1).view(torch.uint8).numpy().data)
+            digest.update(bytes((end - unit.offset - unit.numel) * self.strategy.x.element_size()))
+        return digest.hexdigest()
+
+    def sample_of_the_anchor(self, places: slice) -> Tensor | None:
+        return self._engines.sample_anchor(places.start, places.stop, places.step)
+
+    def shared_state(self) -> dict[str, Tensor]:
+        return self._engines.whole_state()
+
+    def keep_shared_state(self, state: dict[str, Tensor]) -> None:
+        self._engines.spread_state(state)
+
+    @property
+    def shared_bytes(self) -> int:
+        entries, whole = self.strategy.x.shape[1], self.strategy.layout.d
+        return sum(
+            each.nbytes * (whole if each.shape == (1, entries) else entries) // entries for each in self._engine.shared.values()
+        )
+
+    # --- checkpoints -------------------------------------------------------------------------------------------------
+
+    def settle(self) -> None:
+        self._crew.lead(super().settle)
+
+    def restore_own(self, saved: dict[str, Any]) -> None:
+        self._was_loaded = False
+        super().restore_own(saved)
+
+    def _optimizers_state(self) -> dict[str, Any]:
+        """Has plain shards, and the names of those entries that are shards."""
+        saved = self.optimizer.state_dict()
+        sharded = {number: [key for key in state if is_sharded(state[key])] for number, state in saved["state"].items()}
+        own = {number: state | {key: shard_of(state[key]) for key in sharded[number]} for number, state in saved["state"].items()}
+        return saved | {"state": own, "sharded": sharded}
+
+    def _load_optimizers_state(self, saved: dict[str, Any]) -> None:
+        parameters = [parameter for group in self.optimizer.param_groups for parameter in group["params"]]
+        present, states = self.optimizer.state_dict()["state"], dict(saved["state"])
+        for number, keys in saved["sharded"].items():
+            like = dict.fromkeys(keys, parameters[number]) | present.get(number, {})
+            states[number] = states[number] | {key: as_shard(states[number][key], like[key]) for key in keys}
+        self.optimizer.load_state_dict({"state": states, "param_groups": saved["param_groups"]})
+
+    def _worker(self) -> list[int]:
+        return [self._crew.rank, self._crew.size]

@@ -1,0 +1,110 @@
+"""Lets the first process of a site decide, and the others do their share of what it decides."""
+
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from disttrain.driver.packing import pack, unpack
+from disttrain.errors import UserError
+from disttrain.wrapping import replaced
+
+WAIT_FOR_THE_FIRST = timedelta(days=1)
+"""The first process of a site has limits of its own for its waits."""
+ORDERS = 0
+"""The channel of the loop's thread. Every other thread needs one of its own."""
+
+
+class Crew:
+    """All processes of the default group. Their messages are tensors and plain values, in the hosts' memory.
+
+    Attributes:
+        brief: returns what the others have to know with every order; ``hear`` takes it there.
+    """
+
+    def __init__(self) -> None:
+        self._group = dist.new_group(timeout=WAIT_FOR_THE_FIRST, backend="gloo")
+        self.rank, self.size = dist.get_rank(), dist.get_world_size()
+        self.is_first, self.others = self.rank == 0, range(1, self.size)
+        self.brief: Callable[[], Any] = lambda: None
+        self.hear: Callable[[Any], None] = lambda _: None
+        self._tasks: dict[str, Callable[..., Any]] = {}
+        self._others_await_orders = False
+
+    # --- orders ------------------------------------------------------------------------------------------------------
+
+    def task(self, name: str, work: Callable[..., Any]) -> Callable[..., Any]:
+        """Returns a function that all processes must call. Inside :meth:`lead`, the first one's call does that for all."""
+        self._tasks[name] = work
+
+        def together(*arguments: Any) -> Any:
+            if self._others_await_orders:
+                self.agreed((name, arguments, self.brief()))
+            with replaced(self, "_others_await_orders", False):
+                return work(*arguments)
+
+        return together
+
+    def lead(self, act: Callable[[], Any]) -> Any:
+        """Calls ``act`` in the first process, while the others do its tasks and return None. A UserError is raised in all."""
+        if not self.is_first:
+            return self._follow()
+        if self._others_await_orders:
+            return act()
+        try:
+            with replaced(self, "_others_await_orders", True):
+                result = act()
+        except UserError as error:
+            self.agreed((None, [str(error)], self.brief()))
+            raise
+        self.agreed((None, [], self.brief()))
+        return result
+
+    def _follow(self) -> Any:
+        while True:
+            name, arguments, briefing = self.agreed(None)
+            self.hear(briefing)
+            if name is None:
+                break
+            self._tasks[name](*arguments)
+        if arguments:
+            raise UserError(*arguments)
+
+    # --- messages ----------------------------------------------------------------------------------------------------
+
+    def agreed(self, value: Any) -> Any:
+        """Returns the first process's value in all."""
+        if not self.is_first:
+            return self.receive(0)
+        for rank in self.others:
+            self.send(value, rank)
+        return value
+
+    def sum(self, own: Tensor) -> Tensor:
+        return self._reduced(own, dist.ReduceOp.SUM)
+
+    def largest(self, own: Tensor) -> Tensor:
+        return self._reduced(own, dist.ReduceOp.MAX)
+
+    def any(self, own: bool) -> bool:
+        return bool(self.sum(torch.tensor(int(own), device="cpu")))
+
+    def _reduced(self, own: Tensor, operation: Any) -> Tensor:
+        result = own.to("cpu", copy=True)
+        dist.all_reduce(result, operation, group=self._group)
+        return result.to(own.device)
+
+    def send(self, value: Any, rank: int, channel: int = ORDERS) -> None:
+        data = torch.frombuffer(bytearray(pack(value)), dtype=torch.uint8)
+        for each in (torch.tensor([len(data)], device="cpu"), data):
+            dist.send(each, rank, self._group, channel)
+
+    def receive(self, rank: int, channel: int = ORDERS) -> Any:
+        size = torch.zeros(1, dtype=torch.int64, device="cpu")
+        dist.recv(size, rank, self._group, channel)
+        data = torch.empty(int(size), dtype=torch.uint8, device="cpu")
+        dist.recv(data, rank, self._group, channel)
+        return unpack(data.numpy().tobytes())

@@ -1,0 +1,66 @@
+"""Which process keeps which parameters for the strategy, and where they are in its vector.
+
+FSDP cuts every matrix into rows, while compression and the isotropic step need it whole. So a process keeps some parameters
+whole, of every fragment, and about as many entries as FSDP gives it. One that spans fragments may have a keeper in each.
+"""
+
+from collections.abc import Sequence
+from math import prod
+from typing import NamedTuple
+
+from disttrain.optim.matrices import deal
+from disttrain.parameters import Layout, Unit
+from disttrain.strategies.local_updates.fragments import Fragment
+
+FILLER = ""
+"""The name of one entry that stays zero, in a process that keeps nothing of a fragment. So all go through the same code."""
+
+
+class Piece(NamedTuple):
+    """The rows of one parameter in one fragment, and their places in three vectors."""
+
+    fragment: int
+    keeper: int
+    rows: tuple[int, int]
+    in_model: Unit
+    in_fragment: Unit
+    at_keeper: Unit
+
+
+class Division:
+    """Divides the ``whole`` fragments of a model among ``size`` processes.
+
+    Attributes:
+        kept: each process's fragments, which lie one after the other in its vector.
+    """
+
+    def __init__(self, layout: Layout, whole: Sequence[Fragment], size: int, alignment: int) -> None:
+        self.layout, self.whole = layout, whole
+        self.pieces: list[Piece] = []
+        self.kept: list[list[Fragment]] = [[] for _ in range(size)]
+        self._alignment = alignment
+        self._offsets = {unit.name: unit.offset for unit in layout.units}
+        loads = [0.0] * size
+        for fragment in whole:
+            keepers = deal({unit: unit.numel for unit in fragment.units}, size, loads)
+            for rank in range(size):
+                self._add(fragment, rank, [unit for unit in fragment.units if keepers[unit] == rank])
+        self.pieces.sort(key=lambda piece: (piece.fragment, piece.in_model.offset))
+
+    def _add(self, fragment: Fragment, rank: int, units: Sequence[Unit]) -> None:
+        inside = {unit.name: unit for unit in fragment.layout.units}
+        start = stop = self.entries_at(rank)
+        placed = []
+        for unit in units or [Unit(FILLER, (1,), 0)]:
+            placed.append(Unit(unit.name, unit.shape, stop))
+            stop += -(-unit.numel // self._alignment) * self._alignment
+        for unit, kept in zip(units, placed, strict=False):
+            first = (unit.offset - self._offsets[unit.name]) // max(1, prod(unit.shape[1:]))
+            self.pieces.append(Piece(fragment.number, rank, (first, first + unit.shape[0]), unit, inside[unit.name], kept))
+        self.kept[rank].append(Fragment(fragment.number, tuple(placed), (slice(start, stop),), fragment.lead))
+
+    def entries_at(self, rank: int) -> int:
+        return self.kept[rank][-1].ranges[0].stop if self.kept[rank] else 0
+
+    def pieces_of(self, fragment: int | None = None, keeper: int | None = None) -> list[Piece]:
+        return [each for each in self.pieces if fragment in (None, each.fragment) and keeper in (None, each.keeper)]

@@ -1,0 +1,115 @@
+"""The parameters of a module that torch's ``fully_shard`` has divided, as far as a strategy has to do with them."""
+
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from disttrain.batching import in_batches
+from disttrain.driver.sharded.crew import Crew
+from disttrain.driver.sharded.division import Piece
+from disttrain.parameters import check_alike, gathered, is_sharded, shard_of
+from disttrain.worlds.shards import Cut, Holders
+
+MOVED_ENTRIES = 2**24
+"""About so many entries of the model move between shards and keepers at a time."""
+
+
+def sharded_parts(module: nn.Module) -> list[Any]:
+    """Returns the modules that ``fully_shard`` was called with. It goes by a name, because FSDP takes a second to import."""
+    return [part for part in module.modules() if any(kind.__name__ == "FSDPModule" for kind in type(part).__mro__)]
+
+
+class ShardedModel:
+    """Raises a ValueError unless all trained parameters have one dtype, and are sharded over all processes of the ``crew``."""
+
+    def __init__(self, module: nn.Module, crew: Crew) -> None:
+        self._parts = sharded_parts(module)
+        self.reshard()
+        self.parameters = dict(module.named_parameters())
+        self.trained: dict[str, Any] = {name: p for name, p in self.parameters.items() if p.requires_grad}
+        self.frozen = {name: p for name, p in self.parameters.items() if not p.requires_grad}
+        check_alike(list(self.trained.items()))
+        for name, parameter in self.trained.items():
+            _check(name, parameter, crew.size)
+        first = next(iter(self.trained.values()))
+        self.holders, self.like = Holders(first.device_mesh, 0), shard_of(first).new_empty(0)
+        self._cuts = {name: self.holders.cut(p.shape, p.placements[0].dim) for name, p in self.trained.items()}
+        self._whole = crew.task("gather", lambda name: gathered(self.parameters[name].detach()))
+
+    def reshard(self) -> None:
+        """Frees whole parameters that are left from an evaluation, because they would not follow their shards."""
+        for part in self._parts:
+            part.reshard()
+
+    def one_by_one(self, names: Collection[str]) -> Mapping[str, Tensor]:
+        """Returns whole parameters, each of which is gathered whenever it is looked at."""
+        return _Fetched(names, lambda name: nn.Parameter(self._whole(name), requires_grad=False))
+
+    # --- between shards and keepers ----------------------------------------------------------------------------------
+
+    def read(self, pieces: Sequence[Piece], x: Tensor) -> None:
+        """Copies pieces from the shards into their keepers' vectors."""
+        for cuts, keepers, shards, kept in self._batches(pieces, x):
+            for place, whole in zip(kept, self.holders.collect(cuts, keepers, shards), strict=True):
+                place.copy_(whole)
+
+    def write(self, pieces: Sequence[Piece], x: Tensor) -> None:
+        self.reshard()
+        for cuts, keepers, shards, kept in self._batches(pieces, x):
+            for shard, part in zip(shards, self.holders.spread(cuts, keepers, kept, x), strict=True):
+                shard.copy_(part)
+
+    def _batches(self, pieces: Sequence[Piece], x: Tensor) -> Iterator[tuple[list[Cut], list[int], list[Tensor], list[Tensor]]]:
+        rank = self.holders.rank
+        for batch in in_batches(pieces, lambda piece: piece.in_model.numel, MOVED_ENTRIES):
+            rows = [(piece.in_model.name, piece.rows) for piece in batch]
+            yield (
+                [self._cuts[name].of_rows(*its) for name, its in rows],
+                [piece.keeper for piece in batch],
+                [shard_of(self.trained[name])[self._cuts[name].rows_at(rank, *its)] for name, its in rows],
+                [piece.at_keeper.of(x[0]) for piece in batch if piece.keeper == rank],
+            )
+
+    # --- this process's shards ---------------------------------------------------------------------------------------
+
+    @property
+    def shards(self) -> list[Tensor]:
+        return [shard_of(parameter) for parameter in self.trained.values()]
+
+    def copy(self) -> Tensor:
+        return torch.cat([shard.flatten().cpu() for shard in self.shards])
+
+    def put_back(self, copy: Tensor) -> None:
+        self.reshard()
+        shards = self.shards
+        for shard, values in zip(shards, copy.split([each.numel() for each in shards]), strict=True):
+            shard.copy_(values.view(shard.shape))
+
+
+def _check(name: str, parameter: Any, size: int) -> None:
+    if not is_sharded(parameter):
+        raise ValueError(f"{name} is trained and not sharded, so nobody averages its gradients: call fully_shard with the whole "
+                         "model too, and let it ignore only frozen parameters")  # fmt: skip
+    if parameter.device_mesh.mesh.tolist() != list(range(size)) or type(parameter.placements[0]).__name__ != "Shard":
+        raise ValueError(f"{name} is not sharded over all {size} processes in their order: call fully_shard without a mesh")
+    if parameter.device.type != parameter.device_mesh.device_type:
+        raise ValueError(f"{name} is on {parameter.device}, and its mesh on {parameter.device_mesh.device_type}: give the model "
+                         "its weights before attach(), and leave out FSDP's offload_policy")  # fmt: skip
+
+
+class _Fetched(Mapping[str, Tensor]):
+    def __init__(self, names: Collection[str], fetch: Callable[[str], Tensor]) -> None:
+        self._names, self._fetch = names, fetch
+
+    def __getitem__(self, name: str) -> Tensor:
+        if name not in self._names:
+            raise KeyError(name)
+        return self._fetch(name)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._names)
+
+    def __len__(self) -> int:
+        return len(self._names)

@@ -1,0 +1,49 @@
+"""The questions of a round whose answers need all of a worker's model. Everything else goes parameter by parameter."""
+
+from collections.abc import Mapping
+from typing import TypeVar
+
+from torch import Tensor
+
+from disttrain.compression.mean import CompressedMean
+from disttrain.optim import Muon
+from disttrain.strategies.local_updates.fragments import Fragment
+from disttrain.worlds.weighing import EQUAL, Weighing
+from disttrain.worlds.world import length_of
+
+Value = TypeVar("Value")
+Deltas = dict[Tensor, tuple[Tensor, Tensor]]
+"""A worker's own delta of each parameter, and the mean one."""
+
+
+class Part:
+    """This process's part of a worker's model. Here it is all of it; `driver/sharded/part.py` serves a sharded site."""
+
+    is_whole = True
+
+    def of(self, fragments: list[Fragment]) -> list[Fragment]:
+        """Returns what this process has of the whole model's fragments, at its places in the strategy's vector."""
+        return fragments
+
+    def agreed(self, value: Value) -> Value:
+        """Returns the first process's value of something that depends on the clock."""
+        return value
+
+    def largest(self, own: Tensor) -> Tensor:
+        return own
+
+    def measure(self, number: int, vector: Tensor) -> tuple[float, int]:
+        """Returns the length of a fragment's vector, and the number of its entries."""
+        return length_of(vector), vector.numel()
+
+    def for_overshoot(self, fragment: Fragment, mean: Tensor) -> Tensor:
+        """Returns a vector from which ``Overshoot`` takes the sample of the whole mean."""
+        return mean
+
+    def weighing(self, fragment: Fragment, work: Tensor | None, compressed: CompressedMean | None) -> Weighing:
+        """Returns the way in which a fragment's message meets the other workers'."""
+        return EQUAL if work is None else Weighing(work)
+
+    def at_their_momenta(self, deltas: Deltas, fragment: Fragment, muon: Muon, names: Mapping[Tensor, str]) -> Deltas:
+        """Takes this part's deltas of the parameters in ``names``. Returns those whose momenta are in this process."""
+        return deltas
