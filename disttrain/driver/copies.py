@@ -134,9 +134,9 @@ def differing_average(module: nn.Module, world: World) -> nn.Module | None:
 
     Scripts make it before or after a strategy is attached, and torch keeps no list of them. So the garbage collector is asked.
     """
-    if _averages_of(module):
+    if averages_of(module):
         gc.collect()  # or some workers would find one that the script has dropped
-    mine = {sha256_of(dict(each.named_parameters()))[:16]: each for each in _averages_of(module)}
+    mine = {sha256_of(dict(each.named_parameters()))[:16]: each for each in averages_of(module)}
     everybodys = [set(facts["averages"]) for facts in world.exchange_facts({"averages": list(mine)})]
     common = set.intersection(*everybodys)
     differing = [hashes - common for hashes in (*everybodys, set(mine))]  # an elastic run may not have heard this worker
@@ -147,7 +147,7 @@ def differing_average(module: nn.Module, world: World) -> nn.Module | None:
     return None
 
 
-def _averages_of(module: nn.Module) -> list[AveragedModel]:
+def averages_of(module: nn.Module) -> list[AveragedModel]:
     kinds: list[type] = [AveragedModel]
     for kind in kinds:
         kinds += kind.__subclasses__()

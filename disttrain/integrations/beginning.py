@@ -19,6 +19,7 @@ from disttrain.driver.sharded.part import ShardedPart
 from disttrain.elastic.names import check_name
 from disttrain.errors import UserError, users_mistakes
 from disttrain.log import logger
+from disttrain.optim import MatrixOptimizer
 from disttrain.process.rendezvous import prepare_gloo
 from disttrain.strategies import LocalConfig, StrategyConfig
 from disttrain.training.accounts import Account
@@ -159,4 +160,6 @@ def begin_behind_the_first(
         return account
     attached = ShardedSite.following(module, engine_for(request.strategy), part, briefing)
     attached.follow(optimizers[-1], sees_overflow=False, wrappers=optimizers[:-1])
+    if isinstance(optimizers[-1], MatrixOptimizer):
+        optimizers[-1].adopt(briefing["ns_dtypes"])
     return Account(attached, request.strategy.name)

@@ -94,7 +94,8 @@ class Handle:
         trainer.train()
         print(exchange.traffic.wire_bytes, exchange.summary()["exposed_seconds"])
 
-    With a Trainer, the handle is of the latest ``train()`` or ``fit()``.
+    With a Trainer, the handle is of the latest ``train()`` or ``fit()``. In a site under FSDP, all processes must call
+    :meth:`exported`, :meth:`state_dict` and :meth:`load_state_dict`.
     """
 
     def __init__(self, training: Training | None = None, enter: Callable[[], Site | None] = lambda: None) -> None:

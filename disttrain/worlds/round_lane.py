@@ -5,7 +5,6 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection
-from concurrent.futures import wait
 from functools import partial
 from typing import Any
 
@@ -54,11 +53,10 @@ class Round(InFlight):
         return result
 
     def wait(self, seconds: float | None = None) -> None:
-        """Waits until the job has run, and leaves its result to whoever takes it."""
         if not self.has_run:
             before = self._traffic.exposed_seconds
             with self._traffic.waiting(CPU, name_of(self.job)):
-                wait([self._future], seconds)
+                super().wait(seconds)
             self._traffic.blame(self.held_up_by, self._traffic.exposed_seconds - before)
 
 

@@ -78,7 +78,9 @@ class Holders:
 
     def _exchange(self, sent: list[list[Tensor]], shapes: list[list[tuple[int, ...]]], like: Tensor) -> list[list[Tensor]]:
         """Sends tensors to each process, and receives some of given shapes from each. Its own are not copied."""
-        here = self.rank
+        here, home = self.rank, like.device
+        if home.type != self.mesh.device_type:  # FSDP has offloaded the shards, and its group may send from GPUs only
+            like = like.new_empty(0, device=self.mesh.device_type)
         kept, sent[here], shapes[here] = sent[here], [], []
         outgoing, sizes_out, places = _buffer([[tuple(each.shape) for each in tensors] for tensors in sent], like)
         for theirs, tensors in zip(places, sent, strict=True):
@@ -87,7 +89,7 @@ class Holders:
         incoming, sizes_in, received = _buffer(shapes, like)
         dist.all_to_all_single(incoming, outgoing, sizes_in, sizes_out, group=self.mesh.get_group(self.mesh_axis))
         received[here] = kept
-        return received
+        return [[each.to(home) for each in theirs] for theirs in received]
 
     def joined(self, part: Tensor, cut: Cut) -> Tensor:
         """Returns the DTensor of which this process has ``part``."""

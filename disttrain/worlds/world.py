@@ -15,7 +15,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future
+from concurrent.futures import Future, wait as wait_for
 from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -102,6 +102,10 @@ class InFlight:
     def has_run(self) -> bool:
         """Whether :meth:`take` would return at once."""
         return self._future.done()
+
+    def wait(self, seconds: float | None = None) -> None:
+        """Waits until the job has run, and leaves its result to whoever takes it."""
+        wait_for([self._future], seconds)
 
     def take(self) -> Any:
         if self._taken:

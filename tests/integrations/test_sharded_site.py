@@ -9,10 +9,12 @@ import torch
 from torch import nn
 
 import disttrain
+from disttrain.driver.sharded.crew import Crew
 from disttrain.elastic.store.joining import new_line
 from disttrain.errors import UserError
 from disttrain.optim import COSMOS, Muon, build_param_groups
 from disttrain.parameters import gathered, is_sharded
+from tests.integrations.hosts import said
 from tests.optim.test_dtensors import Odd, give_gradients, mesh_of
 
 STEPS, slow = 18, pytest.mark.slow
@@ -149,6 +151,58 @@ def ended_early(world, folder):
 @slow
 def test_a_site_that_ends_early_has_the_same_result(workers, folder):
     assert torch.equal(workers(2, ended_early, folder)[1], ended_early(None, folder))
+
+
+def with_an_average_and_loaded_weights(world, folder):
+    from torch.distributed.fsdp import fully_shard
+
+    average, words = torch.optim.swa_utils.AveragedModel(model_in(None)), said()
+    fully_shard(average.module, mesh=mesh_of(2))
+    site = LoneSite(world, folder, "sgd", ISOTROPIC)
+    site.train_to(STEPS)
+    site.model.load_state_dict({name: torch.zeros_like(each) for name, each in site.model.state_dict().items()})
+    with site.exchange.exported():
+        assert not site.weights.any()
+    site.exchange.finish()
+    return site.weights, words()
+
+
+@slow
+def test_weights_that_are_loaded_at_the_end_stay_and_an_average_is_said_to_be_the_sites_own(workers, folder):
+    weights, words = workers(2, with_an_average_and_loaded_weights, folder)[0]
+    assert not weights.any()
+    assert "averages of the weights are not merged" in words
+
+
+def through_a_snapshot_after_an_evaluation(world, folder):
+    from torch.distributed.fsdp import fully_shard
+
+    os.chdir(folder)
+    model = fully_shard(nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4)), mesh=mesh_of(2))
+    exchange = disttrain.attach(model, torch.optim.SGD(model.parameters()), "auto", steps=99, join=a_line(folder))
+    with torch.no_grad():
+        model(torch.full((2, 4), float(world.rank)))
+    exchange.training.site._as_the_member(lambda member: exchange.keep_shared_state(member._state()))
+    return is_sharded(model[0].weight), model[1].running_mean.tolist()
+
+
+@slow
+def test_a_snapshot_leaves_all_processes_with_shards_and_the_same_buffers(workers, folder):
+    first, second = workers(2, through_a_snapshot_after_an_evaluation, folder)
+    assert first == second
+
+
+def after_a_failure(world):
+    crew = Crew()
+    with pytest.raises(ZeroDivisionError):
+        crew.lead(lambda: 1 / 0)
+    with pytest.raises(RuntimeError) as refused:
+        crew.lead(int)
+    return str(refused.value)
+
+
+def test_a_process_that_has_failed_does_not_wait_for_the_others_again(workers):
+    assert "out of step: start it again" in workers(1, after_a_failure)[0]
 
 
 def refusals(world, folder):

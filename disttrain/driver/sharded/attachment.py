@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from disttrain.driver.attachment import Attachment
-from disttrain.driver.copies import differing_average, merge_common
+from disttrain.driver.copies import averages_of, merge_common
 from disttrain.driver.sharded.engines import Engines
 from disttrain.driver.sharded.part import ShardedPart
 from disttrain.driver.sharded.relay import RelayedLane
@@ -26,6 +26,9 @@ from disttrain.strategies.optimizer_kind import OptimizerKind, Steps
 from disttrain.worlds.same_start import make_equal
 from disttrain.worlds.stacked_world import StackedWorld
 from disttrain.worlds.world import World
+
+SECONDS_TO_END = 10.0
+"""For the last answers between the processes. A thread that gloo wakes while Python ends would abort its process."""
 
 
 class _Follower(Strategy):
@@ -67,6 +70,8 @@ class ShardedSite(Attachment):
         self._is_spoiled = self._was_loaded = self._has_ended = False
         self._ends.callback(module.register_load_state_dict_post_hook(lambda *_: setattr(self, "_was_loaded", True)).remove)
         self._ends.callback(setattr, self, "_has_ended", True)
+        self._ends.callback(engine.await_exchanges, SECONDS_TO_END)
+        self._set_buffers = self._crew.task("buffers", self._copy_buffers)
 
     def briefing(self) -> dict[str, Any]:
         """Returns what the first process has learned from the run at its start, for :meth:`following`."""
@@ -78,6 +83,7 @@ class ShardedSite(Attachment):
             "seed": engine.seed,
             "steps": engine.total_steps,
             "optimizer": [kind.steps.name, kind.is_muon],
+            "ns_dtypes": [group.get("ns_dtype") for group in self.optimizer.param_groups],
             "in_16_bits": getattr(engine, "in_16_bits", None),
         }
 
@@ -141,7 +147,7 @@ class ShardedSite(Attachment):
             self._engines.take_evaluation()
 
     def exported(self) -> AbstractContextManager[None]:
-        return nullcontext() if self._has_ended else super().exported()
+        return nullcontext() if self._has_ended or self._was_loaded else super().exported()
 
     @contextmanager
     def _holding_others(self, parameters: Tensor) -> Iterator[None]:
@@ -169,7 +175,8 @@ class ShardedSite(Attachment):
         frozen = self._model.one_by_one([name for name, p in self._model.frozen.items() if p.is_floating_point()])
         if differing := make_equal(frozen, world, average, what="frozen parameters"):
             logger.warning(f"the sites' frozen parameters differ by now, first {differing[0]}: a sharded site keeps its own")
-        differing_average(self.module, world)
+        if any(each["averages"] for each in world.exchange_facts({"averages": []})) or averages_of(self.module):
+            logger.warning("this site is sharded, so the sites' averages of the weights are not merged: each keeps its own")
 
     # --- the whole model, as the run knows it ------------------------------------------------------------------------
 
@@ -191,6 +198,11 @@ class ShardedSite(Attachment):
 
     def keep_shared_state(self, state: dict[str, Tensor]) -> None:
         self._engines.spread_state(state)
+        self._set_buffers({name: each for name, each in self.module.named_buffers() if f"buffer {name}" in state})
+
+    def _copy_buffers(self, values: dict[str, Tensor]) -> None:
+        for name, each in values.items():
+            self.module.get_buffer(name).copy_(each)
 
     @property
     def shared_bytes(self) -> int:

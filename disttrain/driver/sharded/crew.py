@@ -1,6 +1,7 @@
 """Lets the first process of a site decide, and the others do their share of what it decides."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
 
@@ -33,6 +34,7 @@ class Crew:
         self.hear: Callable[[Any], None] = lambda _: None
         self._tasks: dict[str, Callable[..., Any]] = {}
         self._others_await_orders = False
+        self._failure: BaseException | None = None
 
     # --- orders ------------------------------------------------------------------------------------------------------
 
@@ -43,17 +45,30 @@ class Crew:
         def together(*arguments: Any) -> Any:
             if self._others_await_orders:
                 self.agreed((name, arguments, self.brief()))
-            with replaced(self, "_others_await_orders", False):
+            with self._in_step(), replaced(self, "_others_await_orders", False):
                 return work(*arguments)
 
         return together
 
     def lead(self, act: Callable[[], Any]) -> Any:
         """Calls ``act`` in the first process, while the others do its tasks and return None. A UserError is raised in all."""
-        if not self.is_first:
-            return self._follow()
         if self._others_await_orders:
             return act()
+        with self._in_step():
+            return self._give_orders(act) if self.is_first else self._follow()
+
+    @contextmanager
+    def _in_step(self) -> Iterator[None]:
+        """After a failure, the others are somewhere else. They learn of it when this process ends."""
+        if self._failure is not None:
+            raise RuntimeError("an earlier error has put this site's processes out of step: start it again") from self._failure
+        try:
+            yield
+        except BaseException as error:
+            self._failure = None if isinstance(error, UserError) else error
+            raise
+
+    def _give_orders(self, act: Callable[[], Any]) -> Any:
         try:
             with replaced(self, "_others_await_orders", True):
                 result = act()

@@ -16,7 +16,7 @@ from disttrain.strategies.local_updates.overlap_local_sgd import OverlapLocalSGD
 from disttrain.strategies.local_updates.thin_link import ThinLink
 
 OF_A_FRAGMENT = ("close", "land", "note_changes", "close_own_round")
-OF_THE_MODEL = ("open", "finish", "join", "rejoin", "recover")
+OF_THE_MODEL = ("open", "settle", "finish", "join", "rejoin", "recover")
 """The engine's methods that read or move the parameters."""
 VECTORS = ("anchor", "momentum", "landed")
 """The entries of the shared state of which a process has its part. It has all of the others."""
@@ -47,7 +47,6 @@ class Engines:
         for name in (*OF_A_FRAGMENT, *OF_THE_MODEL):
             if hasattr(engine, name):
                 setattr(engine, name, self._in_all(name, getattr(engine, name)))
-        vars(engine)["settle"] = crew.task("settle", engine.settle)
         self.read, self.write = crew.task("read", part.read), crew.task("write", part.write)
         self.take_evaluation = self._in_all("take", lambda: part.x.copy_(engine.evaluation()))
         self.sample_anchor = crew.task("sample", self._sample_anchor)
@@ -94,6 +93,7 @@ class Engines:
 
     def _whole_state(self) -> dict[str, Tensor]:
         """Returns the shared state of a whole model in the first process, with copies of the vectors in the host's memory."""
+        self._part.model.reshard()  # or only the first process would, when it looks at the module's buffers
         crew, division, state = self._crew, self._part.division, self._engine.shared
         for name, own in self._vectors().items():
             if not crew.is_first:

@@ -331,6 +331,11 @@ class LocalUpdates(InRounds):
         if self.delay:
             self._pending.settle(waits=self.backlog is None, agreed=self.part.agreed)
 
+    def await_exchanges(self, seconds: float) -> None:
+        """Waits for each exchange in flight, for so long at most, and takes no result."""
+        for flight in self._pending.flights(range(len(self.fragments))):
+            flight.wait(seconds)
+
     def restart(self, origin: Tensor) -> None:
         self._pending.discard()
         self.anchor.copy_(origin)
