@@ -7,10 +7,9 @@ Under FSDP, the others take their share of its work instead: see `driver/sharded
 
 import atexit
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
@@ -20,23 +19,20 @@ from disttrain.driver.copies import merge_average
 from disttrain.driver.member import Diverged, ElasticMember, TooLate
 from disttrain.driver.schedulers import advance
 from disttrain.driver.sharded.attachment import ShardedSite
-from disttrain.driver.sharded.crew import WAIT_FOR_THE_FIRST, Crew
 from disttrain.driver.sharded.model import sharded_parts
 from disttrain.elastic.protocol.connection import Patience
 from disttrain.elastic.protocol.entering import TOO_LATE
 from disttrain.errors import UserError, tell_plainly, users_mistakes
 from disttrain.integrations.beginning import Request, begin_among, begin_behind_the_first, part_of
 from disttrain.integrations.drawing import seed_of
+from disttrain.integrations.site_processes import News, SiteProcesses
 from disttrain.log import logger
-from disttrain.optim import Muon
 from disttrain.parameters import exchange_device
-from disttrain.process.rendezvous import prepare_gloo
 from disttrain.process.start import end_earlier_entry, enter_run
 from disttrain.strategies import OneByteConfig, StrategyConfig
 from disttrain.training.accounts import Account
-from disttrain.training.meeting import told_alike
 from disttrain.waits import Cause
-from disttrain.worlds import ElasticWorld, StackedWorld, TorchWorld, World
+from disttrain.worlds import ElasticWorld, World
 from disttrain.worlds.elastic_world import LEFT
 from disttrain.worlds.same_start import make_equal
 
@@ -51,19 +47,6 @@ def check_for_sites(config: StrategyConfig) -> None:
         config.check_elastic()
         if isinstance(config, OneByteConfig):
             raise ValueError("one_byte needs the same learning rate on all sites in every step: use disttrain.Run")
-
-
-class _News(NamedTuple):
-    """The numbers that a site's first process tells the others after a step."""
-
-    step: int
-    fresh_steps: int
-    last_step: int
-    num_sites: int
-    recoveries: int
-    has_changed: int
-    is_cut_off: int
-    awaits_recovery: int
 
 
 class Site:
@@ -83,16 +66,10 @@ class Site:
     """
 
     _account: Account
-    _crew: Crew | None = None
-    """The processes of a sharded site, once all have begun."""
 
     def __init__(self, line: str, name: str | None = None, lingers: bool = False) -> None:
         end_earlier_entry(line, name, self._give_way)
-        several = dist.is_initialized() and dist.get_world_size() > 1
-        if several:
-            prepare_gloo()
-        self._processes = TorchWorld(timeout=WAIT_FOR_THE_FIRST) if several else None
-        self._news: World = StackedWorld(1) if self._processes is None else self._processes.lane("site")
+        self._processes = SiteProcesses()
         self.world: ElasticWorld | None = None
         self.lingers = lingers
         self.should_stop = self.has_a_part = self._has_merged = self._has_diverged = False
@@ -141,27 +118,12 @@ class Site:
         return self.should_stop and not self.cut_off
 
     def _on_the_first(self, act: Callable[[], Any]) -> Any:
-        """Calls ``act`` in the first process, and returns its result in all. If it raises a UserError, all do."""
         try:
-            if self._crew is not None:
-                return self._crew.agreed(self._crew.lead(act))
-            return act() if self._processes is None else told_alike(self._news, act, acts=self._news.rank == 0)
+            return self._processes.ask_the_first(act)
         except UserError as error:
             self.leave()
             tell_plainly(error)
             raise
-
-    def _as_the_member(self, act: Callable[[ElasticMember], None]) -> None:
-        """Calls ``act`` in the first process. Only those of a sharded site wait for it."""
-
-        def if_it_is_here() -> None:
-            if self._member is not None:
-                act(self._member)
-
-        if self._crew is None:
-            if_it_is_here()
-        else:
-            self._crew.lead(if_it_is_here)
 
     def reseed(self) -> None:
         """Gives every site but the first other random numbers, so that sites with the same data shuffle them differently."""
@@ -193,7 +155,7 @@ class Site:
         briefing = self._on_the_first(begin)
         if self.world is None:
             self._account = begin_behind_the_first(module, optimizers, request, part, briefing)
-        self._crew = None if part is None else part.crew
+        self._processes.crew = None if part is None else part.crew
         self._hooks.append(optimizers[-1].register_step_post_hook(self._after_step))
         return self._account
 
@@ -238,8 +200,7 @@ class Site:
     def trains(self) -> bool:
         """Returns whether this site trains in the next step. Its first process decides for all."""
         if self._trains is None:
-            own = torch.tensor([[self.attached.balancer.trains()]], device="cpu")
-            self._trains = bool(own if self._processes is None else self._news.broadcast(own))
+            self._trains = bool(*self._processes.firsts(self.attached.balancer.trains()))
         return self._trains
 
     def _before_step(self, *_: Any) -> None:
@@ -257,16 +218,18 @@ class Site:
         if self._result is not None:
             self._undo_step(self._result)
             return
-        self._as_the_member(self._end_step)
+        self._processes.lead(self._end_step)
         step = self._hand_on(changed=self.attached.strategy.x._version != self._version_before)
         self._follow(self._step_before + 1, step)
         self.should_stop = step >= self._steps or bool(self.cut_off)
         if self.should_stop and not self.cut_off:
             self._keep_the_result()
-            if self._processes is not None:
-                self._merge_copies(self._processes, takes_mean=False)
+            if self._processes.world is not None:
+                self._merge_copies(self._processes.world, takes_mean=False)
 
-    def _end_step(self, member: ElasticMember) -> None:
+    def _end_step(self) -> None:
+        member = self._member
+        assert member is not None
         self._account.end_step()
         self._keep_up()
         if member.step >= self._steps and not member.log.is_cut_off:
@@ -289,15 +252,13 @@ class Site:
             self.cut_off = "" if may_load else member.cut_off
             self.count, self._recoveries = member.world.num_parts, member.recovery.count
             self._has_diverged = bool(member.recovery.failure)
-        if self._processes is None:
+        if self._processes.world is None:
             return attached.counts.steps
-        changed &= self._crew is None  # whose processes have made the changes themselves
         flags = changed, self.cut_off != "", attached.counts.consecutive_skips > 0 and attached.awaits_recovery()
-        own = _News(attached.counts.steps, attached.fresh_steps, self._steps, self.count, self._recoveries, *flags)
-        news = _News(*self._news.broadcast(torch.tensor([own], device="cpu"))[0].tolist())
-        processes = self._processes
+        own = News(attached.counts.steps, attached.fresh_steps, self._steps, self.count, self._recoveries, *flags)
+        news = News(*self._processes.firsts(*own))
         if news.has_changed:
-            attached.take(lambda: processes.broadcast(attached.strategy.x))
+            self._processes.hand_on_weights(attached)
         if news.recoveries != self._recoveries:  # only now, because that copies the weights
             attached.forget_the_optimizers_state()
         attached.counts.steps, attached.fresh_steps = news.step, news.fresh_steps
@@ -305,8 +266,7 @@ class Site:
         if news.is_cut_off:
             self.cut_off, self._has_diverged = self._on_the_first(lambda: [self.cut_off, self._has_diverged])
         if news.has_changed:
-            for state in _pulled_states(attached.optimizer):
-                state.copy_(processes.broadcast(state[None])[0])
+            self._processes.hand_on_momenta(attached)
         if news.awaits_recovery and member is None:  # its own driver knows of no guard, and would give up
             attached.counts.consecutive_skips = 0
         return attached.counts.steps
@@ -350,8 +310,8 @@ class Site:
         """Gives all sites that linger the tensors of the first one that has the right ones."""
         if self.world is not None:
             make_equal(tensors, self.world, what="best weights", is_trusted=has_them)
-        if self._processes is not None:
-            make_equal(tensors, self._processes, what="best weights")
+        if self._processes.world is not None:
+            make_equal(tensors, self._processes.world, what="best weights")
 
     def _merge_copies(self, world: World, takes_mean: bool) -> None:
         """Bounds and masks need no such care: the script applies them to the result, when the last step returns."""
@@ -387,14 +347,16 @@ class Site:
     def finish(self) -> None:
         """Lets go of the model. A site that ends before the run leaves it, with the last weights that all have shared."""
         if not self.should_stop and self._has_started:
-            self._as_the_member(self._end_early)
+            self._processes.lead(self._end_early)
             self._hand_on(changed=True)
         if not (self.lingers and self.has_the_result):
             self.leave()
         self._let_go()
         self.attached.detach()
 
-    def _end_early(self, member: ElasticMember) -> None:
+    def _end_early(self) -> None:
+        member = self._member
+        assert member is not None
         strategy, others = self.attached.strategy, set(member.log.run_state.present) - {self.worker}
         self.leave()
         self.attached.take(strategy.evaluation if others else strategy.finish)
@@ -429,11 +391,3 @@ class Site:
                 f"this site has lost the run at step {self.attached.counts.steps}: {self.cut_off}. Start the script again to "
                 "come back. Only if no other site trains any more, resume a checkpoint with a new line"
             )
-
-
-def _pulled_states(optimizer: Optimizer) -> list[Tensor]:
-    """Returns the optimizer's states that a strategy may change."""
-    if not isinstance(optimizer, Muon):
-        return []
-    states = [optimizer.state[parameter] for group in optimizer.param_groups for parameter in group["params"]]
-    return [state[key] for state in states for key in sorted(state) if key.startswith("momentum")]

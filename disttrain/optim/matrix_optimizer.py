@@ -34,10 +34,11 @@ from disttrain.optim.matrices import (
     state_dtype,
 )
 from disttrain.optim.precision import AUTO, ChosenDtype
+from disttrain.optim.saved_state import OwnersEntries, StateHooks
 from disttrain.optim.sharded_matrices import ShardedMatrices
 from disttrain.optim.wide_adamw import adamw_state, step_adamw
 from disttrain.parameters import named, shard_of
-from disttrain.worlds.shards import holds_everywhere, placed_like
+from disttrain.worlds.shards import holds_everywhere
 from disttrain.worlds.world import World
 
 STRUCTURE = {"params", "param_names", "role", "algorithm"}
@@ -172,26 +173,18 @@ class MatrixOptimizer(Optimizer):
         entries = {f"{entry}{block.suffix}": torch.zeros(shape, **like) for entry, shape in shapes.items()}
         return {f"step{block.suffix}": torch.tensor(0.0, device="cpu"), **entries}
 
-    def _owners_entries(self) -> dict[tuple[Tensor, str], tuple[MatrixBlock, tuple[int, ...]]]:
-        """The block and the shape of each entry of the state that only the owner of a sharded matrix has."""
-        return {
+    def _state_hooks(self) -> StateHooks:
+        owners_entries: OwnersEntries = {
             (block.parameter, entry + block.suffix): (block, shape)
             for block, group in (self._blocks() if self._sharded else {}).items()
             if block in self._sharded
             for entry, shape in self.state_shapes(block.shape, group).items()
         }
+        return StateHooks(self, self._sharded, owners_entries)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the state, as torch does. With sharded matrices all processes must call it, and each gets a shard."""
-
-        def shard(_: Optimizer, packed: dict[str, Any]) -> None:
-            states = packed["state"]
-            numbers: dict[Tensor, int] = {parameter: number for number, parameter in enumerate(self._parameters())}
-            for (parameter, entry), (block, shape) in self._owners_entries().items():
-                state = states[numbers[parameter]]
-                states[numbers[parameter]] = state | {entry: self._sharded.for_saving(block, state[entry], shape)}
-
-        with self.register_state_dict_post_hook(shard, prepend=True):
+        with self.register_state_dict_post_hook(self._state_hooks().after_saving, prepend=True):
             return super().state_dict()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -200,41 +193,12 @@ class MatrixOptimizer(Optimizer):
         If a group has another algorithm, or some state is missing or has another shape (as with another ``rank``), it raises a
         ValueError and loads nothing. With sharded matrices all processes must call it, with their shards or the whole state.
         """
-        saved, own, before = dict[Any, Any](), dict(self.state), self.param_groups
-        owners_entries = self._owners_entries()
-
-        def shape_of(parameter: Tensor, entry: str) -> Sequence[int]:
-            found = owners_entries.get((parameter, entry))
-            return found[1] if found else own[parameter][entry].shape
-
-        def loaded(parameter: Tensor, entry: str) -> Tensor:
-            value = own[parameter][entry]
-            if not saved[parameter]:
-                return torch.zeros_like(value)
-            given = torch.as_tensor(saved[parameter][entry])
-            if found := owners_entries.get((parameter, entry)):
-                return self._sharded.from_saved(found[0], given, value)
-            return placed_like(given, value).to(value.device, value.dtype, copy=True)
-
-        def take(_: Optimizer, given: dict[str, Any]) -> dict[str, Any]:
-            numbers = [number for group in given["param_groups"] for number in group["params"]]
-            saved.update(zip(self._parameters(), map(given["state"].get, numbers), strict=False))
-            for group, other in zip(self.param_groups, given["param_groups"], strict=False):
-                if other.get("algorithm") != group["algorithm"]:  # state of the same name may mean something else
-                    raise ValueError(f"the state is of {other.get('algorithm')!r}, this optimizer's of {group['algorithm']!r}")
-                for name, parameter in named(group):
-                    if held := saved.get(parameter):  # without any state, it starts anew
-                        _check_fits(name, held, {entry: shape_of(parameter, entry) for entry in own[parameter]})
-            return given | {"state": {}}
-
-        def restore(_: Optimizer) -> None:
-            for group, old in zip(self.param_groups, before, strict=True):
-                group.update({key: value for key, value in old.items() if key not in group})  # settings newer than the state
-            for parameter in saved:
-                self.state[parameter] = {entry: loaded(parameter, entry) for entry in own[parameter]}
-
+        hooks = self._state_hooks()
         # These hooks run inside all others, which may change the state before it is loaded, and read it afterwards.
-        with self.register_load_state_dict_pre_hook(take), self.register_load_state_dict_post_hook(restore, prepend=True):
+        with (
+            self.register_load_state_dict_pre_hook(hooks.before_loading),
+            self.register_load_state_dict_post_hook(hooks.after_loading, prepend=True),
+        ):
             super().load_state_dict(state_dict)
         self._is_loaded = True
 
@@ -384,15 +348,6 @@ class MatrixOptimizer(Optimizer):
         for block, owner in (self.sharding or self._sharded).owners.items():
             owners.setdefault(block.parameter, []).append(owner)
         return owners
-
-
-def _check_fits(name: str, saved: dict[str, Any], shapes: Mapping[str, Sequence[int]]) -> None:
-    for entry, own in shapes.items():
-        if entry not in saved:
-            raise ValueError(f"{name}: the state to load has no {entry}; was it split otherwise, or dealt out?")
-        shape = torch.as_tensor(saved[entry]).shape  # a step may be a number, as in old torch
-        if shape != own:
-            raise ValueError(f"{name}: the state to load has {entry} {list(shape)} where this optimizer has {list(own)}")
 
 
 def _stacked(parts: Sequence[Tensor]) -> Tensor:

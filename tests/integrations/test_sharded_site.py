@@ -182,7 +182,7 @@ def through_a_snapshot_after_an_evaluation(world, folder):
     exchange = disttrain.attach(model, torch.optim.SGD(model.parameters()), "auto", steps=99, join=a_line(folder))
     with torch.no_grad():
         model(torch.full((2, 4), float(world.rank)))
-    exchange.training.site._as_the_member(lambda member: exchange.keep_shared_state(member._state()))
+    exchange.training.site._on_the_first(lambda: exchange.keep_shared_state(exchange.training.account.member._state()))
     return is_sharded(model[0].weight), model[1].running_mean.tolist()
 
 

@@ -1,0 +1,73 @@
+"""The processes of one site. The first takes part in the run, and tells the others what comes of it."""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+
+from disttrain.driver.attachment import Attachment
+from disttrain.driver.sharded.crew import WAIT_FOR_THE_FIRST, Crew
+from disttrain.optim import Muon
+from disttrain.process.rendezvous import prepare_gloo
+from disttrain.training.meeting import told_alike
+from disttrain.worlds import StackedWorld, TorchWorld, World
+
+
+class News(NamedTuple):
+    """The numbers that a site's first process tells the others after a step."""
+
+    step: int
+    fresh_steps: int
+    last_step: int
+    num_sites: int
+    recoveries: int
+    has_changed: int
+    is_cut_off: int
+    awaits_recovery: int
+
+
+class SiteProcesses:
+    """All of them must make the same calls.
+
+    Attributes:
+        world: None if there is only one.
+        crew: set under FSDP, once all have begun. They then share the first one's work, and need no copy of its results.
+    """
+
+    def __init__(self) -> None:
+        several = dist.is_initialized() and dist.get_world_size() > 1
+        if several:
+            prepare_gloo()
+        self.world = TorchWorld(timeout=WAIT_FOR_THE_FIRST) if several else None
+        self.crew: Crew | None = None
+        self._lane: World = StackedWorld(1) if self.world is None else self.world.lane("site")
+
+    def lead(self, act: Callable[[], None]) -> None:
+        """Calls ``act`` in the first process. Only a crew waits for it."""
+        if self.crew is not None:
+            self.crew.lead(act)
+        elif self._lane.rank == 0:
+            act()
+
+    def ask_the_first(self, act: Callable[[], Any]) -> Any:
+        """Calls ``act`` in the first process, and returns its result in all. If it raises a UserError, all do."""
+        if self.crew is not None:
+            return self.crew.agreed(self.crew.lead(act))
+        return act() if self.world is None else told_alike(self._lane, act, acts=self._lane.rank == 0)
+
+    def firsts(self, *numbers: int) -> list[int]:
+        return self._lane.broadcast(torch.tensor([numbers], device="cpu"))[0].tolist()
+
+    def hand_on_weights(self, attached: Attachment) -> None:
+        if (world := self.world) is not None and self.crew is None:
+            attached.take(lambda: world.broadcast(attached.strategy.x))
+
+    def hand_on_momenta(self, attached: Attachment) -> None:
+        """Copies the optimizer's states that a strategy may change."""
+        optimizer = attached.optimizer
+        if self.world is None or self.crew is not None or not isinstance(optimizer, Muon):
+            return
+        states = [optimizer.state[parameter] for group in optimizer.param_groups for parameter in group["params"]]
+        for momentum in (state[key] for state in states for key in sorted(state) if key.startswith("momentum")):
+            momentum.copy_(self.world.broadcast(momentum[None])[0])

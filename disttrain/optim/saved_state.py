@@ -1,0 +1,72 @@
+"""Turns the state of Muon, SOAP and COSMOS into what torch's ``state_dict()`` has, and back."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from disttrain.optim.matrices import MatrixBlock
+from disttrain.optim.sharded_matrices import ShardedMatrices
+from disttrain.parameters import named
+from disttrain.worlds.shards import placed_like
+
+OwnersEntries = Mapping[tuple[Tensor, str], tuple[MatrixBlock, tuple[int, ...]]]
+"""The block and the shape of each entry of a parameter's state that only the owner of a sharded matrix has."""
+
+
+class StateHooks:
+    """The hooks for one call of an optimizer's ``state_dict()`` or ``load_state_dict()``."""
+
+    def __init__(self, optimizer: Optimizer, sharded: ShardedMatrices, owners_entries: OwnersEntries) -> None:
+        self._groups, self._own = optimizer.param_groups, dict(optimizer.state)
+        self._parameters = [parameter for group in self._groups for parameter in group["params"]]
+        self._sharded, self._owners_entries = sharded, owners_entries
+        self._saved: dict[Tensor, Any] = {}
+
+    def after_saving(self, _: Optimizer, packed: dict[str, Any]) -> None:
+        states, numbers = packed["state"], {parameter: number for number, parameter in enumerate(self._parameters)}
+        for (parameter, entry), (block, shape) in self._owners_entries.items():
+            state = states[numbers[parameter]]
+            states[numbers[parameter]] = state | {entry: self._sharded.for_saving(block, state[entry], shape)}
+
+    def before_loading(self, _: Optimizer, given: dict[str, Any]) -> dict[str, Any]:
+        """Checks the state, and keeps it from torch, which would round it."""
+        numbers = [number for group in given["param_groups"] for number in group["params"]]
+        self._saved = dict(zip(self._parameters, map(given["state"].get, numbers), strict=False))
+        for group, other in zip(self._groups, given["param_groups"], strict=False):
+            if other.get("algorithm") != group["algorithm"]:  # state of the same name may mean something else
+                raise ValueError(f"the state is of {other.get('algorithm')!r}, this optimizer's of {group['algorithm']!r}")
+            for name, parameter in named(group):
+                if self._saved.get(parameter):  # without any state, it starts anew
+                    self._check_fits(name, parameter)
+        return given | {"state": {}}
+
+    def after_loading(self, optimizer: Optimizer) -> None:
+        for group, old in zip(optimizer.param_groups, self._groups, strict=True):
+            group.update({key: value for key, value in old.items() if key not in group})  # settings newer than the state
+        for parameter in self._saved:
+            optimizer.state[parameter] = {entry: self._loaded(parameter, entry) for entry in self._own[parameter]}
+
+    def _check_fits(self, name: str, parameter: Tensor) -> None:
+        saved = self._saved[parameter]
+        for entry in self._own[parameter]:
+            if entry not in saved:
+                raise ValueError(f"{name}: the state to load has no {entry}; was it split otherwise, or dealt out?")
+            shape = list(torch.as_tensor(saved[entry]).shape)  # a step may be a number, as in old torch
+            if shape != (own := list(self._shape_of(parameter, entry))):
+                raise ValueError(f"{name}: the state to load has {entry} {shape} where this optimizer has {own}")
+
+    def _shape_of(self, parameter: Tensor, entry: str) -> Sequence[int]:
+        found = self._owners_entries.get((parameter, entry))
+        return found[1] if found else self._own[parameter][entry].shape
+
+    def _loaded(self, parameter: Tensor, entry: str) -> Tensor:
+        own = self._own[parameter][entry]
+        if not self._saved[parameter]:
+            return torch.zeros_like(own)
+        given = torch.as_tensor(self._saved[parameter][entry])
+        if found := self._owners_entries.get((parameter, entry)):
+            return self._sharded.from_saved(found[0], given, own)
+        return placed_like(given, own).to(own.device, own.dtype, copy=True)
