@@ -41,6 +41,7 @@ FRAMES = {
     ("lose_a_worker.md", "trainer.train()"): in_ranks(None, frames.trainer_as_a_site),
     ("lose_a_worker.md", "exchange.should_stop"): in_ranks(None, frames.loop_as_a_site),
     ("train_a_large_model.md", "torchrun"): frames.with_a_line,
+    ("simulate.md", "--repeat"): frames.repeated,
     ("one_byte.md", "get_peft_model"): in_ranks(2, frames.adapters_by_one_byte),
     ("use_another_trainer.md", "exchange.state_dict()"): in_ranks(2, frames.saving_an_exchange),
     ("use_your_own_script.md", "MyModel()"): frames.script_with_the_readers_names,

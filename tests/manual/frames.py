@@ -102,6 +102,13 @@ def three_hosts(terminal, block):
         serving.kill()
 
 
+def repeated(terminal, block):
+    first, again = block.commands
+    terminal.wait_for(terminal.start(shrunk(first)))
+    terminal.run(again)
+    assert "the weights are bitwise the run's" in terminal.said
+
+
 def with_a_line(terminal, block):
     terminal.variables["LINE"] = new_line("./shared").text()
     terminal.run(*block.commands)
