@@ -103,6 +103,10 @@ class ElasticMember(Participant):
     def may_miss_meetings(self) -> bool:
         return self.ticks is not None and self.status.last_step is None
 
+    @property
+    def anchor(self) -> Tensor | None:
+        return self._strategy.shared.get("anchor")
+
     def sample_of_the_anchor(self) -> Tensor | None:
         return self.attached.sample_of_the_anchor(sampled_places(self._strategy.layout.d, self.tick))
 

@@ -128,6 +128,8 @@ def saved_and_resumed(world, folder, optimizer):
     torch.save(state := first.exchange.state_dict(), file := io.BytesIO())
     with pytest.raises(ValueError, match="the state is of worker 0 of 3"):
         again.exchange.load_state_dict(state | {"worker": [0, 3]})
+    with pytest.raises(ValueError, match="the state is of a whole model"):
+        again.exchange.load_state_dict(state | {"optimizer": {"state": {}}})
     again.scheduler.load_state_dict(first.scheduler.state_dict())
     again.exchange.load_state_dict(torch.load(io.BytesIO(file.getvalue()), weights_only=True))
     assert again.exchange.step == again.scheduler.last_epoch == 10

@@ -216,6 +216,11 @@ class ShardedSite(Attachment):
     def settle(self) -> None:
         self._crew.lead(super().settle)
 
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        if "sharded" not in state_dict.get("optimizer", {}):
+            raise ValueError("the state is of a whole model, and this one is sharded: load only the weights, before attach()")
+        super().load_state_dict(state_dict)
+
     def restore_own(self, saved: dict[str, Any]) -> None:
         self._was_loaded = False
         super().restore_own(saved)
