@@ -13,6 +13,7 @@ from typing import Any, Generic, Literal, TypeVar
 from pydantic import BaseModel, ConfigDict, NonNegativeFloat, NonNegativeInt, PositiveInt
 from torch import Tensor
 
+from disttrain.errors import UserError
 from disttrain.versions import TIMELINE
 
 
@@ -85,7 +86,7 @@ class Timeline:
 def read_timeline(path: Path) -> Timeline:
     """Raises a ValueError if the file is damaged. The last line may be cut, as a worker that is killed leaves it."""
     try:
-        first, *lines = map(json.loads, path.read_bytes().split(b"\n")[:-1])
+        first, *lines = _lines_of(path)
         timeline = Timeline(Head(**TIMELINE.upgraded(first, path)))
         for line in lines:
             if "step" in line:
@@ -96,9 +97,19 @@ def read_timeline(path: Path) -> Timeline:
                 timeline.obstacle = timeline.obstacle or str(line["obstacle"])
             else:
                 timeline.jumps.append(Jump(**line))
+    except UserError:  # of a newer release
+        raise
     except (OSError, ValueError, TypeError, AttributeError, RecursionError):
         raise ValueError(f"{path} cannot be read as a timeline: copy it again from its host") from None
     return timeline
+
+
+def _lines_of(path: Path) -> list[Any]:
+    *whole, last = path.read_bytes().split(b"\n")
+    lines = [json.loads(line) for line in whole if line.strip()]
+    with suppress(ValueError):
+        lines.append(json.loads(last))
+    return lines
 
 
 class TimelineFile:
