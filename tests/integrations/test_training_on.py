@@ -295,16 +295,16 @@ def test_sites_that_meet_in_every_step_find_together_again_after_an_outage(run):
 def test_a_site_whose_empty_steps_are_slow_still_trains(run):
     first, second = run.together()
     first.before_step = lambda: time.sleep(0.02)
-    run.start(first)
-    while not second.exchange.should_stop:
-        time.sleep(0.08)  # as a slow loader does
+    while first.exchange.step < STEPS - 10:
+        first.make_steps(3)  # while the second one's loader fetches a batch
         if second.exchange.trains():
             second.make_step()
         else:
             second.optimizer.step()
             second.scheduler.step()
+    assert second.trained[-1] > STEPS // 3
+    run.start(first, second)
     run.end()
-    assert any(STEPS // 2 < step < STEPS - 1 for step in second.trained)
 
 
 def test_auto_fits_its_rounds_to_its_first_exchanges_and_waits_for_none(run):

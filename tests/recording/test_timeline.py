@@ -29,5 +29,5 @@ def test_every_whole_line_counts(path, saved, late):
 
 def test_one_of_a_newer_release_is_not_called_damaged(path):
     path.write_text(json.dumps(dict.fromkeys(TIMELINE.stamp, 99)))
-    with pytest.raises(UserError, match="99"):
+    with pytest.raises(UserError, match="was written by"):
         read_timeline(path)
