@@ -60,6 +60,9 @@ class TrainingConfig(Config):
     pace: Literal["auto", "equal"] | tuple[Count, ...] | tuple[tuple[Count, tuple[Count, ...]], ...] = "auto"
     """Each worker's part of the steps, under strategies with rounds. auto: a slower worker skips steps, if a smaller share is
     not possible. equal: all make every step. Lists are as for shares."""
+    sharding: Literal["none", "fsdp"] = "none"
+    """fsdp: several processes are one worker, and each holds a part of the model, its gradients and all state. Under ddp these
+    are all processes; under a strategy with rounds, those of a host. Hosts of an elastic run may differ in it."""
     own_data: bool = False
     """Each host trains and validates on data of its own, and counts by its number of training samples. false: all hosts must have
     the same data, which they divide."""
