@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from disttrain.errors import UserError
+from disttrain.parameters import gathered, is_sharded
 
 ATTRIBUTE = "_disttrain_base"
 
@@ -65,7 +66,7 @@ def sha256_of_values(tensors: Mapping[str, Tensor]) -> str:
     """Returns a hash of named tensors that is equal for equal values in bfloat16, float16 and float32."""
     digest = hashlib.sha256()
     for name in sorted(tensors):
-        tensor = tensors[name].detach()
+        tensor = gathered(tensors[name].detach())
         if tensor.dtype in (torch.float16, torch.float32):
             tensor = tensor.bfloat16() if _fits(tensor, torch.bfloat16) else tensor.float()
         digest.update(f"{name}{list(tensor.shape)}".encode())
@@ -92,12 +93,13 @@ def before_loading(module: nn.Module, stored: Mapping[str, Tensor]) -> None:
     """Takes the parameters that ``stored`` is about to change out of the base, and gives them memory of their own."""
     base = base_of(module)
     loaded = {name: p for name, p in module.named_parameters() if name in base.pretrained and name in stored}
-    changed = {name: p for name, p in loaded.items() if p.requires_grad or not torch.equal(p, stored[name].to(p.device))}
+    changed = {name: p for name, p in loaded.items() if p.requires_grad or not _are_equal(p, stored[name])}
     for name, parameter in changed.items():
-        if parameter.dtype == torch.bfloat16 and not _fits(stored[name], torch.bfloat16):
+        if parameter.dtype == torch.bfloat16 and not _fits(gathered(stored[name]), torch.bfloat16):
             raise UserError(f"the frozen base is in bfloat16, which would round {name}: set model.lora.base_dtype=float32")
     for name in changed.keys() & base.left_out:
-        changed[name].data = changed[name].data.clone()
+        if not is_sharded(changed[name]):  # shards are shared with no copy
+            changed[name].data = changed[name].data.clone()
     base.pretrained -= changed.keys()
     base.left_out -= changed.keys()
 
@@ -107,6 +109,10 @@ def copy_sharing_base(module: nn.Module) -> nn.Module:
     names = left_out(module)
     shared = {id(p): nn.Parameter(p.data, requires_grad=False) for name, p in module.named_parameters() if name in names}
     return copy.deepcopy(module, shared)
+
+
+def _are_equal(parameter: Tensor, stored: Tensor) -> bool:
+    return torch.equal(gathered(parameter), gathered(stored).to(parameter.device))
 
 
 def _fits(tensor: Tensor, dtype: torch.dtype) -> bool:

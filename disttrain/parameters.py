@@ -230,7 +230,7 @@ def sha256_of(tensors: dict[str, Tensor]) -> str:
     """SHA-256 of the raw bytes of named tensors, in the order of their names; equal only for bitwise equal tensors."""
     digest = hashlib.sha256()
     for name in sorted(tensors):
-        raw = tensors[name].detach().cpu().contiguous().reshape(-1).view(torch.uint8)
+        raw = gathered(tensors[name].detach()).cpu().contiguous().reshape(-1).view(torch.uint8)
         digest.update(name.encode())
         digest.update(raw.numpy().data)
     return digest.hexdigest()
@@ -262,6 +262,17 @@ def as_shard(part: Tensor, like: Tensor) -> Tensor:
     sharded: Any = like
     shape, stride = like.shape, like.stride()
     return type(sharded).from_local(part, sharded.device_mesh, sharded.placements, shape=shape, stride=stride)
+
+
+def sharded_parts(module: nn.Module) -> list[Any]:
+    """Returns the modules that ``fully_shard`` was called with. It goes by a name, because FSDP takes a second to import."""
+    return [part for part in module.modules() if any(kind.__name__ == "FSDPModule" for kind in type(part).__mro__)]
+
+
+def reshard(module: nn.Module) -> None:
+    """Frees whole parameters that are left from an evaluation, because they would not follow their shards."""
+    for part in sharded_parts(module):
+        part.reshard()
 
 
 def output_layer(module: nn.Module) -> nn.Module | None:

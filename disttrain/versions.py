@@ -57,8 +57,8 @@ class Format:
         return content
 
 
-CHECKPOINT = Format("checkpoint", 9)
-CONFIG = Format("config", 6)
+CHECKPOINT = Format("checkpoint", 10)
+CONFIG = Format("config", 7)
 """A run's ``config.yaml``, and the copy in its checkpoints."""
 ATTACH_STATE = Format("attach state", 4)
 """The ``state_dict`` of ``attach``, also inside the checkpoints of Trainer and Lightning."""

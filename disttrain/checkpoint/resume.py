@@ -17,7 +17,7 @@ ESSENTIAL = {
     "strategy": ("name", "period", "fragments", "delay", "group_size", "inner", "warmup_steps", "warmup_rounds"),
     "strategy.compressor": ("name",),
     "strategy.feedback": ("name",),
-    "training": ("seed", "batch_size", "own_data"),  # they decide which samples come next
+    "training": ("seed", "batch_size", "own_data", "sharding"),  # they decide which samples come next, or what is stored
     "launch": ("emulated_step_time",),
     "federated": ("clients", "algorithm.name", "ordering.name", "ordering.expert"),
 }

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from disttrain.checkpoint.store import Snapshot
+from disttrain.checkpoint.store import CheckpointStore, Snapshot
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.schedulers import KeptSchedulers
 from disttrain.errors import UserError
@@ -88,12 +88,18 @@ class KeptObjects:
 
 
 class TrainingState:
+    """The state of a worker whose process has all of it."""
+
     def __init__(self, attached: Attachment, worker: int, kept: KeptObjects | None = None) -> None:
         self._kept = kept or KeptObjects()
         self._attached, self._module, self._strategy, self._worker = attached, attached.module, attached.strategy, worker
         self.optimizer_state = OptimizerState(attached)
         if extra := [name for name, value in self._module.state_dict(keep_vars=True).items() if not isinstance(value, Tensor)]:
             raise UserError(f"the module keeps something other than tensors in {extra[0]}, which a checkpoint cannot hold")
+
+    def check_the_optimizer(self) -> None:
+        """Raises a UserError if no checkpoint could hold its state."""
+        self.optimizer_state.capture()
 
     def capture(self, shared: dict[str, Any], own: dict[str, Any]) -> Snapshot:
         """The present state, together with further entries of either kind. Its tensors are the live ones."""
@@ -119,6 +125,11 @@ class TrainingState:
         }
         return Snapshot(shared | replica, own) if self._strategy.replicated else Snapshot(shared, own | replica)
 
+    def load(self, store: CheckpointStore, step: int, snapshot: Snapshot, adopts: bool) -> None:
+        """Restores the snapshot of a checkpoint, with whatever it needs from the other files there."""
+        dealt_anew = self._strategy.replicated and self.optimizer_state.has_other_owners(snapshot.shared["optimizer"])
+        self.restore(snapshot, store.load_everybody(step) if adopts or dealt_anew else (), adopts)
+
     def restore(self, snapshot: Snapshot, everybody: Sequence[dict[str, Any]] = (), adopts: bool = False) -> None:
         """Restores a snapshot, bitwise identically.
 
@@ -132,16 +143,16 @@ class TrainingState:
         base = stands_for(self._module, replica["model"], replica.get(BASE, ""))
         before_loading(self._module, replica["model"])
         model, buffers = parameters_and_buffers(self._module)
-        _copy_into({name: p for name, p in model.items() if name not in base}, replica["model"], "parameter", OTHER_MODEL)
-        _copy_into(strategy.shared, snapshot.shared["strategy"], "strategy state", OTHER_STRATEGY)
+        copy_into({name: p for name, p in model.items() if name not in base}, replica["model"], "parameter", OTHER_MODEL)
+        copy_into(strategy.shared, snapshot.shared["strategy"], "strategy state", OTHER_STRATEGY)
         self.optimizer_state.restore(replica["optimizer"], [each["dealt_out"] for each in everybody or [own]])
         self._kept.restore(own["kept"], self._attached.optimizer)
         self._attached.counts.restore(replica["counts"])
-        _copy_into(buffers, in_dtypes_of(buffers, own["buffers"]), "buffer", OTHER_MODEL)
+        copy_into(buffers, in_dtypes_of(buffers, own["buffers"]), "buffer", OTHER_MODEL)
         if adopts:
             strategy.adopt([each["strategy"] for each in everybody])
         else:
-            _copy_into(strategy.local, own["strategy"], "strategy state", OTHER_STRATEGY)
+            copy_into(strategy.local, own["strategy"], "strategy state", OTHER_STRATEGY)
         if own["worker"] == self._worker:  # otherwise the saved run did not have this worker
             restore_generators(own["generators"], strategy.x.device)
         self._attached.restore_own(own.get("driver", {}))
@@ -155,7 +166,7 @@ def parameters_and_buffers(module: nn.Module) -> tuple[Tensors, Tensors]:
 
 
 @torch.no_grad()
-def _copy_into(live: Tensors, saved: Tensors, what: str, otherwise: str) -> None:
+def copy_into(live: Tensors, saved: Tensors, what: str, otherwise: str) -> None:
     if found := first_difference(live, saved):
         raise UserError("the checkpoint is {}: {} {} is {} here, and {} in it".format(otherwise, what, *found))
     for name, tensor in live.items():
@@ -186,10 +197,11 @@ class OptimizerState:
         """The settings of each group at the start; none for a group that was added later."""
         return self._first_settings + [{} for _ in self._optimizer.param_groups[len(self._first_settings) :]]
 
-    def capture(self) -> dict[str, Any]:
-        """Returns the state. Raises a UserError if a checkpoint cannot hold it."""
+    def capture(self, state_dict: dict[str, Any] | None = None) -> dict[str, Any]:
+        """Returns the state, of which the caller may have the ``state_dict``. Raises a UserError if no checkpoint can hold it."""
+        state_dict = self._plain(state_dict or self._keeper.state_dict())
         settings = {"configured": self._configured, "settings": self._settings(), "owners": self.owners}
-        return {"kind": self._kind, "names": self._names(), "state_dict": self._plain(self._keeper.state_dict())} | settings
+        return {"kind": self._kind, "names": self._names(), "state_dict": state_dict} | settings
 
     @property
     def owners(self) -> list[list[int]]:
@@ -206,18 +218,19 @@ class OptimizerState:
         """Whether :meth:`restore` needs the parts that other workers have saved."""
         return any(saved["owners"]) and saved["owners"] != self.owners
 
-    def restore(self, saved: dict[str, Any], split_off: Sequence[dict[int, Any]] = ()) -> None:
+    def restore(self, saved: dict[str, Any], split_off: Sequence[dict[int, Any]] = (), is_placed: bool = False) -> None:
         """Restores the state, every tensor in the dtype in which it was saved. Refuses that of another optimizer.
 
         ``split_off`` has the results of :meth:`split_off`: this worker's own, or all of them if matrices have other owners now.
+        Unless the state ``is_placed`` already, that of a sharded parameter has this worker's shards.
         """
-        self._refuse_other(saved["kind"], saved["names"])
+        self.refuse_other(saved["kind"], saved["names"])
         keeper, parameters, state_dict = self._keeper, self._parameters, saved["state_dict"]
         state = state_dict.get("state", {})
         for number, part in [item for each in split_off for item in each.items()]:
             state[number] = state.get(number, {}) | part
         for number, parameter in enumerate(parameters):
-            if is_sharded(parameter) and number in state:
+            if is_sharded(parameter) and number in state and not is_placed:
                 state[number] = {key: _shard(value, parameter) for key, value in state[number].items()}
         try:
             keeper.load_state_dict(state_dict | {"param_groups": keeper.state_dict()["param_groups"]})
@@ -233,7 +246,7 @@ class OptimizerState:
             unchanged += [key for key in keeper.chosen_keys(number) if key in last] if isinstance(keeper, MatrixOptimizer) else []
             group.update(copy.deepcopy(configured | {key: last[key] for key in unchanged}))
 
-    def _refuse_other(self, kind: str, names: list[list[str]]) -> None:
+    def refuse_other(self, kind: str, names: list[list[str]]) -> None:
         if (kind, names) == (self._kind, self._names()):
             return
         there, here = ([len(group) for group in groups] for groups in (names, self._names()))

@@ -8,6 +8,7 @@ checkpoint of their own. Files are read by ``torch.load(weights_only=True)``, wh
 
     step_00000100/  shared.pt         state that is equal on all workers
                     rank00000.pt …    each worker's own state
+                    part00000-00000.pt …    under training.sharding, the shards of a worker's processes (`shards.py`)
                     manifest.json     the version, the files' sizes and SHA-256, and its own digest
 
 The checkpoint of an earlier release is upgraded in memory while it is read. Its files stay as they are.
@@ -122,10 +123,14 @@ MANIFEST, SHARED = "manifest.json", "shared.pt"
 
 @dataclass(frozen=True)
 class Snapshot:
-    """The state that all workers share, and this worker's own: tensors and plain values, in dicts, lists and tuples."""
+    """The state that all workers share, and this worker's own: tensors and plain values, in dicts, lists and tuples.
+
+    A worker of several processes names their files in ``own["parts"]``, and ``write_parts`` writes these into a folder.
+    """
 
     shared: dict[str, Any]
     own: dict[str, Any]
+    write_parts: Callable[[Path], None] | None = None
 
 
 def members_of(shared: dict[str, Any]) -> list[int]:
@@ -134,6 +139,10 @@ def members_of(shared: dict[str, Any]) -> list[int]:
 
 def rank_file(rank: int) -> str:
     return f"rank{rank:05d}.pt"
+
+
+def part_file(rank: int, process: str) -> str:
+    return f"part{rank:05d}-{process}.pt"
 
 
 class CheckpointStore:
@@ -166,16 +175,19 @@ class CheckpointStore:
         CheckpointError if a file cannot be written, here or in the rest; older checkpoints stay intact.
         """
         partial, members = self.directory / f"{meeting_place or step_folder(step)}.partial-{self.token}", self.members()
+        names = [rank_file(self.rank), *snapshot.own.get("parts", ())]
 
         def rest() -> None:
             with self._giving_up(partial, step):
-                write_atomically(_note(partial, self.rank), json.dumps(seal(partial / rank_file(self.rank))))
+                write_atomically(_note(partial, self.rank), json.dumps({name: seal(partial / name) for name in names}))
                 if members[0] == self.rank:
                     self._complete(partial, step, members, patient)
 
         with self._giving_up(partial, step):
             partial.mkdir(parents=True, exist_ok=True)
             write(partial / rank_file(self.rank), snapshot.own)
+            if snapshot.write_parts is not None:
+                snapshot.write_parts(partial)
             if self.leads:
                 write(partial / SHARED, snapshot.shared)
         return rest
@@ -189,7 +201,7 @@ class CheckpointStore:
         files = {SHARED: seal(partial / SHARED)}
         for rank in members:
             if self._arrives(partial, rank, patient):
-                files[rank_file(rank)] = json.loads(_note(partial, rank).read_text())
+                files |= json.loads(_note(partial, rank).read_text())
                 _note(partial, rank).unlink()
             elif rank in self.members():
                 raise OSError(0, f"worker {rank} has not written its part", str(partial / rank_file(rank)))
@@ -198,7 +210,7 @@ class CheckpointStore:
         sync_folder(partial)
         if step in self.steps():  # the run resumed from before this step, whose checkpoint was damaged, or was repeated
             self._remove(step)
-        partial.rename(self._path(step))
+        partial.rename(self.path(step))
         sync_folder(self.directory)
         for old in self.steps()[self.keep :]:
             self._remove(old)
@@ -209,7 +221,7 @@ class CheckpointStore:
     def _remove(self, step: int) -> None:
         """Removes a checkpoint if it can. Its name goes first, so that half of it is never taken for a whole one."""
         with suppress(OSError):
-            shutil.rmtree(self._path(step).rename(self.directory / f"{step}.partial-{self.token}"))
+            shutil.rmtree(self.path(step).rename(self.directory / f"{step}.partial-{self.token}"))
 
     def _arrives(self, partial: Path, rank: int, patient: Patience) -> bool:
         """Waits until a member's part is on disk. Returns False if it cannot be expected any more."""
@@ -230,7 +242,8 @@ class CheckpointStore:
             if self.leads:
                 shutil.rmtree(partial, ignore_errors=True)
             else:
-                (partial / rank_file(self.rank)).unlink(missing_ok=True)  # on a full disk, the next file needs this space
+                for own in (partial / rank_file(self.rank), *partial.glob(part_file(self.rank, "*"))):
+                    own.unlink(missing_ok=True)  # on a full disk, the next file needs this space
                 with suppress(OSError):  # the leader stops waiting when its patience ends
                     _note(partial, self.rank).with_suffix(".failed").touch()
             raise CheckpointError(f"checkpoint of step {step} not saved: {error.strerror or error} ({error.filename})") from None
@@ -248,7 +261,7 @@ class CheckpointStore:
         Every worker checks the files that it loads. The leader also checks the files that nobody loads.
         """
         try:
-            manifest = Manifest.read(self._path(step))
+            manifest = Manifest.read(self.path(step))
             mine = {SHARED, manifest.own_file(self.rank)}
             if self.leads:
                 mine |= manifest.files.keys() - {rank_file(member) for member in self.members()}
@@ -263,17 +276,17 @@ class CheckpointStore:
 
         ``fresh`` captures the run that is going to be restored. Only the checkpoint of an earlier release needs it.
         """
-        manifest = Manifest.read(self._path(step))
+        manifest = Manifest.read(self.path(step))
         parts = {"shared": manifest.content(SHARED), "own": manifest.content(manifest.own_file(self.rank))}
         return Snapshot(**manifest.upgraded(parts, None if fresh is None else lambda: vars(fresh())))
 
     def shared(self, step: int) -> dict[str, Any]:
-        manifest = Manifest.read(self._path(step))
+        manifest = Manifest.read(self.path(step))
         return manifest.upgraded({"shared": manifest.content(SHARED)})["shared"]
 
     def load_everybody(self, step: int) -> list[dict[str, Any]]:
         """Each worker's own state, in the order of the workers. Tensors are read when used."""
-        manifest = Manifest.read(self._path(step))
+        manifest = Manifest.read(self.path(step))
         shared = manifest.content(SHARED, lazily=True)
         everybody = []
         for rank in members_of(manifest.upgraded({"shared": shared})["shared"]):
@@ -284,7 +297,7 @@ class CheckpointStore:
             everybody.append(manifest.upgraded({"shared": shared, "own": manifest.content(name, lazily=True)})["own"])
         return everybody
 
-    def _path(self, step: int) -> Path:
+    def path(self, step: int) -> Path:
         return self.directory / step_folder(step)
 
 
@@ -320,7 +333,7 @@ class Manifest:
         return self.folder / file
 
     def own_file(self, rank: int) -> str:
-        return rank_file(rank) if rank_file(rank) in self.files else min(self.files.keys() - {SHARED})
+        return rank_file(rank) if rank_file(rank) in self.files else min(name for name in self.files if name.startswith("rank"))
 
     def content(self, file: str, lazily: bool = False) -> dict[str, Any]:
         return read(self.path(file), lazily)

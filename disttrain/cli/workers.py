@@ -144,6 +144,10 @@ def emulate(
         return isolated(Emulation([path, *overrides], folder, links, timeline, max_restarts).run)
     overrides = (*overrides, *settings(step_time, speeds_of(speeds, workers)))
     loaded = _checked(path, overrides, workers)
+    if loaded.config.is_sharded:
+        raise UserError(
+            "emulate gives each process a link of its own, and training.sharding=fsdp makes one worker of them: remove it"
+        )
     check_config(loaded.config)
     check_machine()
     with claimed_folder(loaded) as folder:
@@ -167,6 +171,6 @@ def _checked(path: str, overrides: Sequence[str], workers: int) -> LoadedConfig:
     from disttrain.training.settling import check_files
 
     loaded = load_config(path, overrides)
-    loaded.config.check_world(workers)
+    loaded.config.check_world(loaded.config.workers_of(workers))
     check_files(loaded.config)
     return loaded

@@ -126,8 +126,9 @@ class CompressedMean:
         """
         self.layout, self.world, self.seed = layout, world, seed
         self._whole = whole or layout
+        self._is_relayed = world.elastic or whole is not None  # by a store, or by the first process of a sharded worker
         reducer = self.reducer_name
-        if world.elastic and reducer == "auto" and not self.compressor.is_linear:
+        if self._is_relayed and reducer == "auto" and not self.compressor.is_linear:
             reducer = "gather"  # two phases would divide states among workers
         self.exchange = self.exchange_for(layout.units, world.size, reducer)
         like = torch.empty(0, dtype=torch.promote_types(dtype, torch.float32), device=device)
@@ -197,7 +198,7 @@ class CompressedMean:
     @property
     def _lets_work_ride(self) -> bool:
         """False for estimates, as EF21 has them: their mean would be wrong for ever after a change of weights."""
-        return self.world.elastic or (isinstance(self.exchange, Gather) and not self.feedback.shared)
+        return self._is_relayed or (isinstance(self.exchange, Gather) and not self.feedback.shared)
 
     def average(self, lane: World, units: Sequence[Unit], vectors: Sequence[Tensor]) -> tuple[list[Tensor], Tensor]:
         """The same without compression: plain means, from which the feedback's states begin."""

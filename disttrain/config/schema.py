@@ -24,6 +24,7 @@ from disttrain.balance.settings import LEAST_RATIO, MOST_RATIO, by_worker
 from disttrain.component import Config, PathText
 from disttrain.config.errors import ConfigError
 from disttrain.config.precision import Precision, fastest_on
+from disttrain.config.sharding import check_strategy
 from disttrain.data import Corpus, DataConfig
 from disttrain.data.configs import FilesConfig
 from disttrain.data.partitions import NoneConfig, PartitionConfig
@@ -274,6 +275,21 @@ class RunConfig(Config):
             raise ValueError(f"stop_after={value.stop_after} must be at most training.steps={value.steps}")
         return value
 
+    @field_validator("training")
+    @classmethod
+    def _can_be_sharded(cls, value: TrainingConfig, info: ValidationInfo) -> TrainingConfig:
+        if value.sharding == "none":
+            return value
+        if value.compile or value.precision == "fp16":
+            raise ValueError("sharding=fsdp works neither with compile=true nor with precision=fp16: remove that")
+        if getattr(info.data.get("optimizer"), "sharding", None):
+            raise ValueError("sharding=fsdp divides the optimizer's work too: remove optimizer.sharding")
+        if info.data.get("federated") is not None:
+            raise ValueError("sharding=fsdp is for `disttrain train`, and federated clients have whole models: remove it")
+        if (strategy := info.data.get("strategy")) is not None:
+            check_strategy(strategy)
+        return value
+
     @field_validator("recording", "run", "launch")
     @classmethod
     def _fits_the_training(cls, value: Config, info: ValidationInfo) -> Config:
@@ -285,12 +301,22 @@ class RunConfig(Config):
             raise ValueError("directory is needed for training.resume=auto; without one, every run gets a new folder")
         if isinstance(value, LaunchConfig) and training.compile and value.emulated_step_time is not None:
             raise ValueError("emulated_step_time runs no model that training.compile=true could compile: remove one of them")
+        if isinstance(value, LaunchConfig) and training.sharding != "none" and value.emulated_step_time is not None:
+            raise ValueError("emulated_step_time runs no model that training.sharding=fsdp could divide: remove one of them")
         return value
 
     def in_new_folder(self, name: str | None = None) -> "RunConfig":
         """Returns the config for a host that joins an elastic run: it has a folder of its own, with nothing to resume from."""
         training = self.training.model_copy(update={"resume": "never"})
         return self.model_copy(update={"run": RunFolderConfig(name=name), "training": training})
+
+    @property
+    def is_sharded(self) -> bool:
+        return self.training.sharding != "none"
+
+    def workers_of(self, processes: int) -> int:
+        """Returns how many workers the processes of one host are."""
+        return 1 if self.is_sharded else processes
 
     def check_world(self, world_size: int) -> None:
         """Raises a UserError unless strategy and batch size are for ``world_size`` workers."""
@@ -317,7 +343,8 @@ class RunConfig(Config):
         """Returns the format in which a worker computes, if its model's values fit."""
         if self.training.precision == "auto" and self.strategy.build().forward_only:
             return Precision("fp32", "this strategy compares losses that 16 bits cannot tell apart")
-        return self.training.precision_on(device, may_scale=getattr(self.strategy, "inner", None) != "fsdp")
+        is_sharded = self.is_sharded or getattr(self.strategy, "inner", None) == "fsdp"
+        return self.training.precision_on(device, may_scale=not is_sharded)
 
     def build_strategy(self) -> Strategy:
         strategy = self.strategy.build()
@@ -326,9 +353,15 @@ class RunConfig(Config):
 
     def initialise(self, module: nn.Module) -> None:
         """Loads ``training.initial_weights``, if there are any, into a model that was just built, and freezes parameters."""
+        self.load_initial_weights(module)
+        self.freeze(module)
+
+    def load_initial_weights(self, module: nn.Module) -> None:
         if (path := self.training.initial_weights) is not None:
             with users_mistakes(f"training.initial_weights={path}: "):
                 load_weights(module, Path(path))
+
+    def freeze(self, module: nn.Module) -> None:
         if self.training.trainable:
             train_only(module, self.training.trainable)
 

@@ -8,7 +8,6 @@ same place in the other groups.
 
 import copy
 import time
-from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -20,7 +19,8 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule, fully_shard
 
 from disttrain.driver.attachment import Attachment
-from disttrain.parameters import check_alike, gathered, lay_out, shard_of
+from disttrain.driver.sharded import building
+from disttrain.parameters import check_alike, gathered, lay_out, reshard, shard_of
 from disttrain.strategies.groups import Groups
 from disttrain.strategies.local_updates.engine import LocalUpdates
 from disttrain.worlds.same_start import start_alike
@@ -61,7 +61,7 @@ class ShardedAttachment(Attachment):
     @contextmanager
     def live(self) -> Iterator[None]:
         """Context in which ``x`` holds the live shards. Changes of ``x`` are copied to them at the end."""
-        self._reshard()
+        reshard(self.module)
         self._pull()
         before = self.x._version
         yield
@@ -88,7 +88,7 @@ class ShardedAttachment(Attachment):
     def detach(self) -> nn.Module:
         """Gathers the shards; returns a module like the user's with whole parameters. Every member must call it."""
         self._ends.close()
-        self._reshard()
+        reshard(self.module)
         whole = self._whole
         parameters, buffers = dict(self.module.named_parameters()), dict(self.module.named_buffers())
         for name, parameter in whole.named_parameters():
@@ -98,12 +98,6 @@ class ShardedAttachment(Attachment):
                 buffer.copy_(buffers[name])
         self.module = whole.train(self.module.training)
         return self.module
-
-    def _reshard(self) -> None:
-        """Frees whole parameters that are left from an evaluation, because they would not follow their shards."""
-        for part in self.module.modules():
-            if isinstance(part, FSDPModule):
-                part.reshard()
 
     def _pull(self) -> None:
         for view, parameter in zip(self._views, self._sharded, strict=True):
@@ -153,18 +147,8 @@ def shard(module: nn.Module, lane: TorchWorld, rounded: bool) -> None:
 
 
 def blocks_of(module: nn.Module) -> list[nn.Module]:
-    """Returns the entries of the outermost module lists, except those that are never called or share a parameter."""
-    everywhere = _uses(module)
-    lists = [each for each in module.modules() if isinstance(each, nn.ModuleList)]
-    inner = {id(part) for each in lists for part in each.modules() if part is not each}
-    entries = [entry for each in lists if id(each) not in inner for entry in each]
-    called = (entry for entry in entries if type(entry).forward is not nn.Module.forward)
-    trained = (entry for entry in called if any(p.requires_grad for p in entry.parameters()))
-    return [entry for entry in trained if _uses(entry).items() <= everywhere.items()]
-
-
-def _uses(module: nn.Module) -> Counter[nn.Parameter]:
-    return Counter(p for part in module.modules() for p in part.parameters(recurse=False))
+    """Returns the blocks that have something to shard here, where frozen parameters stay whole."""
+    return [block for block in building.blocks_of(module) if any(p.requires_grad for p in block.parameters())]
 
 
 class _Counted:

@@ -1,17 +1,18 @@
 """The workers that one launcher has started in an elastic run. It reports those that die, and may start others for them."""
 
-import subprocess
 import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from disttrain.elastic.protocol.connection import Cancelled
 from disttrain.elastic.protocol.run_state import RunState
 from disttrain.elastic.store.joining import JoinLine
+from disttrain.launch.gang import Gang
 from disttrain.launch.relay import say
-from disttrain.launch.supervision import GRACE_SECONDS, Ending, Processes, ending_of, log_stems, reason_of, start_worker
+from disttrain.launch.supervision import GRACE_SECONDS, Ending, Process, Processes, ending_of, log_stems, reason_of, start_worker
 from disttrain.process.rank_info import RankInfo
 from disttrain.process.shutdown import DONE, STOPPED, USERS_MISTAKE
 
@@ -20,6 +21,7 @@ class Crew:
     """Starts the workers ``numbers``. When one is lost, it is started again as the same site, up to ``restarts`` times.
 
     ``others_here`` workers of other launchers share this machine's cores. All write to the terminal, where one of them speaks.
+    A sharded worker has several ``processes``.
     """
 
     def __init__(
@@ -31,20 +33,24 @@ class Crew:
         numbers: Sequence[int],
         restarts: int = 0,
         others_here: int = 0,
+        processes: int = 0,
     ) -> None:
         self._command, self._folder, self._run_state, self._line = command, folder, run_state, line
-        self._sharing = len(numbers) + others_here
+        self._each = processes
+        self._sharing = (processes or len(numbers)) + others_here
         self._restarts = restarts
         self._lost: set[int] = set()
         self._first_end: float | None = None
         self.numbers = list(numbers)
         self.processes = Processes(self._start, len(numbers))
 
-    def _start(self, place: int) -> subprocess.Popen[bytes]:
+    def _start(self, place: int) -> Process:
         number = self.numbers[place]
         info = RankInfo(number, self._run_state.spec.founders, place, self._sharing, meeting_point=self._line.text())
         stem = log_stems(self._folder / "logs", [number])[number]
         python = [sys.executable, "-u", *self._command]
+        if self._each:
+            return Gang(python, self._folder, replace(info, processes=self._each), stem)
         return start_worker(python, self._folder, info.variables("", 0), stem, on_terminal=True, hears_ctrl_c=False)
 
     def watch(self, codes: dict[int, int]) -> Ending | None:

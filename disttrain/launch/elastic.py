@@ -73,6 +73,7 @@ def lead(
 
     serves = options.hub is None
     claim = next(claims(options.name))
+    processes, workers = workers * config.is_sharded, config.workers_of(workers)
     spec = new_spec(
         workers,
         config=dump(config.in_new_folder(config.run.name)),
@@ -92,7 +93,7 @@ def lead(
             print(
                 "disttrain: only this host can join; for others, use --hub, or --listen with this host's address", file=sys.stderr
             )
-        crew = Crew(command, folder, run_state, line, range(workers), restarts)
+        crew = Crew(command, folder, run_state, line, range(workers), restarts, processes=processes)
 
         def watch(codes: dict[int, int]) -> Ending | None:
             failed = any(codes.values()) and not run_state.is_over

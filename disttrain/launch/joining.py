@@ -107,7 +107,9 @@ class Guest:
         name: str | None = None,
     ) -> None:
         self._path, self._overrides, self._folder = path, overrides, folder
-        self._workers, self._restarts, self._stack = workers, restarts, stack
+        self._processes, self._restarts, self._stack = workers, restarts, stack
+        config = load_config(path, overrides).config
+        self._workers, self._is_sharded = config.workers_of(workers), config.is_sharded
         self._stop = StopRequest("saving and leaving the run").listen()
         self._name = name
         self._own_line: JoinLine | None = None
@@ -141,7 +143,8 @@ class Guest:
         forget_reports(self._folder.path)
         others_here = run_state.spec.founders if is_loopback(line.host) else 0
         command = [*WORKER, str(self._path), *self._overrides]
-        crew = Crew(command, self._folder.path, run_state, line, numbers, self._restarts, others_here)
+        processes = self._processes * self._is_sharded
+        crew = Crew(command, self._folder.path, run_state, line, numbers, self._restarts, others_here, processes)
         ending = supervise(crew.processes, self._stop, self._folder.path, crew.watch)
         self._successor = self._agree_on_a_successor(run_state) if ending.code == STOPPED and not self._stop else None
         crew.report_the_rest()  # only now, for the first host's failover ends once all have reported
@@ -203,7 +206,7 @@ class Guest:
         say("the run's first host is lost, and this one has taken its place", self._folder.path)
         command, config = [*WORKER, str(self._path), *overrides], load_config(self._path, overrides).config
         options, stop = ElasticOptions(least=run_state.spec.least, name=self._name), StopRequest().listen()
-        return lead(line, command, self._folder.path, config, self._workers, options, self._restarts, stop)
+        return lead(line, command, self._folder.path, config, self._processes, options, self._restarts, stop)
 
 
 def _heirs(run_state: RunState) -> list[str]:

@@ -70,7 +70,7 @@ def train(
     """
     check()
     loaded = load_config(config, overrides)
-    loaded.config.check_world(workers)
+    loaded.config.check_world(loaded.config.workers_of(workers))
     if address is None:  # on a cluster, this machine need not have the data
         loaded.config.check_data()
     launch = loaded.config.launch

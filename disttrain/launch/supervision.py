@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 from disttrain.launch.relay import WarningRelay, say
 from disttrain.process.rank_info import SCRIPTS_FOLDER, RankInfo
@@ -31,10 +31,20 @@ from disttrain.worlds.store import serve_store
 WORKER = ("-m", "disttrain.launch.worker")
 
 
+class Process(Protocol):
+    """The methods of ``subprocess.Popen`` by which a worker is watched."""
+
+    def poll(self) -> int | None: ...
+
+    def send_signal(self, number: int, /) -> None: ...
+
+    def wait(self) -> int: ...
+
+
 class Processes:
     """The worker processes of a run, by rank. Creating this object starts ``size`` of them."""
 
-    def __init__(self, start: Callable[[int], subprocess.Popen[bytes]], size: int) -> None:
+    def __init__(self, start: Callable[[int], Process], size: int) -> None:
         self._start, self._processes = start, [start(rank) for rank in range(size)]
 
     def __len__(self) -> int:
@@ -55,7 +65,7 @@ class Processes:
         """Asks the workers to save and stop, and returns what :meth:`end` does."""
         ended_before, asked_at, said = len(self.exit_codes()), time.monotonic(), False
         for process in self._processes:
-            process.terminate()
+            process.send_signal(signal.SIGTERM)
         while len(self.exit_codes()) == ended_before < len(self) and (waited := time.monotonic() - asked_at) < SAVE_SECONDS:
             if waited > STOP_SECONDS and not said:
                 limit, said = f"waiting up to {SAVE_SECONDS / 60:g} minutes; repeat Ctrl-C to end them unsaved", True

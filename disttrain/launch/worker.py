@@ -52,17 +52,25 @@ def work(arguments: Sequence[str], stop_request: StopRequest, place: RankInfo | 
 
         loaded = load_config(arguments[0], arguments[1:])
         folder = None if loaded.config.run.directory is None else Path(loaded.config.run.directory)
-        if info.rank == 0:
+        if info.rank == 0 and (info.local_rank == 0 or not info.processes):
             loaded.print_notices()
         if info.rank >= info.world_size:  # a newcomer; the launcher of any other has checked the files, and said what it found
             _show_messages(folder)
         check_files(loaded.config)
         _show_messages(folder)
-        session = Session(loaded.config, info, stop_request, settle)
-        folder = session.folder.path
-        fit(session)
-        code = STOPPED if session.stopping.interrupted and not session.completed else DONE
-        del session  # its module must not outlive the process group
+
+        def train(session: Session) -> int:
+            nonlocal folder
+            folder = session.folder.path
+            fit(session)
+            return STOPPED if session.stopping.interrupted and not session.completed else DONE
+
+        if loaded.config.is_sharded:
+            from disttrain.training.sharded.working import work_sharded
+
+            code = work_sharded(loaded.config, info, stop_request, train)
+        else:
+            code = train(Session(loaded.config, info, stop_request, settle))  # its module must not outlive the process group
     except BaseException as error:
         return report_failure(error, info, folder)
     leave_world()

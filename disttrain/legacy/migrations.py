@@ -114,11 +114,13 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (CHECKPOINT, 6): (7, _checkpoint_of_0_3),
     (CHECKPOINT, 7): (8, _checkpoint_with_trained_towers),  # otherwise, its config lacks only settings that have defaults
     (CHECKPOINT, 8): (9, _unchanged),  # without a backlog, no round was late
+    (CHECKPOINT, 9): (10, _unchanged),  # without parts, no worker was sharded
     (CONFIG, 1): (2, _unchanged),  # its retired settings are translated like those of any config, in settings.py
     (CONFIG, 2): (3, _config_of_0_2),
     (CONFIG, 3): (4, _config_of_0_3),
     (CONFIG, 4): (5, _with_trained_towers),  # other new settings have defaults that change nothing
     (CONFIG, 5): (6, _unchanged),  # it lacks strategy.waits
+    (CONFIG, 6): (7, _unchanged),  # it lacks training.sharding
     (ATTACH_STATE, 1): (2, _unchanged),
     (ATTACH_STATE, 2): (3, _attach_state_of_0_3),
     (ATTACH_STATE, 3): (4, _unchanged),  # without a backlog, no round was late

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from disttrain.data.base import UNSCORED, PairTask, Task, TokenTask
-from disttrain.parameters import is_sharded, output_layer, training_mode
+from disttrain.parameters import output_layer, reshard, training_mode
 
 LOGITS_AT_ONCE = 2**24
 """64 MB in float32."""
@@ -50,7 +50,7 @@ class Savings:
     def of(cls, module: nn.Module, logits_at_once: int = LOGITS_AT_ONCE) -> "Savings":
         """Tries a module on two tokens. Only one that names its output layer, as in transformers, is known to be causal."""
         layer, parameters = output_layer(module), list(module.parameters())
-        if layer is None or any(map(is_sharded, parameters)):
+        if layer is None:
             return cls()
         device, shapes = parameters[0].device, []
         marker = torch.linspace(-300, 300, 7, device=device)
@@ -62,6 +62,7 @@ class Savings:
         unchanged = False
         with suppress(Exception), training_mode(module, False), _replaced(layer, probe):  # a model may fail on the marker
             unchanged = torch.equal(module(torch.zeros(1, 2, dtype=torch.int64, device=device)), marker)
+        reshard(module)
         if len(shapes) != 1 or shapes[0][:-1] != (1, 2):
             return cls()
         at_once = logits_at_once * (GPU_FACTOR if device.type == "cuda" else 1) // shapes[0][-1]

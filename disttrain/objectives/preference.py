@@ -1,7 +1,7 @@
 """Preference training: the model learns which of two answers is better, compared with a frozen copy of itself.
 
 The copy, called the reference, is the model as the run began. ``begin`` makes it, and checkpoints hold its hash. It shares a
-frozen base with the model, so under LoRA only the adapters exist twice.
+frozen base with the model, so under LoRA only the adapters exist twice. That of a sharded model is in `sharded_reference.py`.
 """
 
 from collections.abc import Iterable
@@ -21,6 +21,7 @@ from disttrain.frozen import base_of, copy_sharing_base, left_out
 from disttrain.objectives.base import LogitsObjective, Model, objectives, token_losses
 from disttrain.objectives.logits import LOGITS_AT_ONCE, Savings, hidden_states
 from disttrain.objectives.preference_losses import DPO, INPO, Answers, PreferenceLoss
+from disttrain.objectives.sharded_reference import ShardedReference
 from disttrain.parameters import is_sharded, sha256_of
 from disttrain.recording.weights import load_weights
 
@@ -55,7 +56,7 @@ class Preference(LogitsObjective):
 
     def begin(self, module: nn.Module) -> "Preference":
         if any(map(is_sharded, module.parameters())):
-            raise UserError("objective.name=preference needs whole models, and strategy.inner=fsdp has shards: set ddp or zero1")
+            return self._begin_sharded(module)
         reference = copy_sharing_base(module).eval().requires_grad_(False)
         result = self.against(reference, _sha256_of(reference))
         if isinstance(self.loss, INPO):
@@ -64,6 +65,14 @@ class Preference(LogitsObjective):
                 load_weights(result._origin, Path(self.loss.origin))
             result._sha256 += _sha256_of(result._origin)
         result._savings = Savings.of(reference, LOGITS_AT_ONCE)
+        return result
+
+    def _begin_sharded(self, module: nn.Module) -> "Preference":
+        if isinstance(self.loss, INPO):
+            raise UserError("objective.loss.name=inpo needs whole models, and this one is sharded: take another loss")
+        reference = ShardedReference(module)
+        result, savings = self.against(reference, _sha256_of(module)), Savings.of(module, LOGITS_AT_ONCE)
+        result._savings = savings if reference.has_a_plain_output_layer else Savings(savings.skips_unscored)
         return result
 
     def against(self, reference: Model, sha256: str = "") -> "Preference":
@@ -128,7 +137,11 @@ class Preference(LogitsObjective):
             tokens, answers = self._savings.cut(tokens, answers)
         if shortens and self._savings.replaces_layer:
             with torch.no_grad():
-                hidden_before, layer_before = hidden_states(reference, tokens)
+                hidden_before, layer_before = (
+                    reference.hidden_states(tokens)
+                    if isinstance(reference, ShardedReference)
+                    else hidden_states(reference, tokens)
+                )
             scores = self._savings.scores(partial(self._scores, layer_before), model, tokens, answers, hidden_before)
         else:
             scores = self._scores(reference, model, tokens, answers, tokens)

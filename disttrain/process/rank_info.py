@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Self
 
 from disttrain.errors import UserError
@@ -20,6 +20,7 @@ OTHERS = {  # variables with the number of processes, set by launchers whose ran
 SCRIPTS_FOLDER = "DISTTRAIN_FOLDER"
 """Names the run folder that the launcher has made, for a user's script whose config names none."""
 MEETING_POINT = "DISTTRAIN_MEETING_POINT"
+PROCESSES = "DISTTRAIN_PROCESSES"
 
 
 @dataclass(frozen=True)
@@ -36,6 +37,15 @@ class RankInfo:
     """The join line of an elastic run, with its secret. Its newcomers have ranks from ``world_size`` on."""
     site_name: str | None = None
     """The name that the user has given a script that enters that run by itself."""
+    processes: int = 0
+    """The processes that are this worker of an elastic run, if it is sharded. ``local_rank`` tells them apart."""
+
+    def in_its_site(self) -> "RankInfo":
+        """Returns this process's place in the group that torch connects: in an elastic run, that of its own worker."""
+        if not self.meeting_point:
+            return self
+        size = self.processes or 1
+        return replace(self, rank=self.local_rank, world_size=size, local_world_size=size, meeting_point="")
 
     @property
     def one_host(self) -> bool:
@@ -50,7 +60,7 @@ class RankInfo:
             "RANK": str(self.rank), "WORLD_SIZE": str(self.world_size), "LOCAL_RANK": str(self.local_rank),
             "LOCAL_WORLD_SIZE": str(self.local_world_size), "MASTER_ADDR": address, "MASTER_PORT": str(port),
             "TORCHELASTIC_USE_AGENT_STORE": "True", "TORCHELASTIC_RESTART_COUNT": str(self.restarts),
-            MEETING_POINT: self.meeting_point,
+            MEETING_POINT: self.meeting_point, PROCESSES: str(self.processes),
         }  # fmt: skip
 
     @classmethod
@@ -75,6 +85,7 @@ class RankInfo:
             restarts=_integer(environment, "TORCHELASTIC_RESTART_COUNT", "0"),
             max_restarts=_integer(environment, "TORCHELASTIC_MAX_RESTARTS", "0"),
             meeting_point=environment.get(MEETING_POINT, ""),
+            processes=_integer(environment, PROCESSES, "0"),
         )
         if info.meeting_point or (info.rank < info.world_size and info.local_rank < info.local_world_size <= info.world_size):
             return info

@@ -157,7 +157,8 @@ def report_failure(
     saved = _rescue() if kind == "peer" else ""
     if saved and kind not in left_to_launcher:
         print(f"disttrain: {saved}", file=sys.stderr, flush=True)
-    if folder is not None and folder.is_dir():
+    is_second_hand = kind == "peer" and info.processes > 1  # the process at fault writes to the same file
+    if folder is not None and folder.is_dir() and not is_second_hand:
         failure = {"rank": info.rank, "host": socket.gethostname(), "kind": kind, "reason": reason + place, "saved": saved}
         path = folder / f"failure.rank{info.rank}.json"
         try:

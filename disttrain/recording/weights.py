@@ -3,11 +3,7 @@
 A file leaves out a frozen base, and has its hash in the metadata instead (see `disttrain/frozen.py`).
 """
 
-import errno
-import json
-import os
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -17,19 +13,26 @@ from torch import Tensor, nn
 
 from disttrain.errors import UserError
 from disttrain.frozen import base_of, before_loading, left_out, plain_name, sha256_of_base, stands_for
+from disttrain.parameters import is_sharded
 from disttrain.recording.output import RunFolder
+from disttrain.recording.tensor_files import write_tensors
+from disttrain.worlds.shards import placed_like
 
 BASE = "base"
 """The key of the base's hash, in a file's metadata and in a checkpoint."""
-HEADER_START = 8
-"""The bytes before a safetensors file's header."""
 
 
 def _first_names(module: nn.Module) -> dict[str, str]:
     """Maps each name of a ``state_dict`` to the first name of its tensor, which tied weights share."""
     first: dict[Any, str] = {}
-    tensors = module.state_dict().items()  # empty tensors are all in one place
-    return {name: first.setdefault((each.data_ptr(), each.shape) if each.numel() else name, name) for name, each in tensors}
+    return {name: first.setdefault(_place_of(each) or name, name) for name, each in module.state_dict(keep_vars=True).items()}
+
+
+def _place_of(tensor: Tensor) -> Any:
+    """Returns what is equal for tensors with the same memory; None if there is none."""
+    if is_sharded(tensor):
+        return id(tensor)
+    return (tensor.untyped_storage()._cdata, tensor.storage_offset(), tensor.shape) if tensor.numel() else None
 
 
 def stored_weights(module: nn.Module, whole: bool = False) -> dict[str, Tensor]:
@@ -39,38 +42,18 @@ def stored_weights(module: nn.Module, whole: bool = False) -> dict[str, Tensor]:
 
 
 def export_weights(module: nn.Module, path: Path) -> None:
-    """Writes :func:`stored_weights` as safetensors. Unless a base is left out, ``safetensors.torch.load_model`` reads them."""
+    """Writes :func:`stored_weights` as safetensors. Unless a base is left out, ``safetensors.torch.load_model`` reads them.
+
+    All processes of a sharded module must call it, and the first one writes.
+    """
     write_weights(stored_weights(module), path, sha256_of_base(module, left_out(module)))
 
 
 def write_weights(tensors: dict[str, Tensor], path: Path, base_hash: str = "") -> None:
     """Writes tensors as safetensors; a reader sees the old file or the new one."""
-    beside = path.with_name(f".{path.name}")
-    beside.unlink(missing_ok=True)
-    beside.touch()
-    mode = beside.stat().st_mode  # by the umask: safetensors makes a file that only its owner can read
-    try:
-        metadata = {"format": "pt"} | ({BASE: base_hash} if base_hash else {})
-        safetensors.torch.save_file(tensors, beside, metadata)
-        _put_in_order(metadata, beside)
-        with suppress(OSError):  # some file systems have no modes
-            beside.chmod(mode)
-        with beside.open("rb") as file:
-            os.fsync(file.fileno())
-    except SafetensorError as error:
-        beside.unlink(missing_ok=True)
-        raise OSError(errno.ENOSPC, str(error), str(path)) from None
-    beside.replace(path)
-
-
-def _put_in_order(metadata: dict[str, str], path: Path) -> None:
-    """safetensors writes the metadata in a random order. With a fixed one, equal weights are equal files on all hosts."""
-    wanted = json.dumps({"__metadata__": metadata}, separators=(",", ":")).encode()[:-1]
-    with path.open("r+b") as file:
-        file.seek(HEADER_START)
-        if sorted(file.read(len(wanted))) == sorted(wanted):
-            file.seek(HEADER_START)
-            file.write(wanted)
+    sharded: list[Any] = [each for each in tensors.values() if is_sharded(each)]
+    writes = not sharded or sharded[0].device_mesh.get_local_rank() == 0
+    write_tensors(tensors, path, {"format": "pt"} | ({BASE: base_hash} if base_hash else {}), writes)
 
 
 def _file_of(path: Path) -> Path:
@@ -130,4 +113,4 @@ def load_tensors(module: nn.Module, found: Mapping[str, Tensor], base_hash: str 
             raise UserError(f"they are of another model: {name} is {list(tensor.shape)}, and {list(own[name].shape)} here")
     stands_for(module, stored, base_hash)
     before_loading(module, stored)
-    module.load_state_dict(stored, strict=False)
+    module.load_state_dict({name: placed_like(each, own[name]) for name, each in stored.items()}, strict=False)

@@ -57,6 +57,8 @@ def check(loaded: LoadedConfig, workers: int) -> None:
         problems.append("checkpoint.best: a simulation keeps only its last weights: set it to null")
     if config.training.own_data:
         problems.append("training.own_data: a simulation has one host's data: set it to false, and divide them by a partition")
+    if config.is_sharded:
+        problems.append("training.sharding: a simulated worker is one row, with the result of a sharded one: set it to none")
     if config.training.compile:
         problems.append("training.compile: a simulation computes all workers' gradients at once, uncompiled: set it to false")
     if getattr(config.optimizer, "sharding", None) is not None:

@@ -32,11 +32,12 @@ class Checkpoints:
         stopping: Stopping,
         kept: KeptObjects,
         pass_size: PassSize,
+        state: TrainingState,
     ) -> None:
         self._store, self._account, self._results, self._stopping = store, account, results, stopping
         self._kept, self._pass_size = kept, pass_size
         self._config, self._attached, self._world = results.config, account.attached, account.world
-        self.state = TrainingState(self._attached, self._world.rank, kept)
+        self.state = state
         every, timeout = self._config.checkpoint.every, self._config.launch.timeout
         self.saving = Saving(store, stopping, every, timeout, self._capture, results.warn)
 
@@ -113,10 +114,7 @@ class Checkpoints:
         if shared["workers"] != world.size and not world.elastic:
             refuse_other_number(config, strategy, shared["workers"], world.size)
         try:
-            adopts = not keeps_its_own(snapshot, settings, strategy, world.size)
-            dealt_anew = strategy.replicated and self.state.optimizer_state.has_other_owners(shared["optimizer"])
-            everybody = self._store.load_everybody(step) if adopts or dealt_anew else ()
-            self.state.restore(snapshot, everybody, adopts)
+            self.state.load(self._store, step, snapshot, adopts=not keeps_its_own(snapshot, settings, strategy, world.size))
             for adjust in snapshot.own.get("adjustments", ()):  # left by the migration of an earlier release's checkpoint
                 adjust(self._attached)
         except (CheckpointError, ValueError) as error:

@@ -6,24 +6,24 @@ from itertools import count
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from disttrain.data import Corpus, Order, make_order
 from disttrain.data.order import describe_epochs
 from disttrain.driver.buffers import choice_of
 from disttrain.errors import users_mistakes
-from disttrain.frozen import leave_out_frozen
 from disttrain.models.base import num_trainable
 from disttrain.models.four_bits import num_parameters
 from disttrain.objectives.base import Objective
 from disttrain.optim import GroupRow, table
 from disttrain.quantities import format_duration
 from disttrain.training.assembly import expect_samples
+from disttrain.training.compute import AddPass, loss_of
 from disttrain.training.emulated_compute import EmulatedObjective, emulate_compute, lasting
 from disttrain.training.function import data_facts, refuse_other_function
 from disttrain.training.meeting import refuse_other_data
 from disttrain.training.own_data import OwnOrder, count_by_samples, own_seed
-from disttrain.training.passes import Backward, Loss
+from disttrain.training.passes import Loss
 from disttrain.training.precision import precision_line, safe_precision
 from disttrain.training.reading import Reader, slot_of, to_device
 from disttrain.training.session import Session
@@ -39,7 +39,7 @@ def fit(session: Session) -> dict[str, Any]:
         objective = config.objective
         objective.check(corpus.task)
         order = _order(session, corpus)
-        module = config.model.build_for(corpus.task, session.device)
+        module = session.compute.build(config, corpus.task)
         if emulated is not None:
             if session.strategy.forward_only:
                 raise ValueError(f"launch.emulated_step_time: strategy.name={config.strategy.name} needs real losses: remove it")
@@ -49,12 +49,8 @@ def fit(session: Session) -> dict[str, Any]:
     expect_samples(module, config.training, session.world.size)
     session.scaler = torch.amp.GradScaler(session.device.type, enabled=session.precision.name == "fp16")
     session.prepare(module, scaler=session.scaler)
-    leave_out_frozen(session.attached.module)
-    objective = objective.begin(session.attached.module)
-    session.kept.add({"objective": objective})
+    objective = session.compute.begin(objective, session.attached.module, session.kept)
     session.precision = safe_precision(session.precision, session.attached.module, objective, corpus.train)
-    if session.device.type == "cuda":
-        torch.set_float32_matmul_precision("high")  # TF32
     if config.training.compile:
         session.attached.module.compile()  # in place: unlike torch.compile(module), this leaves the parameters' names alone
     _announce(session, corpus, order, objective)
@@ -89,12 +85,12 @@ def _order(session: Session, corpus: Corpus) -> Order:
 def steps(session: Session, corpus: Corpus, objective: Objective, order: Order) -> Iterator[int]:
     training = session.config.training
     validate_every = 0 if session.emulated else training.validate_every
-    reader, loss_of = Reader(session, corpus.train, order, objective), _loss(session, objective)
-    backward = Backward(session.attached, loss_of, objective.weight, session.pass_size, session.scaler.scale)
+    reader, probed = Reader(session, corpus.train, order, objective), loss_of(objective, session.precision, session.device)
+    backward = session.compute.passes(session.attached, objective, session.precision, session.pass_size, session.scaler)
     if not training.own_data:
         session.attached.balancer.divide_batches(fills_gaps=True)
     while not session.should_stop:
-        loss = _step(session, reader, backward, loss_of)
+        loss = _step(session, reader, backward, probed)
         # The last step's validation comes after the merge.
         due = validate_every and session.step % validate_every == 0 and not session.completed
         metrics = validate(session, corpus.validation, objective) if due else {}
@@ -102,7 +98,7 @@ def steps(session: Session, corpus: Corpus, objective: Objective, order: Order) 
         yield session.step
 
 
-def _step(session: Session, reader: Reader, backward: Backward, loss_of: Loss) -> Tensor | None:
+def _step(session: Session, reader: Reader, backward: AddPass, probed: Loss) -> Tensor | None:
     """Makes a step; returns this worker's mean loss, or None if it skips the step."""
     optimizer: Any = session.attached.optimizer  # torch declares that a closure returns a float
     if not session.attached.balancer.trains():
@@ -111,11 +107,9 @@ def _step(session: Session, reader: Reader, backward: Backward, loss_of: Loss) -
     session.attached.balancer.weigh(reader.size_of)
     with _at_emulated_speed(session):
         if session.strategy.forward_only:
-            return optimizer.step(_probe(session, reader, loss_of))
+            return optimizer.step(_probe(session, reader, probed))
         loss = _forward_backward(session, reader, backward)
-    session.scaler.step(optimizer)
-    session.scaler.update()
-    optimizer.zero_grad()
+    session.compute.step(session.attached, session.scaler)
     return loss
 
 
@@ -126,10 +120,19 @@ def strategy_lines(session: Session) -> dict[str, str]:
     each = f", {threads} thread{'s' * (threads > 1)} each" if session.device.type == "cpu" else ""
     return {
         "strategy": f"{strategy.name}, {workers} worker{'s' * (workers > 1)}{now} on {session.device.type}{each}",
+        "sharding": _sharding_line(session),
         "site": session.world.seat.name if isinstance(session.world, ElasticWorld) else "",
         "exchange": session.strategy.description,
         "buffers": choice_of(strategy.buffers, session.attached.module),
     }
+
+
+def _sharding_line(session: Session) -> str:
+    if not session.config.is_sharded:
+        return ""
+    if (number := session.num_processes) == 1:
+        return "fsdp over one process, which holds all of the model"
+    return f"fsdp: {number} processes are this worker, and each holds a part of the model and takes a part of each pass"
 
 
 def _num_workers(world: World) -> int:
@@ -167,22 +170,14 @@ def _announce(session: Session, corpus: Corpus, order: Order, objective: Objecti
     display.table(GroupRow._fields, table(session.attached.optimizer))
 
 
-def _loss(session: Session, objective: Objective) -> Loss:
-    def loss(model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
-        with session.precision.autocast(session.device.type):
-            return objective(model, inputs, targets)
-
-    return loss
-
-
-def _forward_backward(session: Session, reader: Reader, backward: Backward) -> Tensor:
+def _forward_backward(session: Session, reader: Reader, backward: AddPass) -> Tensor:
     """Computes this worker's part of a step in passes; returns the mean loss."""
     passes, traffic = reader.passes(), session.world.traffic
     total = torch.zeros((), device=session.device)
     for number, each in enumerate(passes):
         with traffic.during("compute", "data"):
             inputs, targets = reader.take(each.indices)
-        total += backward(inputs, targets, each.divisor, is_last=each is passes[-1])
+        total += backward(inputs, targets, each.divisor, each is passes[-1])
         reader.read_ahead(passes[number + 1 :])
     return total
 

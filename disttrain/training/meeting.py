@@ -64,26 +64,26 @@ class Meeting:
     """Whether to resume from a checkpoint, if there is one."""
 
 
-def meet(config: RunConfig, info: RankInfo) -> Meeting:
-    """Connects this worker to the others, and opens the run folder, by default worker 0's. All raise the same UserError."""
+def meet(config: RunConfig, info: RankInfo, connected: TorchWorld | None = None) -> Meeting:
+    """Connects this worker to the others, and opens the run folder, by default worker 0's. All raise the same UserError.
+
+    A worker of several processes is ``connected`` already, and has its device.
+    """
     config.check_world(info.world_size)
     if info.max_restarts and config.run.directory is None:
         raise UserError("restarts continue the run in its folder, so they need one: set run.directory")
     launch = config.launch
     if not info.meeting_point:
         launch.check_speeds(info.world_size)
-    start_cpu(launch.threads, info.local_world_size)
-    world = start_world(info, launch.backend, launch.device != "cpu", launch.interface, launch.timeout)
+    world = connected or connect(config, info)
     directory = config.run.directory or ""
     if not directory and (world.rank == 0 or world.elastic):  # otherwise worker 0 makes a new one for all
         directory = str(unused_directory(str(config.run.name)))
-    everybody = _introduce(world, directory=directory, token=secrets.token_hex(4), restarts=info.restarts)
-    settings = shared_settings(config.in_new_folder() if world.elastic else config, world.elastic)
+    everybody = introduce(world, directory=directory, token=secrets.token_hex(4), restarts=info.restarts)
     try:
-        refuse_other_versions(world)
-        refuse_differences(world, "settings", settings, "Give every host the same config and overrides")
+        refuse_other_settings(world, config)
         world.debug = launch.debug  # only now, because it adds messages
-        world.device = choose_device(launch.device, world, info)
+        world.device = world.device if connected else choose_device(launch.device, world, info)
     except UserError:
         if directory and not config.run.directory:
             Path(directory).rmdir()
@@ -98,12 +98,24 @@ def meet(config: RunConfig, info: RankInfo) -> Meeting:
     return Meeting(world, folder, lambda: members, token, resumes)
 
 
+def connect(config: RunConfig, info: RankInfo) -> TorchWorld:
+    launch = config.launch
+    start_cpu(launch.threads, info.local_world_size)
+    return start_world(info, launch.backend, launch.device != "cpu", launch.interface, launch.timeout)
+
+
+def refuse_other_settings(world: World, config: RunConfig) -> None:
+    refuse_other_versions(world)
+    settings = shared_settings(config.in_new_folder() if world.elastic else config, world.elastic)
+    refuse_differences(world, "settings", settings, "Give every host the same config and overrides")
+
+
 def meet_attached(world: TorchWorld, optimizer: Optimizer, strategy: StrategyConfig, steps: int | None, seed: int) -> int:
     """Meets the other workers of a script that has made its own process group. All raise the same UserError.
 
     Returns worker 0's ``seed``, because all must draw the strategy's random numbers alike.
     """
-    everybody = _introduce(world, seed=seed)
+    everybody = introduce(world, seed=seed)
     refuse_other_versions(world)
     settings = _by_key({"strategy": strategy.model_dump(mode="json", exclude={"offload"}), "steps": steps})
     if strategy.build().replicated:  # otherwise every worker may step in its own way
@@ -151,7 +163,7 @@ def refuse_other_length(world: World, num_samples: int | None) -> None:
     refuse_differences(world, "data", length, cure)
 
 
-def _introduce(world: TorchWorld, **facts: Any) -> list[dict[str, Any]]:
+def introduce(world: TorchWorld, **facts: Any) -> list[dict[str, Any]]:
     """Returns every worker's host and ``facts``. From now on, a worker that waits long says for whom."""
     everybody = world.exchange_facts({"host": socket.gethostname()} | facts)
     if world.size > 1 and not world.elastic:
@@ -165,7 +177,7 @@ def shared_settings(config: RunConfig, elastic: bool = False) -> dict[str, Any]:
     if config.training.own_data:
         settings = {key: value for key, value in settings.items() if not key.startswith("data.") or key in OF_ALL_DATA}
     if elastic:  # the workers of other runs choose together
-        del settings["launch.device"]
+        del settings["launch.device"], settings["training.sharding"]
     if elastic and not config.strategy.build().replicated:
         settings = {key: value for key, value in settings.items() if not key.startswith("optimizer.")}
     if config.training.initial_weights is not None:  # all workers start from worker 0's

@@ -5,17 +5,19 @@ The order of calls: ``prepare``, ``begin``, ``record`` after each step, ``merge`
 
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from disttrain.checkpoint.state import KeptObjects
+from disttrain.checkpoint.state import KeptObjects, TrainingState
 from disttrain.checkpoint.stopping import Stopping
 from disttrain.checkpoint.store import CheckpointStore
 from disttrain.config import RunConfig
+from disttrain.driver.attachment import Attachment
 from disttrain.driver.buffers import settle_buffers
 from disttrain.driver.member import Diverged, TooLate, wait_for_the_summary
 from disttrain.driver.stepping import MOST_NON_FINITE as MOST_NON_FINITE
@@ -31,6 +33,7 @@ from disttrain.recording.weights import export_weights
 from disttrain.training.accounts import Account
 from disttrain.training.assembly import assemble, batch_rules
 from disttrain.training.checkpoints import Checkpoints
+from disttrain.training.compute import Compute
 from disttrain.training.counters import InterfaceCounter
 from disttrain.training.function import model_facts, refuse_other_function
 from disttrain.training.meeting import Meeting, meet
@@ -39,6 +42,7 @@ from disttrain.training.rescue import forget_rescue, rescue
 from disttrain.training.results import Results
 from disttrain.training.tracing import Tracing
 from disttrain.waits import Cause
+from disttrain.worlds import TorchWorld
 
 
 class Session:
@@ -49,7 +53,7 @@ class Session:
     Attributes:
         stopping: decides which step is the last.
         emulated: whether compute is emulated, so that there is neither a loss nor a result.
-        precision, scaler: those of disttrain's own loop.
+        precision, scaler, compute: those of disttrain's own loop.
     """
 
     def __init__(
@@ -58,10 +62,11 @@ class Session:
         info: RankInfo,
         stop_request: StopRequest,
         choose: Callable[[RunConfig, Meeting], RunConfig] = lambda config, _: config,
+        connected: TorchWorld | None = None,
     ) -> None:
         if config.training.deterministic:
             be_deterministic()
-        meeting = meet(config, info)
+        meeting = meet(config, info, connected)
         config = choose(config, meeting)
         self.config, self.folder, self.device = config, meeting.folder, meeting.world.device
         self.world = world = meeting.world
@@ -85,6 +90,7 @@ class Session:
         self.precision = config.precision_on(self.device)
         self.scaler = torch.amp.GradScaler("cpu", enabled=False)
         self.kept, self.pass_size = KeptObjects(), PassSize()
+        self.compute = Compute(self.device)
         seed_model(config.training.seed)
 
     @property
@@ -100,16 +106,17 @@ class Session:
         if hasattr(self, "attached"):
             raise RuntimeError("prepare() was called already; put what is trained together into one module")
         config, world = self.config, self.world
-        config.initialise(module)
+        self._initialise(module)
         if world.elastic or world.size > 1:
             refuse_other_function(world, model_facts(module))
-        self.attached = assemble(config, self.strategy, world, module, optimizer, scaler, self._summed_passes, self.precision)
+        self.attached = self._assemble(module, optimizer, scaler)
         if scaler is not None and scaler.is_enabled():
             self.kept.add({"GradScaler": scaler})
             if scaler is self.scaler:  # it may resume at its own scale, beside a host that had none
                 self.attached.scaling.keep_own_factor()
         self.account = Account(self.attached, config.strategy.name, self._interface)
-        self._checkpoints = Checkpoints(self._store, self.account, self._results, self.stopping, self.kept, self.pass_size)
+        state = self._training_state()
+        self._checkpoints = Checkpoints(self._store, self.account, self._results, self.stopping, self.kept, self.pass_size, state)
         rules = batch_rules(config, self.attached.module, self.strategy)
         is_timed_by_sleep = bool(config.launch.emulated_speeds or config.launch.emulated_sample_time)
         self.attached.balancer.begin(config.training.pace, rules, self._results.tell, trusts_clock=is_timed_by_sleep)
@@ -127,6 +134,32 @@ class Session:
     def _summed_passes(self) -> int:
         """The passes of a step whose gradients the loop adds up, and leaves to the driver to divide."""
         return 1
+
+    # --- what differs if the worker has several processes ------------------------------------------------------------
+
+    def _initialise(self, module: nn.Module) -> None:
+        self.config.initialise(module)
+
+    def _assemble(self, module: nn.Module, optimizer: Optimizer | None, scaler: torch.amp.GradScaler | None) -> Attachment:
+        return assemble(self.config, self.strategy, self.world, module, optimizer, scaler, self._summed_passes, self.precision)
+
+    def _training_state(self) -> TrainingState:
+        return TrainingState(self.attached, self.world.rank, self.kept)
+
+    def _exported(self) -> AbstractContextManager[None]:
+        return self.attached.exported()
+
+    def _export(self, module: nn.Module, path: Path) -> None:
+        export_weights(module, path)
+
+    def _sha256_of(self, module: nn.Module) -> str:
+        return sha256_of({name: p.detach() for name, p in module.named_parameters()})
+
+    @property
+    def num_processes(self) -> int:
+        return 1
+
+    # --- the start ---------------------------------------------------------------------------------------------------
 
     def begin(self) -> None:
         """Resumes from the newest complete checkpoint, if the run is to be continued, and opens the records."""
@@ -192,7 +225,7 @@ class Session:
         results.metrics |= numbers(metrics)
         if results.best.beaten_by(results.metrics.get(results.best.metric), step) and results.recorder is not None:
             with self.evaluating() as module:
-                export_weights(module, self.folder.best_weights)
+                self._export(module, self.folder.best_weights)
         if isinstance(loss, Tensor):
             loss = loss.detach().double() if loss.is_cuda else loss.item()
         if self.world.elastic:
@@ -213,7 +246,7 @@ class Session:
         self.display.advance(step)
         self._results.note_table(self.account)
         if counts.updates == 1:
-            self._checkpoints.state.optimizer_state.capture()  # refuses at once what no checkpoint could hold
+            self._checkpoints.state.check_the_optimizer()
         if status.stop:
             self.stopping.interrupt(step, status.finished)
         self._tracing.end_step(step)
@@ -242,7 +275,7 @@ class Session:
     def evaluating(self) -> Iterator[nn.Module]:
         """Inside this context, the module holds the weights that the strategy would export now, and is in evaluation mode."""
         module = self.attached.module
-        with self.account.clock.during("evaluation"), training_mode(module, False), self.attached.exported(), torch.no_grad():
+        with self.account.clock.during("evaluation"), training_mode(module, False), self._exported(), torch.no_grad():
             yield module
 
     # --- after training ----------------------------------------------------------------------------------------------
@@ -308,12 +341,12 @@ class Session:
             results.log(account)
         self.stopping.over()
         if results.best.beaten_by(recorder.last.get(results.best.metric), self.step):
-            export_weights(module, self.folder.best_weights)
-        digest = None if self.emulated else sha256_of({name: p.detach() for name, p in module.named_parameters()})
+            self._export(module, self.folder.best_weights)
+        digest = None if self.emulated else self._sha256_of(module)
         summary = account.summary(self.completed, self.step, recorder.last) | results.facts()
         summary |= {"ended_early": self.stopping.early or None, "weights_sha256": digest}
         if not self.emulated:
-            export_weights(module, self.folder.weights)
+            self._export(module, self.folder.weights)
         if self.completed:
             forget_rescue(self.folder.path, self.config.training.initial_weights)
         self._tracing.join(self._store.members())

@@ -30,8 +30,8 @@ def validate(session: Session, dataset: Dataset, objective: Objective) -> dict[s
         return to_device(session.device, batch)
 
     parts = (part for indices in own for part in indices.split(size))
-    with session.evaluating() as module, session.precision.autocast(session.device.type):
-        measured = objective.evaluate_all(module, map(read, parts))
+    with session.evaluating() as module:
+        measured = session.compute.measure(objective, module, session.precision, map(read, parts))
     row = sum(weights) * torch.tensor([[*measured.values(), 1.0]], dtype=torch.float64, device="cpu")
     if training.own_data:
         totals = of_all_sites(session, row, measured["loss"], sum(map(len, own)))

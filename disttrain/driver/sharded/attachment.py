@@ -1,8 +1,7 @@
 """The driver in each process of a sharded site."""
 
 import hashlib
-import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
@@ -10,13 +9,12 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from disttrain.driver.attachment import Attachment
 from disttrain.driver.copies import averages_of, merge_common
+from disttrain.driver.sharded.base import Sharded
 from disttrain.driver.sharded.engines import Engines
 from disttrain.driver.sharded.part import ShardedPart
 from disttrain.driver.sharded.relay import RelayedLane
-from disttrain.driver.stepping import SPOILED_WEIGHT
-from disttrain.driver.weights import LOADED_IN_THE_MIDDLE, NO_MORE_PARAMETERS
+from disttrain.driver.weights import LOADED_IN_THE_MIDDLE
 from disttrain.errors import UserError
 from disttrain.log import logger
 from disttrain.parameters import as_shard, is_sharded, shard_of
@@ -57,7 +55,7 @@ class _Follower(Strategy):
         return self._engine.local
 
 
-class ShardedSite(Attachment):
+class ShardedSite(Sharded):
     """Begins ``engine`` on this process's ``part`` of a module. What the loop calls, it must call in all processes."""
 
     def __init__(self, module: nn.Module, engine: Strategy, part: ShardedPart, world: World, seed: int) -> None:
@@ -65,25 +63,24 @@ class ShardedSite(Attachment):
         engine.part, engine.parameters_abroad = part, part.model.trained
         engine.weights_have_16_bits = part.x.element_size() == 2
         engine.begin(part.x, part.division.layout, world, seed)
-        super().__init__(module, engine if part.crew.is_first else _Follower(engine))
-        self._engine, self._engines, self._crew, self._model = engine, Engines(engine, part), part.crew, part.model
-        self._is_spoiled = self._was_loaded = self._has_ended = False
+        super().__init__(module, engine if part.crew.is_first else _Follower(engine), part.model, part.crew)
+        self._engine, self._engines = engine, Engines(engine, part)
+        self._was_loaded = self._has_ended = False
         self._ends.callback(module.register_load_state_dict_post_hook(lambda *_: setattr(self, "_was_loaded", True)).remove)
         self._ends.callback(setattr, self, "_has_ended", True)
         self._ends.callback(engine.await_exchanges, SECONDS_TO_END)
         self._set_buffers = self._crew.task("buffers", self._copy_buffers)
 
     def briefing(self) -> dict[str, Any]:
-        """Returns what the first process has learned from the run at its start, for :meth:`following`."""
         engine, kind = self._engine, self._engine.soundness.optimizer
         assert kind is not None
-        return {
-            "site": engine.world.rank,
+        return super().briefing() | {
+            "num_sites": engine.world.size,
+            "is_elastic": engine.world.elastic,
             "is_newcomer": engine.world.is_newcomer,
             "seed": engine.seed,
             "steps": engine.total_steps,
             "optimizer": [kind.steps.name, kind.is_muon],
-            "ns_dtypes": [group.get("ns_dtype") for group in self.optimizer.param_groups],
             "in_16_bits": getattr(engine, "in_16_bits", None),
         }
 
@@ -99,26 +96,11 @@ class ShardedSite(Attachment):
 
     # --- a step ------------------------------------------------------------------------------------------------------
 
-    def norm(self, gradients: list[Tensor]) -> Tensor:
-        own = nn.utils.get_total_norm([shard_of(gradient) for gradient in gradients])
-        norm = self._crew.sum(own.to("cpu", torch.float64).square()).sqrt()
-        if not math.isfinite(norm):
-            self._is_spoiled = self._crew.any(not all((shard.abs() < SPOILED_WEIGHT).all() for shard in self._model.shards))
-        return norm
-
-    def _has_spoiled_weights(self) -> bool:
-        return self._is_spoiled
-
     def _prepare_step(self) -> None:
         was_loaded, self._was_loaded = self._was_loaded, False
         if was_loaded and (self.counts.steps or self._engine.world.is_newcomer) and self.counts.steps != self._engine.total_steps:
             raise UserError(LOADED_IN_THE_MIDDLE)
         super()._prepare_step()
-
-    def _widen_if_needed(self, step: int) -> None:
-        known = {id(parameter) for parameter in self._model.trained.values()}
-        if any(p.grad is not None and id(p) not in known for group in self.optimizer.param_groups for p in group["params"]):
-            raise UserError(NO_MORE_PARAMETERS)
 
     def _open_step(self) -> bool:
         self._crew.lead(self.strategy.before_step)
@@ -143,6 +125,7 @@ class ShardedSite(Attachment):
     @torch.no_grad()
     def take(self, result: Callable[[], Tensor]) -> None:
         """Runs in the first process. A result that is not the vector itself is the strategy's evaluation."""
+        self.status.settle()
         if result().data_ptr() != self.strategy.x.data_ptr():
             self._engines.take_evaluation()
 
@@ -180,9 +163,6 @@ class ShardedSite(Attachment):
 
     # --- the whole model, as the run knows it ------------------------------------------------------------------------
 
-    def frozen(self) -> Mapping[str, Tensor]:
-        return self._model.one_by_one(self._model.frozen)
-
     def sha256_of_the_vector(self) -> str:
         digest, layout, whole = hashlib.sha256(b"x"), self.strategy.layout, self._model.one_by_one(self._model.trained)
         for unit, end in zip(layout.units, [*(unit.offset for unit in layout.units[1:]), layout.d], strict=True):
@@ -215,6 +195,12 @@ class ShardedSite(Attachment):
 
     def settle(self) -> None:
         self._crew.lead(super().settle)
+
+    def pieces(self) -> dict[str, Tensor]:
+        return self._engines.pieces()
+
+    def spread_small_state(self) -> None:
+        self._engines.spread_small_state()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         if "sharded" not in state_dict.get("optimizer", {}):

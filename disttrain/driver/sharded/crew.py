@@ -20,20 +20,21 @@ ORDERS = 0
 
 
 class Crew:
-    """All processes of the default group. Their messages are tensors and plain values, in the hosts' memory.
+    """The processes of a gloo ``group`` that serves nothing else; by default, all. They send tensors and plain values.
 
     Attributes:
         brief: returns what the others have to know with every order; ``hear`` takes it there.
     """
 
-    def __init__(self) -> None:
-        self._group = dist.new_group(timeout=WAIT_FOR_THE_FIRST, backend="gloo")
-        self.rank, self.size = dist.get_rank(), dist.get_world_size()
+    def __init__(self, group: dist.ProcessGroup | None = None) -> None:
+        self._group = group or dist.new_group(timeout=WAIT_FOR_THE_FIRST, backend="gloo")
+        self.ranks = dist.get_process_group_ranks(self._group)
+        self.rank, self.size = dist.get_rank(self._group), len(self.ranks)
         self.is_first, self.others = self.rank == 0, range(1, self.size)
         self.brief: Callable[[], Any] = lambda: None
         self.hear: Callable[[Any], None] = lambda _: None
         self._tasks: dict[str, Callable[..., Any]] = {}
-        self._others_await_orders = False
+        self._others_await_orders = self._task_has_failed = False
         self._failure: BaseException | None = None
 
     # --- orders ------------------------------------------------------------------------------------------------------
@@ -46,7 +47,11 @@ class Crew:
             if self._others_await_orders:
                 self.agreed((name, arguments, self.brief()))
             with self._in_step(), replaced(self, "_others_await_orders", False):
-                return work(*arguments)
+                try:
+                    return work(*arguments)
+                except BaseException:
+                    self._task_has_failed = True
+                    raise
 
         return together
 
@@ -69,11 +74,13 @@ class Crew:
             raise
 
     def _give_orders(self, act: Callable[[], Any]) -> Any:
+        self._task_has_failed = False
         try:
             with replaced(self, "_others_await_orders", True):
                 result = act()
         except UserError as error:
-            self.agreed((None, [str(error)], self.brief()))
+            if not self._task_has_failed:  # or the others have raised it themselves, and listen no more
+                self.agreed((None, [str(error)], self.brief()))
             raise
         self.agreed((None, [], self.brief()))
         return result
@@ -98,6 +105,13 @@ class Crew:
             self.send(value, rank)
         return value
 
+    def collected(self, own: Any) -> list[Any]:
+        """Returns every process's value in the first one, and nothing in the others."""
+        if self.is_first:
+            return [own, *map(self.receive, self.others)]
+        self.send(own, 0)
+        return []
+
     def sum(self, own: Tensor) -> Tensor:
         return self._reduced(own, dist.ReduceOp.SUM)
 
@@ -115,11 +129,11 @@ class Crew:
     def send(self, value: Any, rank: int, channel: int = ORDERS) -> None:
         data = torch.frombuffer(bytearray(pack(value)), dtype=torch.uint8)
         for each in (torch.tensor([len(data)], device="cpu"), data):
-            dist.send(each, rank, self._group, channel)
+            dist.send(each, self.ranks[rank], self._group, channel)
 
     def receive(self, rank: int, channel: int = ORDERS) -> Any:
         size = torch.zeros(1, dtype=torch.int64, device="cpu")
-        dist.recv(size, rank, self._group, channel)
+        dist.recv(size, self.ranks[rank], self._group, channel)
         data = torch.empty(int(size), dtype=torch.uint8, device="cpu")
-        dist.recv(data, rank, self._group, channel)
+        dist.recv(data, self.ranks[rank], self._group, channel)
         return unpack(data.numpy().tobytes())

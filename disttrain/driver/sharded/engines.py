@@ -7,9 +7,9 @@ import torch
 from torch import Tensor
 
 from disttrain.compression import PowerSGD
-from disttrain.driver.sharded.division import Piece
+from disttrain.driver.sharded.division import FILLER, Piece
 from disttrain.driver.sharded.part import ShardedPart
-from disttrain.strategies.base import StrategyConfig
+from disttrain.strategies.base import Strategy, StrategyConfig
 from disttrain.strategies.local_updates.diloco import DiLoCo
 from disttrain.strategies.local_updates.engine import LocalUpdates
 from disttrain.strategies.local_updates.overlap_local_sgd import OverlapLocalSGD
@@ -36,6 +36,11 @@ def engine_for(config: StrategyConfig) -> LocalUpdates:
     return engine
 
 
+def small_state(strategy: Strategy) -> dict[str, Tensor]:
+    """Returns the entries of the shared state that do not grow with the model."""
+    return {name: state for name, state in strategy.shared.items() if name not in VECTORS}
+
+
 class Engines:
     """Makes tasks of the methods of this process's ``engine``, which has begun with the ``part``."""
 
@@ -51,6 +56,7 @@ class Engines:
         self.take_evaluation = self._in_all("take", lambda: part.x.copy_(engine.evaluation()))
         self.sample_anchor = crew.task("sample", self._sample_anchor)
         self.whole_state = crew.task("collect", self._whole_state)
+        self._keep_small_state = crew.task("small", self._copy_small_state)
         self._spread_state, self._whole = crew.task("spread", self._keep_own_state), dict[str, Tensor]()
 
     def _in_all(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
@@ -78,6 +84,17 @@ class Engines:
     def _sample_anchor(self, *places: int | None) -> Tensor:
         """Only the first process needs to know the ``places``, which are those of a slice."""
         return self._part.entries(self._engine.anchor, slice(*self._crew.agreed(places)))
+
+    def pieces(self) -> dict[str, Tensor]:
+        """Returns views of all state that this process keeps for parameters, by names that no division changes."""
+        engine, pieces = self._engine, {}
+        vectors = self._vectors() | {name: own for name, own in engine.local.items() if "." not in name}  # not the errors
+        for fragment in engine.fragments:
+            for unit, inside in zip(fragment.units, fragment.layout.units, strict=True):
+                states = {kind: unit.flat(vector) for kind, vector in vectors.items()} | engine.errors_of(fragment, inside)
+                if unit.name != FILLER:
+                    pieces |= {f"{kind} of {unit.name} in fragment {fragment.number}": each for kind, each in states.items()}
+        return pieces
 
     # --- snapshots ---------------------------------------------------------------------------------------------------
 
@@ -109,14 +126,19 @@ class Engines:
     def spread_state(self, whole: dict[str, Tensor]) -> None:
         """Gives every engine its part of a :meth:`whole_state` that the first process has overwritten."""
         self._whole = whole
-        self._spread_state({name: state for name, state in self._engine.shared.items() if name not in VECTORS})
+        self.spread_small_state()
+        self._spread_state()
         self._whole = {}
 
-    def _keep_own_state(self, small: dict[str, Tensor]) -> None:
+    def spread_small_state(self) -> None:
+        self._keep_small_state(small_state(self._engine))
+
+    def _copy_small_state(self, small: dict[str, Tensor]) -> None:
+        for name, state in small_state(self._engine).items():
+            state.copy_(small[name])
+
+    def _keep_own_state(self) -> None:
         crew = self._crew
-        for name, state in self._engine.shared.items():
-            if name not in VECTORS:
-                state.copy_(small[name])
         for name, own in self._vectors().items():
             for piece in self._part.division.pieces_of(keeper=None if crew.is_first else crew.rank):
                 values = self._place(name, piece, self._whole[name]) if crew.is_first else crew.receive(0)

@@ -9,39 +9,32 @@ from torch import Tensor, nn
 from disttrain.batching import in_batches
 from disttrain.driver.sharded.crew import Crew
 from disttrain.driver.sharded.division import Piece
-from disttrain.parameters import check_alike, gathered, is_sharded, shard_of
+from disttrain.parameters import check_alike, gathered, is_sharded, reshard, shard_of
 from disttrain.worlds.shards import Cut, Holders
 
 MOVED_ENTRIES = 2**24
 """About so many entries of the model move between shards and keepers at a time."""
 
 
-def sharded_parts(module: nn.Module) -> list[Any]:
-    """Returns the modules that ``fully_shard`` was called with. It goes by a name, because FSDP takes a second to import."""
-    return [part for part in module.modules() if any(kind.__name__ == "FSDPModule" for kind in type(part).__mro__)]
-
-
 class ShardedModel:
     """Raises a ValueError unless all trained parameters have one dtype, and are sharded over all processes of the ``crew``."""
 
     def __init__(self, module: nn.Module, crew: Crew) -> None:
-        self._parts = sharded_parts(module)
+        self._module = module
         self.reshard()
         self.parameters = dict(module.named_parameters())
         self.trained: dict[str, Any] = {name: p for name, p in self.parameters.items() if p.requires_grad}
         self.frozen = {name: p for name, p in self.parameters.items() if not p.requires_grad}
         check_alike(list(self.trained.items()))
         for name, parameter in self.trained.items():
-            _check(name, parameter, crew.size)
+            _check(name, parameter, crew.ranks)
         first = next(iter(self.trained.values()))
         self.holders, self.like = Holders(first.device_mesh, 0), shard_of(first).new_empty(0)
         self._cuts = {name: self.holders.cut(p.shape, p.placements[0].dim) for name, p in self.trained.items()}
         self._whole = crew.task("gather", lambda name: gathered(self.parameters[name].detach()))
 
     def reshard(self) -> None:
-        """Frees whole parameters that are left from an evaluation, because they would not follow their shards."""
-        for part in self._parts:
-            part.reshard()
+        reshard(self._module)
 
     def one_by_one(self, names: Collection[str]) -> Mapping[str, Tensor]:
         """Returns whole parameters, each of which is gathered whenever it is looked at."""
@@ -88,12 +81,12 @@ class ShardedModel:
             shard.copy_(values.view(shard.shape))
 
 
-def _check(name: str, parameter: Any, size: int) -> None:
+def _check(name: str, parameter: Any, ranks: list[int]) -> None:
     if not is_sharded(parameter):
         raise ValueError(f"{name} is trained and not sharded, so nobody averages its gradients: call fully_shard with the whole "
                          "model too, and let it ignore only frozen parameters")  # fmt: skip
-    if parameter.device_mesh.mesh.tolist() != list(range(size)) or type(parameter.placements[0]).__name__ != "Shard":
-        raise ValueError(f"{name} is not sharded over all {size} processes in their order: call fully_shard without a mesh")
+    if parameter.device_mesh.mesh.tolist() != ranks or type(parameter.placements[0]).__name__ != "Shard":
+        raise ValueError(f"{name} is not sharded over all {len(ranks)} processes in their order: call fully_shard without a mesh")
     if parameter.device.type != parameter.device_mesh.device_type:
         raise ValueError(f"{name} is on {parameter.device}, and its mesh on {parameter.device_mesh.device_type}: give the model "
                          "its weights before attach(), and leave out FSDP's offload_policy")  # fmt: skip

@@ -31,8 +31,8 @@ class ShardedPart(Part):
 
     is_whole = False
 
-    def __init__(self, module: nn.Module, like: LocalUpdates) -> None:
-        self.crew = Crew()
+    def __init__(self, module: nn.Module, like: LocalUpdates, crew: Crew | None = None) -> None:
+        self.crew = crew or Crew()
         self.model = ShardedModel(module, self.crew)
         alignment = alignment_of(self.model.like.dtype)
         layout = lay_out(list(self.model.trained.items()), alignment)

@@ -96,14 +96,13 @@ class Relay(Weighing):
 class RelayedLane(StackedLane):
     """The run, for the engine in a site's further processes. Each job has a thread, and only one computes at a time.
 
-    ``facts`` are those that the first process has heard. ``at_a_start`` does what its lane does when it starts a job.
+    ``facts`` are those that the first process has heard. ``at_a_start`` does what an elastic lane does when it starts a job.
     """
-
-    elastic = True
 
     def __init__(self, site: int, facts: Mapping[str, Any], device: torch.device, at_a_start: Callable[[], object]) -> None:
         super().__init__(torch.tensor([site], device="cpu"), torch.tensor([0], device="cpu"), debug=False)
         self._facts, self._at_a_start = facts, at_a_start
+        self.elastic, self.size = facts["is_elastic"], facts["num_sites"]
         self._stream = SideStream(device) if device.type == "cuda" else None
         self._baton, self._here = threading.Lock(), threading.local()
 
@@ -114,7 +113,8 @@ class RelayedLane(StackedLane):
         return [{name: self._facts[name] for name in facts}]
 
     def start(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
-        self._at_a_start()
+        if self.elastic:
+            self._at_a_start()
         flight = InFlight(self.traffic, job, arguments, self._stream)
         LaneThread(target=self._run, args=(flight,), name="relay", daemon=True).start()
         return flight

@@ -22,7 +22,7 @@ from disttrain import random
 from disttrain.compression import EF14
 from disttrain.compression.mean import CompressedMean
 from disttrain.compression.sweeps import fresh_zeros, in_pieces
-from disttrain.parameters import Layout
+from disttrain.parameters import Layout, Unit
 from disttrain.products import lengths
 from disttrain.strategies.base import Cadence
 from disttrain.strategies.groups import Groups
@@ -76,7 +76,8 @@ class LocalUpdates(InRounds):
         self._between = None if self.groups is None else self.groups.between(self.sharded)
         for fragment, whole, mean in zip(self.fragments, self.whole_fragments, self._means, strict=False):
             key = random.key(seed, random.Stream.COMPRESSION, fragment.number)
-            mean.begin(fragment.layout, self._between or world, self.dtype, self.anchor.device, key, world.elastic, whole.layout)
+            of_all = None if self.part.is_whole else whole.layout
+            mean.begin(fragment.layout, self._between or world, self.dtype, self.anchor.device, key, world.elastic, of_all)
         self._weighings = [EQUAL] * len(self.fragments)  # of each fragment's latest exchange
         self._updates: dict[int, Update] = {}  # likewise, in an elastic run
         self.soundness.lay_out_anew()
@@ -361,6 +362,10 @@ class LocalUpdates(InRounds):
     @property
     def shared(self) -> dict[str, Tensor]:
         return {} if self.sharded else self._everything()
+
+    def errors_of(self, fragment: Fragment, unit: Unit) -> dict[str, Tensor]:
+        """Returns the states of error feedback for one of the units in a fragment's layout, by their kinds."""
+        return self._means[fragment.number].memory.of(unit) if self._means else {}
 
     def _everything(self) -> dict[str, Tensor]:
         states = {"anchor": self.anchor, "momentum": self.momentum, "steps": self._steps}

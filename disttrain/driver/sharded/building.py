@@ -1,0 +1,63 @@
+"""Builds a module and shards it by torch's ``fully_shard``, while no process holds more than about one block of it whole."""
+
+import os
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from typing import Any
+
+from torch import nn
+
+from disttrain.driver.sharded.paging import Paging
+
+LOADS_IN_ONE_THREAD = "HF_DEACTIVATE_ASYNC_LOAD"
+"""Without this variable, transformers loads weights in other threads, which do not see the paging."""
+
+
+def build_sharded(build: Callable[[], nn.Module], mesh: Any) -> nn.Module:
+    """Returns what ``build`` makes, with all parameters sharded. All processes of the ``mesh`` must build the same."""
+    from torch.distributed.fsdp import fully_shard  # takes a second to import
+
+    paging = Paging(mesh.get_group())
+    with paging if mesh.size() > 1 else nullcontext(), _variable(LOADS_IN_ONE_THREAD):
+        module = build()
+    _refuse_what_has_no_rows(module)
+    for block in blocks_of(module):
+        paging.release([*block.parameters(), *block.buffers()])
+        fully_shard(block, mesh=mesh)
+    paging.release()
+    fully_shard(module, mesh=mesh)
+    return module
+
+
+def _refuse_what_has_no_rows(module: nn.Module) -> None:
+    for name, parameter in module.named_parameters():
+        if hasattr(parameter, "quant_state"):
+            raise ValueError("a base in 4 bits cannot be sharded: remove model.lora.base_bits, or set training.sharding=none")
+        if not parameter.dim():
+            raise ValueError(f"FSDP cannot shard the scalar {name}: give it the shape [1], or set training.sharding=none")
+
+
+@contextmanager
+def _variable(name: str) -> Iterator[None]:
+    was_set = name in os.environ
+    os.environ.setdefault(name, "1")
+    try:
+        yield
+    finally:
+        if not was_set:
+            del os.environ[name]
+
+
+def blocks_of(module: nn.Module) -> list[nn.Module]:
+    """Returns the entries of the outermost module lists, except those that are never called or share a parameter."""
+    everywhere = _uses(module)
+    lists = [each for each in module.modules() if isinstance(each, nn.ModuleList)]
+    inner = {id(part) for each in lists for part in each.modules() if part is not each}
+    entries = [entry for each in lists if id(each) not in inner for entry in each]
+    called = (entry for entry in entries if type(entry).forward is not nn.Module.forward)
+    return [entry for entry in called if (own := _uses(entry)) and own.items() <= everywhere.items()]
+
+
+def _uses(module: nn.Module) -> Counter[nn.Parameter]:
+    return Counter(p for part in module.modules() for p in part.parameters(recurse=False))

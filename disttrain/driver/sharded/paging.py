@@ -1,0 +1,84 @@
+"""Lets several processes run a model's own constructor, although none has the memory for all of its tensors.
+
+All run the same code. A large tensor is whole only while that code works on it. In between, each process keeps a part of its
+bytes, and the parts are gathered when it is needed again. So every initialisation, and every loader, gives the values that it
+gives in one process. On the meta device, a model would have to know how to initialise a shard.
+"""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, UntypedStorage
+from torch.overrides import TorchFunctionMode
+from torch.utils._pytree import tree_leaves
+
+LEAST_BYTES = 2**16
+"""Smaller tensors stay whole."""
+NEED_NO_VALUES = frozenset(
+    {"shape", "size", "dim", "ndim", "numel", "nbytes", "element_size", "dtype", "is_floating_point", "is_complex", "layout"}
+    | {"device", "is_meta", "is_cuda", "requires_grad", "requires_grad_", "grad", "grad_fn", "is_leaf", "data", "detach"}
+    | {"untyped_storage", "storage_offset", "__hash__", "__len__"}
+)
+"""Methods and attributes of a tensor that do not look at its memory."""
+
+
+class Paging(TorchFunctionMode):
+    """A context for the tensors that this thread makes on the CPU. All processes of the ``group`` must do the same in it."""
+
+    def __init__(self, group: dist.ProcessGroup) -> None:
+        super().__init__()
+        self._group, self._rank, self._size = group, dist.get_rank(group), dist.get_world_size(group)
+        self._whole: WeakSet[UntypedStorage] = WeakSet()
+        self._parts: WeakKeyDictionary[UntypedStorage, tuple[Tensor, int]] = WeakKeyDictionary()  # with the bytes of all
+
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
+        if _name_of(func) in NEED_NO_VALUES:
+            return func(*args, **kwargs or {})
+        needed = _storages(tree_leaves((args, kwargs)))
+        for storage in [each for each in self._whole if each not in needed]:
+            self._divide(storage)
+        self._whole.update([storage for storage in needed if self._gather(storage)])
+        result = func(*args, **kwargs or {})
+        self._whole.update(each for each in _storages(tree_leaves(result)) if each not in needed and each.nbytes() >= LEAST_BYTES)
+        return result
+
+    def release(self, tensors: Iterable[Tensor] | None = None) -> None:
+        """Makes these tensors whole for good; by default, all that are left. Call it outside the context."""
+        for storage in list(self._parts) if tensors is None else _storages(tensors):
+            self._gather(storage)
+
+    def _divide(self, storage: UntypedStorage) -> None:
+        self._whole.remove(storage)
+        if storage.resizable():  # a mapped file is not, and needs no memory of its own
+            self._parts[storage] = self._parts_of(storage)[self._rank].clone(), storage.nbytes()
+            storage.resize_(0)
+
+    def _gather(self, storage: UntypedStorage) -> bool:
+        if storage not in self._parts:
+            return False
+        own, size = self._parts.pop(storage)
+        storage.resize_(size)
+        parts = self._parts_of(storage)
+        parts[self._rank].copy_(own)
+        for rank, part in enumerate(parts):
+            dist.broadcast(part, group=self._group, group_src=rank)
+        return True
+
+    def _parts_of(self, storage: UntypedStorage) -> Sequence[Tensor]:
+        whole = torch.empty(0, dtype=torch.uint8, device="cpu").set_(storage)  # type: ignore[call-overload]
+        return whole.tensor_split(self._size)
+
+
+def _name_of(function: Any) -> str:
+    name = getattr(function, "__name__", "")
+    return function.__self__.__name__ if name in ("__get__", "__set__") else name
+
+
+def _storages(values: Iterable[Any]) -> list[UntypedStorage]:
+    tensors = (each for each in values if isinstance(each, Tensor) and each.is_cpu and each.layout == torch.strided)
+    return [each.untyped_storage() for each in tensors]

@@ -1,0 +1,144 @@
+"""Under training.sharding=fsdp, several processes train as one worker with the whole model does."""
+
+import json
+import os
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from disttrain.config import ConfigError, load_config
+from disttrain.launch.worker import work
+from disttrain.process.shutdown import StopRequest
+from tests.training.small_run import PREFERENCE, write_config
+
+SHARDED = "training.sharding=fsdp"
+SHORT = ("training.steps=8", "training.validate_every=4", "checkpoint.every=4")
+ROUNDS = ("strategy={name: thin_link, period: 4, fragments: 2, reducer: gather}",)
+PLAIN_ROUNDS = ("strategy={name: diloco, period: 3}",)
+slow = pytest.mark.slow
+
+
+@pytest.fixture
+def config(tmp_path):
+    return write_config(tmp_path)
+
+
+def in_turn(config, folder, runs, hosts=None):
+    """Makes some runs, each given by its folder's name and its overrides. ``hosts`` has the number of processes on each."""
+    if hosts is not None:
+        places = [(place, size) for size in hosts for place in range(size)]
+        os.environ["LOCAL_RANK"], os.environ["LOCAL_WORLD_SIZE"] = map(str, places[int(os.environ["RANK"])])
+        os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+    return [work([str(config), *SHORT, f"run.directory={folder / name}", *more], StopRequest()) for name, *more in runs]
+
+
+def succeed(outcomes):
+    assert not [each for process in outcomes for each in process if each.code]
+
+
+def distance(one: Path, other: Path) -> float:
+    first, second = (load_file(each / "model.safetensors") for each in (one, other))
+    assert first.keys() == second.keys()
+    return max(float((first[name] - second[name]).abs().max()) for name in first)
+
+
+def records(folder: Path, key: str) -> list[float]:
+    return [each[key] for each in map(json.loads, (folder / "metrics.jsonl").read_text().splitlines()) if key in each]
+
+
+@pytest.mark.parametrize(
+    ("processes", "settings"),
+    [
+        (3, ("optimizer={name: cosmos, rank: 4}", "training.gradient_accumulation=4")),  # fewer samples in a pass than processes
+        pytest.param(2, ("optimizer={name: adamw, eps: 1.0e-4}", "checkpoint.best=validation_loss", *PLAIN_ROUNDS), marks=slow),
+        pytest.param(2, ("strategy.name=auto", 'training.trainable=["*norm*"]'), marks=slow),
+        pytest.param(2, PREFERENCE, marks=slow),
+        pytest.param(1, ("optimizer={name: muon, ns_dtype: float32}",), marks=slow),
+    ],
+)
+def test_it_learns_what_one_process_does_and_resumes_bitwise(launched, config, tmp_path, processes, settings):
+    halves = ("halves", SHARDED, *settings)
+    runs = [("straight", SHARDED, *settings), (*halves, "training.stop_after=5"), (*halves, "training.resume=auto")]
+    succeed(launched(processes, in_turn, config, tmp_path, runs))
+    succeed(launched(1, in_turn, config, tmp_path, [("whole", *settings)]))
+    assert distance(tmp_path / "straight", tmp_path / "halves") == 0
+    assert distance(tmp_path / "straight", tmp_path / "whole") < 1e-3
+    for key in ("loss", "validation_loss", "gradient_norm", "tokens"):
+        assert records(tmp_path / "straight", key) == pytest.approx(records(tmp_path / "whole", key), rel=1e-3)
+    if "checkpoint.best=validation_loss" in settings:
+        best, whole = (load_file(tmp_path / name / "best.safetensors") for name in ("straight", "whole"))
+        torch.testing.assert_close(best, whole, atol=1e-3, rtol=0)
+
+
+@slow
+@pytest.mark.parametrize("optimizer", ["{name: adamw}", "{name: cosmos, rank: 4}", "{name: soap}", "{name: muon}"])
+def test_a_checkpoint_goes_through_another_number_of_processes_unchanged(launched, config, tmp_path, optimizer):
+    """The second run loads step 5 and saves it again, with an exchange pending. So the third can be compared bitwise."""
+    settings = (SHARDED, f"optimizer={optimizer}", *ROUNDS)
+    succeed(launched(2, in_turn, config, tmp_path, [("straight", *settings), ("parts", *settings, "training.stop_after=5")]))
+    for processes in (3, 1):
+        succeed(launched(processes, saved_again, config, tmp_path, settings))
+        assert len(list((tmp_path / "parts" / "checkpoints").glob("*5/part*.pt"))) == processes
+    succeed(launched(2, in_turn, config, tmp_path, [("parts", *settings, "training.resume=auto")]))
+    assert distance(tmp_path / "straight", tmp_path / "parts") == 0
+
+
+def saved_again(config, folder, settings):
+    from unittest.mock import patch
+
+    from disttrain.training.session import Session
+
+    begin = Session.begin
+
+    def begin_and_save(session):
+        begin(session)
+        session._checkpoints.saving.save(session.step)
+
+    with patch.object(Session, "begin", begin_and_save):
+        return in_turn(config, folder, [("parts", *settings, "training.resume=auto", "training.stop_after=5")])
+
+
+@slow
+@pytest.mark.parametrize("strategy", [ROUNDS, PLAIN_ROUNDS, ("strategy={name: auto, link: 20mbit, step_time: 1s}",)])
+def test_hosts_of_a_fixed_run_train_and_send_as_single_workers_do(launched, config, tmp_path, strategy):
+    settings = (*strategy, "training.steps=16", "training.shares=equal", "training.pace=equal")
+    halves = ("halves", SHARDED, *settings)
+    runs = [("sharded", SHARDED, *settings), (*halves, "training.stop_after=9"), (*halves, "training.resume=auto")]
+    succeed(launched(3, in_turn, config, tmp_path, runs, (1, 2)))
+    succeed(launched(2, in_turn, config, tmp_path, [("whole", *settings)]))
+    sharded, whole = (json.loads((tmp_path / name / "summary.json").read_text()) for name in ("sharded", "whole"))
+    assert sharded["workers"] == 2
+    assert sharded["wire_bytes"] == pytest.approx(whole["wire_bytes"], rel=0.03)
+    assert distance(tmp_path / "sharded", tmp_path / "halves") == 0
+    if "auto" not in strategy[0]:  # which averages gradients between whole models, on so good a link
+        assert records(tmp_path / "sharded", "validation_loss") == pytest.approx(
+            records(tmp_path / "whole", "validation_loss"), rel=1e-3
+        )
+
+
+@slow
+def test_a_mistake_is_named_by_all_processes(launched, config, tmp_path):
+    succeed(launched(2, in_turn, config, tmp_path, [("run", SHARDED, "training.stop_after=4")]))
+    for [outcome] in launched(2, in_turn, config, tmp_path, [("run", SHARDED, "training.resume=auto", "model.width=64")]):
+        assert outcome.code == 2
+        assert "model.width: 32 there, 64 here" in outcome.reason
+
+
+@pytest.mark.parametrize(
+    ("setting", "cure"),
+    [
+        ("strategy.name=co2", "take auto, thin_link or diloco"),
+        ("strategy.name=dpsgd", "take auto, thin_link or diloco"),
+        ("strategy={name: diloco, group_size: 2}", "remove strategy.group_size"),
+        ("strategy={name: diloco, warmup_steps: 2}", "set warmup_steps=0"),
+        ("strategy.buffers=recalibrate", "strategy.buffers=average"),
+        ("training.precision=fp16", "precision=fp16"),
+        ("training.compile=true", "compile=true"),
+        ("launch.emulated_step_time=1s", "remove one of them"),
+    ],
+)
+def test_what_needs_a_whole_model_is_refused_with_the_config(config, setting, cure):
+    with pytest.raises(ConfigError, match=cure):
+        load_config(config, [SHARDED, setting])
