@@ -19,7 +19,6 @@ from disttrain.config import load_config
 from disttrain.config.load import Settings, validate
 from disttrain.config.yaml import Origin
 from disttrain.driver.attachment import Attachment, followed
-from disttrain.driver.sharded.model import sharded_parts
 from disttrain.errors import UserError, users_mistakes
 from disttrain.integrations.beginning import Request, begin_alone, begin_among
 from disttrain.integrations.first_broadcast import tell_the_cost
@@ -27,7 +26,7 @@ from disttrain.integrations.handle import Handle, Training
 from disttrain.integrations.site import Site, check_for_sites
 from disttrain.log import logger
 from disttrain.optim import OptimizerConfig
-from disttrain.parameters import check_alike, exchange_device
+from disttrain.parameters import check_alike, exchange_device, sharded_parts
 from disttrain.process.rendezvous import prepare_gloo
 from disttrain.strategies import LocalConfig, OneByteConfig, StrategyConfig
 from disttrain.training.accounts import Account
@@ -39,7 +38,7 @@ TRAINERS = {"transformers.trainer": "disttrain.integrations.trainer", "lightning
 """Modules whose trainers need a callback, and the module that has it."""
 SHARDS = {"FullyShardedDataParallel", "DTensor", "DeepSpeedEngine"}
 """Types of modules and parameters of which a worker holds only a part. DeepSpeed may not be installed, so these are names."""
-SHARDED = "a sharded model needs torch's fully_shard, a loop of your own and join=LINE: otherwise switch DeepSpeed or FSDP off"
+SHARDED = "a sharded model needs FSDP2 (torch's fully_shard) and join=LINE: otherwise switch DeepSpeed or FSDP off"
 
 
 def attach(
@@ -70,8 +69,8 @@ def attach(
 
     Args:
         model: a module in torch's DDP, or what Accelerate's ``prepare`` or Fabric's ``setup`` returned; a plain module if the
-            strategy exchanges no gradients, or if there is one process; with ``join``, also one after torch's ``fully_shard``.
-            Or a Trainer of transformers, TRL or Lightning, before it trains: it then finishes by itself.
+            strategy exchanges no gradients, or if there is one process. Or a Trainer of transformers, TRL or Lightning, before
+            it trains: it then finishes by itself. With ``join``, any of these may shard its model by FSDP2 (``fully_shard``).
         optimizer: the optimizer whose steps count. For a Trainer of transformers or TRL: an optimizer's config, such as
             ``MuonConfig()``, or None for the Trainer's own.
         strategy: a strategy's name, its config, or a YAML file with a ``strategy`` section.
@@ -162,7 +161,7 @@ def begin(
     optimizers = _nested_optimizers(optimizer)
     request = replace(request, scaler=request.scaler or _scaler_of(optimizers[0]))
     optimizer = optimizers[-1]
-    is_a_sharded_site = bool(sharded_parts(module)) and site is not None and not site.lingers  # as a Trainer's does
+    is_a_sharded_site = bool(sharded_parts(module)) and site is not None
     if not is_a_sharded_site and SHARDS & {type(each).__name__ for each in (*model.modules(), *model.parameters())}:
         raise UserError(SHARDED)
     with users_mistakes():

@@ -14,12 +14,12 @@ from disttrain.balance.settings import PaceSetting, given_pace
 from disttrain.driver.attachment import attach
 from disttrain.driver.sharded.attachment import ShardedSite
 from disttrain.driver.sharded.engines import engine_for
-from disttrain.driver.sharded.model import sharded_parts
 from disttrain.driver.sharded.part import ShardedPart
 from disttrain.elastic.names import check_name
 from disttrain.errors import UserError, users_mistakes
 from disttrain.log import logger
 from disttrain.optim import MatrixOptimizer
+from disttrain.parameters import sharded_parts
 from disttrain.process.rendezvous import prepare_gloo
 from disttrain.strategies import LocalConfig, StrategyConfig
 from disttrain.training.accounts import Account
@@ -144,6 +144,9 @@ def part_of(module: nn.Module, optimizer: Optimizer, request: Request) -> Sharde
     known = {id(parameter) for parameter in part.model.parameters.values()}
     if any(id(parameter) not in known for group in optimizer.param_groups for parameter in group["params"]):
         raise UserError("the optimizer has parameters that the sharded model does not have: build it after fully_shard")
+    if isinstance(optimizer, MatrixOptimizer) and any(id(parameter) not in known for parameter in optimizer.state):
+        raise UserError(f"{type(optimizer).__name__} has its state for the whole model: call model = accelerator.prepare(model) "
+                        "first, then build the optimizer, and then prepare both")  # fmt: skip
     if part.crew.is_first and not type(optimizer).__module__.startswith(("torch.optim.", "disttrain.")):
         logger.warning(f"if {type(optimizer).__name__} keeps copies of the weights, as schedule-free ones do, take another: "
                        "in a sharded site they do not follow the rounds")  # fmt: skip

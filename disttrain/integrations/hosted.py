@@ -14,10 +14,12 @@ from disttrain.integrations import worker_files
 from disttrain.integrations.collectives import counting
 from disttrain.integrations.handle import Training
 from disttrain.integrations.records import Records
+from disttrain.integrations.shards import without_steps
 from disttrain.integrations.site import Site
 from disttrain.integrations.skipping import Skipping
 from disttrain.integrations.worker_files import Saved
 from disttrain.log import logger
+from disttrain.parameters import sharded_parts
 from disttrain.recording.output import TRAINERS_RECORDS, RunFolder
 from disttrain.strategies import StrategyConfig
 from disttrain.training.accounts import Account
@@ -92,7 +94,7 @@ class HostedTraining(Training):
         self._paused = True
         try:
             saving = self.attached.saving() if what == "checkpoint" else nullcontext()
-            with nullcontext() if was_paused else self.account.clock.during(what), saving:
+            with nullcontext() if was_paused else self.account.clock.during(what), saving, without_steps(self.attached):
                 yield
         finally:
             self._paused = was_paused
@@ -220,6 +222,8 @@ def running_statistics(module: nn.Module) -> dict[str, Tensor]:
 
 def saved_tensors(module: nn.Module) -> dict[str, Tensor]:
     """Returns what training can have changed in a module, and a checkpoint holds."""
+    for part in sharded_parts(module):
+        part.reshard()  # an evaluation leaves whole copies in place of some parameters
     saved = {id(each) for each in module.state_dict(keep_vars=True).values()}
     trained = {name: each.detach() for name, each in module.named_parameters() if each.requires_grad}
     return trained | {name: each for name, each in module.named_buffers() if id(each) in saved}

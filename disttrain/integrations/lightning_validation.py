@@ -12,7 +12,8 @@ import torch
 from disttrain.integrations.hosted import HostedTraining, overwrite, saved_tensors
 from disttrain.integrations.one_result import conclude
 from disttrain.integrations.site import Site
-from disttrain.wrapping import wrapped
+from disttrain.parameters import shard_of, sharded_parts
+from disttrain.wrapping import replaced, wrapped
 
 
 class LightningValidation:
@@ -72,21 +73,26 @@ class LightningValidation:
             return
         has_it = best.step in files
         live = saved_tensors(module)
-        last = {name: each.to("cpu", copy=True) for name, each in live.items()}
-        stored = self._weights_in(files[best.step]) if has_it else {}
-        weights = {name: stored.get(name, each).to("cpu", each.dtype, copy=True) for name, each in last.items()}
-        self._site.hand_over(weights, has_it)
-        if keeper is None:
-            return
-        keeper.best_model_path = files.get(best.step) or join(keeper.dirpath, f"best-of-the-run-step={best.step}.ckpt")
-        keeper.best_model_score = torch.tensor(self._sign * best.score, device="cpu")
-        if not has_it:
-            overwrite(live, weights)
-            self._trainer.save_checkpoint(keeper.best_model_path, weights_only=True)
-            overwrite(live, last)
+        own = {name: shard_of(each) for name, each in live.items()}
+        last = {name: each.to("cpu", copy=True) for name, each in own.items()}
+        try:
+            if has_it:
+                self._load(files[best.step], own)
+            self._site.hand_over(live, has_it)
+            if keeper is None:
+                return
+            keeper.best_model_path = files.get(best.step) or join(keeper.dirpath, f"best-of-the-run-step={best.step}.ckpt")
+            keeper.best_model_score = torch.tensor(self._sign * best.score, device="cpu")
+            if not has_it:
+                self._trainer.save_checkpoint(keeper.best_model_path, weights_only=True)
+        finally:
+            overwrite({name: shard_of(each) for name, each in saved_tensors(module).items()}, last)
 
-    def _weights_in(self, path: str) -> dict[str, Any]:
+    def _load(self, path: str, tensors: dict[str, torch.Tensor]) -> None:
         """Reads a file that this very trainer has written, as Lightning does for ``ckpt_path="best"``."""
-        load = self._trainer.strategy.load_checkpoint
-        options = {"weights_only": False} if "weights_only" in inspect.signature(load).parameters else {}
-        return dict(load(path, **options)["state_dict"])
+        strategy = self._trainer.strategy
+        options = {"weights_only": False} if "weights_only" in inspect.signature(strategy.load_checkpoint).parameters else {}
+        with replaced(strategy, "_optimizers", []):  # a strategy that shards loads the module itself, and would load these
+            checkpoint = strategy.load_checkpoint(path, **options)
+        if not sharded_parts(self._trainer.lightning_module):
+            overwrite(tensors, tensors | checkpoint["state_dict"])

@@ -19,15 +19,15 @@ from disttrain.driver.copies import merge_average
 from disttrain.driver.member import Diverged, ElasticMember, TooLate
 from disttrain.driver.schedulers import advance
 from disttrain.driver.sharded.attachment import ShardedSite
-from disttrain.driver.sharded.model import sharded_parts
 from disttrain.elastic.protocol.connection import Patience
 from disttrain.elastic.protocol.entering import TOO_LATE
 from disttrain.errors import UserError, tell_plainly, users_mistakes
 from disttrain.integrations.beginning import Request, begin_among, begin_behind_the_first, part_of
 from disttrain.integrations.drawing import seed_of
+from disttrain.integrations.shards import whole_on_the_first
 from disttrain.integrations.site_processes import News, SiteProcesses
 from disttrain.log import logger
-from disttrain.parameters import exchange_device
+from disttrain.parameters import exchange_device, sharded_parts
 from disttrain.process.start import end_earlier_entry, enter_run
 from disttrain.strategies import OneByteConfig, StrategyConfig
 from disttrain.training.accounts import Account
@@ -308,10 +308,9 @@ class Site:
 
     def hand_over(self, tensors: Mapping[str, Tensor], has_them: bool) -> None:
         """Gives all sites that linger the tensors of the first one that has the right ones."""
-        if self.world is not None:
-            make_equal(tensors, self.world, what="best weights", is_trusted=has_them)
-        if self._processes.world is not None:
-            make_equal(tensors, self._processes.world, what="best weights")
+        with whole_on_the_first(tensors, self.world is not None) as wholes:
+            self._on_the_first(lambda: self.world and make_equal(wholes, self.world, what="best weights", is_trusted=has_them))
+        self._processes.hand_on_unsharded(tensors, "best weights")
 
     def _merge_copies(self, world: World, takes_mean: bool) -> None:
         """Bounds and masks need no such care: the script applies them to the result, when the last step returns."""

@@ -1,6 +1,6 @@
 """The processes of one site. The first takes part in the run, and tells the others what comes of it."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -9,9 +9,11 @@ import torch.distributed as dist
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.sharded.crew import WAIT_FOR_THE_FIRST, Crew
 from disttrain.optim import Muon
+from disttrain.parameters import is_sharded
 from disttrain.process.rendezvous import prepare_gloo
 from disttrain.training.meeting import told_alike
 from disttrain.worlds import StackedWorld, TorchWorld, World
+from disttrain.worlds.same_start import make_equal
 
 
 class News(NamedTuple):
@@ -62,6 +64,10 @@ class SiteProcesses:
     def hand_on_weights(self, attached: Attachment) -> None:
         if (world := self.world) is not None and self.crew is None:
             attached.take(lambda: world.broadcast(attached.strategy.x))
+
+    def hand_on_unsharded(self, tensors: Mapping[str, torch.Tensor], what: str) -> None:
+        if self.world is not None:
+            make_equal({name: each for name, each in tensors.items() if not is_sharded(each)}, self.world, what=what)
 
     def hand_on_momenta(self, attached: Attachment) -> None:
         """Copies the optimizer's states that a strategy may change."""

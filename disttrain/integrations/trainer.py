@@ -6,7 +6,7 @@ is saved on SIGTERM. So a few of the trainer's methods are wrapped while it trai
 
 import secrets
 from collections.abc import Callable, Sized
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -27,6 +27,7 @@ from disttrain.integrations.drawing import draw_apart, seed_of
 from disttrain.integrations.first_broadcast import without_broadcast
 from disttrain.integrations.handle import Handle
 from disttrain.integrations.hosted import HostedTraining
+from disttrain.integrations.shards import built_on_shards
 from disttrain.integrations.site import Site
 from disttrain.integrations.trainer_skips import TrainerSkips
 from disttrain.integrations.trainer_validation import TrainerValidation
@@ -76,12 +77,16 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
             return loop(*args, **kwargs)
         self._checkpoint = kwargs.get("resume_from_checkpoint")
         self._trial = kwargs.get("trial")
-        if self._optimizer is not None and trainer.optimizer is None:  # model_init has dropped it
-            trainer.optimizer = self._optimizer.build(trainer.model)
+        building: AbstractContextManager[None] = nullcontext()
+        if self._optimizer is not None and trainer.optimizer is None:  # model_init has dropped it, or it awaits the shards
+            if trainer.is_fsdp_enabled:
+                building = built_on_shards(trainer.accelerator, self._optimizer)
+            else:
+                trainer.optimizer = self._optimizer.build(trainer.model)
         vars(trainer.model).pop("_is_accelerate_prepared", None)  # an earlier evaluate() would keep it out of DDP
         try:
             self._seed_apart()
-            with without_broadcast(trainer.accelerator), wrapped(trainer, "get_train_dataloader", self._get_loader):
+            with without_broadcast(trainer.accelerator), building, wrapped(trainer, "get_train_dataloader", self._get_loader):
                 return loop(*args, **kwargs)
         finally:
             self._close()
@@ -272,8 +277,7 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
 
 def attach(trainer: Any, optimizer: OptimizerConfig | None, request: Request) -> Handle:
     """Gives a trainer a strategy, and an optimizer if there is one; the trainer's own schedule drives its learning rates."""
-    if trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:
-        raise UserError(SHARDED)
+    _check_sharding(trainer, request)
     if trainer.model_wrapped is not trainer.model:
         raise UserError("attach() comes before train()")
     if any(isinstance(each, TrainerHooks) for each in trainer.callback_handler.callbacks):
@@ -285,7 +289,7 @@ def attach(trainer: Any, optimizer: OptimizerConfig | None, request: Request) ->
             _tell(trainer, logger.warning, f"{optimizer.name} replaces the Trainer's {type(trainer.optimizer).__name__}: give an "
                                            "optimizer to only one of Trainer() and attach()")  # fmt: skip
         optimizer = _with_the_trainers_rate(optimizer, trainer.args)
-        trainer.optimizer = optimizer.build(trainer.model)
+        trainer.optimizer = None if trainer.is_fsdp_enabled else optimizer.build(trainer.model)
         rates = "".join(f", {name}={getattr(optimizer, name)}" for name in ("lr", "adamw_lr") if hasattr(optimizer, name))
         _tell(
             trainer, logger.info, f"optimizer {optimizer.name}{rates}; the Trainer's schedule applies, its weight_decay does not"
@@ -297,6 +301,18 @@ def attach(trainer: Any, optimizer: OptimizerConfig | None, request: Request) ->
     wrap(trainer, "_inner_training_loop", exchange.run_loop)
     wrap(trainer, "_save", partial(_save_model, trainer))
     return exchange.handle
+
+
+def _check_sharding(trainer: Any, request: Request) -> None:
+    plugin = getattr(trainer.accelerator.state, "fsdp_plugin", None)
+    is_a_sharded_site = request.line is not None and getattr(plugin, "fsdp_version", 1) == 2
+    if trainer.is_deepspeed_enabled or (trainer.is_fsdp_enabled and not is_a_sharded_site):
+        raise UserError(SHARDED)
+    if trainer.args.fsdp and trainer.args.device.type == "cpu" and not trainer.is_fsdp_enabled:
+        _tell(trainer, logger.warning, "Accelerate ignores fsdp on CPUs, so every process has the whole model")
+    if is_a_sharded_site and "FULL" not in str(getattr(plugin, "state_dict_type", "")):
+        _tell(trainer, logger.warning, "with a sharded state_dict_type, the Trainer's save_model() writes nothing: before it, "
+              'call trainer.accelerator.state.fsdp_plugin.set_state_dict_type("FULL_STATE_DICT")')  # fmt: skip
 
 
 def _with_the_trainers_rate(optimizer: OptimizerConfig, args: Any) -> OptimizerConfig:
