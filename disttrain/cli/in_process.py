@@ -29,6 +29,7 @@ def plan(
     step_time: str | None = None,
     speeds: str | None = None,
     memory: str | None = None,
+    devices: int | None = None,
 ) -> None:
     """Say which strategy suits a link, what it costs in time, bytes and memory, and whether it beats one machine. Does not train.
 
@@ -42,11 +43,12 @@ def plan(
         step_time: How long the fastest worker takes for a step with an equal share of the batch, such as 150ms.
         speeds: Each worker's speed, compared with the others', such as 3,1. Default: all are equal.
         memory: The memory of a worker's GPU, such as 24GB, to be told whether the run fits. With launch.device=cpu, its host's.
+        devices: With training.sharding=fsdp, the GPUs of each worker. Without it, --workers are the GPUs of a single one.
     """
     preload("disttrain.planning")
     from disttrain.planning.command import load_subject, plan
 
-    plan(load_subject(path, overrides, step_time), workers, link, latency, step_time, speeds, memory)
+    plan(load_subject(path, overrides, step_time), workers, link, latency, step_time, speeds, memory, devices)
 
 
 def simulate(

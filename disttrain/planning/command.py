@@ -19,6 +19,7 @@ from disttrain.planning.buckets import through_a_bucket
 from disttrain.planning.choice import ALONE, Forecast, Situation, Worker, forecast, forecast_of_auto, forecasts, not_worth_adding
 from disttrain.planning.memory import Memory, of_a_trial, of_an_outline, outline_of
 from disttrain.planning.prediction import Link
+from disttrain.planning.sharding import advice_on_sharding, is_plain_fsdp, to_be_sharded, workers_and_devices
 from disttrain.planning.trial import Trial
 from disttrain.process.rank_info import RankInfo
 from disttrain.process.start import own_gpu, start_cpu
@@ -71,9 +72,15 @@ def plan(
     step_time: str | None = None,
     speeds: str | None = None,
     memory: str | None = None,
+    devices: int | None = None,
 ) -> None:
     display, strategy = Display(0, speaks=True), loaded.config.strategy
     loaded.print_notices()
+    num_workers, devices = workers_and_devices(loaded.config, num_workers, devices)
+    if loaded.config.is_sharded and num_workers > 1 and is_plain_fsdp(loaded, num_workers):
+        raise UserError("under strategy.name=ddp, all processes share one model, and no plan sees what they exchange inside it. "
+                        f"For their memory, give --workers {num_workers * devices} without --devices; for a link between "
+                        "hosts, set strategy.name=auto")  # fmt: skip
     links, origin = link_of(strategy, bandwidth, latency, num_workers)
     relative = (
         [1.0] * num_workers if speeds is None else option("--speeds", speeds, partial(parse_speeds, num_workers=num_workers))
@@ -84,6 +91,7 @@ def plan(
     elsewhere = CPU if config.launch.device == "cpu" else GPU
     if seconds is None:
         subject = measured(config, num_workers, None if capacity is None else elsewhere)
+        subject = subject._replace(step_seconds=subject.step_seconds / devices)
     else:
         subject = outlined(config, num_workers, seconds, elsewhere)
     workers = (Worker(subject.step_seconds * max(relative) / speed, link) for speed, link in zip(relative, links, strict=True))
@@ -92,12 +100,17 @@ def plan(
     )
     display.announce(subject.lines | {
         "run": f"{num_workers} worker{'s' * (num_workers > 1)}, {config.training.steps:,} steps, {config.optimizer.name}",
+        "sharded": _sharded_line(devices, seconds is None) if config.is_sharded else "",
         "speeds": f"together {situation.speed:.2f} times the fastest one's, with shares that fit them" if speeds else "",
         "link": f"{situation.link}, {origin}",
         "budget": budget_text(situation.link.bits_per_second, situation.compute_seconds, subject.layout.numel),
     })  # fmt: skip
     among, own = compared(config, situation)
-    display.table(COLUMNS, [row(each, subject.memory.total, each in own) for each in among + own])
+    rows = [row(each, subject.memory.total, each in own) for each in among + own]
+    if config.is_sharded:
+        totals = (to_be_sharded(subject.memory, loaded, situation, each).sharded(devices).total for each in among + own)
+        rows = [(*cells[:4], readable_bytes(total), *cells[5:]) for cells, total in zip(rows, totals, strict=True)]
+    display.table(COLUMNS, rows)
     display.announce({"learns": "an estimate of how many times as fast as one machine a loss is reached"} | advice(situation))
     display.announce({"or": better_row(situation, among)})
     display.announce({"bucket": through_a_bucket(strategy, situation)})
@@ -106,7 +119,18 @@ def plan(
         display.announce({"leave out": f"worker {number} is not worth adding: it {effect}"})
     taken = _to_be_run(loaded, situation, among + own)
     name = str(taken).partition(" fragments=")[0] + ", as in the config" * (taken.strategy == strategy and num_workers > 1)
-    subject.memory.with_strategy(name, taken.memory_bytes).show(display, capacity, num_workers)
+    shared = to_be_sharded(subject.memory, loaded, situation, taken)
+    needs = shared.sharded(devices) if config.is_sharded else subject.memory.with_strategy(name, taken.memory_bytes)
+    needs.show(display, capacity, num_workers, devices if config.is_sharded else None)
+    if capacity is not None and needs.with_reserve > capacity:
+        display.announce({"shard": advice_on_sharding(shared, capacity)})
+
+
+def _sharded_line(devices: int, is_measured: bool) -> str:
+    faster = f", and are assumed to take 1/{devices} of the measured time" * is_measured
+    return (
+        f"{devices} devices are one worker on the link{faster}. For several such hosts, give --workers HOSTS --devices {devices}"
+    )
 
 
 def _to_be_run(loaded: LoadedConfig, situation: Situation, rows: list[Forecast]) -> Forecast:

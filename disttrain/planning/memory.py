@@ -8,6 +8,7 @@ from torch import nn
 
 from disttrain.config import RunConfig
 from disttrain.data.base import PairTask, Task, TokenTask
+from disttrain.driver.footprint import divided, gathered_bytes, kept_bytes
 from disttrain.errors import UserError, users_mistakes
 from disttrain.models import HuggingFaceConfig, four_bits, recomputation
 from disttrain.parameters import train_only
@@ -18,6 +19,8 @@ from disttrain.simulation.memory import activation_bytes, state_bytes
 
 RESERVE_SHARE, RESERVE_BYTES = 0.1, 1_000_000_000
 """Assumed for gaps between tensors, and for the libraries themselves, such as CUDA's context."""
+MOST_DEVICES = 64
+"""The most that are advised for one worker."""
 
 
 class Part(NamedTuple):
@@ -32,10 +35,37 @@ class Memory(NamedTuple):
     parts: dict[str, Part]
     device: torch.device
     cures: list[str]
+    rows: int = 1
+    """The samples of a pass."""
+    gathered: int = 0
+    """The bytes that each process would hold whole if the model were sharded."""
+    kept: int = 0
+    """The bytes that a strategy would need more then."""
 
     @property
     def total(self) -> int:
         return sum(part.size or 0 for part in self.parts.values())
+
+    @property
+    def with_reserve(self) -> int:
+        return round(self.total * (1 + RESERVE_SHARE)) + RESERVE_BYTES
+
+    def sharded(self, devices: int) -> "Memory":
+        """Returns the needs of each of the ``devices`` that share this worker's model and samples."""
+        parts = {
+            name: Part(size and divided(size, devices), f"{origin}; 1/{devices} of it")
+            for name, (size, origin) in self.parts.items()
+            if name != "activations"
+        }
+        parts["gathered"] = Part(self.gathered, "counted: two blocks and all outside the blocks, with gradients")
+        (size, origin), rows = self.parts["activations"], divided(self.rows, devices)
+        parts["activations"] = Part(size and size * rows // self.rows, origin + f"; {rows} of them here" * (rows < self.rows))
+        cures = [cure for cure in self.cures if rows > 1 or "gradient_accumulation" not in cure]
+        return self._replace(parts=parts, cures=cures, rows=rows)
+
+    def devices_for(self, capacity: int) -> int | None:
+        """Returns the fewest devices among which a sharded model fits with its reserve; None if no number is enough."""
+        return next((each for each in range(2, MOST_DEVICES + 1) if self.sharded(each).with_reserve <= capacity), None)
 
     def with_strategy(self, name: str, size: int) -> "Memory":
         parts = dict(self.parts)
@@ -44,7 +74,7 @@ class Memory(NamedTuple):
 
     def verdict(self, capacity: int) -> str:
         """Says whether all fits into ``capacity`` bytes, with a reserve."""
-        needed, room = round(self.total * (1 + RESERVE_SHARE)) + RESERVE_BYTES, readable_bytes(capacity)
+        needed, room = self.with_reserve, readable_bytes(capacity)
         reserve = f"{readable_bytes(needed)} with a reserve of {100 * RESERVE_SHARE:g} % and {readable_bytes(RESERVE_BYTES)}"
         cures = f"; to need less, {', or '.join(self.cures)}"
         if self.total > capacity:
@@ -55,10 +85,12 @@ class Memory(NamedTuple):
             return f"if the activations need less than {readable_bytes(capacity - needed)}: all else is {reserve}, of {room}"
         return f"yes: {reserve}, of {room}"
 
-    def show(self, display: Display, capacity: int | None, workers: int) -> None:
+    def show(self, display: Display, capacity: int | None, workers: int, devices: int | None = None) -> None:
         place = "a GPU" if self.device.type == "cuda" else "a CPU"
         alone = ". For one machine with the whole batch, add --workers 1" * (workers > 1)
         whom = f"each of {workers} workers" if workers > 1 else "one worker"
+        if devices is not None:
+            whom, alone = f"each of the {devices} devices that share a model", ""
         display.announce({"memory": f"{readable_bytes(self.total)} for {whom}, on {place}{alone}"})
         sizes = {name: "?" if part.size is None else readable_bytes(part.size) for name, part in self.parts.items()}
         display.table(("part", "memory", "origin"), [(name, sizes[name], part.origin) for name, part in self.parts.items()])
@@ -112,7 +144,7 @@ def _memory(
         "activations": _activations_of(config, module, task, rows, device, kept),
     }
     parts = {name: part for name, part in parts.items() if part.size or name not in ("base", "reference")}
-    return Memory(parts, device, _cures(config, module, rows, frozen))
+    return Memory(parts, device, _cures(config, module, rows, frozen), rows, gathered_bytes(module), kept_bytes(module))
 
 
 def _activations_of(config: RunConfig, module: nn.Module, task: Task, rows: int, device: torch.device, kept: int | None) -> Part:

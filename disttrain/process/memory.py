@@ -10,6 +10,11 @@ import torch
 USED_SHARE = 0.5
 """The share of the free memory that larger batches may take. Other workers want theirs, and samples differ in length."""
 CONTAINER = Path("/sys/fs/cgroup")
+CURES = (
+    "To need less memory, divide the model among several GPUs with training.sharding=fsdp, or raise "
+    "training.gradient_accumulation. `disttrain plan CONFIG --step-time 1s --memory 24GB` tells what fits"
+)
+"""What to tell a user whose run has failed for lack of memory."""
 
 
 def peak_memory_bytes(device: torch.device) -> int | None:

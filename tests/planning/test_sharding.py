@@ -1,0 +1,52 @@
+"""Plans for sharded workers, and the line about memory with which a run begins."""
+
+import re
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+
+from disttrain.driver.footprint import gathered_bytes, memory_line
+from disttrain.errors import UserError
+from disttrain.planning.command import load_subject, plan
+from disttrain.strategies.base import Strategy
+
+CONFIG = Path(__file__).parents[2] / "configs" / "quickstart.yaml"
+LARGE = ("model.width=2048", "model.layers=16", "model.heads=16", "optimizer.name=adamw", "strategy.name=auto")
+
+
+def test_a_model_fits_on_as_many_devices_as_were_advised_and_not_on_fewer(capsys):
+    def said(*settings, workers=2, devices=None):
+        plan(load_subject(str(CONFIG), [*LARGE, *settings], "1s"), workers, None, None, "1s", None, "12GB", devices)
+        return " ".join(capsys.readouterr().out.split())
+
+    devices = int(re.search(r"training.sharding=fsdp, it fits on (\d+) such", said())[1])
+    assert "yes:" in said("training.sharding=fsdp", devices=devices)
+    assert "yes:" not in said("training.sharding=fsdp", devices=devices - 1)
+    assert "1 worker," in said("training.sharding=fsdp", workers=4)
+    with pytest.raises(UserError, match=r"add training\.sharding=fsdp"):
+        said(devices=2)
+
+
+def blocks():
+    return nn.Sequential(nn.Linear(100, 10, bias=False), nn.ModuleList(nn.Linear(100, 100, bias=False) for _ in range(5)))
+
+
+def test_two_blocks_and_the_rest_are_whole_with_their_gradients():
+    assert gathered_bytes(blocks()) == 2 * 4 * 21_000
+    assert gathered_bytes(blocks().requires_grad_(False)) == 4 * 21_000
+
+
+def lines(world):
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+
+    modules = blocks(), fully_shard(blocks(), mesh=init_device_mesh("cpu", (2,)))
+    return [memory_line(each, torch.optim.AdamW(each.parameters()), Strategy(), 2) for each in modules]
+
+
+def test_the_first_lines_divide_only_a_sharded_model(workers):
+    whole, sharded = workers(2, lines)[0]
+    assert "weights 204.0 kB, gradients 204.0 kB, optimizer 408.0 kB" in whole
+    assert "weights 102.0 kB, gradients 102.0 kB, optimizer 204.0 kB" in sharded
