@@ -92,8 +92,7 @@ def stands_for(module: nn.Module, stored: Collection[str], sha256: str) -> set[s
 def before_loading(module: nn.Module, stored: Mapping[str, Tensor]) -> None:
     """Takes the parameters that ``stored`` is about to change out of the base, and gives them memory of their own."""
     base = base_of(module)
-    loaded = {name: p for name, p in module.named_parameters() if name in base.pretrained and name in stored}
-    changed = {name: p for name, p in loaded.items() if p.requires_grad or not _are_equal(p, stored[name])}
+    changed = _changed_by(module, stored)
     for name, parameter in changed.items():
         if parameter.dtype == torch.bfloat16 and not _fits(gathered(stored[name]), torch.bfloat16):
             raise UserError(f"the frozen base is in bfloat16, which would round {name}: set model.lora.base_dtype=float32")
@@ -102,6 +101,19 @@ def before_loading(module: nn.Module, stored: Mapping[str, Tensor]) -> None:
             changed[name].data = changed[name].data.clone()
     base.pretrained -= changed.keys()
     base.left_out -= changed.keys()
+
+
+def take_out_changed(module: nn.Module, stored: Mapping[str, Tensor]) -> None:
+    """Takes the parameters that ``stored`` is about to replace by other values out of the base."""
+    base, changed = base_of(module), _changed_by(module, stored)
+    base.pretrained -= changed.keys()
+    base.left_out -= changed.keys()
+
+
+def _changed_by(module: nn.Module, stored: Mapping[str, Tensor]) -> dict[str, nn.Parameter]:
+    base = base_of(module)
+    loaded = {name: p for name, p in module.named_parameters() if name in base.pretrained and name in stored}
+    return {name: p for name, p in loaded.items() if p.requires_grad or not _are_equal(p, stored[name])}
 
 
 def copy_sharing_base(module: nn.Module) -> nn.Module:

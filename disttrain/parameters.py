@@ -275,6 +275,15 @@ def reshard(module: nn.Module) -> None:
         part.reshard()
 
 
+def in_any_process(is_true: bool, tensors: Iterable[Tensor]) -> bool:
+    """Whether something is true in any process that shares the ``tensors``. If one of them is sharded, all must call this."""
+    like: Any = next(filter(is_sharded, tensors), None)
+    if like is None:
+        return is_true
+    own = torch.full([1] * like.dim(), float(is_true), device=like.device)
+    return bool(gathered(type(like).from_local(own, like.device_mesh, like.placements)).any())
+
+
 def output_layer(module: nn.Module) -> nn.Module | None:
     """Returns the layer that makes logits of hidden states, if ``module``, or what it wraps, has transformers' method for it."""
     modules: Iterator[Any] = module.modules()

@@ -19,7 +19,7 @@ from disttrain.huggingface_files import Source
 from disttrain.import_path import resolve
 from disttrain.models.transformers_layout import Layout, Weights
 from disttrain.recording.output import write_atomically
-from disttrain.recording.weights import read_weights, write_weights
+from disttrain.recording.weights import read_base_hash, read_weights, write_weights
 
 Size = Annotated[int, Field(gt=0)]
 Export: TypeAlias = Callable[[Path], None]
@@ -90,7 +90,8 @@ class ModelConfig(ComponentConfig):
         """Reads a run's weights; returns what writes them for ``transformers``, or its LoRA ``adapter`` alone for ``peft``."""
         if adapter:
             raise UserError("--adapter: the run has trained no adapter (model.lora): export it without --adapter")
-        return partial(write_layout, self.in_transformers(self.whole_weights(weights)))
+        floats = torch.float32 if read_base_hash(weights) else None  # a base's own files may be narrower
+        return partial(write_layout, self.in_transformers(self.whole_weights(weights)), floats=floats)
 
     def whole_weights(self, weights: Path) -> Weights:
         """Reads a run's weights, and adds those that its file leaves out."""
@@ -104,9 +105,9 @@ class ModelConfig(ComponentConfig):
 models = Registry(ModelConfig, "model")
 
 
-def write_layout(layout: Layout, folder: Path) -> None:
+def write_layout(layout: Layout, folder: Path, floats: torch.dtype | None = None) -> None:
     settings, weights = layout
-    write_weights(weights, folder / "model.safetensors")
+    write_weights(weights, folder / "model.safetensors", floats=floats)
     write_atomically(folder / "config.json", json.dumps({"bos_token_id": None, "eos_token_id": None} | settings, indent=2))
 
 

@@ -4,8 +4,8 @@ No code of a checkpoint is run, and weights must be safetensors. A pretrained mo
 loads it, so it trains without its own dropout.
 """
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -34,9 +34,10 @@ from disttrain.models.pretrained import (
     stored_in,
     weight_files,
 )
+from disttrain.models.saving import save, transformers as _transformers, without_progress_bars as _without_progress_bars
 from disttrain.models.transformers_layout import Weights
 from disttrain.recording.display import readable_bytes
-from disttrain.recording.weights import load_tensors, read_base_hash, read_weights
+from disttrain.recording.weights import adopt_tensors, read_base_hash, read_weights
 
 LOCAL = {"local_files_only": True, "trust_remote_code": False}
 CPU = torch.device("cpu")
@@ -294,7 +295,7 @@ class HuggingFaceConfig(PretrainedConfig):
             return super().export(weights, adapter)
         module, adapted = self._trained(read_weights(weights), read_base_hash(weights))
         if not adapter:
-            return partial(_save, self._plain(module, adapted))
+            return partial(save, module, adapted, self._plain)
         base = base_of(module)
         if base.left_out | base.adapter != dict(module.named_parameters()).keys():
             raise UserError("--adapter: the run's frozen weights are not those of model.path, so the adapter has no base to "
@@ -309,16 +310,27 @@ class HuggingFaceConfig(PretrainedConfig):
 
     def export_as_it_is(self) -> Export:
         """Returns what writes the model at ``path`` for ``transformers``, with its adapter merged."""
-        return partial(_save, self._plain(*self._assembled(TokenTask(1, 1), torch.float32)))
+        module, adapted = self._assembled(TokenTask(1, 1), self._mapped_dtype(torch.float32))
+        return partial(save, module, adapted, self._plain)
+
+    def _mapped_dtype(self, wanted: torch.dtype) -> torch.dtype:
+        """Returns a dtype that gives the values of ``wanted``: that of the files if possible, which are then only mapped."""
+        if wanted != torch.float32 or self.has_4_bits or not self.is_pretrained:
+            return wanted
+        stored = stored_dtypes(stored_in(self.sources[-1]))
+        if stored == {"F16"} and len(self.sources) < 2:  # it would round what a saved adapter has trained whole
+            return torch.float16
+        return torch.bfloat16 if stored == {"BF16"} else wanted
 
     def _trained(self, weights: Weights, base_hash: str) -> tuple[Any, Any]:
-        """Returns the model with a run's weights, as :meth:`_assembled` does, all in float32."""
-        module, adapted = self._assembled(TokenTask(self._vocabulary_of(weights), 1), self._dtype(CPU))
+        """Returns the model with a run's weights, as :meth:`_assembled` does. They are not copied, and keep their dtypes."""
+        with nullcontext() if self.is_pretrained or len(self.sources) > 1 else torch.device("meta"):
+            module, adapted = self._assembled(TokenTask(self._vocabulary_of(weights), 1), self._mapped_dtype(self._dtype(CPU)))
         try:
-            load_tensors(module, weights, base_hash)
+            adopt_tensors(module, weights, base_hash)
         except UserError as error:
             raise UserError(f"the weights do not fit the model that config.yaml describes: {error}") from None
-        return module.float(), adapted
+        return module, adapted
 
     def _vocabulary_of(self, weights: Weights) -> int:
         """The vocabulary that the data gave to a model described by ``config``. A model at ``path`` has its own."""
@@ -330,39 +342,16 @@ class HuggingFaceConfig(PretrainedConfig):
 
     def _plain(self, module: Any, adapted: Any) -> Any:
         """Merges the adapters. A model described by ``config`` drops the special tokens that its type has by default."""
+        module.float()
         module = module if adapted is None else adapters.merged(adapted)
         for key in ("bos_token_id", "eos_token_id") if self.config is not None else ():
             setattr(module.config, key, (self.config or {}).get(key))
         return module
 
 
-def _save(module: Any, folder: Path) -> None:
-    """Writes the model in the layout of its published files, and with the dtype of its weights."""
-    module.generation_config = _transformers().GenerationConfig()  # saving refuses many a published one, so that is copied
-    with _without_progress_bars():
-        module.save_pretrained(str(folder))
-
-
 def _computes_in_bfloat16(device: torch.device) -> bool:
     """Whether bfloat16 is fast there. Most CPUs, and GPUs before Ampere, emulate it several times slower than float32."""
     return device.type == "cuda" and torch.cuda.get_device_capability(device)[0] >= 8
-
-
-def _transformers() -> Any:
-    return huggingface_files.import_extra("transformers", "model.name=huggingface")
-
-
-@contextmanager
-def _without_progress_bars() -> Iterator[None]:
-    """Hides the bars of transformers, which all workers would draw into one terminal."""
-    logging = _transformers().utils.logging
-    shown = logging.is_progress_bar_enabled()
-    logging.disable_progress_bar()
-    try:
-        yield
-    finally:
-        if shown:
-            logging.enable_progress_bar()
 
 
 def _check_described(file: Path) -> None:

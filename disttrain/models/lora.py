@@ -189,10 +189,11 @@ def merged(adapted: Any) -> Any:
     four_bits.widen(module)
     layers = [module.get_input_embeddings(), module.get_output_embeddings()]
     for layer in layers:
-        if hasattr(layer, "base_layer"):  # if the two are tied, the sum would change both
+        if hasattr(layer, "base_layer") and not getattr(layer, "merged", False):  # if the two are tied, the sum would change both
             layer.base_layer.weight = nn.Parameter(layer.base_layer.weight.detach().clone())
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "Input and output embeddings are no longer tied")
+        warnings.filterwarnings("ignore", "All adapters are already merged")
         return adapted.merge_and_unload()
 
 

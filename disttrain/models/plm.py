@@ -49,7 +49,7 @@ from disttrain.models.transformer import (
     rotate,
 )
 from disttrain.models.transformers_layout import Layout, Weights, deepseek_v2, plm_sizes, plm_weights
-from disttrain.recording.weights import load_tensors, load_weights, read_base_hash, read_weights, stored_weights
+from disttrain.recording.weights import adopt_tensors, load_tensors, read_base_hash, read_weights, stored_weights
 
 NORM_EPSILON = 1e-6
 ROPE_BASE = 100_000.0
@@ -172,8 +172,12 @@ class PlmConfig(TransformerConfig, PretrainedConfig):
     def whole_weights(self, weights: Path) -> Weights:
         if not read_base_hash(weights):
             return read_weights(weights)
-        module = self.build(TokenTask(1, 1))
-        load_weights(module, weights)
+        module = self.outline(lambda: TokenTask(1, 1))
+        with blamed_on(f"path={self.path}"):
+            files = weight_files(stored_in(self.sources[0]))
+            adopt_tensors(module, plm_weights({name: each for file in files for name, each in read_weights(file).items()}))
+        mark_base(module, dict(module.named_parameters()))
+        adopt_tensors(module, read_weights(weights), read_base_hash(weights))
         return stored_weights(module, whole=True)
 
     def in_transformers(self, weights: Weights) -> Layout:

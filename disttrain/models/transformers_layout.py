@@ -18,7 +18,7 @@ from disttrain.errors import UserError
 
 Weights: TypeAlias = Mapping[str, Tensor]
 Layout: TypeAlias = tuple[dict[str, Any], dict[str, Tensor]]
-"""The content of ``config.json``, and the weights."""
+"""The content of ``config.json``, and the weights, which may be views of each other."""
 
 DEEPSEEK_V2 = {
     "embedding": "model.embed_tokens",
@@ -80,7 +80,7 @@ def _num_layers(weights: Weights) -> int:
 def deepseek_v2(weights: Weights, rope_base: float, norm_epsilon: float, heads: int) -> Layout:
     """A PLM's layout. Its sizes follow from the weights and the number of ``heads``."""
     renamed = _renamed(weights, DEEPSEEK_V2)
-    gates = {name.replace("up_proj", "gate_proj"): up.clone() for name, up in renamed.items() if "up_proj" in name}
+    gates = {name.replace("up_proj", "gate_proj"): up for name, up in renamed.items() if "up_proj" in name}
     (vocabulary_size, width), layers = weights["embedding.weight"].shape, _num_layers(weights)
     rank = len(weights["blocks.0.attention.kv_norm.weight"])
     rope = len(weights["blocks.0.attention.kv_down.weight"]) - rank
@@ -144,7 +144,7 @@ def gpt2(weights: Weights, heads: int, dropout: float) -> Layout:
     renamed = _renamed(weights, GPT2)
     for name, tensor in list(renamed.items()):
         if ".c_" in name and tensor.ndim == 2:
-            renamed[name] = tensor.T.contiguous()
+            renamed[name] = tensor.T
         if name.endswith(".weight") and ".wte" not in name and ".wpe" not in name:
             renamed.setdefault(name.replace(".weight", ".bias"), torch.zeros(len(tensor)))
     (vocabulary_size, width), context = weights["embedding.weight"].shape, len(weights["positions.weight"])

@@ -23,12 +23,14 @@ HEADER_START = 8
 """The bytes before a file's header, which hold its length."""
 
 
-def write_tensors(tensors: Mapping[str, Tensor], path: Path, metadata: Mapping[str, str], writes: bool = True) -> None:
-    """Writes a file; a reader sees the old one or the new one.
+def write_tensors(
+    tensors: Mapping[str, Tensor], path: Path, metadata: Mapping[str, str], writes: bool = True, floats: torch.dtype | None = None
+) -> None:
+    """Writes a file, with all ``floats`` in one dtype if that is given; a reader sees the old file or the new one.
 
     Sharded tensors are gathered one at a time. All of their processes must call this then, and one of them ``writes``.
     """
-    pieces, beside = _pieces(tensors, metadata), path.with_name(f".{path.name}")
+    pieces, beside = _pieces(tensors, metadata, floats), path.with_name(f".{path.name}")
     try:
         if writes:
             beside.unlink(missing_ok=True)
@@ -46,17 +48,20 @@ def write_tensors(tensors: Mapping[str, Tensor], path: Path, metadata: Mapping[s
             pass
 
 
-def _pieces(tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> Iterator[bytes | memoryview]:
+def _pieces(
+    tensors: Mapping[str, Tensor], metadata: Mapping[str, str], floats: torch.dtype | None
+) -> Iterator[bytes | memoryview]:
+    dtypes = {name: floats if floats and each.is_floating_point() else each.dtype for name, each in tensors.items()}
     if unknown := [name for name, each in tensors.items() if each.dtype not in DTYPES]:
         raise UserError(f"{unknown[0]} has {tensors[unknown[0]].dtype}, which a file of weights cannot hold: take another dtype")
-    names = sorted(tensors, key=lambda name: (list(DTYPES).index(tensors[name].dtype), name))
+    names = sorted(tensors, key=lambda name: (list(DTYPES).index(dtypes[name]), name))
     header, end = dict[str, object](__metadata__=metadata), 0
     for name in names:
         each = tensors[name]
-        start, end = end, end + each.numel() * each.element_size()
-        header[name] = {"dtype": DTYPES[each.dtype], "shape": list(each.shape), "data_offsets": [start, end]}
+        start, end = end, end + each.numel() * dtypes[name].itemsize
+        header[name] = {"dtype": DTYPES[dtypes[name]], "shape": list(each.shape), "data_offsets": [start, end]}
     text = json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
     text += b" " * (-len(text) % HEADER_START)
     yield len(text).to_bytes(HEADER_START, "little") + text
     for name in names:
-        yield gathered(tensors[name].detach()).cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data
+        yield gathered(tensors[name].detach()).to("cpu", dtypes[name]).contiguous().reshape(-1).view(torch.uint8).numpy().data

@@ -8,12 +8,13 @@ from pathlib import Path
 from typing import Any
 
 import safetensors.torch
+import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from disttrain.errors import UserError
-from disttrain.frozen import base_of, before_loading, left_out, plain_name, sha256_of_base, stands_for
-from disttrain.parameters import is_sharded
+from disttrain.frozen import base_of, before_loading, left_out, plain_name, sha256_of_base, stands_for, take_out_changed
+from disttrain.parameters import in_any_process, is_sharded
 from disttrain.recording.output import RunFolder
 from disttrain.recording.tensor_files import write_tensors
 from disttrain.worlds.shards import placed_like
@@ -49,11 +50,14 @@ def export_weights(module: nn.Module, path: Path) -> None:
     write_weights(stored_weights(module), path, sha256_of_base(module, left_out(module)))
 
 
-def write_weights(tensors: dict[str, Tensor], path: Path, base_hash: str = "") -> None:
-    """Writes tensors as safetensors; a reader sees the old file or the new one."""
+def write_weights(tensors: dict[str, Tensor], path: Path, base_hash: str = "", floats: torch.dtype | None = None) -> None:
+    """Writes tensors as safetensors, one at a time, and converts ``floats``; a reader sees the old file or the new one."""
     sharded: list[Any] = [each for each in tensors.values() if is_sharded(each)]
     writes = not sharded or sharded[0].device_mesh.get_local_rank() == 0
-    write_tensors(tensors, path, {"format": "pt"} | ({BASE: base_hash} if base_hash else {}), writes)
+    try:
+        write_tensors(tensors, path, {"format": "pt"} | ({BASE: base_hash} if base_hash else {}), writes, floats)
+    finally:
+        in_any_process(False, sharded)  # nobody goes on before the file is there
 
 
 def _file_of(path: Path) -> Path:
@@ -64,6 +68,7 @@ def _file_of(path: Path) -> Path:
 
 
 def read_weights(path: Path) -> dict[str, Tensor]:
+    """Maps a file into memory. Only the entries that are used are read, and the system can drop them again."""
     file = _file_of(path)
     try:
         return safetensors.torch.load_file(file)
@@ -84,15 +89,46 @@ def read_base_hash(path: Path) -> str:
 def load_weights(module: nn.Module, path: Path) -> None:
     """Loads the weights that :func:`export_weights` wrote into a module of the same kind, tied weights too."""
     try:
-        load_tensors(module, read_weights(path), read_base_hash(path))
+        load_tensors(module, *_read_by_all(path, list(module.state_dict().values())))
     except UserError as error:
         if (path / "config.json").is_file() or (path / "adapter_config.json").is_file():
             raise UserError(f"{error}. To begin with a folder of transformers or peft, give it as model.path") from None
         raise
 
 
+def _read_by_all(path: Path, own: list[Tensor]) -> tuple[dict[str, Tensor], str]:
+    """Returns a file's weights and its base's hash. Raises a UserError in all processes if one of them cannot read it."""
+    try:
+        found = read_weights(path), read_base_hash(path)
+    except UserError:
+        in_any_process(True, own)
+        raise
+    if in_any_process(False, own):
+        raise UserError(f"another process of this worker cannot read {path}: copy it to all hosts")
+    return found
+
+
 def load_tensors(module: nn.Module, found: Mapping[str, Tensor], base_hash: str = "") -> None:
     """Loads weights, or changes nothing. Those of a model without adapters also fit the same model with adapters."""
+    own, stored = module.state_dict(), _fitting(module, found, base_hash)
+    before_loading(module, stored)
+    module.load_state_dict({name: placed_like(each, own[name]) for name, each in stored.items()}, strict=False)
+
+
+def adopt_tensors(module: nn.Module, found: Mapping[str, Tensor], base_hash: str = "") -> None:
+    """Like :func:`load_tensors`, but without a copy: the module, which may be an outline, gets the tensors with their dtypes."""
+    own, stored = module.state_dict(keep_vars=True), _fitting(module, found, base_hash)
+    take_out_changed(module, stored)
+    for name, tensor in stored.items():
+        if own[name].is_meta:
+            new = nn.Parameter(tensor, own[name].requires_grad) if isinstance(own[name], nn.Parameter) else tensor.detach()
+            torch.utils.swap_tensors(own[name], new)
+        else:
+            own[name].data = tensor
+
+
+def _fitting(module: nn.Module, found: Mapping[str, Tensor], base_hash: str) -> dict[str, Tensor]:
+    """Returns weights under a module's names, tied ones once. Raises a UserError if they are of another model."""
     own, first, adapter = module.state_dict(), _first_names(module), base_of(module).adapter
     may_lack = set() if adapter & found.keys() else adapter
     unknown = found.keys() - (map(plain_name, own) if may_lack else own.keys())
@@ -112,5 +148,4 @@ def load_tensors(module: nn.Module, found: Mapping[str, Tensor], base_hash: str 
         if tensor.shape != own[name].shape:
             raise UserError(f"they are of another model: {name} is {list(tensor.shape)}, and {list(own[name].shape)} here")
     stands_for(module, stored, base_hash)
-    before_loading(module, stored)
-    module.load_state_dict({name: placed_like(each, own[name]) for name, each in stored.items()}, strict=False)
+    return stored
