@@ -9,14 +9,14 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, cast
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, IterableDataset
 
-from disttrain.config import ConfigError, RunConfig, dump, load_config
+from disttrain.config import ConfigError, LoadedConfig, RunConfig, dump, load_config
 from disttrain.config.precision import Precision
 from disttrain.driver.attachment import PassesMissing
 from disttrain.driver.streams import EveryNth
@@ -34,6 +34,9 @@ from disttrain.training.meeting import refuse_other_length
 from disttrain.training.own_data import count_by_samples
 from disttrain.training.script_batches import ScriptBatches
 from disttrain.training.session import Session
+from disttrain.training.sharded.process import WorkerProcess
+from disttrain.training.sharded.script import ShardedRun
+from disttrain.training.sharded.session import ShardedSession
 from disttrain.training.validation import of_all_sites
 from disttrain.worlds.elastic_world import LEFT, ElasticWorld
 
@@ -62,6 +65,9 @@ class Run(Session):
 
     def __init__(self, config: RunConfig, info: RankInfo, stop_request: StopRequest) -> None:
         super().__init__(config, info, stop_request)
+        self._take_its_place()
+
+    def _take_its_place(self) -> None:
         self.rank, self.world_size, self.is_main = self.world.rank, self.world.size, self.world.leads
         self.directory = self.folder.path
         self.precision = Precision("fp32")  # whatever the GPU: autocast is the script's affair
@@ -86,16 +92,22 @@ class Run(Session):
         if join is None and site_name is not None:
             raise UserError("site_name is for runs that sites join: remove it, or add join=LINE")
         info = RankInfo.from_environment() if join is None else _site(loaded.config, join, site_name)
+        if loaded.config.is_sharded:
+            process = WorkerProcess(loaded.config, info, stop_request)
+            return cast(Self, ShardedRun(process, lambda: _FirstOfSharded(process, stop_request)._from(loaded)))
         entered: list[Run] = []
         if join is not None:
             end_earlier_entry(join, site_name, lambda: entered[0]._give_way() if entered else None)
         run = cls(loaded.config, info, stop_request)
         entered.append(run)
-        run._optimizer_origin = loaded.origin("optimizer")
-        atexit.register(run._miss_the_end)
+        return run._from(loaded)
+
+    def _from(self, loaded: LoadedConfig) -> Self:
+        self._optimizer_origin = loaded.origin("optimizer")
+        atexit.register(self._miss_the_end)
         for notice in loaded.notices:
-            run.display.say(f"note: {notice}")
-        return run
+            self.display.say(f"note: {notice}")
+        return self
 
     def _give_way(self) -> None:
         """Leaves an elastic run, because this process enters it again."""
@@ -267,11 +279,7 @@ class Run(Session):
         training, stream = self.config.training, isinstance(data, IterableDataset) or not hasattr(data, "__len__")
         place = self.rank % self.world_size  # a newcomer to an elastic run takes a founder's place, with another order
         seed = training.seed + self.rank // self.world_size
-        if training.own_data:
-            self._count_by_samples(data)
-        elif "data" not in self._results.own and not self.world.elastic:
-            refuse_other_length(self.world, None if stream or isinstance(data, DataLoader) else len(data))
-        self._name_own(data=type(getattr(data, "dataset", data)).__name__)
+        self._meet_data(data, has_a_length=not stream and not isinstance(data, DataLoader))
         if stream or isinstance(data, DataLoader):
             reason = "run.shard() cannot divide a stream or a DataLoader: give it a data set with a length"
             self.attached.balancer.refuse_given_shares(reason)
@@ -286,6 +294,13 @@ class Run(Session):
             batches = self._batches.of(data, loader_options)
         while self.step < self.stopping.at and (batch := next(batches, None)) is not None:
             yield batch
+
+    def _meet_data(self, data: Any, has_a_length: bool) -> None:
+        if self.config.training.own_data:
+            self._count_by_samples(data)
+        elif "data" not in self._results.own and not self.world.elastic:
+            refuse_other_length(self.world, len(data) if has_a_length else None)
+        self._name_own(data=type(getattr(data, "dataset", data)).__name__)
 
     def _count_by_samples(self, data: Any) -> None:
         samples = getattr(data, "dataset", data) if isinstance(data, DataLoader) else data
@@ -324,6 +339,11 @@ class Run(Session):
 
         ``batches`` are training inputs, for ``strategy.buffers=recalibrate``; ``metrics`` are added to the last record.
         """
+        self._end(batches, **metrics)
+        leave_world()
+        return self.attached.module
+
+    def _end(self, batches: Iterator[Any] | None, **metrics: float) -> None:
         self._catch_up()
         if self.step < self.stopping.at:
             ended = f"the loop ended after {self.step} of {self.stopping.at} steps"
@@ -331,14 +351,29 @@ class Run(Session):
         self.merge(batches)
         self.close(**metrics)
         self._finished = True
-        leave_world()
-        return self.attached.module
+
+
+class _FirstOfSharded(Run, ShardedSession):
+    """The run in the first process of a sharded worker. The script has a ``ShardedRun``, which calls this one."""
+
+    def __init__(self, process: WorkerProcess, stop_request: StopRequest) -> None:
+        ShardedSession.__init__(self, process, stop_request)
+        self._take_its_place()
+
+    def meet_data(self, data: Any) -> None:
+        self._meet_data(data, has_a_length=True)
+        self.attached.balancer.refuse_given_shares("a sharded script's batches have one size")
+
+    def end(self, batches: Iterator[Any] | None, **metrics: float) -> None:
+        self._end(batches, **metrics)
 
 
 def _site(config: RunConfig, line: str, name: str | None) -> RankInfo:
     """Returns the place of a script that enters an elastic run by itself."""
-    if RankInfo.from_environment().world_size > 1:
-        raise UserError("Run.from_config(join=...) is for one process on each site: for several GPUs, use attach(join=...)")
+    own = RankInfo.from_environment()
+    if own.world_size > 1 and not config.is_sharded:
+        raise UserError("Run.from_config(join=...) is for one process on each site: for several GPUs, use attach(join=...), or "
+                        "set training.sharding=fsdp")  # fmt: skip
     with users_mistakes("join=...: strategy: "):
         config.strategy.check_elastic()
-    return RankInfo(meeting_point=line, site_name=name)
+    return RankInfo(meeting_point=line, site_name=name, site=own if config.is_sharded else None)

@@ -9,6 +9,7 @@ from typing import Any
 
 from disttrain.checkpoint.resume import refuse_other_number
 from disttrain.config import RunConfig
+from disttrain.config.sharding import check_strategy
 from disttrain.strategies import StrategyConfig, strategies
 
 PAGE = Path(__file__).with_name("compatibility.md")
@@ -26,8 +27,10 @@ NOTES = """
 - **Groups:** `group_size`, for workers with a fast network between them. Groups cannot be elastic.
 - **Other workers:** resuming with more or fewer workers, without a partition. Elastic runs may always do so, and a Trainer then
   begins the strategy anew.
-- **float16:** every strategy takes a GradScaler, except with `inner: fsdp`.
+- **float16:** every strategy takes a GradScaler, except under FSDP.
 - **Optimizers:** [any of them](how-to/choose_an_optimizer.md), except that `inner: fsdp` refuses `muon`, `soap` and `cosmos`.
+- **Sharded:** [`training.sharding=fsdp`](how-to/train_a_large_model.md), with every optimizer. `attach` takes a sharded model
+  only with `join=`.
 - **`auto`** is `thin_link` with rounds that fit the link. On a fast link it averages gradients instead, but not in elastic runs.
 """
 
@@ -41,6 +44,7 @@ COLUMNS: dict[str, Callable[[StrategyConfig], object]] = {
     "`--elastic`": lambda config: config.check_elastic(),
     "compressor": lambda config: _with(config, compressor={"name": "int8"}),
     "groups": lambda config: _with(config, group_size=2),
+    "sharded": check_strategy,
     "other workers": lambda config: refuse_other_number(RunConfig(), config.build(), 2, 3),
 }
 

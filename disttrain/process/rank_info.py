@@ -39,11 +39,13 @@ class RankInfo:
     """The name that the user has given a script that enters that run by itself."""
     processes: int = 0
     """The processes that are this worker of an elastic run, if it is sharded. ``local_rank`` tells them apart."""
+    site: "RankInfo | None" = None
+    """The place that torchrun has given one of the processes of a sharded script, which enters that run by itself."""
 
     def in_its_site(self) -> "RankInfo":
         """Returns this process's place in the group that torch connects: in an elastic run, that of its own worker."""
-        if not self.meeting_point:
-            return self
+        if self.site is not None or not self.meeting_point:
+            return self.site or self
         size = self.processes or 1
         return replace(self, rank=self.local_rank, world_size=size, local_world_size=size, meeting_point="")
 

@@ -210,6 +210,10 @@ def describe(error: BaseException) -> tuple[str, str]:
         first_line = "some parameters got no gradient in a step; if that is meant, set strategy.find_unused_parameters=true"
     if found := NOT_DETERMINISTIC.search(first_line):
         first_line = f"{found[1]} has no deterministic version: replace it, or set training.deterministic=false"
+    if type(error).__name__ == "OutOfMemoryError" or "DefaultCPUAllocator" in first_line:
+        from disttrain.process.memory import CURES  # imports torch
+
+        first_line += f" {CURES}"
     if "on the same device" in first_line or "on the expected device" in first_line:
         first_line += "; move every batch to run.device"
     return "error", f"{type(error).__name__}: {first_line}"

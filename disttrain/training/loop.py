@@ -11,6 +11,7 @@ from torch import Tensor
 from disttrain.data import Corpus, Order, make_order
 from disttrain.data.order import describe_epochs
 from disttrain.driver.buffers import choice_of
+from disttrain.driver.footprint import memory_line
 from disttrain.errors import users_mistakes
 from disttrain.models.base import num_trainable
 from disttrain.models.four_bits import num_parameters
@@ -162,6 +163,8 @@ def _announce(session: Session, corpus: Corpus, order: Order, objective: Objecti
     epochs = _steps_line(session, len(corpus.train))
     lines = {"data": corpus.description, "steps": epochs, "partition": order.report, "model": model}
     lines |= config.model.choices_made(module) | strategy_lines(session)
+    if config.is_sharded or session.device.type == "cuda":
+        lines["memory"] = memory_line(module, session.attached.optimizer, session.strategy, session.num_processes)
     lines["precision"] = precision_line(session.precision, session.device)
     if config.launch.emulated_step_time is not None:
         seconds = format_duration(config.launch.emulated_step_time)

@@ -11,10 +11,9 @@ from safetensors.torch import load_file
 from disttrain.config import ConfigError, load_config
 from disttrain.launch.worker import work
 from disttrain.process.shutdown import StopRequest
-from tests.training.small_run import PREFERENCE, write_config
+from tests.training.small_run import CONFIG, PREFERENCE
 
 SHARDED = "training.sharding=fsdp"
-SHORT = ("training.steps=8", "training.validate_every=4", "checkpoint.every=4")
 ROUNDS = ("strategy={name: thin_link, period: 4, fragments: 2, reducer: gather}",)
 PLAIN_ROUNDS = ("strategy={name: diloco, period: 3}",)
 slow = pytest.mark.slow
@@ -22,7 +21,9 @@ slow = pytest.mark.slow
 
 @pytest.fixture
 def config(tmp_path):
-    return write_config(tmp_path)
+    path = tmp_path / "short.yaml"
+    path.write_text(CONFIG.replace("steps: 20", "steps: 12").replace("validate_every: 10", "validate_every: 4"))
+    return path
 
 
 def in_turn(config, folder, runs, hosts=None):
@@ -31,7 +32,7 @@ def in_turn(config, folder, runs, hosts=None):
         places = [(place, size) for size in hosts for place in range(size)]
         os.environ["LOCAL_RANK"], os.environ["LOCAL_WORLD_SIZE"] = map(str, places[int(os.environ["RANK"])])
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-    return [work([str(config), *SHORT, f"run.directory={folder / name}", *more], StopRequest()) for name, *more in runs]
+    return [work([str(config), f"run.directory={folder / name}", *more], StopRequest()) for name, *more in runs]
 
 
 def succeed(outcomes):
@@ -101,9 +102,9 @@ def saved_again(config, folder, settings):
 
 
 @slow
-@pytest.mark.parametrize("strategy", [ROUNDS, PLAIN_ROUNDS, ("strategy={name: auto, link: 20mbit, step_time: 1s}",)])
+@pytest.mark.parametrize("strategy", [ROUNDS, PLAIN_ROUNDS, ("strategy={name: auto, link: 1mbit, step_time: 1s}",)])
 def test_hosts_of_a_fixed_run_train_and_send_as_single_workers_do(launched, config, tmp_path, strategy):
-    settings = (*strategy, "training.steps=16", "training.shares=equal", "training.pace=equal")
+    settings = (*strategy, "training.shares=equal", "training.pace=equal")
     halves = ("halves", SHARDED, *settings)
     runs = [("sharded", SHARDED, *settings), (*halves, "training.stop_after=9"), (*halves, "training.resume=auto")]
     succeed(launched(3, in_turn, config, tmp_path, runs, (1, 2)))
@@ -112,10 +113,8 @@ def test_hosts_of_a_fixed_run_train_and_send_as_single_workers_do(launched, conf
     assert sharded["workers"] == 2
     assert sharded["wire_bytes"] == pytest.approx(whole["wire_bytes"], rel=0.03)
     assert distance(tmp_path / "sharded", tmp_path / "halves") == 0
-    if "auto" not in strategy[0]:  # which averages gradients between whole models, on so good a link
-        assert records(tmp_path / "sharded", "validation_loss") == pytest.approx(
-            records(tmp_path / "whole", "validation_loss"), rel=1e-3
-        )
+    losses = [records(tmp_path / name, "validation_loss") for name in ("sharded", "whole")]
+    assert losses[0] == pytest.approx(losses[1], rel=1e-3)
 
 
 @slow

@@ -2,11 +2,11 @@
 
 import os
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
 from disttrain.driver.sharded.paging import Paging
 
@@ -16,18 +16,23 @@ LOADS_IN_ONE_THREAD = "HF_DEACTIVATE_ASYNC_LOAD"
 
 def build_sharded(build: Callable[[], nn.Module], mesh: Any) -> nn.Module:
     """Returns what ``build`` makes, with all parameters sharded. All processes of the ``mesh`` must build the same."""
-    from torch.distributed.fsdp import fully_shard  # takes a second to import
-
     paging = Paging(mesh.get_group())
     with paging if mesh.size() > 1 else nullcontext(), _variable(LOADS_IN_ONE_THREAD):
         module = build()
+    shard(module, mesh, paging.release)
+    return module
+
+
+def shard(module: nn.Module, mesh: Any, make_whole: Callable[[Iterable[Tensor] | None], None] = lambda _: None) -> None:
+    """Moves a module to the mesh's device block by block, and shards each at once."""
+    from torch.distributed.fsdp import fully_shard  # takes a second to import
+
     _refuse_what_has_no_rows(module)
     for block in blocks_of(module):
-        paging.release([*block.parameters(), *block.buffers()])
+        make_whole([*block.parameters(), *block.buffers()])
         fully_shard(block, mesh=mesh)
-    paging.release()
+    make_whole(None)
     fully_shard(module, mesh=mesh)
-    return module
 
 
 def _refuse_what_has_no_rows(module: nn.Module) -> None:

@@ -87,7 +87,7 @@ class Engines:
 
     def pieces(self) -> dict[str, Tensor]:
         """Returns views of all state that this process keeps for parameters, by names that no division changes."""
-        engine, pieces = self._engine, {}
+        engine, pieces = self._engine, dict[str, Tensor]()
         vectors = self._vectors() | {name: own for name, own in engine.local.items() if "." not in name}  # not the errors
         for fragment in engine.fragments:
             for unit, inside in zip(fragment.units, fragment.layout.units, strict=True):

@@ -33,7 +33,7 @@ from disttrain.worlds import StackedWorld, TorchWorld
 class WorkerProcess:
     """Connects this process with the others of its worker.
 
-    Under ddp these are all processes of the run, and otherwise those of a host.
+    Under ddp, and in a site of an elastic run, these are all that torch has connected. Otherwise they are those of a host.
 
     Attributes:
         info: the place of the worker, as if it had one process.
@@ -48,13 +48,14 @@ class WorkerProcess:
         if config.training.deterministic:
             be_deterministic()
         self.config, self._stop_request, launch = config, stop_request, config.launch
-        start_cpu(launch.threads, info.local_world_size)
         own = info.in_its_site()
+        start_cpu(launch.threads, max(info.local_world_size, own.local_world_size))
         everybody = start_world(own, launch.backend, launch.device != "cpu", launch.interface, launch.timeout)
         hosts = [each["first"] for each in introduce(everybody, first=own.rank - own.local_rank)]
         refuse_other_settings(everybody, config)
         self.device = everybody.device = choose_device(launch.device, everybody, own)
-        groups = divide(everybody, [0] * len(hosts) if config.strategy.build().replicated else hosts, WAIT_FOR_THE_FIRST)
+        are_one = bool(info.meeting_point) or config.strategy.build().replicated
+        groups = divide(everybody, [0] * len(hosts) if are_one else hosts, WAIT_FOR_THE_FIRST)
         self.mesh, self.crew, self._firsts = groups.mesh, Crew(groups.orders), groups.firsts
         self.info = info if info.meeting_point else replace(info, rank=groups.worker, world_size=groups.num_workers)
         self.optimizer: Optimizer | None = None

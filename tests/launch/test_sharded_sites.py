@@ -1,0 +1,66 @@
+"""Sharded sites through the commands: one is killed, and comes back with another number of processes."""
+
+import json
+import re
+import subprocess
+import sys
+import time
+
+import psutil
+import pytest
+
+from tests.training.small_run import CONFIG
+
+pytestmark = pytest.mark.slow
+SETTINGS = ["training.sharding=fsdp", "optimizer={name: cosmos, rank: 4}", "strategy.name=auto", "training.steps=100000"]
+
+
+def until(found, seconds=300):
+    deadline = time.monotonic() + seconds
+    while not (result := found()):
+        assert time.monotonic() < deadline
+        time.sleep(0.2)
+    return result
+
+
+@pytest.fixture
+def start(tmp_path):
+    started = []
+
+    def start(name, *arguments):
+        with (tmp_path / f"{name}.txt").open("w") as output:
+            command = [sys.executable, "-m", "disttrain", *arguments, f"run.directory={name}"]
+            started.append(subprocess.Popen(command, cwd=tmp_path, stdout=output, stderr=output))
+        return started[-1]
+
+    yield start
+    for each in started:
+        each.kill()
+        each.wait()
+
+
+def test_a_site_comes_back_with_other_processes_and_all_end_with_one_model(start, tmp_path):
+    def said(name):
+        return (tmp_path / f"{name}.txt").read_text()
+
+    def trains(name):
+        metrics = tmp_path / name / "metrics.jsonl"
+        return metrics.exists() and len(metrics.read_text().splitlines()) > 1
+
+    (tmp_path / "run.yaml").write_text(CONFIG)
+    first = start("first", "train", "run.yaml", "--workers", "2", "--elastic", "--stop-with-first-host", *SETTINGS)
+    line = until(lambda: re.search(r"disttrain join (\S+)", said("first")))[1]
+    second = start("second", "join", line, "--workers", "3", "--name", "north")
+    until(lambda: trains("second"))
+    max(psutil.Process(second.pid).children(), key=lambda child: child.pid).kill()
+    assert second.wait(120) == 1
+    assert "killed by SIGKILL" in said("second")
+
+    again = start("again", "join", line, "--name", "north", "training.sharding=none")
+    third = start("third", "join", line, "--workers", "2", "--name", "south")
+    until(lambda: trains("again") and trains("third"))
+    first.terminate()
+    assert [each.wait(180) for each in (first, again, third)] == [143, 143, 143]
+    summaries = [json.loads((tmp_path / name / "summary.json").read_text()) for name in ("first", "again", "third")]
+    assert {"north", "south"} < set(summaries[0]["sites"].values())
+    assert len({each["weights_sha256"] for each in summaries}) == 1
