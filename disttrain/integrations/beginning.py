@@ -146,7 +146,7 @@ def part_of(module: nn.Module, optimizer: Optimizer, request: Request) -> Sharde
         raise UserError("the optimizer has parameters that the sharded model does not have: build it after fully_shard")
     if isinstance(optimizer, MatrixOptimizer) and any(id(parameter) not in known for parameter in optimizer.state):
         raise UserError(f"{type(optimizer).__name__} has its state for the whole model: call model = accelerator.prepare(model) "
-                        "first, then build the optimizer, and then prepare both")  # fmt: skip
+                        "first, then build the optimizer, and give it to accelerator.prepare_optimizer()")  # fmt: skip
     if part.crew.is_first and not type(optimizer).__module__.startswith(("torch.optim.", "disttrain.")):
         logger.warning(f"if {type(optimizer).__name__} keeps copies of the weights, as schedule-free ones do, take another: "
                        "in a sharded site they do not follow the rounds")  # fmt: skip

@@ -84,7 +84,8 @@ class LightningValidation:
             keeper.best_model_path = files.get(best.step) or join(keeper.dirpath, f"best-of-the-run-step={best.step}.ckpt")
             keeper.best_model_score = torch.tensor(self._sign * best.score, device="cpu")
             if not has_it:
-                self._trainer.save_checkpoint(keeper.best_model_path, weights_only=True)
+                is_whole = not sharded_parts(module)  # after fit(), Lightning loads no sharded checkpoint without an optimizer
+                self._trainer.save_checkpoint(keeper.best_model_path, weights_only=is_whole)
         finally:
             overwrite({name: shard_of(each) for name, each in saved_tensors(module).items()}, last)
 

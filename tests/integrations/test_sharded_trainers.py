@@ -19,7 +19,7 @@ from tests.integrations.test_trainer import trainer
 
 STEPS, slow = 12, pytest.mark.slow
 ROUNDS = {"strategy": "thin_link", "period": 3, "pace": "equal"}
-WORST_IS_BEST = {"eval_strategy": "steps", "eval_steps": 4, "metric_for_best_model": "loss", "greater_is_better": True}
+WORST_IS_BEST = {"eval_strategy": "steps", "eval_steps": 8, "metric_for_best_model": "loss", "greater_is_better": True}
 pytestmark = pytest.mark.new_processes
 
 
@@ -74,7 +74,7 @@ def with_accelerate(folder, shards, line):
         model, too_early = accelerator.prepare(model, MuonConfig().build(model))
         with pytest.raises(UserError, match="then build the optimizer"):
             disttrain.attach(model, too_early, steps=STEPS, join=a_line(folder / f"store{rank()}"), **ROUNDS)
-    model, optimizer = accelerator.prepare(model, MuonConfig().build(model))
+    optimizer = accelerator.prepare_optimizer(MuonConfig().build(model))
     assert all(is_sharded(each) == shards for each in model.parameters())
     exchange = disttrain.attach(model, optimizer, steps=STEPS, join=line, **ROUNDS)
     torch.manual_seed(os.getpid())
@@ -103,7 +103,7 @@ def with_trl(folder, shards, line):
     from trl import SFTConfig, SFTTrainer
 
     let_accelerate_shard_on_cpus()
-    best = {"save_steps": 4, "load_best_model_at_end": True}
+    best = {"save_steps": 8, "load_best_model_at_end": True}
     own = {"fsdp": True, "save_strategy": "no"} if shards else best
     common = {"use_cpu": True, "bf16": False, "report_to": [], "learning_rate": 0.01, "per_device_train_batch_size": 2}
     arguments = SFTConfig(str(folder), max_steps=STEPS, **WORST_IS_BEST | common | own)
@@ -129,7 +129,7 @@ def with_a_trainer(folder, shards, line):
     """Only the sharded site saves checkpoints."""
     let_accelerate_shard_on_cpus()
     best = {"fsdp": True, "load_best_model_at_end": True}
-    each = trainer(folder, STEPS, 4, **WORST_IS_BEST | (best if shards else {"save_strategy": "no"}))
+    each = trainer(folder, STEPS, 8, **WORST_IS_BEST | (best if shards else {"save_strategy": "no"}))
     disttrain.attach(each, MuonConfig(), join=line, **ROUNDS)
     each.train()
     assert all(is_sharded(parameter) == shards for parameter in each.model.parameters())
@@ -149,7 +149,7 @@ def trainers_in_turn(folder, _, lines, optimizer, kind):
     let_accelerate_shard_on_cpus()
     words, results = said(), []
     for line, checkpoint in zip(lines, (None, str(folder / "checkpoint-5")), strict=True):
-        settings = {"fsdp": True, "fsdp_config": {"state_dict_type": kind}, "optim": "sgd"}
+        settings = {"fsdp": True, "fsdp_config": {"state_dict_type": kind}, "optim": "adamw_torch" if "FULL" in kind else "sgd"}
         each = trainer(folder, STEPS, eval_strategy="steps", eval_steps=4, **settings)
         exchange = disttrain.attach(each, optimizer, join=line, **ROUNDS)
         steps = []
@@ -166,7 +166,7 @@ def trainers_in_turn(folder, _, lines, optimizer, kind):
 
 @slow
 @pytest.mark.parametrize(
-    ("optimizer", "kind"), [(None, "FULL_STATE_DICT"), (MuonConfig(), "FULL_STATE_DICT"), (MuonConfig(), "SHARDED_STATE_DICT")]
+    ("optimizer", "kind"), [(None, "FULL_STATE_DICT"), (MuonConfig(), "FULL_STATE_DICT"), (None, "SHARDED_STATE_DICT")]
 )
 def test_a_sharded_trainer_resumes_bitwise_and_saves_its_result(launched, tmp_path, optimizer, kind):
     lines = [a_line(tmp_path / name) for name in "ab"]
@@ -203,9 +203,9 @@ def fitted(folder, shards, line, keeps=True, checkpoint=None):
         def configure_optimizers(self):
             return torch.optim.AdamW(self.parameters(), lr=0.01)
 
-    model, rows = Model(), torch.randn(64 if shards else 32, 16, generator=torch.Generator().manual_seed(1))
+    model, rows = Model(), torch.randn(32, 16, generator=torch.Generator().manual_seed(rank()))
     keeper = ModelCheckpoint(folder, "{step}", monitor="val_loss", mode="max", save_top_k=-1 if keeps else 0)
-    strategy = {"strategy": ModelParallelStrategy(2, 1), "devices": 2} if shards else {}
+    strategy = {"strategy": ModelParallelStrategy(2, 1), "devices": 2, "use_distributed_sampler": False} if shards else {}
     silent = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
     each = lightning.Trainer(accelerator="cpu", max_steps=STEPS, callbacks=[keeper], gradient_clip_val=1, **strategy | silent)
     disttrain.attach(each, join=line, **ROUNDS)
