@@ -10,7 +10,7 @@ This all happens inside the model's ``forward``, where DDP expects every paramet
 import math
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cache, partial
 
@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from disttrain.data.base import UNSCORED, PairTask, Task, TokenTask
-from disttrain.parameters import output_layer, reshard, training_mode
+from disttrain.parameters import output_layer, reshard, sharded_parts, training_mode
 
 LOGITS_AT_ONCE = 2**24
 """64 MB in float32."""
@@ -59,8 +59,15 @@ class Savings:
             shapes.append(original(hidden).shape)
             return marker.clone()
 
+        def forgiving(original: Layer, tokens: Tensor) -> Tensor:
+            """Lets FSDP's hooks end the forward, without which the parameters would stay whole."""
+            with suppress(Exception):
+                return original(tokens)
+            return marker.new_empty(0)
+
         unchanged = False
-        with suppress(Exception), training_mode(module, False), _replaced(layer, probe):  # a model may fail on the marker
+        to_its_end = _replaced(module, forgiving) if sharded_parts(module) else nullcontext()
+        with suppress(Exception), training_mode(module, False), _replaced(layer, probe), to_its_end:  # the marker may not fit
             unchanged = torch.equal(module(torch.zeros(1, 2, dtype=torch.int64, device=device)), marker)
         reshard(module)
         if len(shapes) != 1 or shapes[0][:-1] != (1, 2):

@@ -72,7 +72,7 @@ class Preference(LogitsObjective):
             raise UserError("objective.loss.name=inpo needs whole models, and this one is sharded: take another loss")
         reference = ShardedReference(module)
         result, savings = self.against(reference, _sha256_of(module)), Savings.of(module, LOGITS_AT_ONCE)
-        result._savings = savings if reference.has_a_plain_output_layer else Savings(savings.skips_unscored)
+        result._savings = savings if reference.can_copy_output_layer else Savings(savings.skips_unscored)
         return result
 
     def against(self, reference: Model, sha256: str = "") -> "Preference":
