@@ -36,6 +36,9 @@ ALLOWED = {
     "strategies/one_byte.py tolist": 1,  # of a tensor on the host
     "training/script_batches.py tolist": 1,  # of indices on the host
     "training/session.py item": 1,  # only for a loss on a CPU
+    "training/sharded/compute.py tolist": 1,  # in a validation
+    "training/sharded/script.py item": 1,  # of a step's loss, which the processes add up on the host
+    "training/sharded/script.py tolist": 2,  # of tensors on the host
     "training/validation.py tolist": 3,  # after a validation
 }
 

@@ -75,7 +75,7 @@ def meet(config: RunConfig, info: RankInfo, connected: TorchWorld | None = None)
     launch = config.launch
     if not info.meeting_point:
         launch.check_speeds(info.world_size)
-    world = connected or connect(config, info)
+    world = connected or _connect(config, info)
     directory = config.run.directory or ""
     if not directory and (world.rank == 0 or world.elastic):  # otherwise worker 0 makes a new one for all
         directory = str(unused_directory(str(config.run.name)))
@@ -98,7 +98,7 @@ def meet(config: RunConfig, info: RankInfo, connected: TorchWorld | None = None)
     return Meeting(world, folder, lambda: members, token, resumes)
 
 
-def connect(config: RunConfig, info: RankInfo) -> TorchWorld:
+def _connect(config: RunConfig, info: RankInfo) -> TorchWorld:
     launch = config.launch
     start_cpu(launch.threads, info.local_world_size)
     return start_world(info, launch.backend, launch.device != "cpu", launch.interface, launch.timeout)

@@ -161,3 +161,14 @@ def an_unusual_model_learns(world):
 @slow
 def test_a_model_may_fail_on_the_probe_of_its_logits_and_its_reference_keeps_its_buffers(workers):
     workers(2, an_unusual_model_learns, timeout=60)
+
+
+@pytest.mark.parametrize(("holder", "warns"), [(nn.Sequential, True), (lambda *layers: nn.ModuleList(layers), False)])
+def test_a_large_model_without_blocks_is_named(holder, warns):
+    from unittest.mock import patch
+
+    from disttrain.driver.sharded import building
+
+    with torch.device("meta"), patch.object(building.logger, "warning") as warning:
+        building._warn_if_mostly_whole(holder(nn.Linear(10_000, 10_000), nn.Linear(10_000, 10)))
+    assert warning.called == warns

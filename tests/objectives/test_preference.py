@@ -215,14 +215,14 @@ def test_a_squared_loss_is_not_in_nats():
     assert Preference(loss=IPO()).unit("byte") is None
 
 
-def test_a_sharded_model_cannot_be_copied():
+def test_a_sharded_model_has_no_second_reference():
     class DTensor(nn.Parameter):
         """Has the name of torch's class, by which shards are known."""
 
     model, _ = models(0)
     model.weight = DTensor(model.weight)
-    with pytest.raises(UserError, match=r"strategy\.inner=fsdp"):
-        Preference().begin(model)
+    with pytest.raises(UserError, match="inpo needs whole models"):
+        Preference(loss=INPO(origin="earlier")).begin(model)
 
 
 def test_another_reference_than_the_checkpoints_is_refused():

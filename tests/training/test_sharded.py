@@ -16,6 +16,12 @@ from tests.training.small_run import CONFIG, PREFERENCE
 SHARDED = "training.sharding=fsdp"
 ROUNDS = ("strategy={name: thin_link, period: 4, fragments: 2, reducer: gather}",)
 PLAIN_ROUNDS = ("strategy={name: diloco, period: 3}",)
+OTHER_ROUNDS = (
+    "auto, link: 1mbit, step_time: 1s",
+    "slowmo, period: 4, compressor: {name: int8}, reducer: gather",
+    "overlap_local_sgd, period: 4",
+    "streaming_diloco, period: 4, fragments: 2, delay: 1, reducer: gather",
+)
 slow = pytest.mark.slow
 
 
@@ -102,7 +108,7 @@ def saved_again(config, folder, settings):
 
 
 @slow
-@pytest.mark.parametrize("strategy", [ROUNDS, PLAIN_ROUNDS, ("strategy={name: auto, link: 1mbit, step_time: 1s}",)])
+@pytest.mark.parametrize("strategy", [ROUNDS, PLAIN_ROUNDS, *((f"strategy={{name: {each}}}",) for each in OTHER_ROUNDS)])
 def test_hosts_of_a_fixed_run_train_and_send_as_single_workers_do(launched, config, tmp_path, strategy):
     settings = (*strategy, "training.shares=equal", "training.pace=equal")
     halves = ("halves", SHARDED, *settings)
@@ -115,6 +121,15 @@ def test_hosts_of_a_fixed_run_train_and_send_as_single_workers_do(launched, conf
     assert distance(tmp_path / "sharded", tmp_path / "halves") == 0
     losses = [records(tmp_path / name, "validation_loss") for name in ("sharded", "whole")]
     assert losses[0] == pytest.approx(losses[1], rel=1e-3)
+
+
+@slow
+def test_preferences_are_learned_in_sharded_groups_too(launched, config, tmp_path):
+    runs = [
+        (inner, *PREFERENCE, f"strategy={{name: diloco, period: 3, group_size: 2, inner: {inner}}}") for inner in ("ddp", "fsdp")
+    ]
+    succeed(launched(2, in_turn, config, tmp_path, runs))
+    assert distance(tmp_path / "ddp", tmp_path / "fsdp") < 1e-4
 
 
 @slow
@@ -131,7 +146,7 @@ def test_a_mistake_is_named_by_all_processes(launched, config, tmp_path):
         ("strategy.name=co2", "take auto, thin_link or diloco"),
         ("strategy.name=dpsgd", "take auto, thin_link or diloco"),
         ("strategy={name: diloco, group_size: 2}", "remove strategy.group_size"),
-        ("strategy={name: diloco, warmup_steps: 2}", "set warmup_steps=0"),
+        ("strategy={name: diloco, warmup_steps: 2, period: 3}", "set warmup_steps=0"),
         ("strategy.buffers=recalibrate", "strategy.buffers=average"),
         ("training.precision=fp16", "precision=fp16"),
         ("training.compile=true", "compile=true"),

@@ -1,5 +1,6 @@
 """Builds a module and shards it by torch's ``fully_shard``, while no process holds more than about one block of it whole."""
 
+import gc
 import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
@@ -9,7 +10,10 @@ from typing import Any
 from torch import Tensor, nn
 
 from disttrain.driver.sharded.paging import Paging
+from disttrain.log import logger
 
+LARGE = 100_000_000
+"""The parameters from which it matters whether a model is whole during a pass."""
 LOADS_IN_ONE_THREAD = "HF_DEACTIVATE_ASYNC_LOAD"
 """Without this variable, transformers loads weights in other threads, which do not see the paging."""
 
@@ -28,9 +32,11 @@ def shard(module: nn.Module, mesh: Any, make_whole: Callable[[Iterable[Tensor] |
     from torch.distributed.fsdp import fully_shard  # takes a second to import
 
     _refuse_what_has_no_rows(module)
+    _warn_if_mostly_whole(module)
     for block in blocks_of(module):
         make_whole([*block.parameters(), *block.buffers()])
         fully_shard(block, mesh=mesh)
+    gc.collect()  # so that all processes have the same tensors left
     make_whole(None)
     fully_shard(module, mesh=mesh)
 
@@ -41,6 +47,14 @@ def _refuse_what_has_no_rows(module: nn.Module) -> None:
             raise ValueError("a base in 4 bits cannot be sharded: remove model.lora.base_bits, or set training.sharding=none")
         if not parameter.dim():
             raise ValueError(f"FSDP cannot shard the scalar {name}: give it the shape [1], or set training.sharding=none")
+
+
+def _warn_if_mostly_whole(module: nn.Module) -> None:
+    total = sum(each.numel() for each in module.parameters())
+    outside = total - sum(each.numel() for block in blocks_of(module) for each in block.parameters())
+    if outside >= LARGE and outside > total / 2:
+        logger.warning(f"{outside:,} of the model's {total:,} parameters are in no nn.ModuleList, so every process holds them "
+                       "whole during a pass: put the layers into one")  # fmt: skip
 
 
 @contextmanager
