@@ -32,4 +32,6 @@ def divide(everybody: TorchWorld, workers: Sequence[Any], patience: timedelta) -
     orders = [dist.new_group(ranks, patience, "gloo") for ranks in members][number]
     group = dist.new_group([ranks[0] for ranks in members], everybody.timeout, "gloo")
     firsts = TorchWorld(group, everybody.timeout, device=everybody.device) if members[number][0] == everybody.rank else None
+    if firsts is not None:
+        firsts.ids = firsts.positions  # a worker's pace, weight and random numbers go by its number, not by its process's
     return Groups(DeviceMesh.from_group(for_fsdp, everybody.device.type), orders, firsts, number, len(members))
