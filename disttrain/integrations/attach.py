@@ -23,6 +23,7 @@ from disttrain.errors import UserError, users_mistakes
 from disttrain.integrations.beginning import Request, begin_alone, begin_among
 from disttrain.integrations.first_broadcast import tell_the_cost
 from disttrain.integrations.handle import Handle, Training
+from disttrain.integrations.meshes import begin_on_meshes
 from disttrain.integrations.site import Site, check_for_sites
 from disttrain.log import logger
 from disttrain.optim import OptimizerConfig
@@ -38,7 +39,7 @@ TRAINERS = {"transformers.trainer": "disttrain.integrations.trainer", "lightning
 """Modules whose trainers need a callback, and the module that has it."""
 SHARDS = {"FullyShardedDataParallel", "DTensor", "DeepSpeedEngine"}
 """Types of modules and parameters of which a worker holds only a part. DeepSpeed may not be installed, so these are names."""
-SHARDED = "a sharded model needs FSDP2 (torch's fully_shard) and join=LINE: otherwise switch DeepSpeed or FSDP off"
+SHARDED = "a sharded model needs FSDP2 (torch's fully_shard): otherwise switch DeepSpeed or FSDP off"
 
 
 def attach(
@@ -70,7 +71,8 @@ def attach(
     Args:
         model: a module in torch's DDP, or what Accelerate's ``prepare`` or Fabric's ``setup`` returned; a plain module if the
             strategy exchanges no gradients, or if there is one process. Or a Trainer of transformers, TRL or Lightning, before
-            it trains: it then finishes by itself. With ``join``, any of these may shard its model by FSDP2 (``fully_shard``).
+            it trains: it then finishes by itself. Any of these may shard its model by FSDP2 (``fully_shard``). The processes of
+            a mesh are then one worker. Without ``join``, a Trainer has only one mesh, and so takes the strategy ``ddp``.
         optimizer: the optimizer whose steps count. For a Trainer of transformers or TRL: an optimizer's config, such as
             ``MuonConfig()``, or None for the Trainer's own.
         strategy: a strategy's name, its config, or a YAML file with a ``strategy`` section.
@@ -155,35 +157,41 @@ def connect(model: nn.Module) -> TorchWorld | StackedWorld:
 def begin(
     model: nn.Module, optimizer: Any, request: Request, world: TorchWorld | StackedWorld | None = None, site: Site | None = None
 ) -> Account:
-    """Begins a strategy on a model and an optimizer, as the loop's library has wrapped them."""
+    """Begins a strategy on a model and an optimizer, as the loop's library has wrapped them. A Trainer brings its ``world``."""
     model = _innermost(model)
     module = model.module if isinstance(model, DistributedDataParallel) else model
     optimizers = _nested_optimizers(optimizer)
     request = replace(request, scaler=request.scaler or _scaler_of(optimizers[0]))
     optimizer = optimizers[-1]
-    is_a_sharded_site = bool(sharded_parts(module)) and site is not None
-    if not is_a_sharded_site and SHARDS & {type(each).__name__ for each in (*model.modules(), *model.parameters())}:
+    has_fsdp2 = bool(sharded_parts(module))
+    if not has_fsdp2 and SHARDS & {type(each).__name__ for each in (*model.modules(), *model.parameters())}:
         raise UserError(SHARDED)
     with users_mistakes():
         check_alike([(name, p) for name, p in module.named_parameters() if p.requires_grad], dtypes=False)
     if optimizer in followed:
         raise UserError("this optimizer already has a strategy: call finish() on it first")
     if site is not None:
-        if module is model and not is_a_sharded_site and dist.is_initialized() and dist.get_world_size() > 1:
+        if module is model and not has_fsdp2 and dist.is_initialized() and dist.get_world_size() > 1:
             raise UserError("the processes of a site average their gradients themselves: put the model into torch's DDP")
         if isinstance(model, DistributedDataParallel):  # it may have skipped its broadcast, and a run hands on only what trains
             start_alike(module, world or connect(model), model.parameters_to_ignore)
         return site.attach(module, optimizers, request)
+    if has_fsdp2:
+        return _announced(begin_on_meshes(module, optimizers, request, in_a_trainer=world is not None))
     world, config = world or connect(model), request.strategy
     if isinstance(world, StackedWorld):
         alone = config if isinstance(config, OneByteConfig) else LocalConfig()  # without gradients, a plain step does nothing
         logger.info("one process: it trains without a strategy")
         return begin_alone(module, [optimizer], alone, config.name, request.seed)
-    account = begin_among(world, model, optimizers, request)
+    return _announced(begin_among(world, model, optimizers, request))
+
+
+def _announced(account: Account) -> Account:
+    """Tells of a strategy that has begun among several workers."""
+    world, strategy = account.world, account.attached.strategy
     atexit.register(_miss_the_end, ref(account.attached))
-    if speaks(world):
-        strategy = account.attached.strategy
-        logger.info("%s on %d workers%s", config.name, world.size, f": {strategy.description}" if strategy.description else "")
+    if world.size > 1 and speaks(world):
+        logger.info("%s on %d workers%s", account.name, world.size, f": {strategy.description}" if strategy.description else "")
         if strategy.warning:
             logger.warning("%s", strategy.warning)
     return account

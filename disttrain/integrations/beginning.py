@@ -13,10 +13,12 @@ from disttrain.balance.allocation import Row
 from disttrain.balance.settings import PaceSetting, given_pace
 from disttrain.driver.attachment import attach
 from disttrain.driver.sharded.attachment import ShardedSite
+from disttrain.driver.sharded.crew import Crew
 from disttrain.driver.sharded.engines import engine_for
 from disttrain.driver.sharded.part import ShardedPart
 from disttrain.elastic.names import check_name
 from disttrain.errors import UserError, users_mistakes
+from disttrain.integrations.fixed_sites import FixedSite
 from disttrain.log import logger
 from disttrain.optim import MatrixOptimizer
 from disttrain.parameters import sharded_parts
@@ -83,7 +85,7 @@ def begin_among(
         if part is None:
             attached = attach(model, strategy, world, seed, request.scaler, uneven=not world.elastic)
         else:
-            attached = ShardedSite(model, strategy, part, world, seed)
+            attached = (ShardedSite if world.elastic else FixedSite)(model, strategy, part, world, seed)
         meet_optimizers(world, strategy, optimizer)
         attached.follow(optimizer, sees_overflow=False, wrappers=wrappers)
     pace = str({step: list(counts) for step, counts in given_pace(request.pace)} or request.pace)
@@ -132,25 +134,31 @@ def begin_alone(module: nn.Module, optimizers: Sequence[Optimizer], config: Stra
     return Account(attached, name)
 
 
-def part_of(module: nn.Module, optimizer: Optimizer, request: Request) -> ShardedPart | None:
+def part_of(module: nn.Module, optimizer: Optimizer, request: Request, crew: Crew | None = None) -> ShardedPart | None:
     """Returns this process's part of a site's sharded module; None if that is whole. All raise the same UserError."""
     if not sharded_parts(module):
         return None
+    if crew is None:
+        prepare_gloo()
+    with users_mistakes():
+        part = ShardedPart(module, engine_for(request.strategy), crew)
+    check_sharded(module, optimizer, request)
+    if part.crew.is_first and not type(optimizer).__module__.startswith(("torch.optim.", "disttrain.")):
+        logger.warning(f"if {type(optimizer).__name__} keeps copies of the weights, as schedule-free ones do, take another: "
+                       "in a sharded site they do not follow the rounds")  # fmt: skip
+    return part
+
+
+def check_sharded(module: nn.Module, optimizer: Optimizer, request: Request) -> None:
+    """Raises a UserError if the optimizer or the scaler does not suit a module that holds its shards now."""
     if request.scaler is not None and request.scaler.is_enabled():
         raise UserError("a sharded site takes no GradScaler: compute in bfloat16 or float32")
-    prepare_gloo()
-    with users_mistakes():
-        part = ShardedPart(module, engine_for(request.strategy))
-    known = {id(parameter) for parameter in part.model.parameters.values()}
+    known = {id(parameter) for parameter in module.parameters()}
     if any(id(parameter) not in known for group in optimizer.param_groups for parameter in group["params"]):
         raise UserError("the optimizer has parameters that the sharded model does not have: build it after fully_shard")
     if isinstance(optimizer, MatrixOptimizer) and any(id(parameter) not in known for parameter in optimizer.state):
         raise UserError(f"{type(optimizer).__name__} has its state for the whole model: call model = accelerator.prepare(model) "
                         "first, then build the optimizer, and give it to accelerator.prepare_optimizer()")  # fmt: skip
-    if part.crew.is_first and not type(optimizer).__module__.startswith(("torch.optim.", "disttrain.")):
-        logger.warning(f"if {type(optimizer).__name__} keeps copies of the weights, as schedule-free ones do, take another: "
-                       "in a sharded site they do not follow the rounds")  # fmt: skip
-    return part
 
 
 def begin_behind_the_first(
@@ -161,7 +169,8 @@ def begin_behind_the_first(
         account = begin_alone(module, optimizers, LocalConfig(), request.strategy.name)
         account.attached.scaling.count_overflows(request.scaler)
         return account
-    attached = ShardedSite.following(module, engine_for(request.strategy), part, briefing)
+    kind = ShardedSite if briefing["is_elastic"] else FixedSite
+    attached = kind.following(module, engine_for(request.strategy), part, briefing)
     attached.follow(optimizers[-1], sees_overflow=False, wrappers=optimizers[:-1])
     if isinstance(optimizers[-1], MatrixOptimizer):
         optimizers[-1].adopt(briefing["ns_dtypes"])

@@ -4,10 +4,12 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any
 
+import torch.distributed as dist
 from torch import nn
 
 from disttrain.driver.attachment import Attachment
 from disttrain.errors import UserError
+from disttrain.integrations.fixed_sites import FixedWorker
 from disttrain.integrations.site import Site
 from disttrain.log import logger
 from disttrain.recording.summary import summary_lines
@@ -95,7 +97,7 @@ class Handle:
         print(exchange.traffic.wire_bytes, exchange.summary()["exposed_seconds"])
 
     With a Trainer, the handle is of the latest ``train()`` or ``fit()``. In a site under FSDP, all processes must call
-    :meth:`exported`, :meth:`state_dict` and :meth:`load_state_dict`.
+    :meth:`trains`, :meth:`exported`, :meth:`state_dict` and :meth:`load_state_dict`.
     """
 
     def __init__(self, training: Training | None = None, enter: Callable[[], Site | None] = lambda: None) -> None:
@@ -135,12 +137,14 @@ class Handle:
 
     @property
     def part(self) -> tuple[int, int]:
-        """Which part of how many is this site's own, for dividing one data set. Without ``join``, it is this worker's.
+        """Which part of how many is this site's own, for dividing one data set. Without ``join``, it is this process's.
 
         The count grows when new sites come, unless ``disttrain new-run --min-workers`` has named it.
         """
         if (site := self._site_for_data()) is not None:
             return site.number, site.count
+        if isinstance(self.attached, FixedWorker):
+            return dist.get_rank(), dist.get_world_size()
         world = self._started().world
         return world.rank, world.size
 

@@ -27,6 +27,7 @@ from disttrain.integrations.drawing import draw_apart, seed_of
 from disttrain.integrations.first_broadcast import without_broadcast
 from disttrain.integrations.handle import Handle
 from disttrain.integrations.hosted import HostedTraining
+from disttrain.integrations.meshes import TRAINERS_JOIN, refuse_one_mesh
 from disttrain.integrations.shards import built_on_shards
 from disttrain.integrations.site import Site
 from disttrain.integrations.trainer_skips import TrainerSkips
@@ -305,12 +306,14 @@ def attach(trainer: Any, optimizer: OptimizerConfig | None, request: Request) ->
 
 def _check_sharding(trainer: Any, request: Request) -> None:
     plugin = getattr(trainer.accelerator.state, "fsdp_plugin", None)
-    is_a_sharded_site = request.line is not None and getattr(plugin, "fsdp_version", 1) == 2
-    if trainer.is_deepspeed_enabled or (trainer.is_fsdp_enabled and not is_a_sharded_site):
+    has_fsdp2 = getattr(plugin, "fsdp_version", 1) == 2
+    if trainer.is_deepspeed_enabled or (trainer.is_fsdp_enabled and not has_fsdp2):
         raise UserError(SHARDED)
+    if trainer.is_fsdp_enabled and request.line is None:
+        refuse_one_mesh(request.strategy, trainer.args.world_size, TRAINERS_JOIN)
     if trainer.args.fsdp and trainer.args.device.type == "cpu" and not trainer.is_fsdp_enabled:
         _tell(trainer, logger.warning, "Accelerate ignores fsdp on CPUs, so every process has the whole model")
-    if is_a_sharded_site and "FULL" not in str(getattr(plugin, "state_dict_type", "")):
+    if has_fsdp2 and "FULL" not in str(getattr(plugin, "state_dict_type", "")):
         _tell(trainer, logger.warning, "with a sharded state_dict_type, the Trainer's save_model() writes nothing: before it, "
               'call trainer.accelerator.state.fsdp_plugin.set_state_dict_type("FULL_STATE_DICT")')  # fmt: skip
 

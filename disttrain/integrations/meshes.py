@@ -1,0 +1,102 @@
+"""Begins a strategy on a model that ``fully_shard`` has divided, in a run without ``join``. Each mesh is one worker."""
+
+import socket
+from collections.abc import Sequence
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+
+from disttrain.driver.sharded.crew import WAIT_FOR_THE_FIRST, Crew
+from disttrain.errors import UserError, users_mistakes
+from disttrain.integrations.beginning import Request, begin_among, begin_behind_the_first, check_sharded, part_of
+from disttrain.integrations.fixed_sites import FixedWorker, PlainFSDP
+from disttrain.log import logger
+from disttrain.optim import MatrixOptimizer
+from disttrain.parameters import exchange_device, is_sharded, reshard
+from disttrain.process.rendezvous import prepare_gloo
+from disttrain.process.sharding import Groups, divide
+from disttrain.strategies import DDPConfig, StrategyConfig
+from disttrain.training.accounts import Account
+from disttrain.training.meeting import meet_attached
+from disttrain.worlds import StackedWorld, TorchWorld
+
+A_MESH_FOR_EACH = (
+    'give each site a mesh of its own, by fully_shard(model, mesh=mesh["shard"]) with '
+    'mesh = init_device_mesh(device, (sites, per_site), mesh_dim_names=("site", "shard"))'
+)
+TRAINERS_JOIN = "start a Trainer in each site, with join=LINE"
+
+
+def refuse_one_mesh(config: StrategyConfig, num_processes: int, cure: str) -> None:
+    """Raises a UserError if a strategy needs other workers than the one that all processes are."""
+    if num_processes > 1 and not isinstance(config, DDPConfig):
+        raise UserError(f"the model is sharded over all {num_processes} processes, so they are one worker, and {config.name} has "
+                        f'nobody to exchange with: {cure}. For plain FSDP, take the strategy "ddp"')  # fmt: skip
+
+
+def begin_on_meshes(module: nn.Module, optimizers: Sequence[Optimizer], request: Request, in_a_trainer: bool) -> Account:
+    """All processes must call it. The last of ``optimizers`` steps, and the others wrap it."""
+    prepare_gloo()
+    reshard(module)
+    everybody = TorchWorld(device=exchange_device(next(module.parameters()).device))
+    meshes, config = _meshes(everybody, module, request), request.strategy
+    is_one_worker = len(set(meshes)) == 1
+    if is_one_worker:
+        cure = TRAINERS_JOIN if in_a_trainer else f"{A_MESH_FOR_EACH}; or start each site by itself, with join=LINE"
+        refuse_one_mesh(config, everybody.size, cure)
+        meet_attached(everybody, optimizers[-1], config, request.steps, request.seed)
+    elif in_a_trainer:
+        raise UserError(f"a Trainer's checkpoints and logs know only one sharded model: {TRAINERS_JOIN}")
+    if config.buffers == "recalibrate":
+        raise UserError("buffers=recalibrate needs whole models, and this one is sharded: take average")
+    groups = divide(everybody, meshes, WAIT_FOR_THE_FIRST)
+    account = (_begin_plain if is_one_worker else _begin_sites)(module, optimizers, request, groups)
+    assert isinstance(account.attached, FixedWorker)
+    account.attached.begin_inside(TorchWorld(groups.orders, WAIT_FOR_THE_FIRST), config.buffers == "average")
+    return account
+
+
+def _meshes(everybody: TorchWorld, module: nn.Module, request: Request) -> list[tuple[int, ...]]:
+    """Returns the ranks of each process's mesh. A process with a whole model sends its first message here too."""
+    sharded: Any = next(filter(is_sharded, module.parameters()), None)
+    own = None if sharded is None else sharded.device_mesh.mesh.tolist()
+    introductions = everybody.exchange_facts({"host": socket.gethostname(), "seed": request.seed, "mesh": own})
+    meshes = [each.get("mesh") for each in introductions]
+    if None in meshes:
+        raise UserError(f"process {meshes.index(None)} has a whole model, and others a sharded one: call fully_shard in all "
+                        "processes. A mesh may have a single one")  # fmt: skip
+    if any(isinstance(mesh[0], list) for mesh in meshes if mesh):
+        raise UserError(f"the model's mesh has several dimensions, as in hybrid sharding: {A_MESH_FOR_EACH}")
+    return [tuple(mesh or ()) for mesh in meshes]
+
+
+def _begin_plain(module: nn.Module, optimizers: Sequence[Optimizer], request: Request, groups: Groups) -> Account:
+    *wrappers, optimizer = optimizers
+    crew, strategy = Crew(groups.orders), DDPConfig().build()
+    strategy.may_average_gradients = False
+    with users_mistakes():
+        attached = PlainFSDP.alone(module, strategy, crew, StackedWorld(1))
+    check_sharded(module, optimizer, request)
+    attached.follow(optimizer, sees_overflow=False, wrappers=wrappers)
+    briefing = crew.agreed(attached.briefing())
+    if crew.is_first:
+        logger.info(f"plain FSDP on {crew.size} processes" if crew.size > 1 else "one process: it trains without a strategy")
+    elif isinstance(optimizer, MatrixOptimizer):
+        optimizer.adopt(briefing["ns_dtypes"])
+    return Account(attached, request.strategy.name)
+
+
+def _begin_sites(module: nn.Module, optimizers: Sequence[Optimizer], request: Request, groups: Groups) -> Account:
+    crew = Crew(groups.orders)
+    part = part_of(module, optimizers[-1], request, crew)
+    with users_mistakes("sharded sites have the limits of elastic runs: "):
+        request.strategy.check_elastic()  # the first process relays its site's messages, as a store does
+
+    def in_the_first() -> Account:
+        assert groups.firsts is not None
+        return begin_among(groups.firsts, module, optimizers, request, part)
+
+    account: Account | None = crew.lead(in_the_first)
+    briefing = crew.agreed(account.attached.briefing() if account and isinstance(account.attached, FixedWorker) else None)
+    return account or begin_behind_the_first(module, optimizers, request, part, briefing)
