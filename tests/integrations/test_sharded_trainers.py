@@ -44,6 +44,11 @@ def a_line(folder, sites=1):
     return printed.getvalue().split()[0]
 
 
+def joining(line):
+    """Without a line, the run is plain FSDP."""
+    return {"strategy": "ddp"} if line is None else {"join": line} | ROUNDS
+
+
 def digest(module):
     return sha256_of({name: gathered(each.detach()) for name, each in module.named_parameters()})
 
@@ -89,6 +94,26 @@ def with_accelerate(folder, shards, line):
 
 def test_accelerates_sharded_site_ends_with_the_weights_of_a_whole_one(launched, tmp_path):
     (result,) = set(launched(3, in_a_site, with_accelerate, tmp_path, a_line(tmp_path / "store", 2)))
+    assert result != digest(network())
+
+
+def accelerate_without_a_line(folder, _):
+    from accelerate import Accelerator, FullyShardedDataParallelPlugin
+
+    let_accelerate_shard_on_cpus()
+    accelerator, model = Accelerator(fsdp_plugin=FullyShardedDataParallelPlugin(fsdp_version=2)), network()
+    model, optimizer = accelerator.prepare(model, torch.optim.AdamW(model.parameters()))
+    exchange = disttrain.attach(model, optimizer, "ddp")
+    accelerator.backward(loss_of(model, torch.randn(8, 16)))
+    optimizer.step()
+    assert all(map(is_sharded, exchange.finish().parameters()))
+    return exchange.step, digest(model)
+
+
+@slow
+def test_accelerate_without_a_line_is_plain_fsdp(launched, tmp_path):
+    ((steps, result),) = set(launched(2, in_a_site, accelerate_without_a_line, tmp_path))
+    assert steps == 1
     assert result != digest(network())
 
 
@@ -151,12 +176,13 @@ def trainers_in_turn(folder, _, lines, optimizer, kind):
     for line, checkpoint in zip(lines, (None, str(folder / "checkpoint-5")), strict=True):
         settings = {"fsdp": True, "fsdp_config": {"state_dict_type": kind}, "optim": "adamw_torch" if "FULL" in kind else "sgd"}
         each = trainer(folder, STEPS, eval_strategy="steps", eval_steps=4, **settings)
-        exchange = disttrain.attach(each, optimizer, join=line, **ROUNDS)
+        exchange = disttrain.attach(each, optimizer, **joining(line))
         steps = []
         each.add_callback(callback(on_step_end=lambda *_, steps=steps, exchange=exchange: steps.append(exchange.counts.steps)))
         each.train(resume_from_checkpoint=checkpoint)
         assert is_sharded(each.model.lm_head.weight)
-        assert steps == list(range(6 if checkpoint else 1, STEPS + 1))
+        first = 6 if checkpoint else 1
+        assert steps == list(range(first, STEPS + 1) if line else range(1, STEPS + 2 - first))
         results.append(digest(each.model))
     each.accelerator.state.fsdp_plugin.set_state_dict_type("FULL_STATE_DICT")
     each.save_model("result")
@@ -173,6 +199,22 @@ def test_a_sharded_trainer_resumes_bitwise_and_saves_its_result(launched, tmp_pa
     results, words = launched(2, in_a_site, trainers_in_turn, tmp_path, lines, optimizer, kind)[0]
     assert len(results) == 1
     assert ("save_model() writes nothing" in words) == (kind == "SHARDED_STATE_DICT")
+
+
+def without_a_line(folder, shards):
+    let_accelerate_shard_on_cpus()
+    with pytest.raises(UserError, match=r"auto has nobody to exchange with.*join=LINE"):
+        disttrain.attach(trainer(folder, STEPS, fsdp=True), strategy="auto")
+    return trainers_in_turn(folder, shards, [None, None], MuonConfig(), "FULL_STATE_DICT")
+
+
+@slow
+def test_a_sharded_trainer_without_a_line_is_plain_fsdp_and_resumes_bitwise(launched, tmp_path):
+    results, words = launched(2, in_a_site, without_a_line, tmp_path)[0]
+    assert len(results) == 1
+    assert results != {digest(llama())}
+    assert "plain FSDP on 2 processes" in words
+    assert "begins anew" not in words
 
 
 # --- Lightning -----------------------------------------------------------------------------------------------------------
@@ -208,7 +250,7 @@ def fitted(folder, shards, line, keeps=True, checkpoint=None):
     strategy = {"strategy": ModelParallelStrategy(2, 1), "devices": 2, "use_distributed_sampler": False} if shards else {}
     silent = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
     each = lightning.Trainer(accelerator="cpu", max_steps=STEPS, callbacks=[keeper], gradient_clip_val=1, **strategy | silent)
-    disttrain.attach(each, join=line, **ROUNDS)
+    disttrain.attach(each, **joining(line))
     each.fit(model, DataLoader(rows, 8), DataLoader(rows[:16], 8), ckpt_path=checkpoint)
     assert all(is_sharded(parameter) == shards for parameter in model.parameters())
     return each, model, keeper
@@ -236,5 +278,7 @@ def fits_in_turn(folder, shards, lines):
 
 
 @slow
-def test_lightnings_sharded_site_resumes_bitwise(launched, tmp_path):
-    assert len(launched(2, in_a_site, fits_in_turn, tmp_path, [a_line(tmp_path / name) for name in "ab"])[0]) == 1
+@pytest.mark.parametrize("joins", [True, False])
+def test_lightnings_sharded_site_resumes_bitwise(launched, tmp_path, joins):
+    lines = [a_line(tmp_path / name) if joins else None for name in "ab"]
+    assert len(launched(2, in_a_site, fits_in_turn, tmp_path, lines)[0]) == 1
