@@ -62,6 +62,11 @@ def in_tf32(x: Tensor) -> Tensor:
     return ((x.view(torch.int32) + 0x1000) & -0x2000).view(torch.float32)
 
 
+def _has_dtensor(types: Any) -> bool:
+    """A DTensor goes first, and comes back with operations on its shard."""
+    return any(each.__name__ == "DTensor" for each in types)
+
+
 class CudaTensor(Tensor):
     """A tensor of a :class:`FakeCuda`; ``host`` has its values."""
 
@@ -83,6 +88,8 @@ class CudaTensor(Tensor):
     @classmethod
     def __torch_dispatch__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Called outside the mode, as in another thread."""
+        if _has_dtensor(types):
+            return NotImplemented
         gpu = next(each.gpu for each in tree_flatten((args, kwargs))[0] if isinstance(each, CudaTensor))
         return gpu.call(function, args, kwargs or {})
 
@@ -128,6 +135,8 @@ class FakeCuda(TorchDispatchMode):
 
     ``dtypes`` has those of its tensors with two axes or more.
     """
+
+    uuid = "fake"
 
     def __init__(
         self,
@@ -214,7 +223,7 @@ class FakeCuda(TorchDispatchMode):
         super().__enter__()
 
     def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        return self.call(function, args, kwargs or {})
+        return NotImplemented if _has_dtensor(types) else self.call(function, args, kwargs or {})
 
     def call(self, function: Any, args: Any, kwargs: dict[str, Any]) -> Any:
         """Runs an operation on the CPU, and counts it if it belongs to the GPU."""

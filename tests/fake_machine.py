@@ -39,7 +39,7 @@ class Event:
 class Stream:
     """Knows the work that comes before whatever is started on it next."""
 
-    def __init__(self, device=None):
+    def __init__(self, device=None, priority=0):
         self.work = set()
 
     def record_event(self):
@@ -49,6 +49,9 @@ class Stream:
 
     def wait_event(self, event):
         self.work |= event.work
+
+    def wait_stream(self, stream):
+        self.work |= stream.work
 
     def synchronize(self):
         """What runs on the CPU is done already."""
@@ -89,6 +92,9 @@ def backward(loss, gradient=None):
         node = ready.pop()
         given = heard.pop(node, {})
         inputs = [given.get(place) for place in range(len(node._input_metadata))]
+        for place, hook in node.metadata.get("hooks", ()):
+            if place in given and (changed := hook(inputs[place])) is not None:
+                inputs[place] = changed
         results = (node.apply if hasattr(node, "apply") else node)(*inputs) if given else [None] * len(node.next_functions)
         results = results if isinstance(results, tuple | list) else [results]
         if hasattr(node, "_forward_cls") and given:  # it answers for every argument, and has edges for tensors only
@@ -113,12 +119,22 @@ def _for_edges(node, results):
 def machine(gpu):
     empty, plain_backward, future = torch.empty, torch.Tensor.backward, torch.futures.Future.__init__
     plain_to, measuring = torch.nn.Module.to, ExitStack()
+    plain_register_hook = torch.Tensor.register_hook
 
     def any_backward(loss, gradient=None, **options):
         if not isinstance(loss, CudaTensor):
             return plain_backward(loss, gradient, **options)
-        with torch.no_grad():
-            return backward(loss, gradient)
+        at_the_end = []
+        engine = SimpleNamespace(queue_callback=at_the_end.append)
+        with torch.no_grad(), patch.object(torch.autograd.Variable, "_execution_engine", engine):
+            backward(loss, gradient)
+            for callback in at_the_end:
+                callback()
+
+    def register_hook(tensor, hook):
+        if isinstance(tensor, CudaTensor) and tensor.grad_fn is not None:  # only torch's engine knows the real hooks
+            tensor.grad_fn.metadata.setdefault("hooks", []).append((tensor.output_nr, hook))
+        return plain_register_hook(tensor, hook)
 
     def to(module, *arguments, **options):
         """A module that is there already keeps its parameters, as with a real GPU."""
@@ -148,7 +164,7 @@ def machine(gpu):
         "is_current_stream_capturing": lambda: False,
         "is_bf16_supported": lambda including_emulation=True: including_emulation or major >= 8,
         "get_device_properties": lambda device=None: SimpleNamespace(
-            name=torch.cuda.get_device_name(), major=major, minor=minor, total_memory=gpu.free_bytes, uuid="fake"
+            name=torch.cuda.get_device_name(), major=major, minor=minor, total_memory=gpu.free_bytes, uuid=gpu.uuid
         ),
         "memory_allocated": lambda device=None: gpu.allocated_bytes if gpu.counts_memory else 0,
         "memory_reserved": lambda device=None: torch.cuda.memory_allocated(),
@@ -163,6 +179,7 @@ def machine(gpu):
         for name, fake in generators.items():
             patches.enter_context(patch.object(torch.cuda.random, name, fake))
         patches.enter_context(patch.object(torch.Tensor, "backward", any_backward))
+        patches.enter_context(patch.object(torch.Tensor, "register_hook", register_hook))
         patches.enter_context(patch("disttrain.checkpoint.state.plain", savable))
         patches.enter_context(patch.object(torch.nn.Module, "to", to))
         patches.enter_context(patch.object(torch, "empty", lambda *sizes, pin_memory=False, **more: empty(*sizes, **more)))

@@ -1,0 +1,107 @@
+"""A sharded worker on fake GPUs. nccl matches collectives by their order alone, so all processes must start them alike."""
+
+from importlib import import_module
+from threading import Thread
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from disttrain import Run
+from disttrain.models import four_bits
+from tests.fake_nccl import gpus_with_nccl
+from tests.models import pretrained
+from tests.training import test_sharded_script
+from tests.training.small_run import write_config
+from tests.training.test_sharded import SHARDED, in_turn, records, succeed
+
+pytestmark = pytest.mark.slow
+SHORT = ("training.steps=5", "training.validate_every=3", "training.validation_batches=1", "checkpoint.every=3")
+COSMOS = ("optimizer={name: cosmos, rank: 4, ns_dtype: float32}", "model.layers=1", "checkpoint.best=validation_loss")
+ROUNDS = "strategy={name: thin_link, period: 2, fragments: 2, delay: 1}"
+AUTO = "strategy={name: auto, link: 1mbit, step_time: 1s}"
+GPU = "launch.device=cuda"
+
+
+def on_gpus(config, folder, runs, hosts=None):
+    with gpus_with_nccl() as gpu:
+        succeed([in_turn(config, folder, runs, hosts)])
+    return gpu.messages
+
+
+def assert_one_order(messages, workers):
+    """``workers`` has the ranks of each worker."""
+    for ranks in workers:
+        first = messages[ranks[0]]
+        assert all(messages[rank] == first for rank in ranks)
+        assert {(each.ranks, each.thread) for each in first} == {(ranks, "MainThread")}
+        assert {"_allgather_base_", "_reduce_scatter_base_", "all_gather_into_tensor"} <= {each.operation for each in first}
+
+
+def test_cosmos_with_late_fragments_saves_resumes_and_exports_in_one_order(launched, tmp_path):
+    config, settings = write_config(tmp_path), (SHARDED, *SHORT, *COSMOS, ROUNDS, "training.precision=fp32")
+    runs = [("gpus", GPU, *settings, each) for each in ("training.stop_after=3", "training.resume=auto")]
+    messages = launched(2, on_gpus, config, tmp_path, runs)
+    assert_one_order(messages, [(0, 1)])
+    assert "alltoall_base_" in {each.operation for each in messages[0]}
+    succeed(launched(2, in_turn, config, tmp_path, [("cpus", *settings)]))
+    for key in ("validation_loss", "gradient_norm"):  # so the fake has made the real steps
+        assert records(tmp_path / "gpus", key)[-1] == pytest.approx(records(tmp_path / "cpus", key)[-1], rel=1e-3)
+
+
+@pytest.mark.parametrize("strategy", [ROUNDS, AUTO])
+def test_exchanges_between_hosts_stay_off_nccl(launched, tmp_path, strategy):
+    runs = [("run", SHARDED, GPU, *SHORT, *COSMOS, strategy)]
+    assert_one_order(launched(4, on_gpus, write_config(tmp_path), tmp_path, runs, (2, 2)), [(0, 1), (2, 3)])
+
+
+def with_peft_on_gpus(*arguments):
+    import_module("peft")
+    if four_bits.is_installed():
+        four_bits.library()  # or it would look for a real GPU's libraries
+    return on_gpus(*arguments)
+
+
+def test_dpo_with_lora_keeps_one_order(launched, tmp_path):
+    model = {"path": str(pretrained.save_model(tmp_path / "base")), "lora": {"rank": 2}}
+    config = pretrained.write_config(tmp_path, model, preference=True)
+    assert_one_order(launched(2, with_peft_on_gpus, config, tmp_path, [("run", SHARDED, GPU, *SHORT, ROUNDS)]), [(0, 1)])
+
+
+def script_with_only_nccl(config, settings):
+    with gpus_with_nccl() as gpu:
+        dist.init_process_group("nccl")
+        run = Run.from_config(config, [f"run.directory={config.parent / 'run'}", *settings])
+        model, optimizer = run.prepare(test_sharded_script.Blocks())
+        while not run.should_stop:
+            loss = model(torch.randn(2, 5).to(run.device)).square().mean()
+            loss.backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            run.record(loss)
+        with run.evaluating() as module:
+            run.mean(module(torch.ones(2, 5, device=run.device)).mean())
+        run.finish()
+    return gpu.messages
+
+
+def test_a_scripts_group_with_only_nccl_gets_no_tensor_from_a_cpu(launched, tmp_path):
+    config = tmp_path / "script.yaml"
+    config.write_text("{training: {steps: 5}, checkpoint: {every: 3}, recording: {report: false}}")
+    settings = (SHARDED, GPU, "optimizer={name: cosmos, rank: 2}", ROUNDS)
+    assert_one_order(launched(2, script_with_only_nccl, config, settings), [(0, 1)])
+
+
+def careless():
+    with gpus_with_nccl() as gpu:
+        dist.init_process_group("nccl")
+        with pytest.raises(RuntimeError, match="device type cpu"):
+            dist.all_reduce(torch.ones(3))
+        sender = Thread(target=dist.all_reduce, args=(torch.ones(3, device="cuda"),), name="other")
+        sender.start()
+        sender.join()
+    return [(each.operation, each.tensors, each.thread) for each in gpu.messages]
+
+
+def test_the_fake_notices_other_threads_and_tensors_from_a_cpu(launched):
+    assert launched(1, careless) == [[("allreduce_", ("torch.float32 3",), "other")]]
