@@ -211,9 +211,9 @@ def describe(error: BaseException) -> tuple[str, str]:
     if found := NOT_DETERMINISTIC.search(first_line):
         first_line = f"{found[1]} has no deterministic version: replace it, or set training.deterministic=false"
     if type(error).__name__ == "OutOfMemoryError" or "DefaultCPUAllocator" in first_line:
-        from disttrain.process.memory import CURES  # imports torch
+        from disttrain.process.memory import cures  # imports torch
 
-        first_line += f" {CURES}"
+        first_line += f" {cures()}"
     if "on the same device" in first_line or "on the expected device" in first_line:
         first_line += "; move every batch to run.device"
     return "error", f"{type(error).__name__}: {first_line}"

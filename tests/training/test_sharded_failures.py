@@ -1,0 +1,60 @@
+"""What a sharded worker says if its memory is short, or a part of its checkpoint is damaged."""
+
+import os
+import shutil
+from unittest.mock import patch
+
+import pytest
+import torch
+
+from tests.training.small_run import write_config
+from tests.training.test_sharded import SHARDED, distance, in_turn, succeed
+
+pytestmark = pytest.mark.new_processes
+slow = pytest.mark.slow
+SHORT = ("training.steps=2", "checkpoint.every=1", "model.layers=1")
+
+
+def short_of_memory(config, folder, settings, place):
+    with patch(place, side_effect=torch.OutOfMemoryError("CUDA out of memory.")):
+        return in_turn(config, folder, [("run", *settings)])
+
+
+@pytest.mark.parametrize("place", ["torch.Tensor.backward", pytest.param("disttrain.models.PlmConfig.build", marks=slow)])
+def test_a_lack_of_memory_names_sharding_as_a_cure_or_more_of_it(launched, tmp_path, place):
+    config = write_config(tmp_path)
+    [[whole]] = launched(1, short_of_memory, config, tmp_path / "whole", (), place)
+    assert SHARDED in whole.reason
+    for [sharded] in launched(2, short_of_memory, config, tmp_path / "sharded", (SHARDED,), place):
+        assert "over more processes" in sharded.reason
+        assert SHARDED not in sharded.reason
+
+
+def flip_a_bit(path):
+    content = bytearray(path.read_bytes())
+    content[len(content) // 2] ^= 1
+    path.write_bytes(content)
+
+
+def cut_short(path):
+    os.truncate(path, path.stat().st_size // 2)
+
+
+def take_the_others(path):
+    shutil.copy(path.with_name("part00000-00000.pt"), path)
+
+
+@slow
+@pytest.mark.parametrize("damage", [flip_a_bit, cut_short, os.remove, take_the_others])
+def test_a_damaged_part_is_never_loaded(launched, tmp_path, damage):
+    """The run goes back to an older checkpoint. If that is damaged too, all processes end for the user's mistake."""
+    config, again = write_config(tmp_path), (SHARDED, *SHORT, "training.resume=auto")
+    succeed(launched(2, in_turn, config, tmp_path, [("straight", SHARDED, *SHORT)]))
+    for name, steps in ("newest", "*2"), ("all", "*"):
+        shutil.copytree(tmp_path / "straight" / "checkpoints", tmp_path / name / "checkpoints")
+        for part in (tmp_path / name).glob(f"checkpoints/{steps}/part00000-00001.pt"):
+            damage(part)
+    for goes_back, refused in launched(2, in_turn, config, tmp_path, [("newest", *again), ("all", *again)]):
+        assert (goes_back.code, refused.code) == (0, 2)
+        assert "no checkpoint" in refused.reason
+    assert distance(tmp_path / "straight", tmp_path / "newest") == 0
