@@ -40,6 +40,7 @@ FRAMES = {
     ("lose_a_worker.md", "disttrain hub"): frames.three_hosts,
     ("lose_a_worker.md", "trainer.train()"): in_ranks(None, frames.trainer_as_a_site),
     ("lose_a_worker.md", "exchange.should_stop"): in_ranks(None, frames.loop_as_a_site),
+    ("train_a_large_model.md", "SFTTrainer("): frames.sharded_trainer,
     ("train_a_large_model.md", "torchrun"): frames.with_a_line,
     ("simulate.md", "--repeat"): frames.repeated,
     ("one_byte.md", "get_peft_model"): in_ranks(2, frames.adapters_by_one_byte),

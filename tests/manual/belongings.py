@@ -48,6 +48,8 @@ def lay_out(page, texts):
     if page == "bring_your_own_data.md":
         Path("notes.jsonl.gz").write_bytes(gzip.compress(json.dumps({"text": "A note."}).encode()))
         Path("conversations.jsonl.gz").write_bytes(conversations())
+    if page == "train_a_large_model.md":
+        Path("conversations.jsonl.gz").write_bytes(conversations())
     if page == "emulate_a_slow_network.md":
         script = ROOT / "configs/your_own_script.py"
         Path("train.py").write_text(script.read_text())

@@ -3,15 +3,18 @@
 import json
 import os
 import re
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
 import torch
 from ruamel.yaml import YAML
+from safetensors.torch import load_file
 
 import disttrain
 from disttrain.elastic.store.joining import new_line
 from disttrain.emulation.command import load_events
+from disttrain.parameters import is_sharded
 from disttrain.worlds import TorchWorld
 from tests.manual.belongings import NAMES, MyModel, dataset, loss_function
 from tests.manual.terminal import finished_runs, shrunk
@@ -113,6 +116,24 @@ def with_a_line(terminal, block):
     terminal.variables["LINE"] = new_line("./shared").text()
     terminal.run(*block.commands)
     assert len(list(Path("result").glob("*.distcp"))) == 2
+
+
+def sharded_trainer(terminal, block):
+    terminal.variables["LINE"] = new_line("./for_the_trainer").text()
+    assert terminal.call(2, is_sharded_on_cpus, block.text) == [True, True]
+    adapter = load_file("result/adapter_model.safetensors")
+    assert all(matrix.any() for matrix in adapter.values())
+
+
+def is_sharded_on_cpus(code):
+    """Runs a script of TRL that is written for GPUs."""
+    import trl
+
+    from tests.integrations.test_sharded_trainers import let_accelerate_shard_on_cpus
+
+    let_accelerate_shard_on_cpus()
+    trl.SFTConfig = partial(trl.SFTConfig, use_cpu=True, bf16=False, max_length=128)
+    return all(map(is_sharded, executed(code).trainer.model.parameters()))
 
 
 def in_ranks(ranks, function):
