@@ -28,7 +28,7 @@ NOTES = """
 - **Other workers:** resuming with more or fewer workers, without a partition. Elastic runs may always do so, and a Trainer then
   begins the strategy anew.
 - **float16:** every strategy takes a GradScaler, except under FSDP.
-- **Optimizers:** [any of them](how-to/choose_an_optimizer.md), except that `inner: fsdp` refuses `muon`, `soap` and `cosmos`.
+- **Optimizers:** [any of them](how-to/choose_an_optimizer.md).
 - **Sharded:** [`training.sharding=fsdp`](how-to/train_a_large_model.md), with every optimizer. `attach` takes a sharded model
   only with `join=`.
 - **`auto`** is `thin_link` with rounds that fit the link. On a fast link it averages gradients instead, but not in elastic runs.

@@ -16,7 +16,7 @@ preload(
     "disttrain.run",
     "disttrain.integrations.attach",
     "disttrain.recording.report",
-    "disttrain.driver.fsdp",
+    "disttrain.driver.sharded.in_groups",
     "disttrain.driver.zero",
     "disttrain.launch.worker",
     "disttrain.elastic.store.joining",

@@ -229,9 +229,11 @@ class OptimizerState:
         state = state_dict.get("state", {})
         for number, part in [item for each in split_off for item in each.items()]:
             state[number] = state.get(number, {}) | part
+        present = {} if is_placed or not any(map(is_sharded, parameters)) else keeper.state_dict()["state"]
         for number, parameter in enumerate(parameters):
             if is_sharded(parameter) and number in state and not is_placed:
-                state[number] = {key: _shard(value, parameter) for key, value in state[number].items()}
+                like = dict.fromkeys(state[number], parameter) | present.get(number, {})
+                state[number] = {key: _shard(value, like[key]) for key, value in state[number].items()}
         try:
             keeper.load_state_dict(state_dict | {"param_groups": keeper.state_dict()["param_groups"]})
         except Exception as error:  # the optimizer may be any class
@@ -298,9 +300,9 @@ def _text(setting: Any) -> str:
     return json.dumps(setting, default=lambda tensor: [tensor.tolist(), str(tensor.dtype)])
 
 
-def _shard(value: Any, parameter: Tensor) -> Any:
+def _shard(value: Any, like: Tensor) -> Any:
     """A saved part of a sharded parameter's state. What has no dimensions, such as a step count, was never sharded."""
-    return as_shard(value, parameter) if isinstance(value, Tensor) and value.dim() else value
+    return as_shard(value, like) if isinstance(value, Tensor) and value.dim() and is_sharded(like) else value
 
 
 def _as_saved(held: Any, saved: Any) -> Any:

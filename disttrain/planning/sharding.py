@@ -1,4 +1,4 @@
-"""What ``training.sharding=fsdp`` changes in a plan, and when a plan advises it."""
+"""The changes that ``training.sharding=fsdp`` makes to a plan, and the advice to set it."""
 
 from disttrain.config import LoadedConfig, RunConfig
 from disttrain.errors import UserError

@@ -177,11 +177,21 @@ def keep_freed_memory() -> None:
     """Lets glibc keep the memory that a step frees, so that the next step need not map every page again. Linux only.
 
     Tensors of up to 32 MiB then come from the heap, and the heap does not shrink. Both options are needed: either alone switches
-    off glibc's own adaptation.
+    off glibc's own adaptation. A threshold that the user has set in the environment stays.
     """
-    if sys.platform == "linux" and hasattr(ctypes.CDLL(None), "mallopt"):
+    if sys.platform == "linux" and hasattr(ctypes.CDLL(None), "mallopt") and "MALLOC_MMAP_THRESHOLD_" not in os.environ:
         ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 32 << 20)
         ctypes.CDLL(None).mallopt(M_TRIM_THRESHOLD, 2**31 - 1)
+
+
+def return_freed_memory() -> None:
+    """Lets glibc map each tensor from 128 KiB on by itself, and so give it back when it is freed. Linux only.
+
+    A sharded model passes through a process piece by piece. The heap hardly reuses the pieces' memory, and would grow by the
+    whole model.
+    """
+    if sys.platform == "linux" and hasattr(ctypes.CDLL(None), "mallopt") and "MALLOC_MMAP_THRESHOLD_" not in os.environ:
+        ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 128 << 10)
 
 
 def round_alike_at_any_address() -> None:

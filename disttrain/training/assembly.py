@@ -12,7 +12,6 @@ from disttrain.config.schema import TrainingConfig
 from disttrain.driver.attachment import Attachment, attach
 from disttrain.errors import UserError, users_mistakes
 from disttrain.optim import MatrixOptimizer
-from disttrain.optim.matrices import MatrixOptimizerConfig
 from disttrain.process.differences import refuse_differences
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.local_updates.engine import LocalUpdates, LocalUpdatesConfig
@@ -35,7 +34,7 @@ def assemble(
     inner = config.strategy.inner if isinstance(config.strategy, LocalUpdatesConfig) else None
     with users_mistakes():
         if inner == "fsdp":
-            from disttrain.driver.fsdp import attach_sharded  # takes half a second to import
+            from disttrain.driver.sharded.in_groups import attach_sharded  # takes half a second to import
 
             refuse_to_shard(config, optimizer, scaler)
             assert isinstance(strategy, LocalUpdates)
@@ -85,13 +84,11 @@ def refuse_to_shard(config: RunConfig, optimizer: Optimizer | None, scaler: torc
             f"strategy.inner=fsdp replaces the module's parameters by shards, and the {type(optimizer).__name__} that prepare() "
             "was given holds the old ones: choose one by optimizer.name, or set strategy.inner=zero1 or ddp"
         )
-    if isinstance(config.optimizer, MatrixOptimizerConfig):
-        raise ValueError(
-            f"optimizer.name={config.optimizer.name} steps whole matrices, and strategy.inner=fsdp gives a worker some rows: "
-            "take adamw or sgd, or set strategy.inner=zero1"
-        )
+    if getattr(config.optimizer, "sharding", None):
+        raise ValueError("strategy.inner=fsdp divides the optimizer's work too: remove optimizer.sharding")
     if config.checkpoint.best is not None:
-        raise ValueError("strategy.inner=fsdp has no whole model during the run to keep by checkpoint.best: remove it")
+        raise ValueError("strategy.inner=fsdp has no whole model during the run to keep by checkpoint.best: remove it, or set "
+                         "training.sharding=fsdp in place of inner and group_size")  # fmt: skip
     if config.launch.emulated_step_time is not None:
         raise ValueError("strategy.inner=fsdp works inside the model, which launch.emulated_step_time does not run")
 

@@ -1,4 +1,4 @@
-"""What disttrain's own loop does with the model: it builds it, makes passes and steps, and measures it."""
+"""Builds the model of disttrain's own loop, makes its passes and steps, and measures it."""
 
 from collections.abc import Callable, Iterable
 

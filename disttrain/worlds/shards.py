@@ -7,12 +7,17 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from math import prod
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from disttrain.parameters import is_sharded, shard_of
+from disttrain.worlds.traffic import Traffic
+
+COUNTED: WeakKeyDictionary[Any, Traffic] = WeakKeyDictionary()
+"""The process groups whose bytes are a worker's traffic."""
 
 
 class Cut(NamedTuple):
@@ -87,7 +92,10 @@ class Holders:
             for place, tensor in zip(theirs, tensors, strict=True):
                 place.copy_(tensor)
         incoming, sizes_in, received = _buffer(shapes, like)
-        dist.all_to_all_single(incoming, outgoing, sizes_in, sizes_out, group=self.mesh.get_group(self.mesh_axis))
+        group = self.mesh.get_group(self.mesh_axis)
+        if group in COUNTED:
+            COUNTED[group].add(outgoing.nbytes, outgoing.nbytes)
+        dist.all_to_all_single(incoming, outgoing, sizes_in, sizes_out, group=group)
         received[here] = kept
         return [[each.to(home) for each in theirs] for theirs in received]
 

@@ -23,7 +23,7 @@ from torch.distributed.fsdp import fully_shard
 
 import disttrain
 from disttrain.data.base import TokenTask
-from disttrain.driver.fsdp import blocks_of
+from disttrain.driver.sharded.building import blocks_of
 from disttrain.elastic.store.joining import new_line
 from disttrain.models import PlmConfig
 from disttrain.optim import COSMOS, build_param_groups

@@ -223,6 +223,7 @@ def refusals(world, folder):
     os.chdir(folder)
     partly = nn.Sequential(fully_shard(nn.Linear(4, 4), mesh=mesh_of(2)), nn.Linear(4, 4))
     mistakes = {
+        "co2 needs whole models": lambda: attach(model_in(world), "co2"),
         "dpsgd needs whole models": lambda: attach(model_in(world), "dpsgd"),
         "power_sgd needs whole models": lambda: attach(model_in(world), "diloco", compressor={"name": "power_sgd"}),
         "build it after fully_shard": lambda: attach(model_in(world), "auto", of=model_in(None)),
@@ -241,4 +242,4 @@ def refusals(world, folder):
 
 @slow
 def test_all_processes_refuse_what_cannot_work(workers, folder):
-    assert workers(2, refusals, folder) == [9, 9]
+    assert workers(2, refusals, folder) == [10, 10]

@@ -172,3 +172,23 @@ def test_a_large_model_without_blocks_is_named(holder, warns):
     with torch.device("meta"), patch.object(building.logger, "warning") as warning:
         building._warn_if_mostly_whole(holder(nn.Linear(10_000, 10_000), nn.Linear(10_000, 10)))
     assert warning.called == warns
+
+
+class Tables(nn.Module):
+    """Its last operation touches two large tensors that are in no block."""
+
+    def __init__(self):
+        super().__init__()
+        self.head = nn.Linear(4, 4)
+        self.angles = nn.Buffer(torch.arange(2.0**15))
+        self.cosines = nn.Buffer(self.angles.cos())
+
+
+def wrong_tables(world):
+    mesh = init_device_mesh("cpu", (world.size,))
+    return sum(not torch.equal(build_sharded(Tables, mesh).cosines, Tables().cosines) for _ in range(20))
+
+
+@slow
+def test_tensors_that_one_operation_has_touched_are_not_mixed_up(workers):
+    assert workers(2, wrong_tables) == [0, 0]

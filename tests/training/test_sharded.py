@@ -3,6 +3,7 @@
 import json
 import os
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -11,6 +12,8 @@ from safetensors.torch import load_file
 from disttrain.config import ConfigError, load_config
 from disttrain.launch.worker import work
 from disttrain.process.shutdown import StopRequest
+from disttrain.training.session import Session
+from tests.sockets import bytes_sent
 from tests.training.small_run import CONFIG, PREFERENCE
 
 SHARDED = "training.sharding=fsdp"
@@ -93,10 +96,6 @@ def test_a_checkpoint_goes_through_another_number_of_processes_unchanged(launche
 
 
 def saved_again(config, folder, settings):
-    from unittest.mock import patch
-
-    from disttrain.training.session import Session
-
     begin = Session.begin
 
     def begin_and_save(session):
@@ -121,6 +120,26 @@ def test_hosts_of_a_fixed_run_train_and_send_as_single_workers_do(launched, conf
     assert distance(tmp_path / "sharded", tmp_path / "halves") == 0
     losses = [records(tmp_path / name, "validation_loss") for name in ("sharded", "whole")]
     assert losses[0] == pytest.approx(losses[1], rel=1e-3)
+
+
+def with_the_kernels_bytes(*arguments):
+    """Reads the count before the run closes its connections."""
+    end, sent = Session.merge, []
+
+    def count_and_end(session, *more, **options):
+        sent.append((session.world.traffic.wire_bytes, bytes_sent()))
+        return end(session, *more, **options)
+
+    with patch.object(Session, "merge", count_and_end):
+        return in_turn(*arguments), sent
+
+
+@slow
+def test_plain_fsdp_over_two_hosts_counts_its_bytes(launched, config, tmp_path):
+    runs = [("run", SHARDED, "optimizer.name=muon", "model.width=256", "training.steps=30", "checkpoint.every=0")]
+    (outcomes, [(counted, sent)]), _ = launched(2, with_the_kernels_bytes, config, tmp_path, runs, (1, 1))
+    succeed([outcomes])
+    assert counted == pytest.approx(sent, rel=0.03)
 
 
 @slow

@@ -81,3 +81,42 @@ def test_it_is_a_site_of_an_elastic_run(launched, config, tmp_path):
     launched(2, script, config, tmp_path / "sharded", [SHARDED, *settings], lines[0])
     launched(1, script, config, tmp_path / "whole", settings, lines[1])
     assert distance(tmp_path / "sharded", tmp_path / "whole") < 1e-5
+
+
+class Experts(nn.Module):
+    """Takes another expert in each process."""
+
+    def __init__(self, choice):
+        super().__init__()
+        self.choice, self.experts = choice, nn.ModuleDict({str(each): nn.Linear(5, 1, bias=False) for each in range(2)})
+
+    def forward(self, x):
+        return self.experts[str(self.choice)](x).sum()
+
+
+def with_experts(config, folder, strategy):
+    """Returns how each expert has moved. The first sees only ones, and the second only twos."""
+    overrides = [SHARDED, strategy, "optimizer={name: sgd, lr: 0.01, weight_decay: 0}", "training.gradient_accumulation=1"]
+    run = Run.from_config(config, [f"run.directory={folder}", *overrides])
+    module = Experts(run.part[0])
+    first = [each.detach().clone() for each in module.parameters()]
+    model, optimizer = run.prepare(module)
+    for _ in range(8):
+        loss = model(torch.full((1, 5), 1.0 + module.choice))
+        loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        run.record(loss)
+        with run.evaluating():
+            pass
+    moves = [each.full_tensor().detach() - old for each, old in zip(module.parameters(), first, strict=True)]
+    run.finish()
+    return moves
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", ["strategy.name=ddp", "strategy.name=auto"])
+def test_processes_may_use_different_experts_and_evaluate_at_any_step(launched, config, tmp_path, strategy):
+    for first, second in launched(2, with_experts, config, tmp_path / "run", strategy):
+        assert (first < 0).all()
+        torch.testing.assert_close(second, 2 * first, rtol=1e-3, atol=0)

@@ -3,7 +3,7 @@
 import gc
 import os
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Set
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from disttrain.driver.sharded.paging import Paging
 from disttrain.log import logger
+from disttrain.parameters import sharded_parts
 
 LARGE = 100_000_000
 """The parameters from which it matters whether a model is whole during a pass."""
@@ -27,26 +28,39 @@ def build_sharded(build: Callable[[], nn.Module], mesh: Any) -> nn.Module:
     return module
 
 
-def shard(module: nn.Module, mesh: Any, make_whole: Callable[[Iterable[Tensor] | None], None] = lambda _: None) -> None:
-    """Moves a module to the mesh's device block by block, and shards each at once."""
+def shard(
+    module: nn.Module,
+    mesh: Any,
+    make_whole: Callable[[Iterable[Tensor] | None], None] = lambda _: None,
+    ignored: Set[nn.Parameter] = frozenset(),
+) -> None:
+    """Moves a module to the mesh's device block by block, and shards each at once. ``ignored`` parameters stay as they are."""
     from torch.distributed.fsdp import fully_shard  # takes a second to import
 
-    _refuse_what_has_no_rows(module)
+    _refuse_what_has_no_rows((name, each) for name, each in module.named_parameters() if each not in ignored)
     _warn_if_mostly_whole(module)
     for block in blocks_of(module):
         make_whole([*block.parameters(), *block.buffers()])
-        fully_shard(block, mesh=mesh)
+        if any(each not in ignored for each in block.parameters()):
+            fully_shard(block, mesh=mesh, ignored_params=set(ignored))
     gc.collect()  # so that all processes have the same tensors left
     make_whole(None)
-    fully_shard(module, mesh=mesh)
+    fully_shard(module, mesh=mesh, ignored_params=set(ignored))
 
 
-def _refuse_what_has_no_rows(module: nn.Module) -> None:
-    for name, parameter in module.named_parameters():
+def reduce_unused_parameters(module: nn.Module) -> None:
+    """Lets processes use different parameters of a block, such as experts. Otherwise their reductions would not match."""
+    for part in sharded_parts(module):
+        if hasattr(part, "set_reduce_scatter_unused_params"):  # older versions of torch lack it
+            part.set_reduce_scatter_unused_params(True, recurse=False)
+
+
+def _refuse_what_has_no_rows(named: Iterable[tuple[str, nn.Parameter]]) -> None:
+    for name, parameter in named:
         if hasattr(parameter, "quant_state"):
             raise ValueError("a base in 4 bits cannot be sharded: remove model.lora.base_bits, or set training.sharding=none")
         if not parameter.dim():
-            raise ValueError(f"FSDP cannot shard the scalar {name}: give it the shape [1], or set training.sharding=none")
+            raise ValueError(f"FSDP cannot shard the scalar {name}: give it the shape [1], or train without sharding")
 
 
 def _warn_if_mostly_whole(module: nn.Module) -> None:

@@ -7,7 +7,7 @@ gives in one process. On the meta device, a model would have to know how to init
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
@@ -31,7 +31,7 @@ class Paging(TorchFunctionMode):
     def __init__(self, group: dist.ProcessGroup) -> None:
         super().__init__()
         self._group, self._rank, self._size = group, dist.get_rank(group), dist.get_world_size(group)
-        self._whole: WeakSet[UntypedStorage] = WeakSet()
+        self._whole: WeakKeyDictionary[UntypedStorage, None] = WeakKeyDictionary()  # a set's order would differ among processes
         self._parts: WeakKeyDictionary[UntypedStorage, tuple[Tensor, int]] = WeakKeyDictionary()  # with the bytes of all
 
     def __torch_function__(
@@ -42,9 +42,10 @@ class Paging(TorchFunctionMode):
         needed = _storages(tree_leaves((args, kwargs)))
         for storage in [each for each in self._whole if each not in needed]:
             self._divide(storage)
-        self._whole.update([storage for storage in needed if self._gather(storage)])
+        self._whole.update({storage: None for storage in needed if self._gather(storage)})
         result = func(*args, **kwargs or {})
-        self._whole.update(each for each in _storages(tree_leaves(result)) if each not in needed and each.nbytes() >= LEAST_BYTES)
+        made = (each for each in _storages(tree_leaves(result)) if each not in needed)
+        self._whole.update({each: None for each in made if each.nbytes() >= LEAST_BYTES})
         return result
 
     def release(self, tensors: Iterable[Tensor] | None = None) -> None:
@@ -53,7 +54,7 @@ class Paging(TorchFunctionMode):
             self._gather(storage)
 
     def _divide(self, storage: UntypedStorage) -> None:
-        self._whole.remove(storage)
+        del self._whole[storage]
         if storage.resizable():  # a mapped file is not, and needs no memory of its own
             self._parts[storage] = self._parts_of(storage)[self._rank].clone(), storage.nbytes()
             storage.resize_(0)

@@ -1,4 +1,4 @@
-"""What one process of a sharded site keeps of the model. With the others, it answers the engine as a whole model would."""
+"""The part of a model that one process of a sharded site keeps. Together, they answer the engine as a whole model would."""
 
 import math
 from collections.abc import Iterable, Mapping
@@ -54,6 +54,9 @@ class ShardedPart(Part):
 
     def largest(self, own: Tensor) -> Tensor:
         return self.crew.largest(own)
+
+    def length(self, vector: Tensor) -> Tensor:
+        raise NotImplementedError("its last bits would depend on the number of processes, and so would the site's anchor")
 
     def measure(self, number: int, vector: Tensor) -> tuple[float, int]:
         squares = self.crew.sum(torch.tensor(length_of(vector), dtype=torch.float64, device="cpu").square())

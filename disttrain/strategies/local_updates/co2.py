@@ -10,7 +10,6 @@ from pydantic import Field
 from torch import Tensor
 
 from disttrain.parameters import Layout
-from disttrain.products import lengths
 from disttrain.strategies.base import strategies
 from disttrain.strategies.local_updates.diloco import SlowMoConfig
 from disttrain.strategies.local_updates.engine import Landing, LocalUpdates
@@ -69,25 +68,17 @@ class CO2(LocalUpdates):
             self._moved.zero_()  # the anchor waits for its first delta
             return
         if self.config.penalty == "gap":
-            length = self._length(mean)
+            length = self.part.length(mean)
             self._penalty.copy_(1 + (self._moved / length).where(length > 0, 0.0))
             mean.div_(self._penalty)
         self.apply(fragment, mean)
 
     def apply(self, fragment: Fragment, mean: Tensor) -> Tensor:
         direction = super().apply(fragment, mean)
-        self._moved.copy_(self.outer.lr * self._length(direction))
+        self._moved.copy_(self.outer.lr * self.part.length(direction))
         if self.outer.clip is not None:
             self._clipped = (direction.abs() >= self.outer.clip).sum() / direction.numel()
         return direction
-
-    def _length(self, x: Tensor) -> Tensor:
-        """Returns the Euclidean length ``[1, 1]`` of a vector ``[1, d]``; with shards, that of the group's whole vector."""
-        norm = lengths(x)
-        if not self.sharded:
-            return norm
-        assert self.groups is not None
-        return (self.groups.own_steps.mean(norm.square()) * self.group_size).sqrt()
 
     @property
     def description(self) -> str:

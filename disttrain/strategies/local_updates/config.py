@@ -35,7 +35,7 @@ class LocalUpdatesConfig(CompressedMeanConfig, StrategyConfig):
     no groups."""
     inner: Literal["ddp", "zero1", "fsdp"] = "ddp"
     """What the members of a group divide among them. ddp: only the batch. zero1: also the optimizer's state (arXiv 1910.02054).
-    fsdp: also parameters and gradients (arXiv 2304.11277).
+    fsdp: also trained parameters and gradients (arXiv 2304.11277); training.sharding=fsdp does more.
     With training.precision=bf16, fsdp then computes with all parameters of a block rounded to bf16."""
     find_unused_parameters: bool = False
     """Set this if some parameters get no gradient in some steps of the warm-up or of a group."""
@@ -64,12 +64,20 @@ class LocalUpdatesConfig(CompressedMeanConfig, StrategyConfig):
         if self.find_unused_parameters and not (self.warmup_steps or (self.group_size > 1 and self.inner != "fsdp")):
             raise ValueError("find_unused_parameters=true is for gradients that DDP averages, in warmup_steps or in groups")
 
+    def refuse_with_rows(self, **needs_whole_matrices: bool) -> None:
+        """Raises a ValueError under ``inner=fsdp`` if one of these settings is in use."""
+        for name, is_used in needs_whole_matrices.items():
+            if is_used and self.inner == "fsdp":
+                raise ValueError(f"{name}={getattr(self, name)} needs whole matrices, and inner=fsdp exchanges each member's "
+                                 "rows: set training.sharding=fsdp in place of inner and group_size")  # fmt: skip
+
     def check_world(self, world_size: int) -> None:
         check_division(world_size, self.group_size)
 
     def check_elastic(self) -> None:
         if self.warmup_steps or self.group_size > 1:
-            raise ValueError("some steps need all workers: set warmup_steps=0 and group_size=1")
+            instead = ", and training.sharding=fsdp in place of inner" * (self.inner == "fsdp")
+            raise ValueError("some steps need all workers: set warmup_steps=0 and group_size=1" + instead)
         if self.compresses and (self.feedback.shared or self.reducer == "two_phase"):
             raise ValueError("feedback must be ef14 or none, and reducer auto or gather: others divide their state among workers")
 

@@ -104,5 +104,4 @@ class StreamingDiLoCoConfig(DiLoCoConfig):
             raise ValueError(f"delay={self.delay} must be less than period={self.period}; for a whole round of delay take co2")
         if self.fragments > self.period:
             raise ValueError(f"fragments={self.fragments} must be at most period={self.period}, for one is exchanged in a step")
-        if self.inner == "fsdp" and self.fragments > 1:
-            raise ValueError(f"inner=fsdp exchanges all shards at once: fragments={self.fragments} must be 1")
+        self.refuse_with_rows(fragments=self.fragments > 1)

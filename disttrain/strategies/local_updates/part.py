@@ -7,6 +7,7 @@ from torch import Tensor
 
 from disttrain.compression.mean import CompressedMean
 from disttrain.optim import Muon
+from disttrain.products import lengths
 from disttrain.strategies.local_updates.fragments import Fragment
 from disttrain.worlds.weighing import EQUAL, Weighing
 from disttrain.worlds.world import length_of
@@ -17,7 +18,7 @@ Deltas = dict[Tensor, tuple[Tensor, Tensor]]
 
 
 class Part:
-    """This process's part of a worker's model. Here it is all of it; `driver/sharded/part.py` serves a sharded site."""
+    """This process's part of a worker's model. Here it is all of it; `driver/sharded/` has those of sharded models."""
 
     is_whole = True
 
@@ -31,6 +32,10 @@ class Part:
 
     def largest(self, own: Tensor) -> Tensor:
         return own
+
+    def length(self, vector: Tensor) -> Tensor:
+        """Returns the length ``[1, 1]`` of the whole of a vector ``[1, d]``, without waiting for a GPU where it can."""
+        return lengths(vector)
 
     def measure(self, number: int, vector: Tensor) -> tuple[float, int]:
         """Returns the length of a fragment's vector, and the number of its entries."""

@@ -98,12 +98,12 @@ class ThinLink(LateUpdates):
     def follow(self, optimizer: Optimizer) -> None:
         kind = self.soundness.optimizer or OptimizerKind.of(optimizer)
         self._steps_are = kind.steps
-        self._run_pulls = kind.is_muon and self.config.momentum_pull != 0
+        self._run_pulls = kind.is_muon and self.config.momentum_pull != 0 and not self.sharded
         if not isinstance(optimizer, Muon):
             if self.config.momentum_pull and not kind.is_muon:
                 name = f"{type(optimizer).__module__}.{type(optimizer).__name__}"
                 raise ValueError(f"strategy.momentum_pull is for disttrain's Muon, not for {name}: remove it")
-        elif self.config.momentum_pull != 0:
+        elif self.config.momentum_pull != 0 and not self.sharded:
             parameters = (each for group in optimizer.param_groups for each in group["params"])
             named = self.parameters_abroad
             by_name = {named[unit.name]: (0, unit) for unit in self.layout.units if unit.name in named}
@@ -391,7 +391,4 @@ class ThinLinkConfig(LocalUpdatesConfig):
             raise ValueError(f"delay={self.delay} must be at most period={self.period}: one exchange is on its way at a time")
         if not (self.waits or self.delay):
             raise ValueError("waits=false lets means land late, and delay=0 at once: set delay=1, or remove waits")
-        if self.fragments > 1 and self.inner == "fsdp":
-            raise ValueError(f"inner=fsdp exchanges all shards at once: fragments={self.fragments} must be 1, or take zero1")
-        if self.isotropic and self.inner == "fsdp":
-            raise ValueError("isotropic=true needs whole matrices, and inner=fsdp has shards: take inner=zero1")
+        self.refuse_with_rows(fragments=self.fragments > 1, isotropic=self.isotropic, momentum_pull=bool(self.momentum_pull))

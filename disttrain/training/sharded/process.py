@@ -7,22 +7,26 @@ from pathlib import Path
 from typing import Any
 
 from torch import nn
+from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim import Optimizer
 
 from disttrain.checkpoint.shards import Parts
 from disttrain.config import RunConfig
 from disttrain.driver.sharded.attachment import ShardedSite
 from disttrain.driver.sharded.base import Sharded
+from disttrain.driver.sharded.building import reduce_unused_parameters
+from disttrain.driver.sharded.counting import count_exchanges
 from disttrain.driver.sharded.crew import WAIT_FOR_THE_FIRST, Crew
 from disttrain.driver.sharded.engines import engine_for
 from disttrain.driver.sharded.part import ShardedPart
 from disttrain.errors import UserError, users_mistakes
+from disttrain.log import logger
 from disttrain.optim import MatrixOptimizer
 from disttrain.parameters import sha256_of, training_mode
 from disttrain.process.rank_info import RankInfo
 from disttrain.process.sharding import divide
 from disttrain.process.shutdown import StopRequest
-from disttrain.process.start import be_deterministic, choose_device, start_cpu, start_world
+from disttrain.process.start import be_deterministic, choose_device, return_freed_memory, start_cpu, start_world
 from disttrain.random import Stream, key, seed_worker
 from disttrain.recording.weights import export_weights
 from disttrain.strategies import Strategy
@@ -50,12 +54,14 @@ class WorkerProcess:
         self.config, self._stop_request, launch = config, stop_request, config.launch
         own = info.in_its_site()
         start_cpu(launch.threads, max(info.local_world_size, own.local_world_size))
+        return_freed_memory()
         everybody = start_world(own, launch.backend, launch.device != "cpu", launch.interface, launch.timeout)
         hosts = [each["first"] for each in introduce(everybody, first=own.rank - own.local_rank)]
         refuse_other_settings(everybody, config)
         self.device = everybody.device = choose_device(launch.device, everybody, own)
         are_one = bool(info.meeting_point) or config.strategy.build().replicated
         groups = divide(everybody, [0] * len(hosts) if are_one else hosts, WAIT_FOR_THE_FIRST)
+        self._spans_hosts = len({hosts[rank] for rank in groups.mesh.mesh.tolist()}) > 1
         self.mesh, self.crew, self._firsts = groups.mesh, Crew(groups.orders), groups.firsts
         self.info = info if info.meeting_point else replace(info, rank=groups.worker, world_size=groups.num_workers)
         self.optimizer: Optimizer | None = None
@@ -88,12 +94,17 @@ class WorkerProcess:
         with users_mistakes():
             if self._part is None:
                 self.attached = Sharded.alone(self.module, strategy, self.crew, world)
+                if self._spans_hosts:
+                    count_exchanges(self.module, self.mesh, world.traffic)
             else:
                 self.attached = ShardedSite(self.module, strategy, self._part, world, self.config.training.seed)
             if world.elastic:
                 meet_optimizers(world, strategy, self.optimizer)
             self._follow_the_optimizer()
         self._follow(self.attached.briefing())
+        if self.crew.size > 1 and any(isinstance(layer, _BatchNorm) for layer in self.module.modules()):
+            logger.warning("the model is sharded, so batch normalisation sees only its process's part of a pass, and needs at "
+                           "least 2 samples there: raise training.batch_size, or take another norm")  # fmt: skip
         return self.attached
 
     def step(self) -> None:
@@ -117,6 +128,7 @@ class WorkerProcess:
         if self.crew.any(not Path(folder).is_dir()):
             raise UserError(f"the processes of a sharded worker save into one folder, and not all hosts have {folder}: set "
                             "run.directory to one that they share, or take strategy.name=auto")  # fmt: skip
+        reduce_unused_parameters(self.module)
         with users_mistakes():
             self._part = None if is_alone else ShardedPart(self.module, engine_for(self.config.strategy), self.crew)
             self.optimizer = self.optimizer or self.config.optimizer.build(self.module)

@@ -14,10 +14,12 @@ from disttrain.checkpoint.state import TrainingState
 from disttrain.compression import Identity
 from disttrain.config import RunConfig
 from disttrain.config.schema import LaunchConfig, TrainingConfig
+from disttrain.driver.sharded import counting
+from disttrain.driver.sharded.building import blocks_of
 from disttrain.errors import UserError
 from disttrain.models.gpt import Gpt
 from disttrain.models.transformer import Sizes
-from disttrain.optim import AdamWConfig, MuonConfig, SGDConfig
+from disttrain.optim import AdamWConfig, COSMOSConfig, MuonConfig, SGDConfig, SOAPConfig
 from disttrain.recording.output import read_metrics
 from disttrain.strategies import CO2Config, LocalSGDConfig, StreamingDiLoCoConfig, ThinLinkConfig
 from disttrain.training.assembly import assemble
@@ -29,6 +31,9 @@ STEPS, STOP = 11, 6  # in mid-round, with an exchange under way
 RUNS = {
     "co2, adamw": (CO2Config(period=4, group_size=2), AdamWConfig(lr=0.02)),
     "thin_link, sgd": (ThinLinkConfig(period=3, group_size=2, compressor=Identity()), SGDConfig(lr=0.05, momentum=0.9)),
+    "cosmos": (LocalSGDConfig(period=4, group_size=2), COSMOSConfig(rank=2, ns_dtype="float32")),
+    "muon": (ThinLinkConfig(period=4, group_size=2, compressor=Identity(), momentum_pull=0), MuonConfig(ns_dtype="float32")),
+    "soap": (LocalSGDConfig(period=4, group_size=2), SOAPConfig()),
 }
 
 
@@ -123,17 +128,17 @@ def shards(world, name):
     return float((expected - result).norm() / expected.norm()), exact, kept[0] / kept[1]
 
 
-@pytest.mark.parametrize("name", ["co2, adamw", pytest.param("thin_link, sgd", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("name", ["co2, adamw", *(pytest.param(each, marks=pytest.mark.slow) for each in list(RUNS)[1:])])
 def test_members_keep_shards_and_train_as_if_they_had_it_all(workers, name):
     for difference, exact, share in workers(4, shards, name):
-        assert difference < 1e-5
+        assert difference < (1e-2 if name == "soap" else 1e-5)  # its eigenvectors amplify the rounding of gradients
         assert exact == [True, True]
         assert 0.4 < share < 0.65  # rows are odd in number, and what is frozen is whole
 
 
-def ended(world):
+def ended(world, optimizer):
     """The state of the module that a run ends with, here whole, and the bytes of some steps, counted and of the kernel."""
-    run = (LocalSGDConfig(period=3, group_size=2), SGDConfig(lr=0.05))
+    run = (LocalSGDConfig(period=3, group_size=2), optimizer)
     worker = Assembled(world, run, "fsdp", width=200).train(0, 1)
     counted, sent = world.traffic.wire_bytes, bytes_sent()
     worker.train(1, 4)
@@ -142,8 +147,9 @@ def ended(world):
     return type(module).__name__, {n: v.clone() for n, v in module.state_dict().items()}, counted, sent
 
 
-def test_the_module_at_the_end_is_whole_and_the_same_everywhere(workers):
-    everybody = workers(4, ended)
+@pytest.mark.parametrize("optimizer", [SGDConfig(lr=0.05), pytest.param(MuonConfig(), marks=pytest.mark.slow)])
+def test_the_module_at_the_end_is_whole_and_the_same_everywhere(workers, optimizer):
+    everybody = workers(4, ended, optimizer)
     shapes = {name: value.shape for name, value in Blocks(200).state_dict().items()}
     for kind, state, counted, sent in everybody:
         assert kind == "Blocks"
@@ -154,12 +160,10 @@ def test_the_module_at_the_end_is_whole_and_the_same_everywhere(workers):
 
 def under_autocast(world, gather):
     """Losses, bytes of a step, and dtypes at the end, if the blocks' parameters are gathered by this class."""
-    from disttrain.driver import fsdp  # torch's FSDP takes a second to import
-
     strategy, training = LocalSGDConfig(period=9, group_size=2, inner="fsdp"), TrainingConfig(precision="bf16")
     config = RunConfig(strategy=strategy, optimizer=AdamWConfig(lr=0.01), training=training)
     torch.manual_seed(0)
-    with patch.object(fsdp, "_Rounded", getattr(fsdp, gather)):
+    with patch.object(counting, "_Rounded", getattr(counting, gather)):
         attached = assemble(config, strategy.build(), world, Gpt(Sizes(16, 2, 2, 20, 8), bias=True, dropout=0.0), None)
     losses, counted = [], [world.traffic.wire_bytes]
     for _ in range(5):
@@ -192,7 +196,7 @@ class Deep(nn.Module):
 
 def extra_memory(world):
     """The most memory that sharding needs besides the module, as a share of the module's."""
-    from disttrain.driver.fsdp import attach_sharded
+    from disttrain.driver.sharded.in_groups import attach_sharded
 
     def most_bytes():
         return 1024 * int(Path("/proc/self/status").read_text().split("VmHWM:")[1].split()[0])
@@ -211,8 +215,6 @@ def test_blocks_are_sharded_one_after_another(workers):
 
 
 def test_blocks_are_what_module_lists_hold():
-    from disttrain.driver.fsdp import blocks_of
-
     module = Blocks(8)
     assert blocks_of(module) == list(module.blocks)
     tied = nn.Linear(8, 8)
@@ -262,14 +264,14 @@ def test_settings_that_need_whole_parameters(settings, message):
 
 
 def test_fragments_are_not_sharded():
-    with pytest.raises(ValueError, match="fragments=3 must be 1"):
+    with pytest.raises(ValueError, match=r"fragments=3 needs whole matrices.*training\.sharding=fsdp"):
         StreamingDiLoCoConfig(inner="fsdp", group_size=2)
 
 
 def refusals(world):
     messages, run = [], RUNS["co2, adamw"]
     for each, options in (
-        ((run[0], MuonConfig()), {}),
+        ((run[0], MuonConfig(sharding="float32")), {}),
         (run, {"own": lambda module: torch.optim.SGD(module.parameters(), 0.1)}),
         (run, {"emulated_step_time": 0.1}),
     ):
@@ -281,6 +283,6 @@ def refusals(world):
 
 def test_optimizers_and_compute_that_need_whole_parameters(workers):
     muon, own, emulated = workers(1, refusals)[0]
-    assert "optimizer.name=muon steps whole matrices" in muon
+    assert "remove optimizer.sharding" in muon
     assert "the SGD that prepare() was given holds the old ones" in own
     assert "launch.emulated_step_time does not run" in emulated

@@ -1,34 +1,37 @@
-"""Fully sharded data parallelism inside a replica group: each member keeps, steps and exchanges a shard of every parameter.
+"""``strategy.inner=fsdp``: the members of a replica group share a model, and each stays a worker of its own.
 
-"PyTorch FSDP: Experiences on Scaling Fully Sharded Data Parallel" (arXiv 2304.11277), by torch's ``fully_shard``. It shards
-parameters on their first axis, and gathers a block's parameters for its forward and again for its backward. Then every member
-gets its shard of the mean gradient. The strategy's vector is a copy of this worker's shards. Its peers are the workers at the
-same place in the other groups.
+The model is sharded and stepped as that of a sharded site. But there are no keepers: a member's vector is a copy of its own rows,
+which it exchanges over its own link, with the workers at the same place in the other groups. So a payload depends on the size of
+the groups, and nothing that needs whole matrices in a round can work. Frozen parameters stay whole, and may have 4 bits.
 """
 
 import copy
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
-from torch.distributed.fsdp import FSDPModule, fully_shard
+from torch.distributed.fsdp import FSDPModule
 
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.sharded import building
+from disttrain.driver.sharded.counting import count_exchanges
 from disttrain.parameters import check_alike, gathered, lay_out, reshard, shard_of
+from disttrain.products import lengths
 from disttrain.strategies.groups import Groups
 from disttrain.strategies.local_updates.engine import LocalUpdates
+from disttrain.strategies.local_updates.part import Part
 from disttrain.worlds.same_start import start_alike
 from disttrain.worlds.torch_world import TorchWorld
-from disttrain.worlds.traffic import all_gather_wire_bytes, all_reduce_wire_bytes, transpose_wire_bytes
 
-_all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor  # their names before torch 2.13
-_reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
+
+class _OwnRows(Part):
+    def __init__(self, members: TorchWorld) -> None:
+        self._members = members
+
+    def length(self, vector: Tensor) -> Tensor:
+        return (self._members.mean(lengths(vector).square()) * self._members.size).sqrt()
 
 
 class ShardedAttachment(Attachment):
@@ -118,6 +121,7 @@ def attach_sharded(
     lane = strategy.groups.own_steps
     assert isinstance(lane, TorchWorld)
     attached = ShardedAttachment(module, strategy, lane, rounded)
+    strategy.part = _OwnRows(lane)
     strategy.begin(attached.x, attached.layout, world, seed)
     return attached
 
@@ -130,52 +134,11 @@ def _shell_of(module: nn.Module) -> nn.Module:
 
 
 def shard(module: nn.Module, lane: TorchWorld, rounded: bool) -> None:
-    """Shards a module over a lane, first block by block. If ``rounded``, for autocast, blocks are gathered in bfloat16."""
+    """Shards a module's trained parameters over a lane. If ``rounded``, for autocast, blocks are gathered in bfloat16."""
     assert lane.group is not None
-    device = lane.device
     frozen = {p for p in module.parameters() if not p.requires_grad}
     for whole in (*frozen, *module.buffers()):
-        whole.data = whole.data.to(device)
-    mesh = DeviceMesh.from_group(lane.group, device.type)
-    # gloo's reduce-scatter is an all-reduce of which it keeps a part; the kernel counts as many bytes.
-    scatter_bytes = all_reduce_wire_bytes if not lane.has_nccl or device.type == "cpu" else transpose_wire_bytes
-    for part in (*blocks_of(module), module):
-        sharded = fully_shard(part, mesh=mesh, ignored_params=frozen)
-        gather = _Rounded if rounded and part is not module else _Counted
-        sharded.set_custom_all_gather(gather(lane, _all_gather, all_gather_wire_bytes))  # type: ignore[arg-type]
-        sharded.set_custom_reduce_scatter(_Counted(lane, _reduce_scatter, scatter_bytes))  # type: ignore[arg-type]
-
-
-def blocks_of(module: nn.Module) -> list[nn.Module]:
-    """Returns the blocks that have something to shard here, where frozen parameters stay whole."""
-    return [block for block in building.blocks_of(module) if any(p.requires_grad for p in block.parameters())]
-
-
-class _Counted:
-    """One of FSDP's two collectives: counts its bytes, and its seconds, because it blocks."""
-
-    def __init__(self, lane: TorchWorld, collective: Callable[..., Any], wire_bytes: Callable[[int, int], int]) -> None:
-        self._lane, self._collective, self._wire_bytes = lane, collective, wire_bytes
-
-    def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> Tensor:
-        return torch.empty(*size, dtype=dtype, device=device)
-
-    def __call__(self, output_tensor: Tensor, input_tensor: Tensor, **options: Any) -> Any:
-        start = time.perf_counter()
-        self._lane.traffic.add(input_tensor.nbytes, self._wire_bytes(input_tensor.nbytes, self._lane.size))
-        result = self._collective(output_tensor, input_tensor, **options)
-        self._lane.traffic.expose(time.perf_counter() - start)
-        return result
-
-
-class _Rounded(_Counted):
-    """Sends float32 values as bfloat16, to which autocast rounds matrices anyway; a block's other parameters lose digits too.
-
-    With FSDP's own MixedPrecisionPolicy, the module would see bfloat16, which norms refuse beside float32 inputs.
-    """
-
-    def __call__(self, output_tensor: Tensor, input_tensor: Tensor, **options: Any) -> Any:
-        rounded = torch.empty_like(output_tensor, dtype=torch.bfloat16)
-        result = super().__call__(rounded, input_tensor.bfloat16(), **options)
-        output_tensor.copy_(rounded)
-        return result
+        whole.data = whole.data.to(lane.device)
+    mesh = DeviceMesh.from_group(lane.group, lane.device.type)
+    building.shard(module, mesh, ignored=frozen)
+    count_exchanges(module, mesh, lane.traffic, rounded)

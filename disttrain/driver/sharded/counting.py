@@ -1,0 +1,59 @@
+"""Counts what the processes of a sharded module send each other in a step: FSDP's collectives, and an optimizer's."""
+
+import time
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from disttrain.parameters import sharded_parts
+from disttrain.worlds.shards import COUNTED
+from disttrain.worlds.traffic import Traffic, all_gather_wire_bytes, all_reduce_wire_bytes, transpose_wire_bytes
+
+_all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor  # their names before torch 2.13
+_reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
+
+
+def count_exchanges(module: nn.Module, mesh: Any, traffic: Traffic, rounded: bool = False) -> None:
+    """Counts into ``traffic`` from now on. If ``rounded``, for autocast, blocks are gathered in bfloat16."""
+    group = mesh.get_group()
+    COUNTED[group] = traffic
+    by_nccl = mesh.device_type == "cuda" and "nccl" in dist.get_backend_config(group)
+    # gloo's reduce-scatter is an all-reduce of which it keeps a part; the kernel counts as many bytes.
+    scatter_bytes = transpose_wire_bytes if by_nccl else all_reduce_wire_bytes
+    for part in sharded_parts(module):
+        gather = _Rounded if rounded and part is not module else _Counted
+        part.set_custom_all_gather(gather(traffic, _all_gather, all_gather_wire_bytes))
+        part.set_custom_reduce_scatter(_Counted(traffic, _reduce_scatter, scatter_bytes))
+
+
+class _Counted:
+    """One of FSDP's two collectives: counts its bytes, and its seconds, because it blocks."""
+
+    def __init__(self, traffic: Traffic, collective: Callable[..., Any], wire_bytes: Callable[[int, int], int]) -> None:
+        self._traffic, self._collective, self._wire_bytes = traffic, collective, wire_bytes
+
+    def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> Tensor:
+        return torch.empty(*size, dtype=dtype, device=device)
+
+    def __call__(self, output_tensor: Tensor, input_tensor: Tensor, **options: Any) -> Any:
+        start = time.perf_counter()
+        self._traffic.add(input_tensor.nbytes, self._wire_bytes(input_tensor.nbytes, options["group"].size()))
+        result = self._collective(output_tensor, input_tensor, **options)
+        self._traffic.expose(time.perf_counter() - start)
+        return result
+
+
+class _Rounded(_Counted):
+    """Sends float32 values as bfloat16, to which autocast rounds matrices anyway; a block's other parameters lose digits too.
+
+    With FSDP's own MixedPrecisionPolicy, the module would see bfloat16, which norms refuse beside float32 inputs.
+    """
+
+    def __call__(self, output_tensor: Tensor, input_tensor: Tensor, **options: Any) -> Any:
+        rounded = torch.empty_like(output_tensor, dtype=torch.bfloat16)
+        result = super().__call__(rounded, input_tensor.bfloat16(), **options)
+        output_tensor.copy_(rounded)
+        return result
