@@ -34,6 +34,7 @@ from disttrain.training.meeting import refuse_other_length
 from disttrain.training.own_data import count_by_samples
 from disttrain.training.script_batches import ScriptBatches
 from disttrain.training.session import Session
+from disttrain.training.settling import settle_strategy
 from disttrain.training.sharded.process import WorkerProcess
 from disttrain.training.sharded.script import ShardedRun
 from disttrain.training.sharded.session import ShardedSession
@@ -357,7 +358,7 @@ class _FirstOfSharded(Run, ShardedSession):
     """The run in the first process of a sharded worker. The script has a ``ShardedRun``, which calls this one."""
 
     def __init__(self, process: WorkerProcess, stop_request: StopRequest) -> None:
-        ShardedSession.__init__(self, process, stop_request)
+        ShardedSession.__init__(self, process, stop_request, settle_strategy)  # a single worker's auto has no rounds
         self._take_its_place()
 
     def meet_data(self, data: Any) -> None:

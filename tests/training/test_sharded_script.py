@@ -120,3 +120,9 @@ def test_processes_may_use_different_experts_and_evaluate_at_any_step(launched, 
     for first, second in launched(2, with_experts, config, tmp_path / "run", strategy):
         assert (first < 0).all()
         torch.testing.assert_close(second, 2 * first, rtol=1e-3, atol=0)
+
+
+@pytest.mark.slow
+def test_a_single_worker_resumes_under_auto(launched, config, tmp_path):
+    launched(2, three_runs, config, tmp_path, [SHARDED, "strategy.name=auto"])
+    assert distance(tmp_path / "straight", tmp_path / "halves") == 0

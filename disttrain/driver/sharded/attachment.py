@@ -132,11 +132,6 @@ class ShardedSite(Sharded):
     def exported(self) -> AbstractContextManager[None]:
         return nullcontext() if self._has_ended or self._was_loaded else super().exported()
 
-    def holding(self, parameters: Tensor) -> AbstractContextManager[None]:
-        """The first process decides whether these are its own, for only it has the whole strategy."""
-        are_its_own = self._crew.agreed(parameters.data_ptr() == self.strategy.x.data_ptr())
-        return nullcontext() if are_its_own else self._holding_others(parameters)
-
     @contextmanager
     def _holding_others(self, parameters: Tensor) -> Iterator[None]:
         own = self.copy_of_the_weights()
