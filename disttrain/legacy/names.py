@@ -28,7 +28,6 @@ NAMES = [
     ("compression", "compression.base", "CompressorConfig>Compressor"),
     ("compression", "compression.feedback", "FeedbackConfig>Feedback"),
     ("compression", "legacy.api_components", "Compose EF21W ef21_step_size"),
-    ("driver.fsdp strategies.attach_fsdp", "driver.sharded.building", "blocks_of"),
     ("task", "data.base", "ClassificationTask TokenTask Task"),
     ("data", "data.base", "ImportedDataConfig TokenDataConfig TokenDataset"),
     ("data", "data.digits", "DigitsConfig"),

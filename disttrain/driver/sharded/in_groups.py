@@ -142,3 +142,8 @@ def shard(module: nn.Module, lane: TorchWorld, rounded: bool) -> None:
     mesh = DeviceMesh.from_group(lane.group, lane.device.type)
     building.shard(module, mesh, ignored=frozen)
     count_exchanges(module, mesh, lane.traffic, rounded)
+
+
+def blocks_of(module: nn.Module) -> list[nn.Module]:
+    """Returns the blocks that have something to shard here, where frozen parameters stay whole."""
+    return [block for block in building.blocks_of(module) if any(p.requires_grad for p in block.parameters())]

@@ -61,8 +61,8 @@ class WorkerProcess:
         self.device = everybody.device = choose_device(launch.device, everybody, own)
         are_one = bool(info.meeting_point) or config.strategy.build().replicated
         groups = divide(everybody, [0] * len(hosts) if are_one else hosts, WAIT_FOR_THE_FIRST)
-        self._spans_hosts = len({hosts[rank] for rank in groups.mesh.mesh.tolist()}) > 1
         self.mesh, self.crew, self._firsts = groups.mesh, Crew(groups.orders), groups.firsts
+        self._spans_hosts = len({hosts[rank] for rank in self.crew.ranks}) > 1
         self.info = info if info.meeting_point else replace(info, rank=groups.worker, world_size=groups.num_workers)
         self.optimizer: Optimizer | None = None
         self._part: ShardedPart | None = None
