@@ -36,6 +36,22 @@ class Event:
         return 1000 * (other.time - self.time)
 
 
+class Engine(threading.local):
+    """torch's engine of autograd. Only a thread that is in a fake GPU's backward pass keeps its callbacks for itself."""
+
+    def __init__(self, real):
+        self._real = real
+
+    def __getattr__(self, name):
+        return getattr(self._real, name)
+
+    @contextmanager
+    def taking_callbacks(self):
+        callbacks = []
+        with patch.dict(vars(self), queue_callback=callbacks.append):
+            yield callbacks
+
+
 class Stream:
     """Knows the work that comes before whatever is started on it next."""
 
@@ -119,14 +135,12 @@ def _for_edges(node, results):
 def machine(gpu):
     empty, plain_backward, future = torch.empty, torch.Tensor.backward, torch.futures.Future.__init__
     plain_to, measuring = torch.nn.Module.to, ExitStack()
-    plain_register_hook = torch.Tensor.register_hook
+    plain_register_hook, engine = torch.Tensor.register_hook, Engine(torch.autograd.Variable._execution_engine)
 
     def any_backward(loss, gradient=None, **options):
         if not isinstance(loss, CudaTensor):
             return plain_backward(loss, gradient, **options)
-        at_the_end = []
-        engine = SimpleNamespace(queue_callback=at_the_end.append)
-        with torch.no_grad(), patch.object(torch.autograd.Variable, "_execution_engine", engine):
+        with torch.no_grad(), engine.taking_callbacks() as at_the_end:
             backward(loss, gradient)
             for callback in at_the_end:
                 callback()
@@ -179,6 +193,7 @@ def machine(gpu):
         for name, fake in generators.items():
             patches.enter_context(patch.object(torch.cuda.random, name, fake))
         patches.enter_context(patch.object(torch.Tensor, "backward", any_backward))
+        patches.enter_context(patch.object(torch.autograd.Variable, "_execution_engine", engine))
         patches.enter_context(patch.object(torch.Tensor, "register_hook", register_hook))
         patches.enter_context(patch("disttrain.checkpoint.state.plain", savable))
         patches.enter_context(patch.object(torch.nn.Module, "to", to))
