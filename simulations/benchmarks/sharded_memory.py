@@ -3,8 +3,9 @@
     python -m simulations.benchmarks.sharded_memory [--width 640] [--layers 66] [--processes 4]
 
 The commands are a user's: train and save, resume and finish, export. A figure is the largest resident set of any of a command's
-processes, less that of the same command with a tiny model. So it has what the allocator keeps, and mapped files. The site is
-alone in its run. Linux only; the default size needs 20 GB of memory, and as much on the disk.
+processes, less that of the same command with a tiny model. So it has mapped files too. The site is alone in its run. A sharded
+site lets glibc return freed memory at once; the single process is told to do the same, or its figure would be too large.
+Linux only; the default size needs 20 GB of memory, and as much on the disk.
 """
 
 import argparse
@@ -63,6 +64,7 @@ def main() -> None:
     for name, default in {"width": 640, "layers": 66, "processes": 4}.items():
         parser.add_argument(f"--{name}", type=int, default=default)
     options = parser.parse_args()
+    os.environ["MALLOC_MMAP_THRESHOLD_"] = str(2**17)
     each, one = (above_idle(processes, options.width, options.layers) for processes in (options.processes, 1))
     rows = [[name, readable_bytes(one[name]), readable_bytes(each[name]), f"{each[name] / one[name]:.2f}"] for name in one]
     print(markdown(["command", "one process", f"each of {options.processes}", "ratio"], rows))
