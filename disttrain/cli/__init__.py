@@ -12,7 +12,8 @@ from disttrain import __version__
 from disttrain.cli.in_process import federated, plan, simulate
 from disttrain.cli.preparing import doctor, init, prepare, show
 from disttrain.cli.results import evaluate, export, merge, report
-from disttrain.cli.stores import hub, new_run, status
+from disttrain.cli.stores import hub, new_run
+from disttrain.cli.watching import status
 from disttrain.cli.workers import emulate, join, train
 from disttrain.launch.claimed import exit_code_of
 

@@ -1,4 +1,4 @@
-"""The commands for the store of an elastic run: ``hub``, ``new-run`` and ``status``."""
+"""The commands for the store of an elastic run: ``hub`` and ``new-run``."""
 
 from pathlib import Path
 from typing import Annotated
@@ -49,15 +49,3 @@ def new_run(hub: Annotated[str, Parameter(name="HUB")], /, *, min_workers: Worke
         with as_user_errors(), open_store(line) as store:
             store.create("terms", RunTerms(least=min_workers).encode())
     print(line.text())
-
-
-def status(line: Annotated[str, Parameter(name="LINE")], /) -> None:
-    """Say how far an elastic run is, who trains in it, and who is lost. Works from any host, and does not join the run.
-
-    Args:
-        line: The line by which the run is joined, or env:NAME or @FILE that holds it.
-    """
-    from disttrain.elastic.protocol.status import status
-    from disttrain.elastic.store.joining import JoinLine, open_store
-
-    print(status(open_store(JoinLine.parse(line))))

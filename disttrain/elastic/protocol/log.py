@@ -150,7 +150,7 @@ class Log:
             verdict = guards.Verdict((), previous.usual) if guard is None else guards.judge(guard, previous, parts, payloads)
             spec, notices = run_state.spec, run_state.notices
             record = rules.next_record(spec, previous, notices, parts, self.worker, self.state_bytes, *verdict)
-            return record.model_copy(update={"steps": self.total_steps})
+            return record.model_copy(update={"steps": self.total_steps, "time": self.connection.clock.wall()})
 
         record, payloads = self._gather(round, Terms(previous, propose, run_state.spec.least))
         if record is None:

@@ -11,6 +11,9 @@
     round/R/from/W/head         Contribution   R = 1, 2, 3, ...: worker W's part in round R; then a newline and piece 0
     round/R/from/W/I            bytes          I = 1, 2, 3, ...: piece I of its payload
     round/R/alive/W/K           Meeting        a beat of worker W, while round R is open for long; empty if W waits for rounds
+    round/R/alive/cC/K          empty          a beat of coordinator C, which has the number of its notice
+    round/R/mean/C/I            bytes          I = 0, 1, 2, ...: piece I of the mean that coordinator C has made
+    recipe/DIGEST               Recipe         how a coordinator reads the payloads whose orders name it
     record/R                    Record         closes round R; never deleted
     aside/NAME/from/W/...                      as in a round, for numbers that do not enter the model
     agreed/NAME                 Record         closes that exchange
@@ -25,10 +28,10 @@ from pydantic import BaseModel, ConfigDict, Field, NonNegativeInt, PositiveInt, 
 
 from disttrain.elastic.store.base import Refused
 
-PROTOCOL = 4
+PROTOCOL = 5
 """The version of these messages and of their rules."""
-READABLE = (2, 3, PROTOCOL)
-"""Versions 2 and 3 lack only fields that have defaults. Their runs can be read, but their workers could not read ours."""
+READABLE = (2, 3, 4, PROTOCOL)
+"""Earlier versions lack only fields that have defaults. Their runs can be read, but their workers could not read ours."""
 NAME = r"\w[\w.@-]{0,63}"
 """The form of a site's name."""
 INLINE_BYTES = 512
@@ -51,6 +54,10 @@ class WireMessage(BaseModel):
         except ValidationError:
             what = cls.__name__.removeprefix("Run").lower()
             raise Refused(f"the run's {what} cannot be read: install the same version of disttrain on all hosts") from None
+
+    @property
+    def digest(self) -> str:
+        return hashlib.sha256(self.encode()).hexdigest()[:32]
 
 
 class RunTerms(WireMessage):
@@ -96,9 +103,15 @@ class Notice(WireMessage):
     - call, here: a process asks whether the worker whose number is in ``text`` still lives, and that one answers.
     - heir: a host offers to continue the run if the hub is gone, under the join line in ``text``.
     - abandoned: the launcher that served the hub has died. Its own host says so, and no worker trains on.
+    - stop: somebody on the host in ``text`` asks all sites to save and stop.
+    - coordinates: a coordinator on the host in ``text`` closes the rounds from now on. It has this notice's number.
+    - resigns: the coordinator whose number is in ``text`` closes no more rounds.
     """
 
-    kind: Literal["hello", "load", "pause", "ready", "gone", "done", "halt", "call", "here", "heir", "abandoned"]
+    kind: Literal[
+        "hello", "load", "pause", "ready", "gone", "done", "halt", "call", "here", "heir", "abandoned",
+        "stop", "coordinates", "resigns",
+    ]  # fmt: skip
     nonce: str
     """Tells its author that it is its own, after a lost answer."""
     worker: NonNegativeInt | None = None
@@ -161,6 +174,43 @@ class Progress(WireMessage):
     validation: Validation | None = None
 
 
+class Recipe(WireMessage):
+    """The form of a payload, for a coordinator: see `compression/averaging.py`."""
+
+    compressor: dict[str, Any] | None = None
+    """The config of what has encoded the vectors. None: they are plain floats."""
+    dtype: Literal["float16", "bfloat16", "float32", "float64"] = "float32"
+    """That of plain floats, and of the mean."""
+    vectors: tuple[tuple[PositiveInt, NonNegativeInt], ...]
+    """In the payload's order: so many vectors in a row, of so many entries each."""
+    has_work: bool = False
+    """Whether the sender's work follows, as a float64."""
+
+
+class Order(WireMessage):
+    """Leaves a round to the coordinator, and tells it what only sites know."""
+
+    recipe: Annotated[str, Field(pattern="^[0-9a-f]{32}$")]
+    """The digest of the payload's recipe."""
+    scale: float | None = None
+    """The guards' measure of the weights; None: infinite."""
+    leeway: float = 1.0
+    shows_norm: bool = True
+    """Whether the guards can measure the payload. Otherwise each sender says its delta's length."""
+    state_bytes: NonNegativeInt = 0
+    steps: NonNegativeInt = 0
+    """The length of the whole run; 0 if it is unknown."""
+
+
+class Mean(WireMessage):
+    """A coordinator's mean of a round's payloads. Sites fetch it in their place."""
+
+    by: NonNegativeInt
+    size: NonNegativeInt
+    work: tuple[float, ...] | None = None
+    """The contributors' weights, in their order and relative to each other. None: they are equal."""
+
+
 class Contribution(WireMessage):
     worker: NonNegativeInt
     step: NonNegativeInt
@@ -170,6 +220,8 @@ class Contribution(WireMessage):
     size: NonNegativeInt
     inline: bytes = b""
     progress: Progress = Progress()
+    order: Order | None = None
+    """Only in a head, never in a record."""
 
     @property
     def tick(self) -> int:
@@ -208,11 +260,17 @@ class Record(WireMessage):
     """Closes a round. The first one that is created stands."""
 
     number: NonNegativeInt
-    author: NonNegativeInt = 0
+    author: NonNegativeInt | None = 0
+    """None: a coordinator."""
+    time: float = 0.0
+    """Seconds since 1970 by the author's clock, for those who watch the run; 0 if unknown."""
     previous: str = ""
     """The digest of the record before."""
     contributions: tuple[Contribution, ...] = ()
     """The payloads that count, by their workers' numbers."""
+    mean: Mean | None = None
+    coordinator: NonNegativeInt | None = None
+    """The one to which sites leave the next round."""
     refused: tuple[Refusal, ...] = ()
     """The payloads that a guard has left out. Their workers stay members."""
     usual: dict[int, Usual] = {}
@@ -223,6 +281,8 @@ class Record(WireMessage):
     """How many notices have been taken into account."""
     lost: dict[int, str] = {}
     """The workers that have been members and are none now, with the reason."""
+    late: dict[int, tuple[int, ...]] = {}
+    """The members that have missed deadlines, with the fragments of those rounds. A fragment goes once they have sent it."""
     loading: dict[int, int] = {}
     """The workers that are catching up from a snapshot, with the round that has ordered it."""
     paused: dict[int, int] = {}
@@ -269,10 +329,6 @@ class Record(WireMessage):
         if not all(tokens for _, tokens in parts):
             parts = [(loss, 1) for loss, _ in parts]
         return sum(loss * weight for loss, weight in parts) / sum(weight for _, weight in parts) if parts else None
-
-    @property
-    def digest(self) -> str:
-        return hashlib.sha256(self.encode()).hexdigest()[:32]
 
 
 class SnapshotHead(WireMessage):

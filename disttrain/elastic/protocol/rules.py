@@ -45,6 +45,17 @@ def awaited(previous: Record, notices: Sequence[Notice], also_paused: bool = Fal
     return [worker for worker in previous.members if worker not in last or last[worker].kind in staying]
 
 
+def coordinator(previous: Record, notices: Sequence[Notice]) -> int | None:
+    """Returns the coordinator to which sites leave the round after ``previous``, by the number of its notice."""
+    acting = previous.coordinator
+    for number, notice in enumerate(notices[previous.notices :], previous.notices):
+        if notice.kind == "coordinates":
+            acting = number
+        elif notice.kind == "resigns" and notice.text == str(acting):
+            acting = None
+    return acting
+
+
 def headcount(previous: Record, notices: Sequence[Notice], contributors: Sequence[int]) -> int:
     """Counts contributors, and workers that pause or are catching up. These need further rounds to get in."""
     last = news(previous, notices)
@@ -142,6 +153,8 @@ def _ending(
     if previous.stop_at is not None:
         return previous.stop_at, previous.finished
     wishes = {each.progress.wish for each in parts} - {None}
+    if any(each.kind == "stop" for each in notices):
+        wishes.add("stop")
     if is_enough:
         wishes.add("finish")
     place_of = places(spec, notices)
