@@ -40,7 +40,8 @@ def train(
     Args:
         elastic: Go on when workers are lost, and let others join, here or on other hosts. Prints the command by which they do.
         hub: Where an elastic run keeps its rounds: the address that `disttrain hub` has printed, s3://BUCKET/FOLDER, or a folder
-            that all hosts share. Default: this host serves a hub itself.
+            that all hosts share. Or a line from `disttrain new-run` whose run nobody has begun. Default: this host serves a hub
+            itself.
         listen: Where this host serves that hub: one of its addresses, such as 10.0.0.1, 10.0.0.1:4242 or [2001:db8::1]:4242.
         min_workers: An elastic run waits while it has fewer workers.
         stop_with_first_host: If an elastic run loses this host, the others save and stop. Otherwise they go on.

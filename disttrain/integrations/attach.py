@@ -24,7 +24,7 @@ from disttrain.integrations.beginning import Request, begin_alone, begin_among
 from disttrain.integrations.first_broadcast import tell_the_cost
 from disttrain.integrations.handle import Handle, Training
 from disttrain.integrations.meshes import begin_on_meshes
-from disttrain.integrations.site import Site, check_for_sites
+from disttrain.integrations.site import Site
 from disttrain.log import logger
 from disttrain.optim import OptimizerConfig
 from disttrain.parameters import check_alike, exchange_device, sharded_parts
@@ -239,3 +239,11 @@ def _nested_optimizers(optimizer: Any) -> list[Optimizer]:
     if not isinstance(nested[-1], Optimizer):
         raise UserError(f"attach() needs the optimizer that the loop steps, not {type(optimizer).__name__}")
     return [each for each in nested if isinstance(each, Optimizer)]
+
+
+def check_for_sites(config: StrategyConfig) -> None:
+    """Raises a UserError if sites could not come and go under a strategy."""
+    with users_mistakes("join=...: strategy: "):
+        config.check_elastic()
+        if isinstance(config, OneByteConfig):
+            raise ValueError("one_byte needs the same learning rate on all sites in every step: use disttrain.Run")

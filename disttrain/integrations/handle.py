@@ -70,6 +70,10 @@ class Training:
             for line in summary_lines(self._summary, None):
                 logger.info("%s", line)
             self._tell_of_skipped_batches()
+            if self.site is not None and self.site.was_stopped:
+                logger.info(
+                    "to continue      make a new line, and start first a site that resumes its state of step %d", self.step
+                )
 
     def _tell_of_skipped_batches(self) -> None:
         """Says by how much a run has fallen short of the samples that its steps or epochs have asked for."""
@@ -79,8 +83,12 @@ class Training:
                         'pace="equal", take %.2f times the steps or epochs', 100 * ratio, 1 / ratio)  # fmt: skip
 
     def summary(self) -> dict[str, Any]:
+        if self._summary is not None:
+            return dict(self._summary)
+        if self.site is not None and self.site.was_stopped:
+            return self.account.summary(False, self.step, self.last) | {"cut_off": None}
         is_finished = self.merged and not (self.site is not None and self.site.cut_off)
-        return dict(self._summary or self.account.summary(is_finished, self.step, self.last))
+        return self.account.summary(is_finished, self.step, self.last)
 
 
 class NotStarted(AttributeError):
@@ -121,7 +129,7 @@ class Handle:
 
     @property
     def should_stop(self) -> bool:
-        """Whether an elastic run has made its last step, or this site has lost it for good."""
+        """Whether an elastic run has made its last step or was stopped, or this site has lost it for good."""
         site = self._started().site
         return site is not None and site.should_stop
 

@@ -54,7 +54,7 @@ class LightningHooks:
         self._loaded: dict[str, Any] = {}
         self._saving = ""
         self._trains = False
-        self._in_last_batch = False
+        self._in_last_batch = self._has_saved_the_stop = False
         self._logged_step = 0
         self._undo = ExitStack()
         self._validation = ExitStack()
@@ -130,7 +130,7 @@ class LightningHooks:
         self._undo.enter_context(wrapped(trainer, "save_checkpoint", self._save_checkpoint))
         self._trainer = trainer
         self._trains = True
-        self._in_last_batch = False
+        self._in_last_batch = self._has_saved_the_stop = False
         self._logged_step = trainer.global_step
         training.resume(saved)
         self._skips = LightningSkips(trainer, training)
@@ -192,6 +192,8 @@ class LightningHooks:
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
         if self._site is not None:
             _follow_the_run(self._site, trainer)
+            if self._site.was_stopped and not self._has_saved_the_stop:
+                self._save_the_stop(trainer)
         self._merge_after_last_step(trainer)
         step, every = trainer.global_step, trainer.log_every_n_steps
         if every and step % every == 0 and step != self._logged_step:
@@ -251,6 +253,15 @@ class LightningHooks:
         training.tell_of_checkpoint(basename(filepath))
         if self._sites_validation is not None:
             self._sites_validation.note_checkpoint(str(filepath))
+
+    def _save_the_stop(self, trainer: Any) -> None:
+        """Saves at once, because a checkpoint at the end of ``fit()`` would count the epoch as complete."""
+        self._has_saved_the_stop = True
+        folder = getattr(trainer.checkpoint_callback, "dirpath", None) or trainer.default_root_dir
+        path = join(folder, f"stopped-step={trainer.global_step}.ckpt")
+        trainer.save_checkpoint(path)
+        if trainer.is_global_zero:
+            logger.info("the run was stopped, and is saved for fit(ckpt_path=%r)", path)
 
     def _prepare_checkpoint(self, path: str, weights_only: bool, stack: ExitStack) -> None:
         self._merge_after_last_step(self._trainer)

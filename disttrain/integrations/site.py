@@ -21,7 +21,7 @@ from disttrain.driver.schedulers import advance
 from disttrain.driver.sharded.attachment import ShardedSite
 from disttrain.elastic.protocol.connection import Patience
 from disttrain.elastic.protocol.entering import TOO_LATE
-from disttrain.errors import UserError, tell_plainly, users_mistakes
+from disttrain.errors import UserError, tell_plainly
 from disttrain.integrations.beginning import Request, begin_among, begin_behind_the_first, part_of
 from disttrain.integrations.drawing import seed_of
 from disttrain.integrations.shards import whole_on_the_first
@@ -29,7 +29,6 @@ from disttrain.integrations.site_processes import News, SiteProcesses
 from disttrain.log import logger
 from disttrain.parameters import exchange_device, sharded_parts
 from disttrain.process.start import end_earlier_entry, enter_run
-from disttrain.strategies import OneByteConfig, StrategyConfig
 from disttrain.training.accounts import Account
 from disttrain.waits import Cause
 from disttrain.worlds import ElasticWorld, World
@@ -41,14 +40,6 @@ class CutOff(RuntimeError):
     """This site has lost the run for good before its end, so its model is not the run's result."""
 
 
-def check_for_sites(config: StrategyConfig) -> None:
-    """Raises a UserError if sites could not come and go under a strategy."""
-    with users_mistakes("join=...: strategy: "):
-        config.check_elastic()
-        if isinstance(config, OneByteConfig):
-            raise ValueError("one_byte needs the same learning rate on all sites in every step: use disttrain.Run")
-
-
 class Site:
     """Enters the run of ``line``, or starts it if nobody has. All processes of a site must make the same calls.
 
@@ -58,6 +49,7 @@ class Site:
         count: the sites that the run has had so far, or waits for.
         world: the run, in the site's first process.
         should_stop: whether the run has made its last step, or this site is cut off.
+        was_stopped: whether that step came early, by ``disttrain stop``. Nothing is merged then, so that training can go on.
         cut_off: why this site has lost the run for good; empty if it has not.
         schedulers: are stepped for every step that the run has made without this site. ``steps_each`` has the steps
             between two calls of those that a loop does not call in every step.
@@ -72,7 +64,7 @@ class Site:
         self._processes = SiteProcesses()
         self.world: ElasticWorld | None = None
         self.lingers = lingers
-        self.should_stop = self.has_a_part = self._has_merged = self._has_diverged = False
+        self.should_stop = self.was_stopped = self.has_a_part = self._has_merged = self._has_diverged = False
         self.cut_off = ""
         self.schedulers: Sequence[Any] = ()
         self.steps_each: dict[int, int] = {}  # by the scheduler's place
@@ -115,7 +107,7 @@ class Site:
     @property
     def has_the_result(self) -> bool:
         """Whether this site has been through the run's last exchanges."""
-        return self.should_stop and not self.cut_off
+        return self.should_stop and not self.cut_off and not self.was_stopped
 
     def _on_the_first(self, act: Callable[[], Any]) -> Any:
         try:
@@ -211,6 +203,8 @@ class Site:
         if not self._has_started:
             self.start()
         self.raise_if_cut_off()
+        if self.was_stopped and self._result is None:
+            self._end_early()
         self._step_before = self.attached.counts.steps
         self._version_before = self.attached.strategy.x._version
 
@@ -222,7 +216,7 @@ class Site:
         step = self._hand_on(changed=self.attached.strategy.x._version != self._version_before)
         self._follow(self._step_before + 1, step)
         self.should_stop = step >= self._steps or bool(self.cut_off)
-        if self.should_stop and not self.cut_off:
+        if self.has_the_result:
             self._keep_the_result()
             if self._processes.world is not None:
                 self._merge_copies(self._processes.world, takes_mean=False)
@@ -233,7 +227,9 @@ class Site:
         self._account.end_step()
         self._keep_up()
         if member.step >= self._steps and not member.log.is_cut_off:
-            self._merge(member)
+            self.was_stopped = member.step < member.log.total_steps and not member.status.finished
+            if not self.was_stopped:
+                self._merge(member)
 
     def _keep_up(self, before_the_end: int = 0) -> None:
         """Also learns whether the sites have agreed on an earlier end."""
@@ -255,7 +251,9 @@ class Site:
         if self._processes.world is None:
             return attached.counts.steps
         flags = changed, self.cut_off != "", attached.counts.consecutive_skips > 0 and attached.awaits_recovery()
-        own = News(attached.counts.steps, attached.fresh_steps, self._steps, self.count, self._recoveries, *flags)
+        own = News(
+            attached.counts.steps, attached.fresh_steps, self._steps, self.count, self._recoveries, *flags, self.was_stopped
+        )
         news = News(*self._processes.firsts(*own))
         if news.has_changed:
             self._processes.hand_on_weights(attached)
@@ -263,6 +261,7 @@ class Site:
             attached.forget_the_optimizers_state()
         attached.counts.steps, attached.fresh_steps = news.step, news.fresh_steps
         self._steps, self.count, self._recoveries = news.last_step, news.num_sites, news.recoveries
+        self.was_stopped = bool(news.was_stopped)
         if news.is_cut_off:
             self.cut_off, self._has_diverged = self._on_the_first(lambda: [self.cut_off, self._has_diverged])
         if news.has_changed:
@@ -345,21 +344,26 @@ class Site:
 
     def finish(self) -> None:
         """Lets go of the model. A site that ends before the run leaves it, with the last weights that all have shared."""
-        if not self.should_stop and self._has_started:
-            self._processes.lead(self._end_early)
-            self._hand_on(changed=True)
+        if (not self.should_stop and self._has_started) or (self.was_stopped and self._result is None):
+            self._end_early()
         if not (self.lingers and self.has_the_result):
             self.leave()
         self._let_go()
         self.attached.detach()
 
     def _end_early(self) -> None:
+        self._processes.lead(self._leave_early)
+        self._hand_on(changed=True)
+        if self.was_stopped:
+            self._keep_the_result()
+
+    def _leave_early(self) -> None:
         member = self._member
         assert member is not None
         strategy, others = self.attached.strategy, set(member.log.run_state.present) - {self.worker}
         self.leave()
-        self.attached.take(strategy.evaluation if others else strategy.finish)
-        if others:
+        self.attached.take(strategy.evaluation if others or self.was_stopped else strategy.finish)
+        if others and not self.was_stopped:
             logger.warning("this site has ended at step %d of %d, and the others go on", member.step, self._steps)
         self._keep_the_result()
 
@@ -377,7 +381,7 @@ class Site:
         atexit.unregister(self.leave)
         self._has_left = True
         if self.world is not None and not self.world.log.connection.given_up:
-            kind, reason = ("done", "") if self._has_merged else ("gone", LEFT)
+            kind, reason = ("done", "") if self._has_merged or self.was_stopped else ("gone", LEFT)
             self.world.log.run_state.post_briefly(kind, self.world.log.worker, reason)
         if self.world is not None:
             self.world.log.run_state.close()

@@ -27,6 +27,7 @@ class News(NamedTuple):
     has_changed: int
     is_cut_off: int
     awaits_recovery: int
+    was_stopped: int
 
 
 class SiteProcesses:

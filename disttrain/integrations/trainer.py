@@ -184,7 +184,9 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
         self._trainer._globalstep_last_logged += jump  # it divides the sum of the losses by the steps since
         if site.should_stop:
             control.should_training_stop = True
-            control.should_save |= bool(site.cut_off) or self._trainer.args.save_strategy == "steps"
+            control.should_save |= not site.has_the_result or self._trainer.args.save_strategy == "steps"
+            if site.was_stopped and self._trainer.args.save_strategy == "best":
+                control.should_evaluate = False  # or only a new best model would be saved
             control.should_evaluate |= bool(jump) and site.has_the_result and self._trainer.args.eval_strategy == "steps"
 
     def _wrap_methods(self) -> None:

@@ -14,18 +14,24 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from disttrain.config import RunConfig, dump
 from disttrain.elastic.names import claims
-from disttrain.elastic.protocol.connection import Cancelled, Patience
-from disttrain.elastic.protocol.messages import RunSpec
+from disttrain.elastic.protocol import rules
+from disttrain.elastic.protocol.connection import Cancelled, Patience, as_user_errors
+from disttrain.elastic.protocol.messages import RunSpec, RunTerms
 from disttrain.elastic.protocol.run_state import RunState, new_spec
 from disttrain.elastic.store.places import is_loopback
+from disttrain.errors import UserError
 from disttrain.launch.relay import say
 from disttrain.launch.supervision import Ending, forget_reports, say_ending, supervise
-from disttrain.process.shutdown import DONE, FAILED, StopRequest
+from disttrain.process.shutdown import DONE, FAILED, STOPPED, StopRequest
 
 if TYPE_CHECKING:
     from disttrain.elastic.store.joining import JoinLine
 
 SILENCES_TO_LINGER = 3
+USED = (
+    "--hub: the run of this line has been begun already, and a line serves one run. If it still trains, take part by "
+    "`disttrain join`. Otherwise give --hub a new line from `disttrain new-run`, or the hub's address"
+)
 
 
 class ElasticOptions(NamedTuple):
@@ -50,12 +56,29 @@ def open_run_state(line: JoinLine, timeout_seconds: float, spec: RunSpec | None 
 
 def train(command: Sequence[str], folder: Path, config: RunConfig, workers: int, options: ElasticOptions, restarts: int) -> int:
     """Runs the first host's part to its end; returns the exit code. ``command`` is what follows ``python`` for a worker."""
-    from disttrain.elastic.store.joining import new_line
     from disttrain.launch.failover import own_hub
 
     stop = StopRequest().listen()
-    with own_hub(options.listen, folder) if options.hub is None else nullcontext(new_line(options.hub)) as line:
+    with own_hub(options.listen, folder) if options.hub is None else nullcontext(_line_at(options.hub, options.least)) as line:
         return say_ending(lead(line, command, folder, config, workers, options, restarts, stop), folder)
+
+
+def _line_at(hub: str, least: int) -> JoinLine:
+    """Returns a new line at the place that ``--hub`` names, or the line that it names."""
+    from disttrain.elastic.store.joining import JoinLine, new_line, open_store
+    from disttrain.elastic.store.lines import is_join_line
+    from disttrain.elastic.store.secret import look_up
+
+    hub = look_up(hub)  # only once, for the file may be a pipe
+    if not is_join_line(hub):
+        return new_line(hub)
+    line = JoinLine.parse(hub)
+    with as_user_errors(), open_store(line) as store:
+        if store.get("run") is not None:
+            raise UserError(USED)
+        if (terms := store.get("terms")) and least not in (1, named := RunTerms.decode(terms).least):
+            raise UserError(f"the line was made with --min-workers {named}, and this command has {least}: leave it out here")
+    return line
 
 
 def lead(
@@ -86,6 +109,8 @@ def lead(
     forget_reports(folder)
     with closing(open_run_state(line, config.launch.timeout, spec)) as run_state:
         run_state.closing.callback(claim.release)
+        if run_state.spec.place != spec.place:  # another host was quicker
+            raise UserError(USED)
         run_state.answers_for = set(range(workers))
         print(f"run folder {folder}", flush=True)
         print(f"disttrain: workers can join by:  disttrain join {line.text()}", file=sys.stderr, flush=True)
@@ -105,6 +130,8 @@ def lead(
             _serve_the_others(run_state, stop, ending, folder)
         if ending.code == FAILED and any(notice.kind == "done" for notice in run_state.notices) and not stop:
             return Ending(DONE, "the run has ended on other hosts, and its results are there")
+        if ending == Ending(STOPPED) and rules.stopper(run_state.notices) is not None:
+            return Ending(STOPPED, "the run was stopped from elsewhere, and saved")
         return ending
 
 

@@ -3,15 +3,18 @@
 Workers may propose different records, because they have seen different things. Only the first one counts.
 """
 
+import sys
 from collections.abc import Mapping, Sequence
 
 from disttrain.elastic.protocol import sites
-from disttrain.elastic.protocol.messages import Contribution, Notice, Record, Refusal, RunSpec, Usual, Validation
+from disttrain.elastic.protocol.messages import Contribution, Mean, Notice, Record, Refusal, RunSpec, Usual, Validation
 
 FEWEST_KEPT, MOST_KEPT = 8, 512
 """Bounds for the number of rounds whose payloads are kept."""
 LOADING_FACTOR = 16
 """So many times as many rounds are kept for a worker that loads a snapshot, or pauses."""
+MANY = 8
+"""From so many members on, a round has a deadline, and one of them closes the rounds of a few bytes for all."""
 ANCHOR_TOLERANCE = 1e-3
 """Unlike GPUs round differently, so anchors may differ by this share of their norm."""
 SILENT = "it fell silent"
@@ -56,8 +59,28 @@ def coordinator(previous: Record, notices: Sequence[Notice]) -> int | None:
     return acting
 
 
+def stopper(notices: Sequence[Notice]) -> str | None:
+    """Returns the host on which somebody has asked all sites to stop."""
+    return next((each.text for each in notices if each.kind == "stop"), None)
+
+
+def quorum(members: int) -> int:
+    """Returns the number of payloads with which a round's deadline begins."""
+    return members - members // 4
+
+
+def may_miss(previous: Record, worker: int, part: Contribution) -> bool:
+    """Returns whether the round of ``part`` may close without a living member. Nobody misses a fragment twice in a row."""
+    return not previous.is_near_the_end and part.progress.fragment not in previous.late.get(worker, ())
+
+
 def headcount(previous: Record, notices: Sequence[Notice], contributors: Sequence[int]) -> int:
-    """Counts contributors, and workers that pause or are catching up. These need further rounds to get in."""
+    """Counts contributors, and workers that pause or are catching up. These need further rounds to get in.
+
+    A run that is asked to stop has enough workers, however few they are: it needs some rounds to agree on its last step.
+    """
+    if stopper(notices) is not None:
+        return sys.maxsize
     last = news(previous, notices)
     known = (*previous.loading, *previous.paused, *last)
     coming = {worker for worker in known if worker not in last or last[worker].kind in ("load", "pause", "ready")}
@@ -83,24 +106,28 @@ def next_record(
     previous: Record,
     notices: Sequence[Notice],
     parts: Sequence[Contribution],
-    author: int,
+    author: int | None,
     state_bytes: int,
     refused: tuple[Refusal, ...] = (),
     usual: dict[int, Usual] | None = None,
+    late: Sequence[int] = (),
+    mean: Mean | None = None,
 ) -> Record:
     """Returns the record that ``author`` proposes for the round after ``previous``, with the contributions ``parts``.
 
-    ``refused`` and ``usual`` are the guards' verdict on them, if the round has deltas.
+    ``refused`` and ``usual`` are the guards' verdict on them, if the round has deltas. The ``late`` members have missed its
+    deadline. A coordinator is no ``author``, and has made a ``mean``.
     """
     number, last = previous.number + 1, news(previous, notices)
-    parts = sorted(parts, key=lambda each: each.worker)
+    parts = sorted((each.model_copy(update={"order": None}) for each in parts), key=lambda each: each.worker)
     contributors = [each.worker for each in parts]
     ready = [worker for worker, notice in last.items() if notice.kind == "ready"]
-    candidates = dict.fromkeys([*(worker for worker in previous.members if worker in contributors), *contributors, *ready])
+    staying = {*contributors, *late}
+    candidates = dict.fromkeys([*(worker for worker in previous.members if worker in staying), *contributors, *ready])
     members = tuple(worker for worker in candidates if worker not in last or worker in ready)
     paused = {worker: since for worker, since in previous.paused.items() if worker not in {*members, *last}}
     paused |= {worker: number for worker, notice in last.items() if notice.kind == "pause"}
-    kept = kept_rounds(state_bytes, sum(each.size for each in parts))
+    kept = kept_rounds(state_bytes, sum(each.size for each in parts) if mean is None else mean.size)
     overdue = [worker for worker, since in paused.items() if number - since >= LOADING_FACTOR * kept]  # it may have died
     paused = {worker: since for worker, since in paused.items() if worker not in overdue}
     if previous.is_near_the_end:  # all are to get the result, and the hub may end with the run
@@ -110,11 +137,12 @@ def next_record(
     lost |= dict.fromkeys(overdue, SILENT)
     lost |= {worker: notice.text for worker, notice in last.items() if notice.kind == "gone"}
 
-    asking = [worker for worker, notice in last.items() if notice.kind == "load"]
+    asking = {worker: _snapshot_for(worker, previous, notices, kept) for worker in last if last[worker].kind == "load"}
     loading = {worker: since for worker, since in previous.loading.items() if number - since < LOADING_FACTOR * kept}
-    settled = {*contributors, *previous.members, *(last.keys() - ready)}  # they have caught up, or never will
+    settled = {*contributors, *previous.members, *(last.keys() - ready)} - {*late}  # they have caught up, or never will
     loading = {worker: since for worker, since in loading.items() if worker not in settled}
-    loading |= dict.fromkeys(asking, number)
+    loading |= asking
+    writer = next((worker for worker in members if worker not in late), contributors[0] if author is None else author)
 
     figures = _figures(spec, notices, parts)
     held_out = previous.held_out | {site: each.samples for site, each in figures.items() if each.samples}
@@ -125,20 +153,42 @@ def next_record(
         author=author,
         previous=previous.digest,
         contributions=tuple(sound),
+        mean=mean,
+        coordinator=coordinator(previous, notices),
         refused=refused,
         usual=previous.usual if usual is None else usual,
         members=members,
         notices=len(notices),
         lost={worker: reason for worker, reason in lost.items() if worker not in members},
+        late=_missed(previous, members, contributors, late, parts[0].progress.fragment),
         loading=loading,
         paused=paused,
-        snapshot_by=next(iter(members), author) if asking else None,
+        snapshot_by=writer if number in asking.values() else None,
         kept_from=max(previous.kept_from, min([number + 1 - kept, *loading.values(), *previous.paused.values()])),
         tokens=previous.tokens + sum(each.progress.tokens for each in sound),
         held_out=held_out,
         stop_at=stop_at,
         finished=finished,
     )
+
+
+def _snapshot_for(worker: int, previous: Record, notices: Sequence[Notice], kept: int) -> int:
+    """Returns the round that orders it. A newcomer shares a recent one that others still load, unless it has tried one before."""
+    number, shared = previous.number + 1, max(previous.loading.values(), default=None)
+    is_new = worker not in {*previous.members, *previous.lost, *previous.paused}
+    is_first_try = sum(each.worker == worker for each in notices) == 1
+    return shared if shared is not None and number - shared < kept and is_new and is_first_try else number
+
+
+def _missed(
+    previous: Record, members: Sequence[int], contributors: Sequence[int], late: Sequence[int], fragment: int | None
+) -> dict[int, tuple[int, ...]]:
+    """Returns the fragments that members owe after a round."""
+    owed = {worker: set(fragments) for worker, fragments in previous.late.items()}
+    if fragment is not None:
+        owed |= {worker: owed[worker] - {fragment} for worker in contributors if worker in owed}
+        owed |= {worker: owed.get(worker, set()) | {fragment} for worker in late}
+    return {worker: tuple(sorted(owed[worker])) for worker in members if owed.get(worker)}
 
 
 def _ending(
@@ -153,7 +203,7 @@ def _ending(
     if previous.stop_at is not None:
         return previous.stop_at, previous.finished
     wishes = {each.progress.wish for each in parts} - {None}
-    if any(each.kind == "stop" for each in notices):
+    if stopper(notices) is not None:
         wishes.add("stop")
     if is_enough:
         wishes.add("finish")

@@ -1,36 +1,79 @@
 """Says what a record means for the user: who comes and goes, and whose work does not count."""
 
+from disttrain.elastic.protocol import rules
 from disttrain.elastic.protocol.messages import Record
 from disttrain.elastic.protocol.run_state import RunState
 from disttrain.log import logger
 
 STEPS_BETWEEN_REFUSALS = 100
 """A site that goes wrong has several payloads under way. They are one event."""
+WORTH_A_COORDINATOR = 1.5
+"""A run is told of it once gathering downloads so many times as much as a mean would."""
 
 
 class Teller:
-    """Every worker tells what concerns itself. Of those that share a terminal, one tells of the others."""
+    """Every worker tells what concerns itself. Of those that share a terminal, one tells of the others. So does a coordinator."""
 
-    def __init__(self, run_state: RunState, worker: int) -> None:
+    def __init__(self, run_state: RunState, worker: int | None) -> None:
         self._run_state, self._worker = run_state, worker
-        self.was_in = worker < run_state.spec.founders
+        self.was_in = worker is not None and worker < run_state.spec.founders
         self._refused_at: dict[int, int] = {}
         self._non_finite: set[int] = set()
+        self._late: set[int] = set()
+        self._knows_of_coordinators = False
 
     def tell(self, previous: Record, record: Record) -> None:
-        is_in = self._worker in record.contributors or bool(record.refusal_of(self._worker))
+        assert self._worker is not None
+        is_in = self._worker in (*record.contributors, *record.late) or bool(record.refusal_of(self._worker))
         if is_in != self.was_in:
             why = "has paused" if self._worker in record.paused else "was left out of a round"
             what = "takes part" if is_in else f"{why}, and catches up"
             logger.info(f"step {record.step}: {self._run_state.seats[self._worker].own_label} {what}")
         self.was_in = is_in
         if is_in and self._worker == self._speaker(record):
-            self._tell_changes(previous, record)
-            self._tell_faults(record)
+            self._tell_of_the_coordinator(previous, record)
+            self.tell_of_others(previous, record)
+
+    def tell_of_others(self, previous: Record, record: Record) -> None:
+        self._tell_changes(previous, record)
+        self._tell_faults(record)
+        for worker in record.late.keys() - self._late:
+            self._late.add(worker)
+            label = self._run_state.label(worker)
+            logger.info(f"step {record.step}: {label} has missed a round's deadline; such work goes with its next update")
+
+    def advise(self, payload_bytes: int, mean_bytes: int) -> None:
+        """Takes the sizes of a round that has no coordinator."""
+        newest = self._run_state.newest
+        gathered = (len(newest.members) - 1) * payload_bytes
+        if not self._knows_of_coordinators and gathered >= WORTH_A_COORDINATOR * mean_bytes:
+            self._knows_of_coordinators = True
+            if self._worker == self._speaker(newest):
+                logger.info(
+                    f"each of the {len(newest.members)} sites downloads all others' updates, which is {gathered / mean_bytes:.1f} "
+                    "times as much as their mean: `disttrain coordinate LINE`, on any host near the hub, would send them that"
+                )
+
+    def _tell_of_the_coordinator(self, previous: Record, record: Record) -> None:
+        if record.coordinator == previous.coordinator:
+            return
+        self._knows_of_coordinators = True
+        if record.coordinator is None:
+            logger.info(f"step {record.step}: the coordinator is gone, so sites download each other's updates")
+        else:
+            host = self._run_state.host_of_coordinator(record.coordinator)
+            logger.info(f"step {record.step}: a coordinator on {host} averages the updates, and sites download their mean")
+        if previous.stop_at is None and record.stop_at is not None and self._speaker(record) in (self._worker, None):
+            self._tell_of_a_stop(record)
+
+    def _tell_of_a_stop(self, record: Record) -> None:
+        if not record.finished and (host := rules.stopper(self._run_state.notices[: record.notices])) is not None:
+            logger.info(f"step {record.step}: somebody on the host {host!r} has asked all sites to stop, by `disttrain stop`")
 
     def _speaker(self, record: Record) -> int | None:
         seats = self._run_state.seats
-        return next((worker for worker in record.members if seats[worker].place == seats[self._worker].place), None)
+        place = None if self._worker is None else seats[self._worker].place
+        return next((worker for worker in record.members if worker < len(seats) and seats[worker].place == place), None)
 
     def _tell_changes(self, previous: Record, record: Record) -> None:
         seats = self._run_state.seats

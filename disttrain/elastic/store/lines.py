@@ -56,10 +56,15 @@ class HubAddress:
         return str(self.place)
 
 
+def is_join_line(text: str) -> bool:
+    text = look_up(text)
+    return text.startswith("run-") and "@" in text
+
+
 def parse_hub(text: str) -> HubAddress | Place:
     """Reads what ``--hub`` takes: a hub's address, a bucket or a folder."""
     text = look_up(text)
-    if text.startswith("run-") and "@" in text:
+    if is_join_line(text):
         raise UserError("this is the line of a run, which is for `disttrain join`; a hub's address begins with hub-")
     if text.startswith("hub-") and "@" in text:
         secret, place = _split(text.removeprefix("hub-"))

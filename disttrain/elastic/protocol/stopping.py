@@ -1,0 +1,121 @@
+"""``disttrain stop``: asks all sites of a run to save and stop, from any host that has its line.
+
+The request is a notice. The next record names the tick at which all stop, as after Ctrl-C on the first host.
+"""
+
+import socket
+from contextlib import closing
+from dataclasses import replace
+from typing import NamedTuple
+
+from disttrain.elastic.protocol import rules, sites
+from disttrain.elastic.protocol.clock import Clock
+from disttrain.elastic.protocol.connection import Cancelled, Patience, as_user_errors
+from disttrain.elastic.protocol.run_state import RunState
+from disttrain.elastic.store.base import NobodyListens, Store, Unreachable
+from disttrain.errors import UserError
+from disttrain.log import logger
+
+SILENCES_TO_WAIT = 2
+"""The command ends if no site shows life for so many times ``Patience.silence``."""
+REQUEST_STAYS = "The request stays: a site that is starting, asleep or cut off stops when it comes."
+
+
+class Stopped(NamedTuple):
+    """What has come of a request, in a few sentences, and whether the run is known to be over."""
+
+    text: str
+    is_over: bool = True
+
+
+def stop(store: Store, patience: Patience | None = None, clock: Clock | None = None) -> Stopped:
+    """Asks for the stop, waits for as long as some site shows life, and closes ``store``."""
+    patience = patience or Patience(unreachable=Patience.silence)
+    with store, as_user_errors():
+        _check_that_it_has_begun(store)
+        with closing(RunState.open(store, patience, clock=clock)) as run_state:
+            run_state.connection.speaks = False
+            return _stop(run_state)
+
+
+def _check_that_it_has_begun(store: Store) -> None:
+    try:
+        has_begun = store.get("run") is not None
+    except NobodyListens as error:
+        raise UserError(f"{error}. If the run's first host served it, the run is over; otherwise start the hub") from None
+    except Unreachable:  # it may pass, and opening the run tries again
+        return
+    if not has_begun:
+        raise UserError("no site has begun a run with this line, so there is nothing to stop: check that it is the run's line")
+
+
+def _stop(run_state: RunState) -> Stopped:
+    if run_state.is_abandoned:
+        return Stopped("The run's first host has died. If another continues the run, stop it by the line that it has printed.")
+    if run_state.is_over:
+        return Stopped(f"The run is over already: it {_how_it_ended(run_state)}.")
+    if _living(run_state):
+        _ask(run_state)
+        if (outage := _wait(run_state)) is not None:
+            return outage
+    if run_state.is_over:
+        return Stopped(f"The run {_how_it_ended(run_state)}.{_absent(run_state)}")
+    if _living(run_state):
+        return Stopped(f"No site shows life, and the run is at step {run_state.newest.step:,}. {REQUEST_STAYS}", is_over=False)
+    run_state.post("halt")  # or a coordinator would wait for ever
+    step = run_state.newest.step
+    return Stopped(f"All sites have left the run or failed by step {step:,}, so none has saved now. The run is over.")
+
+
+def _living(run_state: RunState) -> list[int]:
+    """Returns the workers that are not known to have ended."""
+    ended = run_state.ended
+    return [worker for worker in range(len(run_state.seats)) if worker not in ended]
+
+
+def _awaited(run_state: RunState) -> list[int]:
+    return [worker for worker in _living(run_state) if worker not in run_state.newest.lost]
+
+
+def _ask(run_state: RunState) -> None:
+    if rules.stopper(run_state.notices) is None:
+        run_state.post("stop", text=socket.gethostname())
+    logger.info(f"step {run_state.newest.step}: all sites are asked to save and stop. That takes up to two rounds, and goes on "
+                "if you end this command")  # fmt: skip
+
+
+def _wait(run_state: RunState) -> Stopped | None:
+    """Waits until the sites have ended, or fall silent. Returns what there is to say if the store is lost meanwhile."""
+    connection = run_state.connection
+    if run_state.spec.serves_hub:  # that hub ends with the last site, perhaps before its notice has arrived here
+        connection.patience = replace(connection.patience, refused=connection.patience.beat / 4)
+    try:
+        run_state.wait_while_anybody_lives(lambda: run_state.is_abandoned or not _awaited(run_state), SILENCES_TO_WAIT)
+    except Cancelled as error:
+        if run_state.is_over:
+            return Stopped(f"The run {_how_it_ended(run_state)}.")
+        return Stopped(f"The sites were asked to stop, but their answer is unknown: {error}.", is_over=False)
+    if run_state.is_abandoned:
+        return Stopped("The run's first host has died meanwhile. If another continues the run, stop it by its new line.", False)
+    return None
+
+
+def _how_it_ended(run_state: RunState) -> str:
+    newest = run_state.newest
+    step = max(newest.step, newest.stop_at or 0)
+    is_halted = not any(notice.kind == "done" for notice in run_state.notices)
+    is_early = newest.stop_at is not None and not newest.finished and not 0 < newest.steps <= step
+    if is_halted or is_early:
+        return f"was stopped at step {newest.step if is_halted else step:,}"
+    return f"has finished at step {min(step, newest.steps or step):,}"
+
+
+def _absent(run_state: RunState) -> str:
+    """Names the sites that have not reached the last step with the others."""
+    ended, latest = run_state.ended, sites.holders(run_state.seats)
+    asked = next((number for number, notice in enumerate(run_state.notices) if notice.kind == "stop"), 0)
+    gone = {notice.worker for notice in run_state.notices[asked:] if notice.kind == "gone"}
+    absent = [worker for worker in latest.values() if worker not in ended or (worker in gone and ended[worker].kind == "gone")]
+    done = sum(notice.kind == "done" for notice in ended.values())
+    labels = ", ".join(map(run_state.label, absent))
+    return f" {done} site{' has' if done == 1 else 's have'} ended there" + (f", but not {labels}." if absent else ".")
