@@ -1,4 +1,4 @@
-"""The commands for the store of an elastic run: ``hub`` and ``new-run``."""
+"""The commands for the store of an elastic run: ``hub``, ``new-run``, ``list-runs`` and ``remove-run``."""
 
 from pathlib import Path
 from typing import Annotated
@@ -7,6 +7,8 @@ from cyclopts import Parameter
 
 from disttrain.cli.options import OptionalOutput, Workers
 from disttrain.errors import users_mistakes
+
+Address = Annotated[str, Parameter(name="ADDRESS")]
 
 
 def hub(
@@ -49,3 +51,27 @@ def new_run(hub: Annotated[str, Parameter(name="HUB")], /, *, min_workers: Worke
         with as_user_errors(), open_store(line) as store:
             store.create("terms", RunTerms(least=min_workers).encode())
     print(line.text())
+
+
+def list_runs(address: Address, /) -> None:
+    """List the runs that a hub keeps, with their size and age. A run's line is not enough for that.
+
+    Args:
+        address: The address that `disttrain hub` prints, or env:NAME or @FILE that holds it.
+    """
+    from disttrain.elastic.store import keeping
+
+    print(keeping.list_runs(address))
+
+
+def remove_run(address: Address, run: Annotated[str, Parameter(name="RUN")], /, *, force: bool = False) -> None:
+    """Remove a run from a hub, for good. Its line is void afterwards. The sites keep their checkpoints and results.
+
+    Args:
+        address: The address that `disttrain hub` prints, or env:NAME or @FILE that holds it.
+        run: Its name, as `disttrain list-runs` shows it. Or its line, or env:NAME or @FILE that holds that.
+        force: Also if it has been written to in the last 30 seconds. Sites that still train lose the run.
+    """
+    from disttrain.elastic.store import keeping
+
+    print(keeping.remove_run(address, run, force))

@@ -1,7 +1,9 @@
-"""A hub as a store."""
+"""A hub's clients: the store of one run, and the view of the hub's owner."""
 
-from disttrain.elastic.store.base import MAX_WAIT_SECONDS, Refused, Store, Unreachable, check_name, check_prefix
-from disttrain.elastic.store.hub_requests import HUB_HEADER, MAX_LISTING_BYTES, PROGRESS_HEADER, ROOT, may_pass
+from typing import Self
+
+from disttrain.elastic.store.base import MAX_WAIT_SECONDS, Refused, Store, StoreTraffic, Unreachable, check_name, check_prefix
+from disttrain.elastic.store.hub_requests import ALL_RUNS, HUB_HEADER, MAX_LISTING_BYTES, PROGRESS_HEADER, ROOT, KeptRun, may_pass
 from disttrain.elastic.store.places import HubPlace
 from disttrain.elastic.store.sealing import MAX_SEALED_BYTES, check_size
 from disttrain.elastic.store.secret import Secret
@@ -10,46 +12,20 @@ from disttrain.elastic.store.transport import Answer, Transport, printable
 _CROWDED = " (if that goes on, let the hub's reverse proxy hold about 100 connections for each worker)"
 
 
-class HubStore(Store):
-    """The objects of the run that ``secret`` opens, as the hub keeps them: this class does not seal."""
+class _Requests:
+    """Requests for the paths below ``folder`` of a hub, with the token of ``secret``."""
 
-    piece_bytes = 1_000_000  # with its seal, below the 1 MiB that nginx lets through by default
-
-    def __init__(self, place: HubPlace, secret: Secret) -> None:
-        super().__init__()
-        self._place = f"the hub at {place}"
-        self._url = f"{place}{ROOT}{secret.run}/"
+    def __init__(self, place: HubPlace, folder: str, secret: Secret, traffic: StoreTraffic) -> None:
+        self.place = f"the hub at {place}"
+        self._url = f"{place}{ROOT}{folder}/"
         self._token = secret.token
         self._is_pinned = place.pin is not None
-        self._transport = Transport(self._place, self.traffic, place.pin, if_broken="" if self._is_pinned else _CROWDED)
-
-    def register(self, hub_secret: Secret) -> None:
-        """Makes the hub keep this run. Only that takes the hub's own secret, which the run's members need not know."""
-        self._request("POST", "", (201,), b"", token=hub_secret.token)
-
-    def create(self, name: str, data: bytes) -> bool:
-        check_name(name)
-        check_size(name, len(data))
-        return self._request("PUT", name, (201, 412), data).status == 201
-
-    def get(self, name: str, wait: float = 0.0) -> bytes | None:
-        check_name(name)
-        wait = min(max(wait, 0.0), MAX_WAIT_SECONDS)
-        answer = self._request("GET", f"{name}?wait={wait:.3f}", (200, 404), wait=wait)
-        return answer.body if answer.status == 200 else None
-
-    def list(self, prefix: str) -> list[str]:
-        check_prefix(prefix)
-        return self._request("GET", prefix, (200,), max_bytes=MAX_LISTING_BYTES).body.decode(errors="replace").split()
-
-    def delete(self, prefix: str) -> None:
-        check_prefix(prefix)
-        self._request("DELETE", prefix, (204,))
+        self._transport = Transport(self.place, traffic, place.pin, if_broken="" if self._is_pinned else _CROWDED)
 
     def close(self) -> None:
         self._transport.close()
 
-    def _request(
+    def make(
         self,
         method: str,
         path: str,
@@ -66,10 +42,77 @@ class HubStore(Store):
         answer = self._transport.request(method, self._url + path, headers, body, max_bytes=max_bytes, wait=wait)
         if HUB_HEADER not in answer.headers:
             if answer.status == 413:
-                raise Refused(f"a proxy before {self._place} refuses a body of {len(body or b'')} bytes: let it pass 5 MB")
-            said = f"{self._place} cannot be reached: another server answers there, with status {answer.status}"
+                raise Refused(f"a proxy before {self.place} refuses a body of {len(body or b'')} bytes: let it pass 5 MB")
+            said = f"{self.place} cannot be reached: another server answers there, with status {answer.status}"
             raise Unreachable(said + _CROWDED * (answer.status == 500 and not self._is_pinned))  # nginx, without a connection
         if answer.status not in expected:
             kind = Unreachable if may_pass(answer.status) else Refused
-            raise kind(f"{self._place} refuses: {printable(answer.body.decode(errors='replace'))}")
+            raise kind(f"{self.place} refuses: {printable(answer.body.decode(errors='replace'))}")
         return answer
+
+
+class HubStore(Store):
+    """The objects of the run that ``secret`` opens, as the hub keeps them: this class does not seal."""
+
+    piece_bytes = 1_000_000  # with its seal, below the 1 MiB that nginx lets through by default
+
+    def __init__(self, place: HubPlace, secret: Secret) -> None:
+        super().__init__()
+        self._requests = _Requests(place, secret.run, secret, self.traffic)
+
+    def register(self, hub_secret: Secret) -> None:
+        """Makes the hub keep this run. That takes the hub's own secret, which the run's members need not know."""
+        self._requests.make("POST", "", (201,), b"", token=hub_secret.token)
+
+    def create(self, name: str, data: bytes) -> bool:
+        check_name(name)
+        check_size(name, len(data))
+        return self._requests.make("PUT", name, (201, 412), data).status == 201
+
+    def get(self, name: str, wait: float = 0.0) -> bytes | None:
+        check_name(name)
+        wait = min(max(wait, 0.0), MAX_WAIT_SECONDS)
+        answer = self._requests.make("GET", f"{name}?wait={wait:.3f}", (200, 404), wait=wait)
+        return answer.body if answer.status == 200 else None
+
+    def list(self, prefix: str) -> list[str]:
+        check_prefix(prefix)
+        return self._requests.make("GET", prefix, (200,), max_bytes=MAX_LISTING_BYTES).body.decode(errors="replace").split()
+
+    def delete(self, prefix: str) -> None:
+        check_prefix(prefix)
+        self._requests.make("DELETE", prefix, (204,))
+
+    def close(self) -> None:
+        self._requests.close()
+
+
+class HubOwner:
+    """Lists and removes a hub's runs, by the hub's own secret. It cannot read them."""
+
+    PATIENCE_SECONDS = 300.0
+    """The hub is silent while it goes through its files, of which a long run has millions."""
+
+    def __init__(self, place: HubPlace, hub_secret: Secret) -> None:
+        self._requests = _Requests(place, ALL_RUNS, hub_secret, StoreTraffic())
+
+    def runs(self) -> list[KeptRun]:
+        answer = self._requests.make("GET", "", (200, 400), wait=self.PATIENCE_SECONDS, max_bytes=MAX_LISTING_BYTES)
+        if answer.status == 400:
+            raise Refused(
+                f"{self._requests.place} is too old to list or remove runs: upgrade disttrain there, and start it again"
+            )
+        try:
+            return [KeptRun.parse(line) for line in answer.body.decode().splitlines()]
+        except ValueError:
+            raise Refused(f"{self._requests.place} answers with something that is no list of runs") from None
+
+    def remove(self, run: str) -> bool:
+        """Returns whether the hub has had that run."""
+        return self._requests.make("DELETE", run, (204, 404), wait=self.PATIENCE_SECONDS).status == 204
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._requests.close()

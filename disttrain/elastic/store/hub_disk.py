@@ -12,6 +12,7 @@ from pathlib import Path
 
 from disttrain.disk import sync_folder
 from disttrain.elastic.store.base import Refused
+from disttrain.elastic.store.hub_requests import KeptRun
 from disttrain.elastic.store.sealing import MAX_SEALED_BYTES
 
 _BLOCK_BYTES = 4096
@@ -26,6 +27,12 @@ def _on_disk(size: int) -> int:
 def _files(folder: Path) -> Iterator[Path]:
     for parent, _, names in os.walk(folder):
         yield from (Path(parent, name) for name in names)
+
+
+def _facts(folder: Path) -> Iterator[os.stat_result]:
+    for path in _files(folder):
+        with suppress(FileNotFoundError):
+            yield path.stat()
 
 
 class Disk:
@@ -51,6 +58,34 @@ class Disk:
     def has_run(self, run: str) -> bool:
         return (self._runs / run).is_dir()
 
+    def runs(self) -> list[KeptRun]:
+        """Returns all runs, the oldest first."""
+        runs = []
+        for folder in filter(Path.is_dir, self._runs.iterdir()):
+            with suppress(FileNotFoundError):  # removed meanwhile
+                objects = [(_on_disk(each.st_size), each.st_mtime) for each in _facts(folder)]
+                times = [written for _, written in objects] or [folder.stat().st_mtime]
+                age, idle = (max(0, int(time.time() - each)) for each in (min(times), max(times)))
+                runs.append(KeptRun(folder.name, len(objects), sum(size for size, _ in objects), age, idle))
+        return sorted(runs, key=lambda run: (-run.age_seconds, run.name))
+
+    def remove_run(self, run: str) -> bool:
+        """Returns whether there was one. It goes at once and whole, also if the hub dies while it deletes the files."""
+        root = self._runs / run
+        with tempfile.TemporaryDirectory(dir=self._incoming) as trash:
+            with self._changed:
+                if not self.has_run(run):
+                    return False
+                root.rename(Path(trash, run))
+                self._lasting = {path: state for path, state in self._lasting.items() if not path.is_relative_to(root)}
+                counted_at = self._counted_at
+            sync_folder(self._runs)
+            size = sum(_on_disk(each.st_size) for each in _facts(Path(trash)))
+        with self._changed:
+            if counted_at == self._counted_at:  # otherwise it has been left out already
+                self._used_bytes -= size
+        return True
+
     def create(self, run: str, name: str, data: bytes) -> bool:
         """Returns whether the name was free. Raises ``OSError`` if the disk is full."""
         path = self._runs / run / name
@@ -62,7 +97,7 @@ class Disk:
             self._unfinished[path] = _on_disk(len(data))
         try:
             with self._synced_file(data) as written:
-                self._link(written, path, name)
+                self._link(written, run, name)
             self._sync_folders(path.parent, name.count("/"))
         finally:
             with self._changed:
@@ -119,8 +154,11 @@ class Disk:
             os.fsync(file.fileno())
             yield file.name
 
-    def _link(self, written: str, path: Path, name: str) -> None:
+    def _link(self, written: str, run: str, name: str) -> None:
+        path = self._runs / run / name
         with self._changed:
+            if not self.has_run(run):  # a new folder would admit its token again
+                raise Refused("the run has been removed")
             try:
                 if not path.parent.is_dir():
                     self._lasting.pop(path.parent, None)
@@ -139,8 +177,5 @@ class Disk:
             raise OSError(errno.EDQUOT, f"its objects have reached the {self._max_bytes:,} bytes of --max-disk")
 
     def _count(self) -> None:
-        self._used_bytes = 0
-        for path in _files(self._runs):
-            with suppress(FileNotFoundError):
-                self._used_bytes += _on_disk(path.stat().st_size)
+        self._used_bytes = sum(_on_disk(each.st_size) for each in _facts(self._runs))
         self._counted_at = time.monotonic()

@@ -10,17 +10,41 @@ request                       token of   answer
 ``GET RUN/NAME?wait=SECONDS`` the run    200: the object. 404: it did not appear in time
 ``GET RUN/PREFIX/``           the run    200: the names, one in each line
 ``DELETE RUN/PREFIX/``        the run    204
+``GET runs/``                 the hub    200: a ``KeptRun`` in each line, as words
+``DELETE runs/RUN``           the hub    204: the run and its token are gone. 404: no such run
 ============================  =========  ======================================================
 
 Other answers have a sentence for the user as their body. 408, 429 and those from 500 on may pass, and the others will not.
 """
 
+from typing import NamedTuple, Self
+
 ROOT = "/disttrain.v1/"
+ALL_RUNS = "runs"
 HUB_HEADER = "Disttrain-Hub"
 """Marks the hub's own answers. A proxy's 404 must not be taken for a missing object."""
 PROGRESS_HEADER = "Disttrain-Progress"
 """Asks for interim answers while an upload arrives. A proxy that buffers would otherwise hide that it moves."""
 MAX_LISTING_BYTES = 64 * 2**20
+
+
+class KeptRun(NamedTuple):
+    """A run as its hub sees it. The seconds are counted by the hub's clock, since its oldest object and since its newest."""
+
+    name: str
+    num_objects: int
+    size_bytes: int
+    age_seconds: int
+    idle_seconds: int
+
+    def text(self) -> str:
+        return " ".join(map(str, self))
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        """Raises ``ValueError`` if the text is none. Later hubs may add words."""
+        name, objects, size, age, idle, *_ = text.split()
+        return cls(bytes.fromhex(name).hex(), int(objects), int(size), int(age), int(idle))
 
 
 def may_pass(status: int) -> bool:

@@ -17,7 +17,7 @@ from aiohttp.http import HttpProcessingError
 from disttrain.elastic.store import base
 from disttrain.elastic.store.base import MAX_WAIT_SECONDS, Refused, check_name, check_prefix
 from disttrain.elastic.store.hub_disk import Disk
-from disttrain.elastic.store.hub_requests import HUB_HEADER, PROGRESS_HEADER, ROOT
+from disttrain.elastic.store.hub_requests import ALL_RUNS, HUB_HEADER, PROGRESS_HEADER, ROOT
 from disttrain.elastic.store.sealing import MAX_SEALED_BYTES
 from disttrain.elastic.store.secret import Secret, run_of
 from disttrain.log import logger
@@ -125,6 +125,8 @@ class HubServer(web.Server):
     async def _dispatch(self, request: web.BaseRequest) -> web.Response:
         _, root, rest = request.raw_path.partition("?")[0].partition(ROOT)
         run, _, name = rest.partition("/")
+        if root and run == ALL_RUNS:
+            return await self._answer_the_owner(request, name)
         if not root or not _RUN.fullmatch(run):
             raise _Declined(400, f"this is a hub of disttrain, whose paths begin with {ROOT} and the name of a run")
         self._admit(request, run)
@@ -146,9 +148,22 @@ class HubServer(web.Server):
                 return _response(204)
         raise _Declined(405, "it does not know this request")
 
+    async def _answer_the_owner(self, request: web.BaseRequest, run: str) -> web.Response:
+        self._admit(request, ALL_RUNS)
+        if request.method == "GET" and not run:
+            runs = await asyncio.to_thread(self._disk.runs)
+            return _response(200, "\n".join(each.text() for each in runs if _RUN.fullmatch(each.name)).encode())
+        if request.method != "DELETE" or not _RUN.fullmatch(run):
+            raise _Declined(405, "it does not know this request")
+        if not await asyncio.to_thread(self._disk.remove_run, run):
+            return _response(404)
+        self._allowances.pop(run, None)
+        logger.info(f"run {run[:8]} has been removed")
+        return _response(204)
+
     def _admit(self, request: web.BaseRequest, run: str) -> None:
         token = request.headers.get("Authorization", "").removeprefix("Bearer ")
-        if request.method == "POST":
+        if request.method == "POST" or run == ALL_RUNS:
             if not hmac.compare_digest(token.encode(errors="replace"), self._token):
                 raise _Declined(401, "the token is wrong: use the address that this hub printed when it started")
         elif not hmac.compare_digest(run_of(token), run) or not self._disk.has_run(run):
