@@ -14,6 +14,7 @@ WAITING = {"item", "tolist", "cpu", "numpy", "nonzero", "unique", "masked_select
 ALLOWED = {
     "balance/balancer.py tolist": 1,  # of a tensor on the host, once
     "driver/status.py tolist": 1,  # of a tensor on the host
+    "compression/averaging.py numpy": 2,  # in a coordinator, on its CPU
     "compression/base.py numpy": 2,  # only for tensors on a CPU
     "compression/mean.py tolist": 1,  # only with find_unused_parameters
     "compression/sweeps.py numpy": 10,  # only for tensors on a CPU

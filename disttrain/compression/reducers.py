@@ -16,6 +16,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from disttrain import random
+from disttrain.compression.averaging import by_vectors, compressor_of_mean, recipe_for
 from disttrain.compression.base import Compressor, is_finite
 from disttrain.compression.feedback import Exchanged, State
 from disttrain.compression.quantize import OddLevels
@@ -73,6 +74,7 @@ class Gather(Exchange):
     """Every worker gathers all payloads, and sums the decoded vectors in the workers' order.
 
     One message, and bitwise equal results on all workers; but the bytes that a worker sends grow with the number of workers.
+    In an elastic run, a coordinator may answer with the mean instead: see `averaging.py`.
     """
 
     compressor: Compressor
@@ -90,12 +92,18 @@ class Gather(Exchange):
             parts = zip(taken_apart(heard, payloads), proposals, strict=True)
             return math.hypot(*(self.compressor.norm_of(part, each.unit.numel) for part, each in parts))
 
-        everybodys = taken_apart(weighing.gather(world, message, norm_of)[0], payloads)
-        weights = () if weighing.weights is None else (weighing.weights,)  # a user's compressor may know nothing of them
+        sizes = [each.unit.numel for each in proposals for _ in range(len(each.x))]
+        recipe = recipe_for(self.compressor, sizes, proposals[0].sum_dtype) if world.elastic else None
+        answer = weighing.hear(world, message, norm_of, recipe)
+        decoder = compressor_of_mean(self.compressor) if answer.is_mean else self.compressor
+        runs = [(len(each.x), each.unit.numel) for each in proposals]
+        everybodys = by_vectors(answer.rows, runs, decoder) if answer.is_mean else taken_apart(answer.rows, payloads)
+        is_plain = answer.is_mean or weighing.weights is None
+        weights = () if is_plain else (weighing.weights,)  # a user's compressor may know nothing of them
         # ``own`` need not be among what is heard: a round of an elastic run may close without it.
         for each, own, heard in zip(proposals, payloads, everybodys, strict=True):
             mean = each.x.new_zeros(len(each.x), 1, each.unit.numel, dtype=each.sum_dtype) if each.into is None else each.into
-            self.compressor.add_decoded_mean_(mean[:, 0], heard, *weights)
+            decoder.add_decoded_mean_(mean[:, 0], heard, *weights)
             yield Exchanged(mean, is_finite(heard).all(), partial(self.compressor.add_decoded_, payload=own))
 
 

@@ -178,7 +178,7 @@ class ElasticMember(Participant):
         run_state = self.log.run_state
         if run_state.is_over:
             raise TooLate(TOO_LATE)
-        replay_bytes = run_state.newest.number * sum(each.size for each in run_state.newest.contributions)
+        replay_bytes = run_state.newest.number * run_state.newest.replay_bytes
         has_company = bool(run_state.present) or not run_state.newest.number  # before the first round, nobody has more
         if has_origin and run_state.newest.kept_from == 1 and replay_bytes < self.log.state_bytes and has_company:
             if run_state.newest.number:

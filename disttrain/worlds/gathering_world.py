@@ -118,7 +118,8 @@ class GatheringWorld(TorchWorld):
             return x[None].clone()
         if not outcome.payloads:
             raise NothingSound
-        everybody = torch.empty(len(outcome.payloads), *x.shape[1:], dtype=x.dtype, device="cpu")
+        shape = x.shape[1:] if outcome.mean is None else [outcome.mean.size // x.element_size()]
+        everybody = torch.empty(len(outcome.payloads), *shape, dtype=x.dtype, device="cpu")
         for row, payload in zip(everybody, outcome.payloads, strict=True):
             raw(row).numpy()[:] = np.frombuffer(payload, dtype=np.uint8)
         return everybody[None]

@@ -14,12 +14,12 @@ from torch import Tensor
 
 from disttrain.elastic.protocol.guards import Guard, Payload
 from disttrain.elastic.protocol.log import Outcome
-from disttrain.elastic.protocol.messages import Progress
+from disttrain.elastic.protocol.messages import Mean, Progress, Recipe
 from disttrain.waits import Cause
 from disttrain.worlds.gathering_world import GatheringWorld
 from disttrain.worlds.rules import LaneError
 from disttrain.worlds.torch_world import TorchLane, raw
-from disttrain.worlds.world import CPU, InFlight, LaneThread, NormOf, Refusal, Update, length_of, name_of
+from disttrain.worlds.world import CPU, Heard, InFlight, LaneThread, NormOf, Refusal, Update, length_of, name_of
 
 
 class Round(InFlight):
@@ -41,6 +41,10 @@ class Round(InFlight):
     update: Update | None = None
     norm_of: NormOf | None = None
     """Measures the messages of the gather that is under way."""
+    recipe: Recipe | None = None
+    """Describes them."""
+    mean: Mean | None = None
+    """What the last gather has brought in their place."""
     guard: Guard | None = None
 
     @property
@@ -156,6 +160,14 @@ class RoundLane(GatheringWorld, TorchLane):
             self._here.round.norm_of = norm_of
         return self.gather(x)
 
+    def hear_deltas(self, x: Tensor, norm_of: NormOf, recipe: Recipe | None) -> Heard:
+        if not self._is_inside:
+            return super().hear_deltas(x, norm_of, recipe)
+        round: Round = self._here.round
+        round.recipe = recipe
+        rows = self.gather_deltas(x, norm_of)[0]
+        return Heard(rows) if round.mean is None else Heard(rows, True, round.mean.work)
+
     def _gather(self, x: Tensor) -> Tensor:
         round: Round = self._here.round
         if (update := round.update) is not None:
@@ -163,7 +175,7 @@ class RoundLane(GatheringWorld, TorchLane):
             round.guard = Guard(update.fragment, update.scale, measure, update.leeway)
             norm = update.norm if update.norm is not None and math.isfinite(update.norm) else None
             said = {"fragment": update.fragment, "span": update.steps, "norm": norm, "is_long": bool(update.long_rows)}
-            round.progress = round.progress.model_copy(update=said)
+            round.progress = round.progress.model_copy(update=said | {"may_be_late": update.may_be_late})
         round.norm_of = None
         return super()._gather(x)
 
@@ -173,6 +185,7 @@ class RoundLane(GatheringWorld, TorchLane):
             raise LaneError(f"{name_of(round.job)} was started beside other jobs, and so may call only one primitive")
         outcome, worker = self._exchange_payload(round, payload), self.log.worker
         self._world.count_sent_bytes()
+        round.recipe, round.mean = None, None if outcome is None else outcome.mean
         if outcome is not None and worker not in outcome.contributors and not outcome.refusal:
             self._world.participant.take_back(round.progress)
         self.has_long_delta = round.progress.is_long if outcome is None else outcome.has_long_delta
@@ -193,7 +206,7 @@ class RoundLane(GatheringWorld, TorchLane):
 
     def _exchange_payload(self, round: Round, payload: memoryview) -> Outcome | None:
         progress = round.progress.model_copy(update={"anchor": _checksum(round.sample)})
-        sent = self.log.send(round.step, payload, progress, late=round.step - round.tick)
+        sent = self.log.send(round.step, payload, progress, round.step - round.tick, round.guard, round.recipe)
         if not round.is_beside:
             return self.log.receive(sent, round.guard)
         round.has_sent.set()

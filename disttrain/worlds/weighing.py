@@ -11,12 +11,14 @@ Weights are quotients of exactly rounded sums, so they are bitwise equal on all 
 
 import math
 from collections.abc import Sequence
-from functools import reduce
+from functools import partial, reduce
 
 import torch
 from torch import Tensor
 
-from disttrain.worlds.world import NormOf, World, length_of
+from disttrain.elastic.protocol.messages import Recipe
+from disttrain.worlds.stacked_world import rank_ordered_mean
+from disttrain.worlds.world import Heard, NormOf, World, length_of, row_bytes
 
 
 class Weighing:
@@ -34,30 +36,42 @@ class Weighing:
 
     def mean(self, world: World, x: Tensor) -> Tensor:
         """Averages ``[L, d]`` to ``[1, d]``."""
-        if self.work is None:
-            return world.mean(x)
         if not world.elastic:
             return world.mean(self.scaled(world, x))
-        rows = self.gather(world, x, length_of)[0]
-        assert self.weights is not None
+        dtype = str(x.dtype).removeprefix("torch.")
+        heard = self.hear(world, x, length_of, Recipe(dtype=dtype, vectors=((1, x.shape[1]),), mean_bytes=row_bytes(x)))
+        return heard.rows if heard.is_mean else self.mean_of(heard.rows)
+
+    def mean_of(self, rows: Tensor) -> Tensor:
+        """Averages the ``rows [n, d]`` that were heard to ``[1, d]``, and may overwrite them."""
+        if self.weights is None:
+            return rank_ordered_mean(rows)[None]
         first, *others = (row.mul_(weight) for row, weight in zip(rows, self.weights, strict=True) if weight)
         return reduce(Tensor.add_, others, first.clone())[None]
 
     def gather(self, world: World, x: Tensor, norm_of: NormOf | None = None) -> Tensor:
         """Gathers ``[L, b]`` to ``[1, size, b]``, and the work in the same message. Rows with deltas need ``norm_of``."""
+        return self.hear(world, x, norm_of).rows[None]
+
+    def hear(self, world: World, x: Tensor, norm_of: NormOf | None = None, recipe: Recipe | None = None) -> Heard:
+        """Like :meth:`gather`. But with the ``recipe`` of deltas, a coordinator may answer with their mean."""
+        if self.work is not None:
+            x = torch.cat([x, self.work.view(len(x), 1).view(x.dtype).to(x.device)], dim=1)
+            norm_of = norm_of and partial(norm_beside_work, norm_of)
+            recipe = recipe and recipe.model_copy(update={"has_work": True})
+        heard = Heard(world.gather(x)[0]) if norm_of is None else world.hear_deltas(x, norm_of, recipe)
         if self.work is None:
-            return world.gather(x) if norm_of is None else world.gather_deltas(x, norm_of)
+            return heard
+        if not heard.is_mean:
+            return Heard(self.take_work(heard.rows))
+        self._hear(heard.work or ())
+        return heard
 
-        def norm_beside_work(message: Tensor) -> float:
-            assert norm_of is not None
-            work = float(message[x.shape[1] :].clone().view(torch.float64))
-            return norm_of(message[: x.shape[1]]) if 0 <= work < math.inf else math.nan
-
-        riding = self.work.view(len(x), 1).view(x.dtype).to(x.device)
-        message = torch.cat([x, riding], dim=1)
-        heard = world.gather(message) if norm_of is None else world.gather_deltas(message, norm_beside_work)
-        self._hear(heard[0, :, x.shape[1] :].flatten().to("cpu", copy=True).view(torch.float64).tolist())
-        return heard[..., : x.shape[1]]
+    def take_work(self, messages: Tensor) -> Tensor:
+        """Learns the weights from the work that rides with ``messages [n, b]``, and returns them without it."""
+        messages, work = _apart(messages)
+        self._hear(work.tolist())
+        return messages
 
     def factors(self, world: World, group_size: int = 1) -> Tensor | None:
         """Gathers the work, and returns n·w of the workers here: float64 ``[L, 1]``; None if all factors are 1.
@@ -89,6 +103,11 @@ class Weighing:
     # --- after the exchange ------------------------------------------------------------------------------------------
 
     @property
+    def everybodys_work(self) -> list[float] | None:
+        """Zeros if nobody has worked."""
+        return self._everybodys if self._everybodys is None or self._has_anybody_worked else [0.0] * len(self._everybodys)
+
+    @property
     def weights(self) -> list[float] | None:
         """The weights of the workers or groups that were heard, in their order; None without work."""
         if self._everybodys is None:
@@ -115,6 +134,18 @@ class Weighing:
 
 EQUAL = Weighing()
 """Workers count equally. It learns nothing from an exchange, so all may share it."""
+
+
+def norm_beside_work(norm_of: NormOf, message: Tensor) -> float:
+    """Returns the length of the delta in a message ``[b]`` with which work rides; NaN if that is no amount of work."""
+    delta, work = _apart(message[None])
+    return norm_of(delta[0]) if 0 <= float(work) < math.inf else math.nan
+
+
+def _apart(messages: Tensor) -> tuple[Tensor, Tensor]:
+    """Returns ``messages [n, b]`` without their work, and that as float64 ``[n]`` in the host's memory."""
+    end = messages.shape[1] - torch.float64.itemsize // messages.element_size()
+    return messages[:, :end], messages[:, end:].flatten().to("cpu", copy=True).view(torch.float64)
 
 
 def times(x: Tensor, factors: Tensor | None) -> Tensor:

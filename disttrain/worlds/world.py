@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from disttrain.elastic.protocol.messages import Recipe
 from disttrain.worlds.rules import check_lent, owned, tensors_in
 from disttrain.worlds.side_stream import SideStream
 from disttrain.worlds.traffic import (
@@ -51,6 +52,17 @@ class Update(NamedTuple):
     """Its length, if the job's messages do not show that."""
     long_rows: tuple[int, ...] = ()
     """The workers here whose deltas are long: see `strategies/backlog.py`."""
+    may_be_late: bool = False
+    """Whether a worker's next delta has this one's work too, if the round closes without it."""
+
+
+class Heard(NamedTuple):
+    """The workers' messages ``[n, b]``, or a coordinator's mean of them in a single row, as a recipe has described it."""
+
+    rows: Tensor
+    is_mean: bool = False
+    work: Sequence[float] | None = None
+    """With a mean: each contributor's, if it rode with the messages."""
 
 
 class NothingSound(Exception):
@@ -250,6 +262,10 @@ class World(ABC):
     def gather_deltas(self, x: Tensor, norm_of: NormOf) -> Tensor:
         """Gathers messages that hold deltas. In a job that has called :meth:`guard`, it may raise :class:`NothingSound`."""
         return self.gather(x)
+
+    def hear_deltas(self, x: Tensor, norm_of: NormOf, recipe: Recipe | None) -> Heard:
+        """Like :meth:`gather_deltas`. But with a ``recipe``, an elastic run may answer with their mean."""
+        return Heard(self.gather_deltas(x, norm_of)[0])
 
     def guard(self, update: Update) -> None:  # noqa: B027
         """Lets an elastic run leave out the deltas of the present job that are not sound. Other runs need all workers."""

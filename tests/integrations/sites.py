@@ -24,11 +24,11 @@ def line(tmp_path, monkeypatch):
     return text
 
 
-def network(norm=False):
+def network(norm=False, width=64):
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
-        middle = [nn.BatchNorm1d(64)] if norm else []
-        return nn.Sequential(nn.Linear(16, 64), *middle, nn.ReLU(), nn.Linear(64, 32), nn.ReLU(), nn.Linear(32, 1))
+        middle = [nn.BatchNorm1d(width)] if norm else []
+        return nn.Sequential(nn.Linear(16, width), *middle, nn.ReLU(), nn.Linear(width, 32), nn.ReLU(), nn.Linear(32, 1))
 
 
 def loss_of(model, x):
@@ -43,7 +43,7 @@ class Site:
     """Attaches at once. ``harm(site, batch)`` runs before each step, and ``error`` is what has ended the loop."""
 
     def __init__(self, line, name, strategy="thin_link", optimizer=None, harm=None, norm=False, steps=STEPS, **settings):
-        self.model, self._harm, self.error = network(norm), harm or (lambda site, batch: None), None
+        self.model, self._harm, self.error = network(norm, settings.pop("width", 64)), harm or (lambda site, batch: None), None
         self.optimizer = (optimizer or adamw())(self.model)
         self._generator = torch.Generator().manual_seed(sum(name.encode()))
         options = {"steps": steps, "join": line, "site_name": name, "pace": "equal"} | settings

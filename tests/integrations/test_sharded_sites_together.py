@@ -9,7 +9,8 @@ import torch
 import torch.distributed as dist
 
 import disttrain
-from disttrain.elastic.store.joining import new_line
+from disttrain.coordinating import coordinate
+from disttrain.elastic.store.joining import JoinLine, new_line
 from disttrain.optim import COSMOS, Muon, build_param_groups
 from disttrain.parameters import gathered, sha256_of, shard_of
 from tests.faults import cut_the_link
@@ -109,6 +110,18 @@ def test_sites_of_two_one_and_three_processes_end_with_one_model(sites):
     for name, size in (("a", 2), ("b", 1), ("c", 3)):
         sites.start(name, size, "muon")
     assert all("has loaded the state" in each["said"] for each in sites.finish()[1:])
+
+
+def test_a_coordinator_serves_sites_of_any_number_of_processes(sites):
+    coordinator = sites.server.Process(target=coordinate, args=(JoinLine.parse(sites.line),), daemon=True)
+    coordinator.start()
+    for name, size in (("a", 3), ("b", 1), ("c", 2)):
+        sites.start(name, size, "muon")
+    results = sites.finish()
+    assert "sites download their mean" in results[0]["said"]
+    assert not any("coordinator is gone" in each["said"] for each in results)
+    coordinator.join(30)
+    assert coordinator.exitcode == 0
 
 
 def test_a_sharded_site_trains_through_an_outage(sites):

@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from disttrain.elastic.protocol import log, rules
+from disttrain.elastic.protocol import cleaning, rules
 from disttrain.elastic.protocol.connection import Connection, Patience
 from disttrain.elastic.protocol.costs import DAY, DailyUse
 from disttrain.elastic.protocol.log import Log
@@ -98,9 +98,11 @@ def test_only_one_piece_of_a_late_payload_is_looked_for():
     assert looks == {str(number): 1 for number in range(1, 20)}
 
 
-@pytest.mark.parametrize(("heavy_bytes", "most_kept"), [(10**6, rules.FEWEST_KEPT + log.ROUNDS_TO_SWEEP), (1, rules.FEWEST_KEPT)])
+@pytest.mark.parametrize(
+    ("heavy_bytes", "most_kept"), [(10**6, rules.FEWEST_KEPT + cleaning.ROUNDS_TO_SWEEP), (1, rules.FEWEST_KEPT)]
+)
 def test_light_rounds_are_deleted_many_at_a_time_and_heavy_ones_at_once(heavy_bytes, most_kept, monkeypatch):
-    monkeypatch.setattr(log, "HEAVY_BYTES", heavy_bytes)
+    monkeypatch.setattr(cleaning, "HEAVY_BYTES", heavy_bytes)
     run = BucketRun(1, rounds=75, size=8, patience=USUAL, latency=LATENCY)
     run.start().clock.sleep(75 * 3 * LATENCY)
     records = run.end()

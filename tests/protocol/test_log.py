@@ -6,9 +6,10 @@ import pytest
 from hypothesis import given, settings, strategies as st
 
 from disttrain.elastic.protocol import messages, rules, snapshots
+from disttrain.elastic.protocol.cleaning import ROUNDS_TO_SWEEP
 from disttrain.elastic.protocol.connection import Connection, Patience
 from disttrain.elastic.protocol.gathering import OutOfStep
-from disttrain.elastic.protocol.log import ROUNDS_TO_SWEEP, Log
+from disttrain.elastic.protocol.log import Log
 from disttrain.elastic.protocol.messages import Notice, Progress
 from disttrain.elastic.protocol.run_state import RunState, new_spec
 from disttrain.elastic.store.base import Damaged, NobodyListens, Refused, Unreachable
@@ -22,13 +23,15 @@ CALM = Patience(silence=20)
 in_both_stores = pytest.mark.parametrize("kind", [Run, BucketRun])
 
 
-def with_faults(seed, kind):
+def with_faults(seed, kind, coordinators=0, many=False):
     """Every call may be lost, repeated, slow or the last. Worker 0 never crashes, and links go down for longer than the grace.
 
-    In two runs of three, workers also send NaN and huge deltas at random.
+    In two runs of three, workers also send NaN and huge deltas at random. Coordinators have the same faults, and crash more
+    often. Among ``many`` workers, rounds have deadlines.
     """
     draw = random.Random(seed)
-    run = kind(draw.randint(1, 4), rounds=25, size=draw.choice([8, 1000]), patience=Patience(0.04, 30, 30), clock=RealClock())
+    founders, size = draw.randint(1, 4) + rules.MANY * many, draw.choice([1000 if coordinators else 8, 1000])
+    run = kind(founders, rounds=25, size=size, patience=Patience(0.04 + 0.1 * many, 30, 30), clock=RealClock())
     run.ahead = seed % 4
     run.broken = (0.3, 0.0, 0.1)[seed % 3]
 
@@ -36,16 +39,20 @@ def with_faults(seed, kind):
         return Faults(*(draw.choice([0, 0.03, 0.1]) for _ in range(4)), crash=crash, sleep_seconds=draw.choice([0.002, 0.06]))
 
     run.workers = [Worker(run, each.number, faults(0.004 * bool(each.number)), draw.random()) for each in run.workers]
+    for each in run.workers * many:
+        each.progress = lambda _, each=each: Progress(steps=each.loads, tokens=1, span=1, fragment=0, may_be_late=True)
     first = run.workers[0]
     later, first.store.faults = first.store.faults, Faults()  # whoever cannot reach the store at its start gives up at once
     run.start().wait_until(lambda: first.log)
     first.store.faults = later
     for _ in range(4):
+        while sum(each.is_alive for each in run.coordinators) < coordinators:
+            run.coordinate(faults(draw.choice([0, 0.003, 0.02])), draw.random())
         time.sleep(draw.uniform(0, 0.05))
         if draw.random() < 0.5:
             run.join(faults(0.002), draw.random())
         else:
-            store = draw.choice(run.workers).store
+            store = draw.choice(run.workers + run.coordinators).store
             store.down = True
             time.sleep(draw.uniform(0, 0.2))
             store.down = False
@@ -53,15 +60,23 @@ def with_faults(seed, kind):
 
 
 @pytest.mark.parametrize(
-    ("seed", "kind"),
+    ("seed", "kind", "coordinators", "many"),
     [
-        pytest.param(seed, kind, marks=[pytest.mark.slow] * (seed >= quick))
-        for kind, quick, seeds in ((Run, 4, 60), (BucketRun, 1, 30))
+        pytest.param(seed, kind, coordinators, many, marks=[pytest.mark.slow] * (seed >= quick))
+        for kind, coordinators, many, quick, seeds in (
+            (Run, 0, False, 4, 60),
+            (BucketRun, 0, False, 1, 30),
+            (Run, 1, False, 1, 20),
+            (Run, 2, False, 1, 30),
+            (BucketRun, 2, False, 0, 10),
+            (Run, 0, True, 0, 6),
+            (Run, 2, True, 0, 6),
+        )
         for seed in range(seeds)
     ],
 )
-def test_whatever_fails_all_apply_the_same_records_and_no_payload_twice_or_unsound(seed, kind):
-    run = with_faults(seed, kind)
+def test_whatever_fails_all_apply_the_same_records_and_no_payload_twice_or_unsound(seed, kind, coordinators, many):
+    run = with_faults(seed, kind, coordinators, many)
     records = run.end()
     assert records[-1].tokens == sum(len(record.contributors) for record in records)
     assert run.broken < 0.3 or len(records) < 20 or any(record.refused for record in records)

@@ -8,9 +8,10 @@ from collections import Counter, deque
 from disttrain.elastic.protocol import snapshots
 from disttrain.elastic.protocol.clock import Clock
 from disttrain.elastic.protocol.connection import Cancelled, Patience
+from disttrain.elastic.protocol.coordinator import Coordinator
 from disttrain.elastic.protocol.guards import Guard
 from disttrain.elastic.protocol.log import Log
-from disttrain.elastic.protocol.messages import Progress, Record
+from disttrain.elastic.protocol.messages import Progress, Recipe, Record
 from disttrain.elastic.protocol.run_state import RunState, new_spec
 from disttrain.errors import UserError
 from tests.protocol.simulated_clock import SimulatedClock
@@ -29,6 +30,50 @@ def payload_of(worker, round, size, loads=0, broken=0.0):
     """A worker that has loaded a snapshot would send something else in the same round. A share of the payloads is ``broken``."""
     dice, kind, *rest = hashlib.shake_128(f"{worker} {round} {loads}".encode()).digest(size + 1)
     return bytes([1 + kind % (len(NORMS) - 1) if dice < 256 * broken else 0, *rest])
+
+
+MEAN_BYTES = 900
+RECIPE = Recipe(vectors=((1, 1),), mean_bytes=MEAN_BYTES)
+
+
+def mean_of(payloads, salt):
+    """Each coordinator has errors of its own to feed back, for which the salt stands."""
+    return b"\0" + hashlib.shake_128(bytes([salt]) + b"".join(payloads)).digest(MEAN_BYTES - 1)
+
+
+class Hashing:
+    """A coordinator in a thread, and its averager."""
+
+    def __init__(self, run, salt, faults=None, seed=0):
+        self.the_run, self.salt = run, salt
+        self.store = FaultyStore(run.new_store(), faults, seed)
+        self.coordinator, self.error, self.commits = None, None, 0
+        self.is_alive = True
+        run.clock.start_thread(self.run, f"coordinator {salt}")
+
+    def run(self):
+        try:
+            run_state = RunState.open(self.store, self.the_run.patience, clock=self.the_run.clock)
+            try:
+                self.coordinator = Coordinator(run_state, lambda recipe: self if recipe == RECIPE else None)
+                self.coordinator.run()
+            finally:
+                run_state.close()
+        except (Cancelled, UserError):
+            pass
+        except Exception as error:
+            self.error = error
+        self.is_alive = False
+
+    def norm_of(self, payload):
+        return GUARD.norm_of(payload)
+
+    def mean(self, payloads):
+        self.the_run.salts[self.coordinator.number] = self.salt
+        return mean_of(payloads, self.salt), None
+
+    def commit(self):
+        self.commits += 1
 
 
 class RealClock(Clock):
@@ -82,7 +127,7 @@ class Worker:
             while len(sent) <= self.the_run.ahead and (round := log.last.number + len(sent) + 1) <= last:
                 self.before_round(round)
                 payload = payload_of(self.number, round, self.the_run.size, self.loads, self.the_run.broken)
-                sent.append(log.send(round, payload, self.progress(round)))
+                sent.append(log.send(round, payload, self.progress(round), 0, GUARD, RECIPE))
             round, state = log.last.number + 1, self.states[log.last.number]
             if outcome := log.receive(sent.popleft(), GUARD):
                 assert not any(payload[0] for payload in outcome.payloads), "a delta that is not sound has landed"
@@ -105,6 +150,7 @@ class Run:
         self.shared.changed = self.clock.condition()
         MemoryStore(self.shared).create("run", new_spec(founders, **terms).encode())
         self.workers = [Worker(self, number) for number in range(founders)]
+        self.coordinators, self.salts = [], {}
 
     def new_store(self):
         return MemoryStore(self.shared, piece_bytes=400)
@@ -118,6 +164,10 @@ class Run:
         self.workers.append(Worker(self, None, *arguments))
         self.workers[-1].start()
         return self.workers[-1]
+
+    def coordinate(self, *arguments):
+        self.coordinators.append(Hashing(self, len(self.coordinators), *arguments))
+        return self.coordinators[-1]
 
     def records(self):
         objects, records = self.shared.objects, []
@@ -142,7 +192,15 @@ class Run:
             assert self.broken or not record.refused
             parts = record.contributions
             payloads = [payload_of(each.worker, record.number, self.size, each.progress.steps, self.broken) for each in parts]
+            if record.mean is not None:
+                payloads = [mean_of(payloads, self.salts[record.mean.by])]
             states.append(hashlib.sha256(states[-1] + b"".join(payloads)).digest())
+        for each in self.coordinators:
+            each.store.crashed = True  # the workers may all have died
+        self.wait_until(lambda: not any(each.is_alive for each in self.coordinators))
+        for each in self.coordinators:
+            assert each.error is None
+            assert each.commits <= sum(self.salts[record.mean.by] == each.salt for record in self.records() if record.mean)
         for worker in self.workers:
             assert worker.error is None
             assert worker.states == {round: states[round] for round in worker.states}

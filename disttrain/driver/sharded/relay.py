@@ -9,15 +9,18 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from disttrain.compression.averaging import compressor_of_mean, recipe_for
+from disttrain.compression.base import Compressor
 from disttrain.compression.mean import CompressedMean, by_shape
 from disttrain.compression.reducers import Gather
 from disttrain.driver.sharded.crew import ORDERS, Crew
 from disttrain.driver.sharded.division import FILLER, Division
-from disttrain.parameters import Layout
+from disttrain.elastic.protocol.messages import Recipe
+from disttrain.parameters import Layout, Unit
 from disttrain.worlds.side_stream import SideStream
 from disttrain.worlds.stacked_world import StackedLane
 from disttrain.worlds.weighing import Weighing
-from disttrain.worlds.world import InFlight, Lane, LaneThread, NormOf, NothingSound, World
+from disttrain.worlds.world import CPU, Heard, InFlight, Lane, LaneThread, NormOf, NothingSound, World
 
 
 class Relay(Weighing):
@@ -31,13 +34,15 @@ class Relay(Weighing):
         self._whole = division.whole[number].layout
         self._parts = [fragments[number].layout for fragments in division.kept]
 
-    def gather(self, world: World, x: Tensor, norm_of: NormOf | None = None) -> Tensor:
-        return self._relayed(world, x, lambda weighing, payload: weighing.gather(world, payload, self._norm_of)[0])[None]
+    def hear(self, world: World, x: Tensor, norm_of: NormOf | None = None, recipe: Recipe | None = None) -> Heard:
+        if recipe is not None and self._encoder is not None:
+            recipe = recipe_for(self._encoder, [unit.numel for unit in _in_order(self._whole)], getattr(torch, recipe.dtype))
+        return self._relayed(world, x, lambda weighing, payload: weighing.hear(world, payload, self._norm_of, recipe))
 
     def mean(self, world: World, x: Tensor) -> Tensor:
-        return self._relayed(world, x, lambda weighing, payload: weighing.mean(world, payload))
+        return self._relayed(world, x, lambda weighing, payload: Heard(weighing.mean(world, payload))).rows
 
-    def _relayed(self, lane: World, x: Tensor, exchange: Callable[[Weighing, Tensor], Tensor]) -> Tensor:
+    def _relayed(self, lane: World, x: Tensor, exchange: Callable[[Weighing, Tensor], Heard]) -> Heard:
         if isinstance(lane, RelayedLane):
             answer = lane.awaited(lambda: self._ask_the_first(x))
         else:
@@ -45,52 +50,72 @@ class Relay(Weighing):
         vars(self).update(answer["weighing"])
         if answer["heard"] is None:
             raise NothingSound
-        return answer["heard"].to(x.device)
+        return Heard(answer["heard"].to(x.device), answer["is_mean"])
 
     def _ask_the_first(self, own: Tensor) -> dict[str, Any]:
         self._crew.send(own, 0, self._channel)  # this waits too, for the first process takes the fragments in their order
         return self._crew.receive(0, self._channel)
 
-    def _for_all(self, lane: World, own: Tensor, exchange: Callable[[Weighing, Tensor], Tensor]) -> dict[str, Any]:
-        crew, weighing = self._crew, Weighing(self.work)
+    def _for_all(self, lane: World, own: Tensor, exchange: Callable[[Weighing, Tensor], Heard]) -> dict[str, Any]:
+        crew, weighing, encoder = self._crew, Weighing(self.work), self._encoder
         messages = [own, *(crew.receive(rank, self._channel) for rank in crew.others)]
-        whole, parts = self._places(self._whole), [self._places(each) for each in self._parts]
+        whole = self._places(self._whole, encoder)
         payload = own.new_zeros(1, self._whole.d if self._compressed is None else max(each.stop for each in whole.values()))
-        for message, places in zip(messages, parts, strict=True):
-            for name, place in places.items():
+        for message, layout in zip(messages, self._parts, strict=True):
+            for name, place in self._places(layout, encoder).items():
                 payload[:, whole[name]] = message[:, place]
         try:
-            heard: Tensor | None = exchange(weighing, payload)
+            heard: Heard | None = exchange(weighing, payload)
         except NothingSound:
             heard = None
         outcome = {"weighing": vars(weighing), "size": lane.size, "left_out": lane.left_out, "is_long": lane.has_long_delta}
+        if heard is not None and heard.is_mean and encoder is not None:
+            encoder = compressor_of_mean(encoder)
+            whole, messages = self._places(self._whole, encoder), [_blank(layout, encoder) for layout in self._parts]
 
         def answer(rank: int) -> dict[str, Any]:
             if heard is None:
                 return outcome | {"heard": None}
-            theirs = messages[rank].repeat(len(heard), 1)  # what belongs to no parameter stands for zeros, and stays
-            for name, place in parts[rank].items():
-                theirs[:, place] = heard[:, whole[name]]
-            return outcome | {"heard": theirs}
+            theirs = messages[rank].repeat(len(heard.rows), 1)  # what belongs to no parameter stands for zeros, and stays
+            for name, place in self._places(self._parts[rank], encoder).items():
+                theirs[:, place] = heard.rows[:, whole[name]]
+            return outcome | {"heard": theirs, "is_mean": heard.is_mean}
 
         for rank in crew.others:
             crew.send(answer(rank), rank, self._channel)
         return answer(0)
 
-    def _places(self, layout: Layout) -> dict[str, slice]:
+    @property
+    def _encoder(self) -> Compressor | None:
+        compressed = self._compressed
+        return compressed.compressor if compressed is not None and isinstance(compressed.exchange, Gather) else None
+
+    def _places(self, layout: Layout, encoder: Compressor | None) -> dict[str, slice]:
         """Returns where each parameter is in the message of a vector."""
-        units, compressed = [unit for unit in layout.units if unit.name != FILLER], self._compressed
-        if compressed is None:
-            return {unit.name: slice(unit.offset, unit.offset + unit.numel) for unit in units}
-        units = [units[number] for numbers in by_shape(units) for number in numbers]
-        is_encoded = isinstance(compressed.exchange, Gather)
-        sizes = [compressed.compressor.payload_bytes(unit.numel) if is_encoded else unit.numel for unit in units]
+        if self._compressed is None:
+            return {unit.name: slice(unit.offset, unit.offset + unit.numel) for unit in layout.units if unit.name != FILLER}
+        units = _in_order(layout)
+        sizes = [unit.numel if encoder is None else encoder.payload_bytes(unit.numel) for unit in units]
         return {unit.name: slice(stop - size, stop) for unit, size, stop in zip(units, sizes, accumulate(sizes), strict=True)}
 
     def _norm_of(self, payload: Tensor) -> float:
-        assert self._compressed is not None
-        places, compressor = self._places(self._whole), self._compressed.compressor
-        return math.hypot(*(compressor.norm_of(payload[None, places[unit.name]], unit.numel) for unit in self._whole.units))
+        encoder = self._encoder
+        assert encoder is not None
+        places = self._places(self._whole, encoder)
+        return math.hypot(*(encoder.norm_of(payload[None, places[unit.name]], unit.numel) for unit in self._whole.units))
+
+
+def _in_order(layout: Layout) -> list[Unit]:
+    """Returns the parameters in the order of a compressed message."""
+    units = [unit for unit in layout.units if unit.name != FILLER]
+    return [units[number] for numbers in by_shape(units) for number in numbers]
+
+
+def _blank(layout: Layout, encoder: Compressor) -> Tensor:
+    """Returns a message ``[1, b]`` with room for a part's parameters. A filler stands for zeros."""
+    if fillers := [unit for unit in layout.units if unit.name == FILLER]:
+        return encoder.encode(torch.zeros(1, fillers[0].numel, device=CPU))
+    return torch.empty(1, sum(encoder.payload_bytes(unit.numel) for unit in layout.units), dtype=torch.uint8, device=CPU)
 
 
 class RelayedLane(StackedLane):

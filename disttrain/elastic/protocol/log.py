@@ -1,17 +1,20 @@
 """One worker's way through the log: round after round, also through those that have closed without it."""
 
+import math
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
 from disttrain.elastic.protocol import guards, rules
+from disttrain.elastic.protocol.cleaning import clean_up
 from disttrain.elastic.protocol.connection import Cancelled, Patience
-from disttrain.elastic.protocol.gathering import Gathering, OutOfStep, Payload, Routes, Terms, Venue
-from disttrain.elastic.protocol.guards import Guard
-from disttrain.elastic.protocol.messages import INLINE_BYTES, Contribution, Meeting, Progress, Record
+from disttrain.elastic.protocol.gathering import Gathering, OutOfStep
+from disttrain.elastic.protocol.guards import Guard, Payload
+from disttrain.elastic.protocol.messages import INLINE_BYTES, Contribution, Mean, Meeting, Order, Progress, Recipe, Record
 from disttrain.elastic.protocol.run_state import RunState
 from disttrain.elastic.protocol.telling import Teller
+from disttrain.elastic.protocol.venue import Routes, Terms, Venue
 from disttrain.elastic.store.base import Damaged
 from disttrain.log import logger
 from disttrain.waits import Cause
@@ -22,13 +25,11 @@ ROUNDS_AHEAD, BYTES_AHEAD = 8, 64 * 2**20
 """A worker that replays fetches so much in advance. Otherwise every round would cost it two round trips."""
 STEPS_TO_PAUSE = 3
 """A worker that trains on pauses if it has done nothing for the time of so many steps, and has held up a round for a beat."""
-ROUNDS_TO_SWEEP, HEAVY_BYTES = 32, 16 * 2**20
-"""A bucket bills a listing before each deletion. So it loses so many rounds at a time, unless a round has so many bytes."""
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """The contributors of a round, and their payloads in the same order."""
+    """The contributors of a round, and their payloads in the same order. With a ``mean``, that is the only payload."""
 
     contributors: list[int]
     payloads: list[Payload]
@@ -36,6 +37,7 @@ class Outcome:
     """Why a guard has left out this worker's payload, if one has."""
     has_long_delta: bool = False
     held_up_by: Cause | None = None
+    mean: Mean | None = None
 
 
 class Log:
@@ -114,8 +116,19 @@ class Log:
         """Takes part in the next round, or replays it if it has closed. Returns None if this worker is cut off."""
         return self.receive(self.send(step, payload, progress), guard)
 
-    def send(self, step: int, payload: Payload, progress: Progress | None = None, late: int = 0) -> Gathering | None:
-        """Opens the next round, without waiting. ``payload`` must stay as it is until the round has been received."""
+    def send(
+        self,
+        step: int,
+        payload: Payload,
+        progress: Progress | None = None,
+        late: int = 0,
+        guard: Guard | None = None,
+        recipe: Recipe | None = None,
+    ) -> Gathering | None:
+        """Opens the next round, without waiting. ``payload`` must stay as it is until the round has been received.
+
+        With the ``guard`` and the ``recipe`` of a delta, a coordinator may close the round with a mean.
+        """
         number, newest = self._last_opened + 1, self.run_state.newest
         self._last_opened = number
         if newest.kept_from > number:
@@ -125,17 +138,32 @@ class Log:
         own = self._contribution(step, payload, progress or Progress(), late)
         if newest.number < number:
             self.last_sent = number
-            return Gathering(self.run_state, self._venue(number, is_closed=False), own, payload, self.note_progress)
-        rounds = min(ROUNDS_AHEAD, BYTES_AHEAD // max(1, len(payload) * len(newest.members)))
+            own = own.model_copy(update={"order": self._order(len(payload), guard, recipe)})
+            return Gathering(self.run_state, Venue.of_round(number, self._routes), own, payload, self.note_progress, recipe)
+        round_bytes = len(payload) * len(newest.members) if newest.mean is None else newest.mean.size
+        rounds = min(ROUNDS_AHEAD, BYTES_AHEAD // max(1, round_bytes))
         for later in range(number, min(number + rounds, newest.number) + 1):
             if later not in self._ahead:
-                self._ahead[later] = Gathering(self.run_state, self._venue(later, is_closed=True), own, b"", self.note_progress)
+                venue = Venue.of_round(later, self._routes, is_closed=True)
+                self._ahead[later] = Gathering(self.run_state, venue, own, b"", self.note_progress)
         round = self._ahead.pop(number)
         round.own = own
         return round
 
-    def _venue(self, number: int, is_closed: bool) -> Venue:
-        return Venue(f"round/{number}/", f"record/{number}", self._routes, number, is_closed)
+    def _order(self, size: int, guard: Guard | None, recipe: Recipe | None) -> Order | None:
+        if guard is None or recipe is None or size <= INLINE_BYTES:
+            return None
+        if self.run_state.coordinator is None:
+            self._teller.advise(size, recipe.mean_bytes)
+            return None
+        return Order(
+            recipe=recipe.digest,
+            scale=guard.scale if math.isfinite(guard.scale) else None,
+            leeway=guard.leeway,
+            shows_norm=guard.norm_of is not None,
+            state_bytes=self.state_bytes,
+            steps=self.total_steps,
+        )
 
     def receive(self, round: Gathering | None, guard: Guard | None = None) -> Outcome | None:
         """Waits for the outcome of the oldest open round; None if this worker is cut off. Deltas need a ``guard``."""
@@ -149,7 +177,9 @@ class Log:
         def propose(parts: Sequence[Contribution], payloads: Mapping[int, Payload]) -> Record:
             verdict = guards.Verdict((), previous.usual) if guard is None else guards.judge(guard, previous, parts, payloads)
             spec, notices = run_state.spec, run_state.notices
-            record = rules.next_record(spec, previous, notices, parts, self.worker, self.state_bytes, *verdict)
+            record = rules.next_record(spec, previous, notices, parts, self.worker, self.state_bytes, *verdict, round.late)
+            if record.coordinator == round.given_up_on:
+                record = record.model_copy(update={"coordinator": None})
             return record.model_copy(update={"steps": self.total_steps, "time": self.connection.clock.wall()})
 
         record, payloads = self._gather(round, Terms(previous, propose, run_state.spec.least))
@@ -176,7 +206,7 @@ class Log:
             self.has_lost_track = self.has_strayed = True
         has_long_delta = any(each.progress.is_long for each in record.contributions)
         held_up_by = Cause.CATCHING_UP if round.venue.is_closed else round.held_up_by
-        return Outcome(record.contributors, payloads, record.refusal_of(self.worker), has_long_delta, held_up_by)
+        return Outcome(record.contributors, payloads, record.refusal_of(self.worker), has_long_delta, held_up_by, record.mean)
 
     def _await_notices(self, record: Record) -> None:
         """Waits for the notices that say who a record's workers are."""
@@ -258,22 +288,10 @@ class Log:
         if record.snapshot_by == self.worker:
             self.orders.append(record.number)
         if record.author == self.worker:
-            self.connection.spawn(self._clean_up, previous, record)
+            self.connection.spawn(clean_up, self.connection, previous, record)
         self._teller.tell(previous, record)
         self.on_record(record)
         self._ask_to_be_awaited()
-
-    def _clean_up(self, previous: Record, record: Record) -> None:
-        """Deletes what nobody needs any more. Records stay: a worker that wakes up could create a deleted one anew."""
-        rounds = range(previous.kept_from, record.kept_from)
-        if self.connection.store.bills_requests:
-            swept = range(rounds.start - rounds.start % ROUNDS_TO_SWEEP, rounds.stop - rounds.stop % ROUNDS_TO_SWEEP)
-            is_heavy = sum(each.size for each in record.contributions) >= HEAVY_BYTES
-            rounds = range(swept.start if swept else rounds.start, rounds.stop) if is_heavy else swept
-        if rounds:
-            self.connection.delete_many([f"round/{number}/" for number in rounds])
-        for number in set(previous.loading.values()) - set(record.loading.values()):
-            self.connection.delete(f"snapshot/{number}/")
 
     def is_neighbour(self, worker: int) -> bool:
         places = rules.places(self.run_state.spec, self.run_state.notices)

@@ -163,6 +163,8 @@ class Progress(WireMessage):
     """That of its delta, if the payload is one."""
     is_long: bool = False
     """Whether that delta has the steps of several rounds: see ``strategies/backlog.py``."""
+    may_be_late: bool = False
+    """Whether the next delta has this one's work too, if the round closes without it."""
     span: NonNegativeInt = 0
     """The optimizer's steps that are in this payload."""
     norm: float | None = None
@@ -179,12 +181,15 @@ class Recipe(WireMessage):
 
     compressor: dict[str, Any] | None = None
     """The config of what has encoded the vectors. None: they are plain floats."""
+    mean_compressor: dict[str, Any] | None = None
+    """That of what is to encode their mean; None for plain floats."""
     dtype: Literal["float16", "bfloat16", "float32", "float64"] = "float32"
-    """That of plain floats, and of the mean."""
+    """That of plain floats, and of the sum."""
     vectors: tuple[tuple[PositiveInt, NonNegativeInt], ...]
     """In the payload's order: so many vectors in a row, of so many entries each."""
     has_work: bool = False
     """Whether the sender's work follows, as a float64."""
+    mean_bytes: NonNegativeInt
 
 
 class Order(WireMessage):
@@ -304,6 +309,16 @@ class Record(WireMessage):
     @property
     def contributors(self) -> list[int]:
         return [each.worker for each in self.contributions]
+
+    @property
+    def senders(self) -> list[int]:
+        """The workers whose payloads the others fetch."""
+        return self.contributors if self.mean is None else []
+
+    @property
+    def replay_bytes(self) -> int:
+        """What a worker that was not in the round fetches."""
+        return sum(each.size for each in self.contributions) if self.mean is None else self.mean.size
 
     @property
     def step(self) -> int:

@@ -36,7 +36,7 @@ def read_spec(
     connection = Connection(store, Patience(patience.silence, patience.stuck, unreachable=patience.silence), clock)
     with as_user_errors():
         failed = connection.first_free("attempt/", 0)
-        name = f"{_folder_after(failed)}run"
+        name = name_of_spec(failed)
         if proposal is not None:
             if terms := connection.get("terms"):
                 proposal = proposal.model_copy(update={"least": RunTerms.decode(terms).least})
@@ -49,6 +49,15 @@ def read_spec(
         versions = f"the run speaks version {spec.protocol} of the protocol, and this host version {PROTOCOL}"
         raise UserError(f"{versions}: install the same version of disttrain on all hosts")
     return spec, failed
+
+
+def name_of_spec(failed_attempts: int) -> str:
+    return f"{_folder_after(failed_attempts)}run"
+
+
+def beats_of(coordinator: int) -> str:
+    """Returns the name under which a coordinator beats, as a worker does under its number."""
+    return f"c{coordinator}"
 
 
 def _folder_after(failed_attempts: int) -> str:
@@ -135,8 +144,18 @@ class RunState:
         return False
 
     def end_attempt(self) -> None:
+        self._at_the_root().create(f"attempt/{self._failed_attempts}", b"")
+
+    def await_next_attempt(self) -> None:
+        """Waits until the run begins again. Raises ``Cancelled`` if this view of it ends before."""
+        connection = self.connection
+        looks = Looks(connection.clock.monotonic(), connection.patience.silence, shortest=connection.patience.beat)
+        self._at_the_root().await_object(f"attempt/{self._failed_attempts}", lambda: connection.given_up, looks=looks)
+
+    def _at_the_root(self) -> Connection:
         at_the_root = Connection(self.connection.store, self.connection.patience, self.connection.clock)
-        at_the_root.create(f"attempt/{self._failed_attempts}", b"")
+        at_the_root.speaks = False
+        return at_the_root
 
     # --- notices -----------------------------------------------------------------------------------------------------
 
@@ -153,7 +172,7 @@ class RunState:
                 return number
             number += 1
 
-    def post_briefly(self, kind: Any, worker: int, text: str = "") -> None:
+    def post_briefly(self, kind: Any, worker: int | None, text: str = "") -> None:
         """Appends a notice, but does not wait long for that. The others do without it, only more slowly."""
         posted: list[int] = []
         self.connection.spawn(lambda: posted.append(self.post(kind, worker, text)))
@@ -202,12 +221,22 @@ class RunState:
 
     def is_deserted(self, but: int) -> bool:
         """Whether all workers have ended, except one."""
-        return all(worker in self.ended or worker == but for worker in range(len(self.seats)))
+        ended = self.ended
+        return all(worker in ended or worker == but for worker in range(len(self.seats)))
 
     @property
     def present(self) -> list[int]:
         """The workers that the open round waits for, the longest-serving first."""
         return rules.awaited(self.newest, self.notices)
+
+    @property
+    def coordinator(self) -> int | None:
+        """The one to which sites leave the open round."""
+        return rules.coordinator(self.newest, self.notices)
+
+    def host_of_coordinator(self, number: int) -> str:
+        host = self.notices[number].text if number < len(self.notices) else ""
+        return host if host.isprintable() and host else "another host"
 
     def _follow_notices(self) -> None:
         while True:
@@ -256,7 +285,7 @@ class RunState:
                 self.newest = record
                 self.connection.changed.notify_all()
 
-    def count_beats(self, round: int, worker: int, known: int = 0) -> int:
+    def count_beats(self, round: int, worker: int | str, known: int = 0) -> int:
         return self.connection.first_free(f"round/{round}/alive/{worker}/", known)
 
     def is_answered_by(self, workers: Sequence[int]) -> bool:

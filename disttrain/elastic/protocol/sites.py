@@ -34,12 +34,14 @@ def seats(spec: RunSpec, notices: Sequence[Notice]) -> list[Seat]:
     """Returns the seat of every worker so far, by its number in the log."""
     names = [*spec.names, *[""] * spec.founders]
     found = [Seat(worker, names[worker], spec.host, spec.place, spec.claim) for worker in range(spec.founders)]
+    latest, taken = holders(found), {seat.name for seat in found}
     for hello in (each for each in notices if each.kind == "hello"):
-        latest = holders(found)
         if hello.replaces is not None and hello.replaces in latest.values():
             number, name = found[hello.replaces].number, found[hello.replaces].name
         else:  # also if another worker was quicker to take that name
-            number, name = len(latest), _unused(hello.name, found)
+            number, name = len(latest), _unused(hello.name, taken)
+        latest[number] = len(found)
+        taken.add(name)
         found.append(Seat(number, name, hello.text, hello.place, hello.claim))
     return found
 
@@ -49,6 +51,5 @@ def holders(seats: Sequence[Seat]) -> dict[int, int]:
     return {seat.number: worker for worker, seat in enumerate(seats)}
 
 
-def _unused(name: str, seats: Sequence[Seat]) -> str:
-    taken = {seat.name for seat in seats} - {""}
-    return name if name not in taken else next(each for n in count(2) if (each := f"{name}-{n}") not in taken)
+def _unused(name: str, taken: set[str]) -> str:
+    return name if not name or name not in taken else next(each for n in count(2) if (each := f"{name}-{n}") not in taken)

@@ -1,7 +1,7 @@
 """Brings a worker into a run from the state of a member, while nobody waits for it.
 
 The worker posts a notice. The next record orders a snapshot from the longest-serving member, and keeps all later payloads. The
-worker fetches the snapshot while it is uploaded, and replays the rounds since.
+worker fetches the snapshot while it is uploaded, and replays the rounds since. Newcomers that ask meanwhile get the same one.
 """
 
 import zlib
@@ -95,14 +95,15 @@ def load(log: Log) -> bytearray:
 
 
 def _order(log: Log) -> Record:
-    """Asks for a snapshot; returns the record that orders it."""
+    """Asks for a snapshot; returns the record that orders it, which may have done so for others."""
     run_state = log.run_state
     record = run_state.newest
     notice = run_state.post("load", log.worker)
     while record.notices <= notice:
         _await_round(log, record.number + 1)
         record = run_state.record(max(record.number + 1, run_state.newest.loading.get(log.worker, 0)))
-    return record
+    order = record.loading.get(log.worker, record.number)
+    return record if order == record.number else run_state.record(order)
 
 
 def _await_round(log: Log, number: int) -> None:
@@ -152,7 +153,7 @@ def _await_part(log: Log, order: Record, part: int | str) -> bytes | None:
             return data
         newest, writer = run_state.newest, order.snapshot_by
         excused = rules.news(order, run_state.notices)
-        if writer not in newest.members or writer in excused or newest.loading.get(log.worker) != order.number:
+        if writer is None or writer not in newest.members or writer in excused or newest.loading.get(log.worker) != order.number:
             return None
         now = (newest.number, run_state.count_beats(newest.number + 1, writer), connection.lasting_failures)
         quiet_looks = quiet_looks + 1 if now == signs else 0

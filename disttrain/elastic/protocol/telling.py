@@ -50,8 +50,8 @@ class Teller:
             self._knows_of_coordinators = True
             if self._worker == self._speaker(newest):
                 logger.info(
-                    f"each of the {len(newest.members)} sites downloads all others' updates, which is {gathered / mean_bytes:.1f} "
-                    "times as much as their mean: `disttrain coordinate LINE`, on any host near the hub, would send them that"
+                    f"each of the {len(newest.members)} sites downloads all others' updates, {gathered / mean_bytes:.1f} times "
+                    "the bytes of their mean: to send them only that, start `disttrain coordinate LINE` on a host near the hub"
                 )
 
     def _tell_of_the_coordinator(self, previous: Record, record: Record) -> None:

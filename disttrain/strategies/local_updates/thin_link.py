@@ -44,7 +44,7 @@ from disttrain.strategies.local_updates.offload import is_short_of_memory, state
 from disttrain.strategies.local_updates.outer import OuterStep, make_isotropic_
 from disttrain.strategies.local_updates.overshoot import Overshoot
 from disttrain.strategies.optimizer_kind import OptimizerKind
-from disttrain.worlds.world import CPU, World
+from disttrain.worlds.world import CPU, Update, World
 
 LAST_EXCHANGES, LAST_EXCHANGES_IN_16_BITS = 3, 8
 """The most exchanges at the end of a run with a compressor. Each sends what the one before has left out."""
@@ -80,6 +80,7 @@ class ThinLink(LateUpdates):
         self._steps_are = defaults.Steps.PROPORTIONAL
         self._has_adapters = defaults.has_adapters(layout)
         self._ending: set[int] = set()  # the fragments whose exchanges are no rounds any more, and get a plain mean
+        self._is_draining = False
         self._fit_outer(0)
         super().begin(x, layout, world, seed)
         if self.config.leaves_outer_step_open:  # the optimizer, and later rounds, may need it
@@ -160,6 +161,10 @@ class ThinLink(LateUpdates):
             if not self._misses[fragment.number]:
                 x.copy_(anchor)
 
+    def _describe(self, fragment: Fragment) -> tuple[Update, Tensor | None]:
+        update, work = super()._describe(fragment)
+        return update._replace(may_be_late=not self._is_draining), work
+
     def average(self, lane: World, fragment: Fragment, delta: Tensor) -> tuple[Tensor, Tensor, int]:
         averaged = super().average(lane, fragment, delta)
         senders = self._weighings[fragment.number].effective_number(lane.size // self.group_size)
@@ -238,6 +243,7 @@ class ThinLink(LateUpdates):
         because workers have made up for them. A pending exchange moves only the anchor: no step is left to make up for its error.
         """
         compressed, fades = self._means[fragment.number] if self._means else None, self._errors_fade
+        self._is_draining = True
         if compressed is not None and fades:
             self._ending.add(fragment.number)
             if (mean := self.take(fragment)) is not None:
@@ -261,6 +267,7 @@ class ThinLink(LateUpdates):
     def restart(self, origin: Tensor) -> None:
         super().restart(origin)
         self._ending.clear()
+        self._is_draining = False
         self._largest.zero_()
 
     def settle(self) -> None:

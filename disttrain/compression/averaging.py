@@ -1,0 +1,115 @@
+"""A coordinator's mean of the sites' payloads, and the recipe by which it reads them.
+
+The mean has at least four bits for each entry, and as many as the payloads. What they leave out is added to the fragment's next
+mean: q = C(mean + e), e ← mean + e − q. Only the coordinator has e. A successor begins at zero, which loses one rounding error
+and no agreement. Plain floats are averaged exactly as sites would do it.
+"""
+
+import math
+from collections.abc import Sequence
+from itertools import groupby
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from disttrain.compression.base import Cast, Compressor
+from disttrain.compression.quantize import Int8, LowBit
+from disttrain.elastic.protocol.guards import Payload
+from disttrain.elastic.protocol.messages import Recipe
+from disttrain.worlds.weighing import Weighing, norm_beside_work
+from disttrain.worlds.world import CPU, length_of
+
+OF_MEANS = (LowBit(bits=4), Int8(), Cast(dtype="bf16"), Cast(dtype="fp32"), Cast(dtype="fp64"))
+A_LARGE_VECTOR = 2**20
+MOST_STACKED = 2**22
+"""The entries of a mean that are computed at a time, unless one vector has more."""
+
+Runs = Sequence[tuple[int, int]]
+"""So many vectors in a row, of so many entries each."""
+
+
+def compressor_of_mean(compressor: Compressor) -> Compressor:
+    least = 0.9 * compressor.payload_bytes(A_LARGE_VECTOR)  # blocks may differ
+    return next((each for each in OF_MEANS if each.payload_bytes(A_LARGE_VECTOR) >= least), OF_MEANS[-1])
+
+
+def recipe_for(compressor: Compressor, sizes: Sequence[int], dtype: torch.dtype) -> Recipe | None:
+    """Describes a message of vectors with these ``sizes``. None for a user's own compressor, which no coordinator knows."""
+    if not type(compressor).__module__.startswith("disttrain.compression."):
+        return None
+    of_mean = compressor_of_mean(compressor)
+    return Recipe(
+        compressor=compressor.model_dump(mode="json"),
+        mean_compressor=of_mean.model_dump(mode="json"),
+        dtype=str(dtype).removeprefix("torch."),
+        vectors=tuple((len(list(run)), size) for size, run in groupby(sizes)),
+        mean_bytes=sum(map(of_mean.payload_bytes, sizes)),
+    )
+
+
+def by_vectors(messages: Tensor, runs: Runs, compressor: Compressor) -> list[Tensor]:
+    """Returns views ``[c, n, bytes]`` of ``messages [n, b]``, one for each run of c vectors."""
+    places = messages.split([count * compressor.payload_bytes(size) for count, size in runs], dim=-1)
+    return [place.unflatten(-1, (count, -1)).movedim(-2, 0) for place, (count, _) in zip(places, runs, strict=True)]
+
+
+class Averager:
+    """Makes the means of one fragment, on the CPU. Raises a ValueError if it does not know the recipe's compressors."""
+
+    def __init__(self, recipe: Recipe) -> None:
+        self._recipe, self._dtype = recipe, getattr(torch, recipe.dtype)
+        configs = recipe.compressor, recipe.mean_compressor
+        self._compressors = None if recipe.compressor is None else [Compressor.model_validate(each) for each in configs]
+        self._runs = [each for run in recipe.vectors for each in _portions(*run)]
+        self._errors: list[Tensor] = []
+        self._next_errors = self._errors
+
+    def norm_of(self, payload: Payload) -> float:
+        try:
+            message = self._rows([payload])[0]
+            return norm_beside_work(self._norm_of, message) if self._recipe.has_work else self._norm_of(message)
+        except IndexError:
+            return math.nan
+
+    def _norm_of(self, message: Tensor) -> float:
+        if self._compressors is None:
+            return length_of(message)
+        parts = zip(by_vectors(message[None], self._runs, self._compressors[0]), self._runs, strict=True)
+        return math.hypot(*(self._compressors[0].norm_of(part[:, 0], size) for part, (_, size) in parts))
+
+    def mean(self, payloads: Sequence[Payload]) -> tuple[Payload, Sequence[float] | None]:
+        rows, weighing = self._rows(payloads), Weighing()
+        if self._recipe.has_work:
+            rows = weighing.take_work(rows)
+        mean = weighing.mean_of(rows) if self._compressors is None else self._compressed_mean(rows, weighing.weights)
+        return mean.flatten().view(torch.uint8).numpy().data, weighing.everybodys_work
+
+    def commit(self) -> None:
+        self._errors = self._next_errors
+
+    def _compressed_mean(self, rows: Tensor, weights: Sequence[float] | None) -> Tensor:
+        assert self._compressors is not None
+        compressor, of_mean = self._compressors
+        payloads, self._next_errors = [], []
+        for number, (heard, run) in enumerate(zip(by_vectors(rows, self._runs, compressor), self._runs, strict=True)):
+            mean = torch.zeros(run, dtype=self._dtype, device=CPU)
+            compressor.add_decoded_mean_(mean, heard, weights)
+            resting = mean == 0  # there an old error waits, or it would move an entry that no site changes any more
+            if self._errors:
+                mean += self._errors[number]
+            payloads.append(of_mean.encode(mean.masked_fill(resting, 0)))
+            of_mean.add_decoded_(mean, payloads[-1], -1.0)
+            self._next_errors.append(mean)
+        return torch.cat([each.flatten() for each in payloads])
+
+    def _rows(self, payloads: Sequence[Payload]) -> Tensor:
+        rows = torch.empty(len(payloads), len(payloads[0]), dtype=torch.uint8, device=CPU)
+        for row, payload in zip(rows.numpy(), payloads, strict=True):
+            row[:] = np.frombuffer(payload, dtype=np.uint8)
+        return rows.view(self._dtype) if self._compressors is None else rows
+
+
+def _portions(count: int, size: int) -> Runs:
+    most = max(1, MOST_STACKED // max(1, size))
+    return [(min(most, count - start), size) for start in range(0, count, most)]

@@ -1,0 +1,87 @@
+"""``disttrain coordinate``: waits until a run exists, and is its coordinator until it is over."""
+
+from pydantic import ValidationError
+
+from disttrain.compression.averaging import Averager
+from disttrain.elastic.protocol.connection import Cancelled, Connection, Patience, as_user_errors
+from disttrain.elastic.protocol.coordinator import Coordinator
+from disttrain.elastic.protocol.looks import Looks
+from disttrain.elastic.protocol.messages import Recipe, Record
+from disttrain.elastic.protocol.run_state import RunState, name_of_spec
+from disttrain.elastic.store.base import Store
+from disttrain.elastic.store.joining import JoinLine, open_store
+from disttrain.errors import UserError
+from disttrain.log import logger
+from disttrain.process.start import start_cpu
+from disttrain.recording.display import readable_bytes
+
+SECONDS_BETWEEN_LINES = 60.0
+BEGINS_AGAIN = "the run begins again"
+
+
+def coordinate(line: JoinLine, patience: Patience | None = None) -> None:
+    """Returns when the run is over. Raises a UserError if its store refuses the line, or cannot be reached for long."""
+    patience = patience or Patience()
+    start_cpu(None, 1)
+    with open_store(line) as store, as_user_errors():
+        while not _serve_an_attempt(store, patience):
+            logger.info(BEGINS_AGAIN)
+
+
+def _serve_an_attempt(store: Store, patience: Patience) -> bool:
+    """Returns whether the run is over."""
+    _await_the_run(store, patience)
+    run_state = RunState.open(store, patience)
+    connection, coordinator = run_state.connection, Coordinator(run_state, _averager_for)
+    coordinator.on_record = _Progress(connection).note
+
+    def end_with_the_attempt() -> None:
+        run_state.await_next_attempt()
+        connection.give_up(BEGINS_AGAIN)
+
+    connection.spawn(end_with_the_attempt)
+    try:
+        coordinator.run()
+    except Cancelled:
+        if connection.given_up != BEGINS_AGAIN:
+            raise
+        return False
+    finally:
+        run_state.stop_following()
+    ending = "the run is over" if run_state.is_over else "no site trains in the run any more"
+    logger.info(f"step {run_state.newest.step}: {ending}; this coordinator has closed {coordinator.rounds:,} of its rounds")
+    return True
+
+
+def _await_the_run(store: Store, patience: Patience) -> None:
+    briefly = Connection(store, Patience(patience.silence, patience.stuck, unreachable=patience.silence))
+    briefly.speaks = False
+    if briefly.get(name := name_of_spec(briefly.first_free("attempt/", 0))) is None:
+        logger.info("waiting for the run's first site")
+        connection = Connection(store, patience)
+        connection.await_object(name, looks=Looks(connection.clock.monotonic(), patience.silence, shortest=patience.beat))
+
+
+def _averager_for(recipe: Recipe) -> Averager:
+    try:
+        return Averager(recipe)
+    except ValidationError:
+        raise UserError("the sites use a compressor that this host does not know: install their version of disttrain") from None
+
+
+class _Progress:
+    """Tells of the first mean, and then of one now and then."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._clock = connection.clock
+        self._next_at = self._clock.monotonic()
+
+    def note(self, record: Record) -> None:
+        if record.mean is None or self._clock.monotonic() < self._next_at:
+            return
+        self._next_at = self._clock.monotonic() + SECONDS_BETWEEN_LINES
+        sites, size = len(record.contributions), record.contributions[0].size
+        logger.info(
+            f"step {record.step}: {sites} update{'s' * (sites != 1)} of {readable_bytes(size)}; each site downloads a mean of "
+            f"{readable_bytes(record.mean.size)}, in place of {readable_bytes((sites - 1) * size)}"
+        )
