@@ -12,7 +12,12 @@ Address = Annotated[str, Parameter(name="ADDRESS")]
 
 
 def hub(
-    *, listen: str = "127.0.0.1:4242", folder: OptionalOutput = None, max_disk: str = "100GB", behind: str | None = None
+    *,
+    listen: str = "127.0.0.1:4242",
+    folder: OptionalOutput = None,
+    max_disk: str = "100GB",
+    behind: str | None = None,
+    coordinate: bool = False,
 ) -> None:
     """Serve a hub, through which the hosts of elastic runs exchange their rounds. Prints its address, for --hub.
 
@@ -21,22 +26,28 @@ def hub(
 
     Args:
         listen: An address of this host and a port. 0.0.0.0:4242 or [::]:4242 lets other hosts in.
-        folder: Where it keeps its objects, its secret and its certificate. Default: runs/hub.
+        folder: Where it keeps its objects, its certificate, and its address in the file `address`. Default: runs/hub.
         max_disk: The most that its objects may take.
         behind: The URL of a reverse proxy that ends TLS, such as https://example.org/hub. The hub then speaks plain HTTP.
+        coordinate: Also make a run, print its line, and be its coordinator. When that run is over, make the next. The file
+            `line` in the folder has the present line. This host can then read these runs, and needs torch.
     """
     from disttrain.elastic.store.serving import serve
+    from disttrain.launch.coordinating_hub import check_installation, coordinate_runs
     from disttrain.quantities import parse_size
 
     with users_mistakes("--max-disk: "):
         max_disk_bytes = parse_size(max_disk)
-    serve(listen, folder or Path("runs/hub"), max_disk_bytes, behind)
+    if coordinate:
+        check_installation()
+    serve(listen, folder or Path("runs/hub"), max_disk_bytes, behind, coordinate_runs if coordinate else None)
 
 
 def new_run(hub: Annotated[str, Parameter(name="HUB")], /, *, min_workers: Workers = 1) -> None:
     """Make an empty run on a hub, in a bucket or in a shared folder, and print the line by which scripts join it.
 
-    The line holds the run's secret. Wherever it is asked for, env:NAME or @FILE may stand in its place.
+    `disttrain train --elastic --hub LINE` can begin it too. The line holds the run's secret. Wherever it is asked for, env:NAME
+    or @FILE may stand in its place.
 
     Args:
         hub: The address that `disttrain hub` prints, s3://BUCKET/PATH, or a folder. Or env:NAME or @FILE that holds one.

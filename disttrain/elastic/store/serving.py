@@ -8,13 +8,16 @@ import resource
 import signal
 import socket
 import threading
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Self
 
 import psutil
 
+from disttrain.disk import write_atomically
 from disttrain.elastic.store.hub_disk import Disk
 from disttrain.elastic.store.hub_identity import HubIdentity
 from disttrain.elastic.store.hub_server import HubServer, Limits
@@ -27,6 +30,7 @@ from disttrain.log import logger
 DEFAULT_PORT = 4242
 _DISK_THREADS = 32  # most of them wait for a sync
 _BACKLOG = 1024
+_WILDCARDS = ("0.0.0.0", "::")
 _INNER_INTERFACES = ("docker", "br-", "virbr", "cni", "flannel")
 
 
@@ -41,7 +45,9 @@ class OwnHub:
     Attributes:
         address: What ``new_line`` takes. It holds the hub's secret.
         place: Where clients reach the hub.
+        local_place: Where this host does.
         port: The port on which it listens.
+        disk: Its objects.
     """
 
     def __init__(self, listen: str, folder: Path, limits: Limits | None = None, behind: str | None = None) -> None:
@@ -54,12 +60,13 @@ class OwnHub:
             try:
                 _claim(folder, stack)
                 self._identity = HubIdentity(folder)
-                self._disk = Disk(folder, self._limits.disk_bytes)
+                self.disk = Disk(folder, self._limits.disk_bytes)
                 self._listener = stack.enter_context(_listen(host, port, folder / "port"))
             except OSError as error:
                 raise UserError(f"the hub cannot keep its files in {folder}: {error.strerror}") from None
             self.port: int = self._listener.getsockname()[1]
             self.place = proxy or HubPlace(_reachable(host), self.port, pin=self._identity.pin)
+            self.local_place = proxy or replace(self.place, host="127.0.0.1" if host in _WILDCARDS else host)
             self.address = HubAddress(self._identity.secret, self.place).text()
             self._start(stack, plain=proxy is not None)
             self._stack = stack.pop_all()
@@ -94,7 +101,7 @@ class OwnHub:
     async def _serve(self, plain: bool, started: Future[asyncio.AbstractEventLoop], stop: asyncio.Event) -> None:
         loop = asyncio.get_running_loop()
         loop.set_default_executor(ThreadPoolExecutor(_DISK_THREADS, "disttrain hub's disk"))
-        server = HubServer(self._disk, self._identity.secret, self._limits)
+        server = HubServer(self.disk, self._identity.secret, self._limits)
         tls = None if plain else self._identity.tls
         handshake_seconds = None if plain else self._limits.stranger_seconds
         listening = await loop.create_server(
@@ -106,8 +113,14 @@ class OwnHub:
         server.drop_connections()
 
 
-def serve(listen: str, folder: Path, max_disk_bytes: int, behind: str | None = None) -> None:
-    """Prints a hub's address, and serves until SIGINT or SIGTERM."""
+def serve(
+    listen: str,
+    folder: Path,
+    max_disk_bytes: int,
+    behind: str | None = None,
+    meanwhile: Callable[[OwnHub, Path, threading.Event], None] | None = None,
+) -> None:
+    """Prints a hub's address, and serves until SIGINT or SIGTERM. These set the event for which ``meanwhile`` must return."""
     with users_mistakes("--listen: "):
         host, port = split_host(listen)
     stop = threading.Event()
@@ -119,7 +132,10 @@ def serve(listen: str, folder: Path, max_disk_bytes: int, behind: str | None = N
         if behind is None:
             logger.info(_who_reaches(hub.place.host))
         logger.info("this address is for --hub; keep it secret, since it lets anybody start runs here:")
+        write_atomically(folder / "address", hub.address + "\n", permissions=0o600)  # for a service, whose output is a log
         print(hub.address, flush=True)
+        if meanwhile is not None:
+            meanwhile(hub, folder, stop)
         while not stop.wait(1.0):  # a signal that another thread receives does not end the wait
             pass
 
@@ -176,7 +192,7 @@ def _bind(host: str, port: int) -> socket.socket:
 
 def _reachable(host: str) -> str:
     """Returns ``host``, or for a wildcard this host's address that others most likely reach."""
-    if host not in ("0.0.0.0", "::"):
+    if host not in _WILDCARDS:
         return host
     families = (socket.AF_INET, socket.AF_INET6) if host == "::" else (socket.AF_INET,)
     up = {name for name, state in psutil.net_if_stats().items() if state.isup}
