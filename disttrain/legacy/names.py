@@ -14,6 +14,7 @@ MODULES: dict[str, str | None] = {
     "strategies.attach_hook": "driver.ddp_hook",
     "strategies.attach_zero": "driver.zero",
     "strategies.prediction": "planning.prediction",
+    "elastic.protocol.status": "recording.watching.text",
     "training.automatic": "training.settling",
     "worlds.meeting_point": None,
     "worlds.membership": None,

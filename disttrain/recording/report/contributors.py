@@ -1,6 +1,6 @@
 """The report's picture of who contributed to which exchange of an elastic run. A loss curve does not show a missing host."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -8,9 +8,11 @@ from disttrain.recording.report.figures import COLOURS, INCHES, Figure, to_svg
 from disttrain.recording.report.reading import RunRecord
 from disttrain.recording.report.rounds import Contributor
 
-MOST_ROWS = 24
+MOST_ROWS = 48
 MOST_BARS = 300
 """Gaps that are narrower than this part of the axis cannot be seen, so they are closed. The shares stay exact."""
+
+Spans = Sequence[tuple[int, int]]
 
 
 def contributor_figures(runs: Sequence[RunRecord]) -> list[Figure]:
@@ -30,19 +32,27 @@ def contributor_figures(runs: Sequence[RunRecord]) -> list[Figure]:
 
 
 def _draw(run: RunRecord, shown: Sequence[Contributor], colour: str, axes: Any) -> None:
-    narrowest = max(each.spans[-1][1] for each in shown) / MOST_BARS
-    for row, each in enumerate(shown):
-        axes.broken_barh(_bars(each.spans, narrowest), (row - 0.3, 0.6), color=colour, linewidth=0.5)
-    axes.broken_barh(_bars(run.rounds.unseen, narrowest), (-0.5, len(shown)), color="#d5d9de", linewidth=0, zorder=0)
-    labels = [f"{each.worker} {_short(each.host)} ({each.rounds / run.rounds.count:.0%})" for each in shown]
-    axes.set_yticks(range(len(shown)), labels)
-    axes.set_ylim(len(shown) - 0.5, -0.5)
+    labels = [f"{each.worker} {short(each.host)} ({each.rounds / run.rounds.count:.0%})" for each in shown]
+    draw_bars([(label, {colour: each.spans}) for label, each in zip(labels, shown, strict=True)], axes, run.rounds.unseen)
+
+
+def draw_bars(rows: Sequence[tuple[str, Mapping[str, Spans]]], axes: Any, unseen: Spans = ()) -> None:
+    """Draws rows that each have a label, and spans of steps by their colour. ``unseen`` is grey behind all rows."""
+    narrowest = max((end for _, bars in rows for spans in bars.values() for _, end in spans), default=0) / MOST_BARS
+    for row, (_, bars) in enumerate(rows):
+        for colour, spans in bars.items():
+            if spans:
+                axes.broken_barh(_bars(spans, narrowest), (row - 0.3, 0.6), color=colour, linewidth=0.5)
+    axes.broken_barh(_bars(unseen, narrowest), (-0.5, len(rows)), color="#d5d9de", linewidth=0, zorder=0)
+    axes.set_yticks(range(len(rows)), [label for label, _ in rows])
+    axes.set_ylim(len(rows) - 0.5, -0.5)
     axes.set_xlabel("step")
+    axes.margins(x=0.01)
     axes.grid(False, axis="y")
     axes.tick_params(axis="y", length=0)
 
 
-def _bars(spans: Sequence[tuple[int, int]], narrowest: float) -> list[tuple[int, int]]:
+def _bars(spans: Spans, narrowest: float) -> list[tuple[int, int]]:
     """Returns each bar's start and width."""
     joined: list[tuple[int, int]] = []
     for start, end in spans:
@@ -52,6 +62,6 @@ def _bars(spans: Sequence[tuple[int, int]], narrowest: float) -> list[tuple[int,
     return [(start, end - start) for start, end in joined]
 
 
-def _short(host: str) -> str:
+def short(host: str, longest: int = 14) -> str:
     host = "".join(character if character.isprintable() else "?" for character in host)
-    return host if len(host) <= 14 else f"{host[:6]}…{host[-7:]}"
+    return host if len(host) <= longest else f"{host[: longest // 2 - 1]}…{host[-longest // 2 :]}"

@@ -25,6 +25,7 @@ START_SHARE = 0.08
 """The share of a run's first records that the loss axis need not show."""
 MOST_INTERVALS = 5
 """A curve's x axis has at most so many intervals. With more, numbers such as 0.0025 or 250000 would touch."""
+MOST_MARKED = 40
 
 
 class Axis(NamedTuple):
@@ -57,13 +58,22 @@ def axes_of(runs: Sequence[RunRecord]) -> list[Axis]:
     return [axis for axis in candidates if any(record.get(axis.key) for run in runs for record in run.records)]
 
 
+def draw_curve(axes: Any, measured: Sequence[tuple[float, float]], **style: Any) -> None:
+    """Draws one curve. Its points are marked, if they are few."""
+    if measured:
+        style = {"linewidth": 1.7, "marker": "o", "markersize": 3.5} | style
+        axes.plot(*zip(*measured, strict=True), **style | ({} if len(measured) < MOST_MARKED else {"marker": ""}))
+
+
+def name_x_axis(axes: Any, label: str) -> None:
+    axes.set_xlabel(label)
+    axes.locator_params(axis="x", nbins=MOST_INTERVALS)
+
+
 def draw_curves(axes: Any, runs: Sequence[RunRecord], key: str, axis: Axis) -> None:
     for index, run in enumerate(runs):
-        if measured := points(run, axis, key):
-            size = 3.5 if len(measured) < 40 else 0
-            axes.plot(*zip(*measured, strict=True), **_style(index), label=run.name, linewidth=1.7, marker="o", markersize=size)
-    axes.set_xlabel(axis.label)
-    axes.locator_params(axis="x", nbins=MOST_INTERVALS)
+        draw_curve(axes, points(run, axis, key), **_style(index), label=run.name)
+    name_x_axis(axes, axis.label)
     ends = [end * axis.scale for run in runs if (end := run.number(axis.key)) is not None]
     if axis.wide and len(ends) > 1 and 0 < min(ends) * WIDE_RATIO < max(ends):
         axes.set_xscale("log")
@@ -74,20 +84,19 @@ def draw_curves(axes: Any, runs: Sequence[RunRecord], key: str, axis: Axis) -> N
 def draw_losses(axes: Any, runs: Sequence[RunRecord], axis: Axis) -> None:
     """Draws every run's validation loss, and its training loss as a thin line behind it, or alone."""
     for index, run in enumerate(runs):
-        if training := points(run, axis, "loss"):
-            label, alpha = (None, 0.7) if points(run, axis, "validation_loss") else (run.name, 1.0)
-            axes.plot(*zip(*training, strict=True), **_style(index), label=label, linewidth=1.1, alpha=alpha)
+        label, alpha = (None, 0.7) if points(run, axis, "validation_loss") else (run.name, 1.0)
+        draw_curve(axes, points(run, axis, "loss"), **_style(index), label=label, linewidth=1.1, alpha=alpha, marker="")
     draw_curves(axes, runs, "validation_loss", axis)
-    _leave_out_the_start(axes, runs)
+    losses = [[record[key] for record in run.records for key in ("loss", "validation_loss") if key in record] for run in runs]
+    leave_out_the_start(axes, losses)
 
 
 def _style(index: int) -> dict[str, Any]:
     return {"color": COLOURS[index % len(COLOURS)], "linestyle": DASHES[index // len(COLOURS) % len(DASHES)]}
 
 
-def _leave_out_the_start(axes: Any, runs: Sequence[RunRecord]) -> None:
-    """Limits the loss axis to values after the first :data:`START_SHARE` of records. The steep start would hide the rest."""
-    losses = [[record[key] for record in run.records for key in ("loss", "validation_loss") if key in record] for run in runs]
+def leave_out_the_start(axes: Any, losses: Sequence[Sequence[float]]) -> None:
+    """Limits the axis to each run's losses after the first :data:`START_SHARE`. The steep start would hide the rest."""
     tops = [max(own[int(START_SHARE * len(own)) :]) for own in losses if len(own) >= 20]
     if tops and len(tops) == sum(map(bool, losses)):
         low, high = axes.get_ylim()
@@ -120,7 +129,8 @@ LOOK: Any = {
     "axes.formatter.limits": (-4, 6),
     "text.parse_math": False,  # a $ in a name does not start a formula
 }
-MARGINS = {"left": 0.175, "right": 0.975, "bottom": 0.17, "top": 0.955}
+MARGINS = {"left": 0.175, "right": 0.94, "bottom": 0.17, "top": 0.955}
+"""The right one has room for half of a number at the axis's end."""
 ABOVE: Any = {"frameon": False, "loc": "outside upper left", "fontsize": 9, "ncols": 2, "handlelength": 1}
 LEGEND_INCHES = 0.2
 """The height of a legend's second row."""

@@ -1,6 +1,7 @@
 """Builds the report's tables, and puts them and the figures into ``page.html``, which escapes every text from a run."""
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -175,12 +176,21 @@ def write_report(runs: Sequence[RunRecord], path: Path) -> None:
 
 
 def render(runs: Sequence[RunRecord]) -> str:
+    return fill("page.html", **_contents(runs))
+
+
+def fill(template: str, **contents: Any) -> str:
+    """Returns one of this folder's templates with its contents, whose texts are escaped."""
+    return _templates().get_template(template).render(**contents)
+
+
+@cache
+def _templates() -> Any:
     from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
-    environment = Environment(
+    return Environment(
         loader=FileSystemLoader(HERE), autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True
     )
-    return environment.get_template("page.html").render(**_contents(runs))
 
 
 def _contents(runs: Sequence[RunRecord]) -> dict[str, Any]:
@@ -188,7 +198,6 @@ def _contents(runs: Sequence[RunRecord]) -> dict[str, Any]:
     chips = [(run.name, COLOURS[index % len(COLOURS)]) for index, run in enumerate(runs)]
     return {
         "title": runs[0].name if len(runs) == 1 else f"{len(runs)} runs compared",
-        "style": (HERE / "page.css").read_text(encoding="utf-8"),
         "chips": chips,
         "unfinished": [(run.name, run.text("status", "not finished")) for run in runs if run.text("status") != "finished"],
         "emulated": [run.name for run in runs if run.text("compute") == "emulated"],
