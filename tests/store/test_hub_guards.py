@@ -253,8 +253,17 @@ def test_a_connection_without_a_token_is_dropped_in_time(scene_with):
         assert member.result() is None
 
 
-def test_connections_without_a_token_give_way_to_members(scene_with):
-    scene = scene_with(connections=3)
+def test_a_hub_that_has_no_connection_left_says_so(scene_with, caplog):
+    scene = scene_with(connections=1)
+    with open_store(scene.line) as newcomer, pytest.raises(Unreachable):
+        newcomer.get("run")
+    assert "it has 1 connections: move some runs" in caplog.text
+    assert scene.store.get("run") == CONFIG
+
+
+@pytest.mark.parametrize("limit", ["connections", "strangers"])
+def test_connections_without_a_token_give_way_to_members(scene_with, limit):
+    scene = scene_with(**{limit: 3})
     idle = [scene.connect() for _ in range(4)]
     with open_store(scene.line) as newcomer:
         assert newcomer.get("run") == CONFIG

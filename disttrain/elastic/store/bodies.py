@@ -1,4 +1,4 @@
-"""The bodies of a client's HTTP requests and of their answers, moved with few copies."""
+"""The bodies of HTTP requests and of their answers, moved with few copies."""
 
 import io
 

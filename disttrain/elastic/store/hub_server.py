@@ -16,6 +16,7 @@ from aiohttp.http import HttpProcessingError
 
 from disttrain.elastic.store import base
 from disttrain.elastic.store.base import MAX_WAIT_SECONDS, Refused, check_name, check_prefix
+from disttrain.elastic.store.bodies import SLICE_BYTES, OutgoingBody
 from disttrain.elastic.store.hub_disk import Disk
 from disttrain.elastic.store.hub_requests import ALL_RUNS, HUB_HEADER, PROGRESS_HEADER, ROOT
 from disttrain.elastic.store.sealing import MAX_SEALED_BYTES
@@ -38,9 +39,10 @@ class Limits:
 
     disk_bytes: int = 100 * 10**9
     requests_per_second: float = 5000.0  # of each run, which may also use up one second's worth at once
-    connections: int = 4096
+    connections: int = 32768  # a site with large payloads has about 40
     arriving_bytes: int = 512 * 2**20  # of all uploads that are under way, which are held in memory
     stranger_seconds: float = 30.0  # for a new connection to show a valid token
+    strangers: int = 4096  # the connections that have not done so yet
 
 
 class _Declined(Exception):
@@ -92,8 +94,10 @@ class HubServer(web.Server):
         super().connection_made(handler, transport)
         self._transports[handler] = transport
         self._strangers[handler] = asyncio.get_running_loop().call_later(self._limits.stranger_seconds, transport.abort)
-        if len(self._transports) > self._limits.connections:
+        if len(self._transports) > self._limits.connections or len(self._strangers) > self._limits.strangers:
             oldest = next(iter(self._strangers))  # so that idle strangers cannot keep members out
+            if oldest is handler:
+                self._warn(f"it has {self._limits.connections:,} connections: move some runs to another hub")
             self._forget_stranger(oldest)
             self._transports.pop(oldest).abort()
 
@@ -231,14 +235,18 @@ class HubServer(web.Server):
     def _disk_trouble(self, error: OSError) -> str:
         full = error.errno in (errno.ENOSPC, errno.EDQUOT)
         reason = f"its disk is full ({error.strerror}): make room there" if full else f"its disk fails ({error.strerror})"
+        self._warn(reason)
+        return reason
+
+    def _warn(self, reason: str) -> None:
         if time.monotonic() - self._warned_at >= _WARNING_SECONDS:
             self._warned_at = time.monotonic()
             logger.warning(f"the hub refuses requests, and workers wait: {reason}")
-        return reason
 
 
 def _response(status: int, body: bytes = b"") -> web.Response:
-    return web.Response(status=status, body=body or None, headers=_HEADERS)
+    """Sends a large body in slices. Otherwise each connection's TLS would keep a buffer of its largest answer."""
+    return web.Response(status=status, body=OutgoingBody(body) if len(body) > SLICE_BYTES else body or None, headers=_HEADERS)
 
 
 def _wait_of(request: web.BaseRequest) -> float:

@@ -29,7 +29,7 @@ from disttrain.log import logger
 
 DEFAULT_PORT = 4242
 _DISK_THREADS = 32  # most of them wait for a sync
-_BACKLOG = 1024
+_BACKLOG = 4096
 _WILDCARDS = ("0.0.0.0", "::")
 _INNER_INTERFACES = ("docker", "br-", "virbr", "cni", "flannel")
 
