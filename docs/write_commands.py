@@ -25,7 +25,7 @@ run and the keys of `metrics.jsonl`. `docs/write_commands.py` writes this page f
 | --- | --- |
 | 0 | done |
 | 2 | a mistake in the command, the config or the data; the message has its cause and cure |
-| 143 | stopped by Ctrl-C or SIGTERM, after saving |
+| 143 | stopped by Ctrl-C, SIGTERM or `disttrain stop`, after saving |
 | 130 | Ctrl-C where there was nothing to save |
 | 1 | anything else, such as a crashed worker or a full disk |
 
