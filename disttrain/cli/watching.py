@@ -32,9 +32,9 @@ def status(
     if web:
         if missing := [package for module, package in FOR_THE_PAGE.items() if find_spec(module) is None]:
             raise UserError(f"--web needs packages that are not installed: pip install {' '.join(missing)}")
-        from disttrain.recording.watching.server import serve
+        from disttrain.recording.watching.server import serve_page
 
-        serve(open_store(run), str(run), port or 0)
+        serve_page(open_store(run), str(run), port or 0)
     elif json:
         from disttrain.recording.watching.watch import look
 

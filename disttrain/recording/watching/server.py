@@ -28,7 +28,7 @@ HEADERS = {
 }
 
 
-def serve(store: Store, title: str, port: int) -> None:
+def serve_page(store: Store, title: str, port: int) -> None:
     """Prints the page's address, and serves it until Ctrl-C. ``title`` must hold no secret."""
     with closing(Watch(store)) as watch, PageServer(watch, title, port) as server, suppress(KeyboardInterrupt):
         watch.start()
