@@ -56,9 +56,9 @@ class LoneSite:
         if log := getattr(self.exchange.strategy.world, "log", None):
             send = log.send
 
-            def noting(step, payload, progress, **more):
+            def noting(step, payload, progress, *rest, **more):
                 self.sent += [(bytes(payload), progress.anchor)] * (progress.fragment is not None)
-                return send(step, payload, progress, **more)
+                return send(step, payload, progress, *rest, **more)
 
             log.send = noting
 

@@ -33,6 +33,8 @@ class Teller:
         if is_in and self._worker == self._speaker(record):
             self._tell_of_the_coordinator(previous, record)
             self.tell_of_others(previous, record)
+        if previous.stop_at is None and record.stop_at is not None and self._speaker(record) in (self._worker, None):
+            self._tell_of_a_stop(record)
 
     def tell_of_others(self, previous: Record, record: Record) -> None:
         self._tell_changes(previous, record)
@@ -63,8 +65,6 @@ class Teller:
         else:
             host = self._run_state.host_of_coordinator(record.coordinator)
             logger.info(f"step {record.step}: a coordinator on {host} averages the updates, and sites download their mean")
-        if previous.stop_at is None and record.stop_at is not None and self._speaker(record) in (self._worker, None):
-            self._tell_of_a_stop(record)
 
     def _tell_of_a_stop(self, record: Record) -> None:
         if not record.finished and (host := rules.stopper(self._run_state.notices[: record.notices])) is not None:
