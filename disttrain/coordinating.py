@@ -81,7 +81,9 @@ class _Progress:
             return
         self._next_at = self._clock.monotonic() + SECONDS_BETWEEN_LINES
         sites, size = len(record.contributions), record.contributions[0].size
+        least = record.mean.size // size + 2
+        remark = f"; a coordinator saves bytes only from {least} sites on" if sites < least else ""
         logger.info(
             f"step {record.step}: {sites} update{'s' * (sites != 1)} of {readable_bytes(size)}; each site downloads a mean of "
-            f"{readable_bytes(record.mean.size)}, in place of {readable_bytes((sites - 1) * size)}"
+            f"{readable_bytes(record.mean.size)}, in place of {readable_bytes((sites - 1) * size)}{remark}"
         )

@@ -7,7 +7,7 @@ soon as one has passed undisturbed. It is told again if it changes much.
 from typing import NamedTuple
 
 from disttrain.elastic.protocol.costs import DailyUse
-from disttrain.elastic.protocol.messages import Record
+from disttrain.elastic.protocol.messages import Mean, Record
 from disttrain.log import logger
 from disttrain.strategies.auto.strategy import FIRST_STEPS
 from disttrain.strategies.base import Strategy
@@ -35,7 +35,7 @@ class BucketBill:
         self._strategy, self._world, self._log = strategy, world, world.log
         self._cold_steps = FIRST_STEPS  # in which kernels are compiled, and auto probes the link
         self._window: Window | None = None
-        self._exchanges: list[tuple[int, int]] = []  # step and size
+        self._exchanges: list[tuple[int, int, Mean | None]] = []  # with step and size
         self._told: DailyUse | None = None
 
     def begin(self) -> None:
@@ -44,7 +44,7 @@ class BucketBill:
 
     def note_record(self, record: Record) -> None:
         if self._window is not None and record.contributions:
-            self._exchanges.append((record.step, record.contributions[0].size))
+            self._exchanges.append((record.step, record.contributions[0].size, record.mean))
 
     def end_step(self, step: int) -> None:
         if not self._world.bills_requests:
@@ -69,9 +69,10 @@ class BucketBill:
         steps = (now.step - began.step - self._strategy.cadence.in_flight) // now.period * now.period
         if steps <= 0 or now.at - began.at <= (0.0 if self._told is None else LATER_SECONDS):
             return None
-        sizes = [size for step, size in list(self._exchanges) if began.step < step <= began.step + steps]
+        counted = [(size, mean) for step, size, mean in list(self._exchanges) if began.step < step <= began.step + steps]
+        sizes, means = [size for size, _ in counted], [mean.size for _, mean in counted if mean is not None]
         sites = max(2, len(self._log.last.members), self._log.run_state.spec.least)
-        return DailyUse.of(sites, sizes, (now.at - began.at) * steps / (now.step - began.step)) if sizes else None
+        return DailyUse.of(sites, sizes, (now.at - began.at) * steps / (now.step - began.step), means) if sizes else None
 
     def _tell(self, text: str) -> None:
         if self._world.leads:

@@ -110,6 +110,10 @@ class Account:
         known = loss if loss is not None and math.isfinite(loss) else None
         self._send_figure(Validation(step=self.step, samples=int(samples), loss=known, is_enough=self._has_voted))
 
+    def show_validation(self, loss: float) -> None:
+        """Sends a figure on data that all sites share, for those who watch. Without samples, it decides nothing."""
+        self._send_figure(Validation(step=self.step, samples=0, loss=loss if math.isfinite(loss) else None))
+
     def vote(self, is_enough: bool) -> None:
         """Says whether this site would stop early. The run does if that holds for more than half of all held-out samples."""
         if self.member is None:

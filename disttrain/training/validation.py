@@ -40,7 +40,10 @@ def validate(session: Session, dataset: Dataset, objective: Objective) -> dict[s
     else:
         totals = session.strategy.agree(row)[0]
     means = (totals[:-1] / totals[-1]).tolist()
-    return {f"validation_{name}": mean for name, mean in zip(measured, means, strict=True)}
+    metrics = {f"validation_{name}": mean for name, mean in zip(measured, means, strict=True)}
+    if not training.own_data:
+        session.account.show_validation(metrics["validation_loss"])
+    return metrics
 
 
 def _validates_alone(session: Session) -> bool:

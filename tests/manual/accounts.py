@@ -21,6 +21,9 @@ ELSEWHERE = {
     # These do the same in their own words.
     ("use_your_gpu.md", "doctor --gpu"): "launch/test_selftest.py::test_all_checks_run_as_processes_on_the_cpu",
     ("tutorial.md", "is back"): "launch/test_across_the_internet.py::test_two_hosts_behind_nat_stay_one_run_through_short_faults",
+    ("train_with_many_sites.md", "disttrain coordinate"): (
+        "launch/test_coordinator_behind_routers.py::test_a_coordinator_is_killed_and_started_again_and_the_run_ends_as_one"
+    ),
     ("README.md", "disttrain.attach("): TRAINERS,
     ("configs/plm/README.md", "run.py"): "test_plm_recipe.py::test_all_stages_run_once",
     ("launch_on_several_hosts.md", "ray_cluster"): "launch/test_ray_cluster.py::test_ray_leads_to_torchruns_weights",

@@ -11,8 +11,8 @@ from disttrain.elastic.protocol import entering
 from disttrain.elastic.protocol.connection import Patience
 from disttrain.elastic.protocol.log import Log
 from disttrain.elastic.protocol.messages import RunTerms
-from disttrain.elastic.protocol.status import status
 from disttrain.errors import UserError
+from disttrain.recording.watching.text import status
 from tests.store.memory import MemoryObjects, MemoryStore
 from tests.waiting import wait_until
 

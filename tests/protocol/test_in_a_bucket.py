@@ -21,12 +21,14 @@ LATENCY, USUAL = 0.05, Patience()
 SETTLED = 20
 
 
-def paced(sites, rounds, gap, late=0.0):
+def paced(sites, rounds, gap, late=0.0, is_coordinated=False):
     """Returns a run whose rounds begin every ``gap`` seconds, and the requests and the last site's waits after its first rounds.
 
     Each site is up to a latency late, at random, and the last one ``late`` seconds more.
     """
     run = BucketRun(sites, SETTLED + rounds, patience=USUAL, latency=LATENCY, piece_bytes=MAX_OBJECT_BYTES)
+    if is_coordinated:
+        run.coordinate()
     first, counts, durations = run.clock.monotonic() + 1, {}, []
 
     def keep_pace(worker, dice):
@@ -67,6 +69,15 @@ def test_the_estimate_of_a_day_is_what_a_run_makes(sites, gap):
     assert use.writes == pytest.approx(in_a_day * (requests["write"] + requests["list"]), rel=0.15)
     assert use.reads == pytest.approx(in_a_day * requests["read"], rel=0.2)
     assert use.downloaded_bytes == pytest.approx(sites * (sites - 1) * 1000 * DAY / gap)
+
+
+@pytest.mark.slow
+def test_the_estimate_of_a_day_holds_with_a_coordinator():
+    _, requests, _ = paced(8, rounds=32, gap=2.0, is_coordinated=True)
+    use, in_a_day = DailyUse.of(8, [1000], 2.0, [900]), DAY / 64
+    assert use.writes == pytest.approx(in_a_day * (requests["write"] + requests["list"]), rel=0.15)
+    assert use.reads == pytest.approx(in_a_day * requests["read"], rel=0.3)
+    assert use.downloaded_bytes == pytest.approx(8 * 1900 * DAY / 2)
 
 
 def test_the_use_of_a_day_is_told_in_round_numbers():

@@ -175,7 +175,7 @@ def test_a_run_that_begins_again_is_followed():
 def test_a_browser_shows_a_lost_site_within_seconds(elastic, tmp_path):
     settings = ("strategy={name: local_sgd, period: 4}", "training.steps=100000", "training.batch_size=6", "checkpoint.every=0")
     (tmp_path / "run").mkdir()
-    run = elastic(3, train, write_config(tmp_path), tmp_path / "run", *settings, "training.own_data=true")
+    run = elastic(3, train, write_config(tmp_path), tmp_path / "run", *settings)
     run.wait_until(lambda: run.run_state.newest.step > 30)
     command = Launched([sys.executable, "-m", "disttrain", "status", "env:LINE", "--web"], {"LINE": run.line.text()})
     try:

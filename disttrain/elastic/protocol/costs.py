@@ -22,18 +22,18 @@ class DailyUse(NamedTuple):
     downloaded_bytes: float
 
     @classmethod
-    def of(cls, sites: int, sizes: Sequence[int], seconds: float) -> "DailyUse":
+    def of(cls, sites: int, sizes: Sequence[int], seconds: float, means: Sequence[int] = ()) -> "DailyUse":
         """Estimates it for sites that make exchanges with payloads of these ``sizes``, again and again in so many ``seconds``.
 
-        Sites that wait long for each other look more often than this assumes.
+        With a coordinator, they download ``means`` of these sizes. Sites that wait long for each other look more often than this assumes.
         """
         patience, exchanges = Patience(), len(sizes)
-        pieces = sum(max(1, -(-size // LARGEST_PIECE_BYTES)) for size in sizes)
+        pieces, of_means = (sum(max(1, -(-size // LARGEST_PIECE_BYTES)) for size in each) for each in (sizes, means))
         beats = exchanges * (seconds / exchanges // patience.beat)
-        writes = sites * (pieces + beats) + exchanges  # one record closes each exchange
-        finds = (sites - 1) * (sites * pieces + exchanges)
+        writes = sites * (pieces + beats) + of_means + exchanges  # one record closes each exchange
+        finds = sites * (pieces + of_means + exchanges) if means else (sites - 1) * (sites * pieces + exchanges)
         looks_for_news = sites * (seconds / patience.poll + beats * patience.beat / patience.silence)
-        downloaded = sites * (sites - 1) * sum(sizes)
+        downloaded = sites * (sum(sizes) + sum(means) if means else (sites - 1) * sum(sizes))
         return cls(sites, *(DAY / seconds * each for each in (writes, (1 + MISSES) * finds + looks_for_news, downloaded)))
 
     @property

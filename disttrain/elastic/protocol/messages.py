@@ -137,7 +137,7 @@ class Meeting(WireMessage):
 
 
 class Validation(WireMessage):
-    """A site's latest figure on its own held-out data. Before the first, it has no samples."""
+    """A site's latest figure on its own held-out data. Before the first, and on data that all share, it has no samples."""
 
     step: NonNegativeInt
     samples: NonNegativeInt

@@ -43,7 +43,10 @@ def read_spec(
             connection.create(name, proposal.encode())
         data = connection.get(name)
         if data is None:
-            raise UserError("there is no run for this line: copy the whole line that the run has printed when it last started")
+            raise UserError(
+                "there is no run for this line: copy the whole line that the run has printed when it last started, or wait "
+                "until its first host has begun it"
+            )
         spec = RunSpec.decode(data)
     if spec.protocol not in (READABLE if only_reads else [PROTOCOL]):
         versions = f"the run speaks version {spec.protocol} of the protocol, and this host version {PROTOCOL}"
