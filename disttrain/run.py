@@ -82,8 +82,10 @@ class Run(Session):
         With the line of an elastic run as ``join``, this process starts that run, or joins it if another one has. It is
         known there by ``site_name``, or else by its folder and host.
         """
-        leave_on_errors()
+        has_shards = False  # until the config is read, whose mistakes are reported too
+        leave_on_errors(lambda: has_shards)
         loaded = load_config(path, overrides)
+        has_shards = loaded.config.has_shards
         if SCRIPTS_FOLDER in os.environ and loaded.config.run.directory is None:  # started by `disttrain train SCRIPT`
             loaded = load_config(path, [*overrides, directory_override(Path(os.environ[SCRIPTS_FOLDER]))])
         if set_in_vain := [(key, origin) for key in OWN_SECTIONS + OWN_SETTINGS if (origin := loaded.origin(key))]:

@@ -314,6 +314,11 @@ class RunConfig(Config):
     def is_sharded(self) -> bool:
         return self.training.sharding != "none"
 
+    @property
+    def has_shards(self) -> bool:
+        """Whether FSDP divides the model: inside a worker, or among the workers of a replica group."""
+        return self.is_sharded or getattr(self.strategy, "inner", None) == "fsdp"
+
     def workers_of(self, processes: int) -> int:
         """Returns how many workers the processes of one host are."""
         return 1 if self.is_sharded else processes

@@ -38,6 +38,7 @@ def work(arguments: Sequence[str], stop_request: StopRequest, place: RankInfo | 
     Without a ``place``, the environment says which rank this is.
     """
     info, folder = place or RankInfo(), None
+    has_shards = False
     try:
         info = place or RankInfo.from_environment()
         if info.meeting_point and info.local_rank == 0:  # other launchers say themselves that they start workers
@@ -51,6 +52,7 @@ def work(arguments: Sequence[str], stop_request: StopRequest, place: RankInfo | 
         from disttrain.training.settling import check_files, settle
 
         loaded = load_config(arguments[0], arguments[1:])
+        has_shards = loaded.config.has_shards
         folder = None if loaded.config.run.directory is None else Path(loaded.config.run.directory)
         if info.rank == 0 and (info.local_rank == 0 or not info.processes):
             loaded.print_notices()
@@ -72,7 +74,7 @@ def work(arguments: Sequence[str], stop_request: StopRequest, place: RankInfo | 
         else:
             code = train(Session(loaded.config, info, stop_request, settle))  # its module must not outlive the process group
     except BaseException as error:
-        return report_failure(error, info, folder)
+        return report_failure(error, info, folder, has_shards=has_shards)
     leave_world()
     return WorkerOutcome(code)
 

@@ -1,6 +1,5 @@
 """The memory that this process has used, and how much more it could get."""
 
-import gc
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -13,18 +12,13 @@ USED_SHARE = 0.5
 CONTAINER = Path("/sys/fs/cgroup")
 
 
-def cures() -> str:
+def cures(has_shards: bool) -> str:
     """Returns the advice for a user whose run has failed for lack of memory."""
     divide = "divide the model among several GPUs with training.sharding=fsdp"
-    if _shards_a_model():
+    if has_shards:
         divide = "shard the model over more processes, with a GPU for each"
     return (f"To need less memory, {divide}, or raise training.gradient_accumulation. "
             "`disttrain plan CONFIG --step-time 1s --memory 24GB` tells what fits")  # fmt: skip
-
-
-def _shards_a_model() -> bool:
-    """Looks for FSDP's mesh. It exists before the model does, and also if a script or a Trainer has sharded that."""
-    return any(type(each).__name__ == "DeviceMesh" for each in gc.get_objects())
 
 
 def peak_memory_bytes(device: torch.device) -> int | None:

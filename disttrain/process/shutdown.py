@@ -136,13 +136,14 @@ def report_failure(
     show: ExceptionHook = sys.__excepthook__,
     place: str = "",
     left_to_launcher: Container[str] = (),
+    has_shards: bool = False,
 ) -> WorkerOutcome:
     """Prints the reason once, before the traceback, and writes it to the run folder, if there is one, for the launcher.
 
     ``show`` prints the traceback. ``place`` is the line of a user's script that failed. Kinds that are ``left_to_launcher`` are
     not printed: it says the same, or names the worker at fault. A worker that has lost the others saves what it can.
     """
-    kind, reason = describe(error)
+    kind, reason = describe(error, has_shards)
     text = StringIO()  # printed in one call, or two workers' lines would mix
     if kind != "mistake":
         how = "stopped" if kind == "peer" else "failed"  # another one failed, and says why
@@ -168,7 +169,7 @@ def report_failure(
     return WorkerOutcome(USERS_MISTAKE if kind == "mistake" else FAILED, kind, reason)
 
 
-def leave_on_errors() -> None:
+def leave_on_errors(has_shards: Callable[[], bool] = lambda: False) -> None:
     """Makes an uncaught error in a user's own script end the process like a disttrain worker: reported, and at once."""
     show = sys.excepthook
 
@@ -180,7 +181,7 @@ def leave_on_errors() -> None:
             info = RankInfo.from_environment()
         folder = os.environ.get(SCRIPTS_FOLDER)
         left = ("mistake", "peer") if folder else ()
-        outcome = report_failure(error, info, Path(folder) if folder else None, show, _place(trace), left)
+        outcome = report_failure(error, info, Path(folder) if folder else None, show, _place(trace), left, has_shards())
         import torch.distributed as dist
 
         if outcome.kind == "mistake" or dist.is_initialized():
@@ -197,8 +198,11 @@ def _place(trace: TracebackType | None) -> str:
     return f" ({frames[-1].filename}, line {frames[-1].lineno})" if frames else ""
 
 
-def describe(error: BaseException) -> tuple[str, str]:
-    """A failure's kind and a one-line reason. Kinds: user's ``mistake``, lost ``peer``, full ``disk``, other ``error``."""
+def describe(error: BaseException, has_shards: bool = False) -> tuple[str, str]:
+    """A failure's kind and a one-line reason. Kinds: user's ``mistake``, lost ``peer``, full ``disk``, other ``error``.
+
+    ``has_shards`` tells whether FSDP divides the model already, which decides the cure for a lack of memory.
+    """
     if isinstance(error, UserError):
         return "mistake", str(error)
     if isinstance(error, OSError) and error.errno in UNWRITABLE:
@@ -213,7 +217,7 @@ def describe(error: BaseException) -> tuple[str, str]:
     if type(error).__name__ == "OutOfMemoryError" or "DefaultCPUAllocator" in first_line:
         from disttrain.process.memory import cures  # imports torch
 
-        first_line += f" {cures()}"
+        first_line += f" {cures(has_shards)}"
     if "on the same device" in first_line or "on the expected device" in first_line:
         first_line += "; move every batch to run.device"
     return "error", f"{type(error).__name__}: {first_line}"
