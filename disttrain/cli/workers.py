@@ -68,7 +68,7 @@ def train(
     if path.endswith(".py"):
         if elastic:
             raise UserError("--elastic takes a config: in a script, pass join=LINE to attach() or Run.from_config()")
-        return supervision.train([path, *overrides], _scripts_folder(path, overrides), workers, max_restarts)
+        return supervision.train([path, *overrides], _scripts_folder(path, overrides), workers, max_restarts, is_sharded=None)
     loaded = _checked(path, overrides, workers)
     if elastic:
         with users_mistakes("--elastic: strategy: "):
@@ -77,7 +77,7 @@ def train(
         command = [*supervision.WORKER, path, *with_directory(overrides, loaded, folder)]
         if elastic:
             return unless_mistaken(elastic_run.train(command, folder.path, loaded.config, workers, options, max_restarts))
-        return unless_mistaken(supervision.train(command, folder.path, workers, max_restarts))
+        return unless_mistaken(supervision.train(command, folder.path, workers, max_restarts, loaded.config.is_sharded))
 
 
 def join(

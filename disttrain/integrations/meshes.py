@@ -2,11 +2,13 @@
 
 import socket
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 from torch import nn
 from torch.optim import Optimizer
 
+from disttrain.driver.sharded.counting import count_exchanges, has_own_collectives
 from disttrain.driver.sharded.crew import WAIT_FOR_THE_FIRST, Crew
 from disttrain.errors import UserError, users_mistakes
 from disttrain.integrations.beginning import Request, begin_among, begin_behind_the_first, check_sharded, part_of
@@ -14,12 +16,14 @@ from disttrain.integrations.fixed_sites import FixedWorker, PlainFSDP
 from disttrain.log import logger
 from disttrain.optim import MatrixOptimizer
 from disttrain.parameters import exchange_device, is_sharded, reshard
+from disttrain.process.rank_info import RankInfo
 from disttrain.process.rendezvous import prepare_gloo
 from disttrain.process.sharding import Groups, divide
 from disttrain.strategies import DDPConfig, StrategyConfig
 from disttrain.training.accounts import Account
 from disttrain.training.meeting import meet_attached
 from disttrain.worlds import StackedWorld, TorchWorld
+from disttrain.worlds.traffic import Traffic
 
 A_MESH_FOR_EACH = (
     'give each site a mesh of its own, by fully_shard(model, mesh=mesh["shard"]) with '
@@ -79,12 +83,31 @@ def _begin_plain(module: nn.Module, optimizers: Sequence[Optimizer], request: Re
         attached = PlainFSDP.alone(module, strategy, crew, StackedWorld(1))
     check_sharded(module, optimizer, request)
     attached.follow(optimizer, sees_overflow=False, wrappers=wrappers)
+    if _spans_hosts(crew):
+        _count_bytes(module, strategy.world.traffic, crew)
     briefing = crew.agreed(attached.briefing())
     if crew.is_first:
         logger.info(f"plain FSDP on {crew.size} processes" if crew.size > 1 else "one process: it trains without a strategy")
     elif isinstance(optimizer, MatrixOptimizer):
         optimizer.adopt(briefing["ns_dtypes"])
     return Account(attached, request.strategy.name)
+
+
+def _spans_hosts(crew: Crew) -> bool:
+    """Asks the launcher too, because containers may have equal names."""
+    is_elsewhere = crew.agreed(socket.gethostname()) != socket.gethostname()
+    with suppress(UserError):  # a script may have another launcher than torchrun
+        is_elsewhere |= not RankInfo.from_environment().one_host
+    return crew.any(is_elsewhere)
+
+
+def _count_bytes(module: nn.Module, traffic: Traffic, crew: Crew) -> None:
+    if not has_own_collectives(module):
+        trained: Any = next(each for each in module.parameters() if each.requires_grad)
+        count_exchanges(module, trained.device_mesh, traffic)
+    elif crew.is_first:
+        logger.warning("the script has replaced FSDP's collectives, so the bytes between hosts are not counted: for a count, "
+                       "leave FSDP its own")  # fmt: skip
 
 
 def _begin_sites(module: nn.Module, optimizers: Sequence[Optimizer], request: Request, groups: Groups) -> Account:

@@ -265,10 +265,13 @@ STOP_SECONDS = 30.0
 """Time for the other workers to stop once one has."""
 
 
-def train(command: Sequence[str], folder: Path, workers: int, max_restarts: int) -> int:
-    """Runs ``workers`` processes to their end; returns the exit code. ``command`` is what follows ``python``."""
+def train(command: Sequence[str], folder: Path, workers: int, max_restarts: int, is_sharded: bool | None = False) -> int:
+    """Runs ``workers`` processes to their end; returns the exit code. ``command`` is what follows ``python``.
+
+    ``is_sharded`` tells whether they are one worker. It is None for a script, which decides that itself.
+    """
     stop = StopRequest().listen()
-    print(f"starting {workers} worker{'s' * (workers > 1)}; run folder {folder}", flush=True)  # torch's import takes long
+    print(f"starting {_who_starts(workers, is_sharded)}; run folder {folder}", flush=True)  # torch's import takes long
 
     def start(restarts: int) -> Ending:
         store = serve_store(one_host=True)
@@ -276,6 +279,14 @@ def train(command: Sequence[str], folder: Path, workers: int, max_restarts: int)
         return supervise(processes, stop, folder, partial(all_or_none, processes, folder))
 
     return start_until_final(start, folder, max_restarts)
+
+
+def _who_starts(processes: int, is_sharded: bool | None) -> str:
+    if processes == 1:
+        return "1 worker"
+    if is_sharded is None:
+        return f"{processes} processes"
+    return f"1 worker of {processes} processes" if is_sharded else f"{processes} workers"
 
 
 def supervise(workers: Processes, stop: StopRequest, folder: Path, watch: Callable[[dict[int, int]], Ending | None]) -> Ending:

@@ -1,5 +1,7 @@
 """Puts strategy, schedule and clipping around a module and its optimizer, as a config says."""
 
+from functools import partial
+
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
@@ -93,15 +95,20 @@ def refuse_to_shard(config: RunConfig, optimizer: Optimizer | None, scaler: torc
         raise ValueError("strategy.inner=fsdp works inside the model, which launch.emulated_step_time does not run")
 
 
-def batch_rules(config: RunConfig, module: nn.Module, strategy: Strategy) -> BatchRules:
-    """Returns how the batches may be divided. BatchNorm may need 2 samples in a pass, unless equal shares have fewer."""
+def batch_rules(config: RunConfig, module: nn.Module, strategy: Strategy, num_processes: int = 1) -> BatchRules:
+    """Returns how the batches may be divided. BatchNorm may need 2 samples in a pass, unless equal shares have fewer.
+
+    A sharded worker needs them in each of its ``num_processes``.
+    """
     slot = config.training.batch_size // strategy.world.size
     has_norm = any(isinstance(layer, _BatchNorm) for layer in module.modules())
     passes = {"training.gradient_accumulation": config.training.gradient_accumulation}
     if strategy.sharded or any(isinstance(layer, nn.SyncBatchNorm) for layer in module.modules()):
         refuse_differences(strategy.world, "passes", passes, "Under inner=fsdp or SyncBatchNorm, give every host the same")
-    everybody = strategy.world.exchange_facts(passes)[: strategy.world.size] if has_norm else [passes]
-    least = min(1 + has_norm, slot // max(each["training.gradient_accumulation"] for each in everybody))
+    own = passes | {"processes": num_processes}
+    everybody = strategy.world.exchange_facts(own)[: strategy.world.size] if has_norm else [own]
+    needed = 2 * max(each["processes"] for each in everybody) if has_norm else 1
+    least = min(needed, slot // max(each["training.gradient_accumulation"] for each in everybody))
     return BatchRules(config.training.shares, slot, least, _why_equal(config, module, strategy))
 
 
@@ -123,13 +130,21 @@ def expect_samples(module: nn.Module, training: TrainingConfig, num_workers: int
     Only the layer's inputs show whether that is so: an image has many values per channel.
     """
     if training.batch_size == num_workers * training.gradient_accumulation:
-        for layer in module.modules():
-            sees_others = isinstance(layer, nn.SyncBatchNorm)
-            if isinstance(layer, _BatchNorm) and not sees_others:
-                layer.register_forward_pre_hook(_refuse_single_values)
+        refuse_single_samples(module, "a worker")
 
 
-def _refuse_single_values(layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
+def refuse_single_samples(module: nn.Module, who: str) -> None:
+    """Makes BatchNorm raise a UserError for one value per channel, in place of torch's error, which names no cure."""
+    for layer in local_batch_norms(module):
+        layer.register_forward_pre_hook(partial(_refuse_single_values, who))
+
+
+def local_batch_norms(module: nn.Module) -> list[nn.Module]:
+    """Returns the BatchNorm layers that see only the samples of their own process."""
+    return [each for each in module.modules() if isinstance(each, _BatchNorm) and not isinstance(each, nn.SyncBatchNorm)]
+
+
+def _refuse_single_values(who: str, layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
     if layer.training and inputs[0].numel() == inputs[0].shape[1]:
-        raise UserError(f"{type(layer).__name__} needs several values per channel, and a worker has one sample in a pass: "
+        raise UserError(f"{type(layer).__name__} needs several values per channel, and {who} has one sample in a pass: "
                         "raise training.batch_size, or lower training.gradient_accumulation")  # fmt: skip

@@ -122,6 +122,7 @@ def strategy_lines(session: Session) -> dict[str, str]:
     return {
         "strategy": f"{strategy.name}, {workers} worker{'s' * (workers > 1)}{now} on {session.device.type}{each}",
         "sharding": _sharding_line(session),
+        "auto": _why_not_auto(session),
         "site": session.world.seat.name if isinstance(session.world, ElasticWorld) else "",
         "exchange": session.strategy.description,
         "buffers": choice_of(strategy.buffers, session.attached.module),
@@ -134,6 +135,14 @@ def _sharding_line(session: Session) -> str:
     if (number := session.num_processes) == 1:
         return "fsdp over one process, which holds all of the model"
     return f"fsdp: {number} processes are this worker, and each holds a part of the model and takes a part of each pass"
+
+
+def _why_not_auto(session: Session) -> str:
+    """Explains a choice that surprises the user who has started several processes."""
+    name = session.config.strategy.name
+    if session.asked_strategy == name or session.world.size > 1 or session.num_processes == 1:
+        return ""
+    return f"has become {name}, because one worker has nobody to exchange with; rounds need other hosts or an elastic run"
 
 
 def _num_workers(world: World) -> int:

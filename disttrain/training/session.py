@@ -51,6 +51,7 @@ class Session:
     ``choose`` replaces settings such as a model's branch on Hugging Face, which need all workers; it returns the same on each.
 
     Attributes:
+        asked_strategy: the name of the strategy before ``choose``.
         stopping: decides which step is the last.
         emulated: whether compute is emulated, so that there is neither a loss nor a result.
         precision, scaler, compute: those of disttrain's own loop.
@@ -67,6 +68,7 @@ class Session:
         if config.training.deterministic:
             be_deterministic()
         meeting = meet(config, info, connected)
+        self.asked_strategy = config.strategy.name
         config = choose(config, meeting)
         self.config, self.folder, self.device = config, meeting.folder, meeting.world.device
         self.world = world = meeting.world
@@ -117,7 +119,7 @@ class Session:
         self.account = Account(self.attached, config.strategy.name, self._interface)
         state = self._training_state()
         self._checkpoints = Checkpoints(self._store, self.account, self._results, self.stopping, self.kept, self.pass_size, state)
-        rules = batch_rules(config, self.attached.module, self.strategy)
+        rules = batch_rules(config, self.attached.module, self.strategy, self.num_processes)
         is_timed_by_sleep = bool(config.launch.emulated_speeds or config.launch.emulated_sample_time)
         self.attached.balancer.begin(config.training.pace, rules, self._results.tell, trusts_clock=is_timed_by_sleep)
         if (member := self.account.member) is not None:

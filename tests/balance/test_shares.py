@@ -41,12 +41,12 @@ def config_of(tmp_path):
 def balancer_of(config_of):
     """Returns worker 0's balancer, of two. ``said`` has its messages."""
 
-    def build(*overrides, module=None, unit=1):
+    def build(*overrides, module=None, unit=1, processes=1):
         config, module, said = config_of(*overrides), module or nn.Linear(2, 2), []
         strategy, vector, counts = config.build_strategy(), ParameterVector(dict(module.named_parameters())), StepCounts()
         strategy.begin(vector.x.repeat(2, 1), vector.layout, StackedWorld(2))
         balancer = Balancer(strategy, counts)
-        balancer.begin(config.training.pace, batch_rules(config, module, strategy), said.append)
+        balancer.begin(config.training.pace, batch_rules(config, module, strategy, processes), said.append)
         balancer.divide_batches(unit, fills_gaps=True)
         balancer.said, balancer.strategy, balancer.counts = said, strategy, counts
         return balancer
@@ -97,6 +97,10 @@ def test_a_share_grows_only_as_far_as_memory_allows_and_shrinks_to_it(balancer_o
     assert decide(balancer, 8, 10, 30, most=(20, 0)) == [20, 12]
     assert decide(balancer, 16, 10, 30, most=(12, 0)) == [12, 20]
     assert "has memory for 12 samples" in balancer.said[-1]
+
+
+def test_batch_norm_keeps_two_samples_for_each_process_of_a_sharded_worker(balancer_of):
+    assert decide(balancer_of(module=nn.BatchNorm1d(2), processes=3), 8, 1, 100) == [26, 6]
 
 
 def test_batch_norm_keeps_two_samples_and_a_script_its_passes(balancer_of):

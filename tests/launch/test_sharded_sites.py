@@ -63,3 +63,12 @@ def test_a_site_comes_back_with_other_processes_and_all_end_with_one_model(start
     summaries = [json.loads((tmp_path / name / "summary.json").read_text()) for name in ("first", "again")]
     assert [each["status"] for each in summaries] == ["finished"] * 2
     assert summaries[0]["weights_sha256"] == summaries[1]["weights_sha256"]
+
+
+def test_a_run_alone_says_that_its_processes_are_one_worker_and_why_auto_has_become_ddp(start, tmp_path):
+    (tmp_path / "run.yaml").write_text(CONFIG)
+    settings = ("training.sharding=fsdp", "strategy.name=auto", "training.steps=2")
+    assert start("alone", "train", "run.yaml", "--workers", "2", *settings).wait(120) == 0
+    said = " ".join((tmp_path / "alone.txt").read_text().split())
+    assert "starting 1 worker of 2 processes;" in said
+    assert "has become ddp, because one worker has nobody to exchange with" in said

@@ -6,6 +6,7 @@ from weakref import WeakSet
 
 import pytest
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -46,7 +47,7 @@ def both(world, build, context=None):
     whole, next_draw = build(), torch.rand(1)
     torch.manual_seed(0)
     with context or nullcontext():
-        sharded = build_sharded(build, init_device_mesh("cpu", (world.size,)))
+        sharded = build_sharded(build, init_device_mesh("cpu", (world.size,)), dist.group.WORLD)
     assert torch.rand(1) == next_draw
     assert all(map(is_sharded, sharded.parameters()))
     assert [name for name, _ in sharded.named_parameters()] == [name for name, _ in whole.named_parameters()]
@@ -186,7 +187,7 @@ class Tables(nn.Module):
 
 def wrong_tables(world):
     mesh = init_device_mesh("cpu", (world.size,))
-    return sum(not torch.equal(build_sharded(Tables, mesh).cosines, Tables().cosines) for _ in range(20))
+    return sum(not torch.equal(build_sharded(Tables, mesh, dist.group.WORLD).cosines, Tables().cosines) for _ in range(20))
 
 
 @slow

@@ -7,9 +7,11 @@ from unittest.mock import patch
 
 import pytest
 import torch
+import torch.distributed as dist
 from safetensors.torch import load_file
 
 from disttrain.config import ConfigError, load_config
+from disttrain.driver.sharded import building
 from disttrain.launch.worker import work
 from disttrain.process.shutdown import StopRequest
 from disttrain.training.session import Session
@@ -140,6 +142,29 @@ def test_plain_fsdp_over_two_hosts_counts_its_bytes(launched, config, tmp_path):
     (outcomes, [(counted, sent)]), _ = launched(2, with_the_kernels_bytes, config, tmp_path, runs, (1, 1))
     succeed([outcomes])
     assert counted == pytest.approx(sent, rel=0.03)
+
+
+def with_a_mesh_that_sends_nothing_from_cpus(*arguments):
+    """Fails if paging takes the mesh's group, which may be nccl's."""
+    shard, broadcast, groups = building.shard, dist.broadcast, []
+
+    def note(tensor, *more, group=None, **options):
+        groups.append(group)
+        return broadcast(tensor, *more, group=group, **options)
+
+    def shard_and_look(module, mesh, *more):
+        shard(module, mesh, *more)
+        assert groups
+        assert mesh.get_group() not in groups
+
+    with patch.object(dist, "broadcast", note), patch.object(building, "shard", shard_and_look):
+        return in_turn(*arguments)
+
+
+@slow
+def test_a_model_is_built_without_the_meshs_group(launched, config, tmp_path):
+    runs = [("run", SHARDED, "model.width=128", "training.steps=1")]
+    succeed(launched(2, with_a_mesh_that_sends_nothing_from_cpus, config, tmp_path, runs))
 
 
 @slow

@@ -1,12 +1,19 @@
-"""What a sharded worker says if its memory is short, or a part of its checkpoint is damaged."""
+"""What a sharded worker says if its memory is short, its passes are too small, or a part of its checkpoint is damaged."""
 
 import os
 import shutil
+import sys
 from unittest.mock import patch
 
 import pytest
 import torch
 
+from disttrain import Run
+from disttrain.process import shutdown
+from disttrain.process.rank_info import SCRIPTS_FOLDER
+from tests.integrations.hosts import said
+from tests.launch.launchers import ROOT
+from tests.optim.test_dtensors import mesh_of
 from tests.training.small_run import write_config
 from tests.training.test_sharded import SHARDED, distance, in_turn, succeed
 
@@ -28,6 +35,52 @@ def test_a_lack_of_memory_names_sharding_as_a_cure_or_more_of_it(launched, tmp_p
     for [sharded] in launched(2, short_of_memory, config, tmp_path / "sharded", (SHARDED,), place):
         assert "over more processes" in sharded.reason
         assert SHARDED not in sharded.reason
+
+
+def short_of_memory_in_a_script(folder, settings):
+    """Has a mesh of its own, which does not make its run a sharded one."""
+    (config := folder / f"{os.environ['RANK']}.yaml").write_text("training: {steps: 24, batch_size: 2}")
+    os.environ[SCRIPTS_FOLDER] = str(folder / "run")
+    run = Run.from_config(config, settings)
+    mesh = mesh_of(2)
+    with patch.object(shutdown, "leave"):
+        sys.excepthook(torch.OutOfMemoryError, torch.OutOfMemoryError("CUDA out of memory."), None)
+    torch.distributed.barrier(mesh.get_group())
+    return (run.directory / "failure.rank0.json").read_text()
+
+
+@slow
+@pytest.mark.parametrize(
+    ("setting", "cure"),
+    [
+        ("training.sharding=none", SHARDED),
+        (SHARDED, "over more processes"),
+        ("strategy={name: diloco, group_size: 2, inner: fsdp}", "over more processes"),
+    ],
+)
+def test_a_scripts_config_decides_on_that_cure(launched, tmp_path, setting, cure):
+    assert cure in launched(2, short_of_memory_in_a_script, tmp_path, [setting])[0]
+
+
+def with_batch_norm(folder, batch_size):
+    words = said()
+    settings = (SHARDED, "model={name: mlp, norm: batch}", f"training.batch_size={batch_size}", "training.steps=2")
+    [outcome] = in_turn(ROOT / "configs/digits.yaml", folder, [("run", *settings, "recording.report=false")])
+    return outcome, words()
+
+
+@slow
+def test_batch_normalisation_is_said_to_see_a_part_of_a_pass(launched, tmp_path):
+    outcomes, words = zip(*launched(2, with_batch_norm, tmp_path, 4), strict=True)
+    succeed([outcomes])
+    assert [each.count("batch normalisation sees only") for each in words] == [1, 0]
+
+
+@slow
+def test_batch_normalisation_refuses_a_single_sample_in_a_process(launched, tmp_path):
+    for outcome, _ in launched(2, with_batch_norm, tmp_path, 2):
+        assert outcome.code == 2
+        assert "a process has one sample in a pass: raise training.batch_size" in outcome.reason
 
 
 def flip_a_bit(path):

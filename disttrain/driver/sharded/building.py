@@ -8,6 +8,7 @@ from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from torch import Tensor, nn
+from torch.distributed import ProcessGroup
 
 from disttrain.driver.sharded.paging import Paging
 from disttrain.log import logger
@@ -19,9 +20,12 @@ LOADS_IN_ONE_THREAD = "HF_DEACTIVATE_ASYNC_LOAD"
 """Without this variable, transformers loads weights in other threads, which do not see the paging."""
 
 
-def build_sharded(build: Callable[[], nn.Module], mesh: Any) -> nn.Module:
-    """Returns what ``build`` makes, with all parameters sharded. All processes of the ``mesh`` must build the same."""
-    paging = Paging(mesh.get_group())
+def build_sharded(build: Callable[[], nn.Module], mesh: Any, group: ProcessGroup) -> nn.Module:
+    """Returns what ``build`` makes, with all parameters sharded. All processes of the ``mesh`` must build the same.
+
+    ``group`` connects them by gloo: the module is built on the CPU, from which the mesh's own group may be unable to send.
+    """
+    paging = Paging(group)
     with paging if mesh.size() > 1 else nullcontext(), _variable(LOADS_IN_ONE_THREAD):
         module = build()
     shard(module, mesh, paging.release)

@@ -14,6 +14,8 @@ from disttrain.worlds.traffic import Traffic, all_gather_wire_bytes, all_reduce_
 
 _all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor  # their names before torch 2.13
 _reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
+REPLACEABLE = ("DefaultAllGather", "DefaultReduceScatter", "_Counted")
+"""FSDP's own collectives, and ours from an earlier ``attach``."""
 
 
 def count_exchanges(module: nn.Module, mesh: Any, traffic: Traffic, rounded: bool = False) -> None:
@@ -27,6 +29,14 @@ def count_exchanges(module: nn.Module, mesh: Any, traffic: Traffic, rounded: boo
         gather = _Rounded if rounded and part is not module else _Counted
         part.set_custom_all_gather(gather(traffic, _all_gather, all_gather_wire_bytes))
         part.set_custom_reduce_scatter(_Counted(traffic, _reduce_scatter, scatter_bytes))
+
+
+def has_own_collectives(module: nn.Module) -> bool:
+    """Whether a script has replaced FSDP's collectives, which counting would undo. torch has no public way to ask."""
+    states = (part._get_fsdp_state() for part in sharded_parts(module))
+    groups = (group for state in states for group in getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group])
+    kinds = {type(each) for group in groups if group for each in (group._all_gather_comm, group._reduce_scatter_comm)}
+    return any(kind.__name__ not in REPLACEABLE for kind in kinds)
 
 
 class _Counted:

@@ -27,9 +27,9 @@ class Crew:
     """
 
     def __init__(self, group: dist.ProcessGroup | None = None) -> None:
-        self._group = group or dist.new_group(timeout=WAIT_FOR_THE_FIRST, backend="gloo")
-        self.ranks = dist.get_process_group_ranks(self._group)
-        self.rank, self.size = dist.get_rank(self._group), len(self.ranks)
+        self.group = group or dist.new_group(timeout=WAIT_FOR_THE_FIRST, backend="gloo")
+        self.ranks = dist.get_process_group_ranks(self.group)
+        self.rank, self.size = dist.get_rank(self.group), len(self.ranks)
         self.is_first, self.others = self.rank == 0, range(1, self.size)
         self.brief: Callable[[], Any] = lambda: None
         self.hear: Callable[[Any], None] = lambda _: None
@@ -123,17 +123,17 @@ class Crew:
 
     def _reduced(self, own: Tensor, operation: Any) -> Tensor:
         result = own.to("cpu", copy=True)
-        dist.all_reduce(result, operation, group=self._group)
+        dist.all_reduce(result, operation, group=self.group)
         return result.to(own.device)
 
     def send(self, value: Any, rank: int, channel: int = ORDERS) -> None:
         data = torch.frombuffer(bytearray(pack(value)), dtype=torch.uint8)
         for each in (torch.tensor([len(data)], device="cpu"), data):
-            dist.send(each, self.ranks[rank], self._group, channel)
+            dist.send(each, self.ranks[rank], self.group, channel)
 
     def receive(self, rank: int, channel: int = ORDERS) -> Any:
         size = torch.zeros(1, dtype=torch.int64, device="cpu")
-        dist.recv(size, self.ranks[rank], self._group, channel)
+        dist.recv(size, self.ranks[rank], self.group, channel)
         data = torch.empty(int(size), dtype=torch.uint8, device="cpu")
-        dist.recv(data, self.ranks[rank], self._group, channel)
+        dist.recv(data, self.ranks[rank], self.group, channel)
         return unpack(data.numpy().tobytes())

@@ -141,6 +141,7 @@ def shard(module: nn.Module, lane: TorchWorld, rounded: bool) -> None:
         whole.data = whole.data.to(lane.device)
     mesh = DeviceMesh.from_group(lane.group, lane.device.type)
     building.shard(module, mesh, ignored=frozen)
+    building.reduce_unused_parameters(module)
     count_exchanges(module, mesh, lane.traffic, rounded)
 
 

@@ -7,6 +7,7 @@ import torch
 from torch import Tensor, nn
 
 from disttrain.batching import in_batches
+from disttrain.driver.sharded.building import reduce_unused_parameters
 from disttrain.driver.sharded.crew import Crew
 from disttrain.driver.sharded.division import Piece
 from disttrain.parameters import check_alike, gathered, is_sharded, reshard, shard_of
@@ -28,6 +29,7 @@ class ShardedModel:
         check_alike(list(self.trained.items()))
         for name, parameter in self.trained.items():
             _check(name, parameter, crew.ranks)
+        reduce_unused_parameters(module)
         first = next(iter(self.trained.values()))
         self.holders, self.like = Holders(first.device_mesh, 0), shard_of(first).new_empty(0)
         self._cuts = {name: self.holders.cut(p.shape, p.placements[0].dim) for name, p in self.trained.items()}

@@ -86,7 +86,7 @@ class ShardedCompute(Compute):
 
         seed_model(process.config.training.seed)
         with users_mistakes():
-            process.module = build_sharded(build, process.mesh)
+            process.module = build_sharded(build, process.mesh, self._crew.group)
 
     def _begin(self) -> None:
         self._objective = super().begin(self._process.config.objective, self._process.module, KeptObjects())

@@ -7,14 +7,12 @@ from pathlib import Path
 from typing import Any
 
 from torch import nn
-from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim import Optimizer
 
 from disttrain.checkpoint.shards import Parts
 from disttrain.config import RunConfig
 from disttrain.driver.sharded.attachment import ShardedSite
 from disttrain.driver.sharded.base import Sharded
-from disttrain.driver.sharded.building import reduce_unused_parameters
 from disttrain.driver.sharded.counting import count_exchanges
 from disttrain.driver.sharded.crew import WAIT_FOR_THE_FIRST, Crew
 from disttrain.driver.sharded.engines import engine_for
@@ -30,6 +28,7 @@ from disttrain.process.start import be_deterministic, choose_device, return_free
 from disttrain.random import Stream, key, seed_worker
 from disttrain.recording.weights import export_weights
 from disttrain.strategies import Strategy
+from disttrain.training.assembly import local_batch_norms, refuse_single_samples
 from disttrain.training.meeting import introduce, meet_optimizers, refuse_other_settings
 from disttrain.worlds import StackedWorld, TorchWorld
 
@@ -102,7 +101,7 @@ class WorkerProcess:
                 meet_optimizers(world, strategy, self.optimizer)
             self._follow_the_optimizer()
         self._follow(self.attached.briefing())
-        if self.crew.size > 1 and any(isinstance(layer, _BatchNorm) for layer in self.module.modules()):
+        if self.crew.size > 1 and local_batch_norms(self.module):
             logger.warning("the model is sharded, so batch normalisation sees only its process's part of a pass, and needs at "
                            "least 2 samples there: raise training.batch_size, or take another norm")  # fmt: skip
         return self.attached
@@ -128,7 +127,8 @@ class WorkerProcess:
         if self.crew.any(not Path(folder).is_dir()):
             raise UserError(f"the processes of a sharded worker save into one folder, and not all hosts have {folder}: set "
                             "run.directory to one that they share, or take strategy.name=auto")  # fmt: skip
-        reduce_unused_parameters(self.module)
+        if self.crew.size > 1:  # a pass need not divide evenly, so any process may have a single sample
+            refuse_single_samples(self.module, "a process")
         with users_mistakes():
             self._part = None if is_alone else ShardedPart(self.module, engine_for(self.config.strategy), self.crew)
             self.optimizer = self.optimizer or self.config.optimizer.build(self.module)
