@@ -41,6 +41,8 @@ class Situation(NamedTuple):
     """Whether workers compute on processors like this one, so that compression takes as long as it does here."""
     entry_bytes: int = 4
     """The size of a trained parameter."""
+    is_sharded: bool = False
+    """Whether workers shard their models, so that they make rounds on any link."""
 
     @property
     def compute_seconds(self) -> float:
@@ -70,7 +72,7 @@ class Situation(NamedTuple):
     def decision(self, may_average_gradients: bool = True) -> RoundSettings | None:
         """Returns what ``auto`` decides once each worker's share fits its speed, so that all steps take equally long."""
         step = max(1, round(self.compute_seconds * SECOND))
-        return decide(self.load, self.link.speed, step, step, may_average_gradients)
+        return decide(self.load, self.link.speed, step, step, may_average_gradients and not self.is_sharded)
 
     def without(self, number: int) -> "Situation":
         """Returns the situation in which the other workers divide the same batch."""
@@ -161,7 +163,8 @@ def forecasts(situation: Situation) -> list[Forecast]:
     if len(situation.workers) == 1:
         return [alone]
     thin_link = strategy_for(situation.decision(may_average_gradients=False))
-    return [alone, *(forecast(config, situation) for config in (DDPConfig(), DDPCastConfig(), thin_link))]
+    every_step = () if situation.is_sharded else (DDPConfig(), DDPCastConfig())
+    return [alone, *(forecast(config, situation) for config in (*every_step, thin_link))]
 
 
 def forecast_of_auto(situation: Situation) -> Forecast:

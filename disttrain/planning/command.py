@@ -26,7 +26,7 @@ from disttrain.process.start import own_gpu, start_cpu
 from disttrain.quantities import parse_both_ways, parse_duration, parse_size, parse_speeds, split_links
 from disttrain.random import seed_model
 from disttrain.recording.display import Display, readable_bytes
-from disttrain.strategies import AutoConfig, StrategyConfig
+from disttrain.strategies import AutoConfig, DDPConfig, StrategyConfig
 from disttrain.strategies.auto.fitting import BEARABLE, SECOND
 from disttrain.strategies.auto.messages import CURES, budget_text, decision_text, rounded_time
 from disttrain.strategies.auto.speedup import NEARLY
@@ -96,7 +96,13 @@ def plan(
         subject = outlined(config, num_workers, seconds, elsewhere)
     workers = (Worker(subject.step_seconds * max(relative) / speed, link) for speed, link in zip(relative, links, strict=True))
     situation = Situation(
-        subject.layout, tuple(workers), config.optimizer.name, config.training.steps, subject.is_here, subject.entry_bytes
+        subject.layout,
+        tuple(workers),
+        config.optimizer.name,
+        config.training.steps,
+        subject.is_here,
+        subject.entry_bytes,
+        config.is_sharded,
     )
     display.announce(subject.lines | {
         "run": f"{num_workers} worker{'s' * (num_workers > 1)}, {config.training.steps:,} steps, {config.optimizer.name}",
@@ -253,6 +259,8 @@ def compared(config: RunConfig, situation: Situation) -> tuple[list[Forecast], l
     """Returns the forecasts of the usual strategies, and that of the config's own if it is none of them."""
     among, own = forecasts(situation), config.strategy
     if isinstance(own, AutoConfig) or len(situation.workers) == 1 or own in [each.strategy for each in among]:
+        return among, []
+    if situation.is_sharded and isinstance(own, DDPConfig):  # only the default, which stands for auto here
         return among, []
     if getattr(own, "inner", None) == "fsdp":
         raise UserError("strategy.inner=fsdp also exchanges parameters inside the model, which no plan sees: set it to ddp")

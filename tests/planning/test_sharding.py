@@ -50,3 +50,11 @@ def test_the_first_lines_divide_only_a_sharded_model(workers):
     whole, sharded = workers(2, lines)[0]
     assert "weights 204.0 kB, gradients 204.0 kB, optimizer 408.0 kB" in whole
     assert "weights 102.0 kB, gradients 102.0 kB, optimizer 204.0 kB" in sharded
+
+
+def test_sharded_workers_are_advised_rounds_on_any_link(capsys):
+    settings = ["model.width=32", "strategy.name=auto", "training.sharding=fsdp"]
+    plan(load_subject(str(CONFIG), settings, "1s"), 2, "100gbit", None, "1s", None, None, 2)
+    said = " ".join(capsys.readouterr().out.split())
+    assert "take strategy.name=thin_link" in said
+    assert "ddp" not in said
