@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, IterableDataset
 
+from disttrain.balance.speeds import ONE_SIZE
 from disttrain.config import ConfigError, LoadedConfig, RunConfig, dump, load_config
 from disttrain.config.precision import Precision
 from disttrain.driver.attachment import PassesMissing
@@ -128,8 +129,9 @@ class Run(Session):
         return self.rank, self.world.num_parts if isinstance(self.world, ElasticWorld) else self.world_size
 
     def _miss_the_end(self) -> None:
-        """Fails a script that has trained but ends without :meth:`finish`. After an error, the process has exited before."""
-        if self._finished or not hasattr(self, "attached") or not self.step:
+        """Fails a script that has trained but ends without :meth:`finish`. An uncaught error has been reported already."""
+        has_failed = hasattr(sys, "last_value")
+        if self._finished or has_failed or not hasattr(self, "attached") or not self.step:
             return
         if self.is_main:
             reason = "the script ended without run.finish(): neither weights nor a summary were written; call it after the loop"
@@ -362,6 +364,11 @@ class _FirstOfSharded(Run, ShardedSession):
     def __init__(self, process: WorkerProcess, stop_request: StopRequest) -> None:
         ShardedSession.__init__(self, process, stop_request, settle_strategy)  # a single worker's auto has no rounds
         self._take_its_place()
+
+    def begin(self) -> None:
+        if self.world.elastic:  # or sites with whole models would divide the batches, and reach other decisions than this one
+            self.attached.balancer.most = ONE_SIZE
+        super().begin()
 
     def meet_data(self, data: Any) -> None:
         self._meet_data(data, has_a_length=True)

@@ -292,7 +292,9 @@ class Balancer:
     def decide(self, speeds: Mapping[int, Speed] | None) -> None:
         """Changes the table for the steps that the loop has not begun. ``speeds`` are None if workers are about equal."""
         first = max(self.step, self.steps_taken) + 1
-        if not self.divides_batches:
+        if not self.divides_batches or self._evidence.has_one_size:
+            if self.divides_batches:
+                self.table.change_shares(first, {})
             self._change_pace({worker: speed.cost * speed.work for worker, speed in (speeds or {}).items()})
         elif not (obstacle := self._why_shares_stay(first)):
             before = self.table.usual(first)

@@ -11,6 +11,9 @@ from typing import Any, NamedTuple
 
 from disttrain.worlds.timer import Effort
 
+ONE_SIZE = 2**30
+"""Stands for the most samples of a worker that cannot take another share, although other workers of its run could."""
+
 
 class Speed(NamedTuple):
     cost: int
@@ -80,10 +83,16 @@ class Evidence:
         fastest = min([known[worker] for worker in self._present if worker in known] or known.values())._replace(most=0)
         return {worker: known.get(worker, fastest) for worker in self._present}
 
+    @property
+    def has_one_size(self) -> bool:
+        """Whether some worker has said that its batches have one size."""
+        return ONE_SIZE in self._most.values()
+
     def hear(self, efforts: Mapping[int, Effort]) -> bool:
         """Takes a window of all workers that are there. Returns whether :attr:`speeds` has changed."""
         has_changed = bool(self._adopted) and sorted(efforts) != self._present
         self._present = sorted(efforts)
+        self._most |= {worker: ONE_SIZE for worker, effort in efforts.items() if effort.most == ONE_SIZE}  # even if unmeasured
         measured = {worker: effort for worker, effort in sorted(efforts.items()) if effort.steps and effort.work}
         newcomers = {worker: effort for worker, effort in measured.items() if self._recent and worker not in self._recent}
         for worker, effort in measured.items():

@@ -7,14 +7,17 @@ workers hold. That mean lies between their values, and so within any bounds that
 It costs one uncompressed exchange of these parameters, at the end. Without such writes, only one bit for each parameter is sent.
 """
 
+from collections.abc import Iterator, Sequence
+
 import torch
 from torch import Tensor
 
 from disttrain.compression.base import pack, unpack
 from disttrain.compression.bounded_mean import bounded_mean
 from disttrain.elastic.protocol.guards import scale_of
+from disttrain.parameters import Unit
 from disttrain.strategies.base import Strategy
-from disttrain.worlds.world import NothingSound, Update, World, length_of
+from disttrain.worlds.world import Lane, NothingSound, Update, World, length_of
 
 BLOCK = 1024
 """Entries with one checksum. Blocks need one kernel for the whole model, where parameters would need one each."""
@@ -56,16 +59,25 @@ class Constraints:
         x, units = strategy.x, strategy.layout.units
         lately = (self._steps_left > 0).cpu()
         own = torch.stack([lately[unit.offset // BLOCK : -(-(unit.offset + unit.numel) // BLOCK)].any() for unit in units])
-        anybodys = unpack(lane.gather(pack(own[None], 1))[0], len(units), 1).any(0).tolist()
-        written = [unit for unit, is_written in zip(units, anybodys, strict=True) if is_written]
-        if not written:
+        if not (written := written_by_anybody(lane, units, own)):
             return strategy.finish()
         held = torch.cat([unit.flat(x) for unit in written], dim=1)
         result = strategy.finish().clone()
-        mean = lane.start(_sound_mean, lane, held, torch.cat([unit.flat(result) for unit in written], dim=1)).take()
-        for unit, part in zip(written, mean.split([unit.numel for unit in written], dim=1), strict=True):
-            unit.flat(result).copy_(part)
+        for unit, mean in means_of(written, lane, held, torch.cat([unit.flat(result) for unit in written], dim=1)):
+            unit.flat(result).copy_(mean)
         return result
+
+
+def written_by_anybody(lane: Lane, units: Sequence[Unit], own: Tensor) -> list[Unit]:
+    """Returns the parameters that any worker has written to. ``own`` has this worker's bit for each."""
+    anybodys = unpack(lane.gather(pack(own[None], 1))[0], len(units), 1).any(0).tolist()
+    return [unit for unit, is_written in zip(units, anybodys, strict=True) if is_written]
+
+
+def means_of(written: Sequence[Unit], lane: Lane, held: Tensor, common: Tensor) -> Iterator[tuple[Unit, Tensor]]:
+    """Returns each parameter with the workers' mean ``[1, numel]``. ``held`` and ``common`` have them one after another."""
+    mean = lane.start(_sound_mean, lane, held, common).take()
+    return zip(written, mean.split([unit.numel for unit in written], dim=1), strict=True)
 
 
 def _sound_mean(lane: World, held: Tensor, common: Tensor) -> Tensor:

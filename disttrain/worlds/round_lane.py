@@ -162,7 +162,8 @@ class RoundLane(GatheringWorld, TorchLane):
             measure = None if update.norm is not None else partial(_measured, round.norm_of or length_of, x.dtype)
             round.guard = Guard(update.fragment, update.scale, measure, update.leeway)
             norm = update.norm if update.norm is not None and math.isfinite(update.norm) else None
-            said = {"fragment": update.fragment, "span": update.steps, "norm": norm, "is_long": bool(update.long_rows)}
+            fragment = update.fragment if update.fragment >= 0 else None  # the mean of clamped weights is no fragment's delta
+            said = {"fragment": fragment, "span": update.steps, "norm": norm, "is_long": bool(update.long_rows)}
             round.progress = round.progress.model_copy(update=said)
         round.norm_of = None
         return super()._gather(x)

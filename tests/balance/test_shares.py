@@ -7,8 +7,9 @@ import pytest
 import torch
 from torch import nn
 
+from disttrain.balance.allocation import Row
 from disttrain.balance.balancer import Balancer
-from disttrain.balance.speeds import Speed
+from disttrain.balance.speeds import ONE_SIZE, Speed
 from disttrain.cli import main
 from disttrain.config import ConfigError, dump, load_config
 from disttrain.driver.attachment import StepCounts, attach
@@ -26,6 +27,7 @@ from disttrain.training.assembly import batch_rules
 from disttrain.training.passes import Backward, PassSize, passes_of
 from disttrain.training.results import Results
 from disttrain.worlds import StackedWorld
+from disttrain.worlds.timer import Effort
 from tests.training.test_uneven_runs import DIGITS, assert_same_run
 
 ROUNDS = ("strategy.name=diloco", "strategy.period=8")
@@ -97,6 +99,19 @@ def test_a_share_grows_only_as_far_as_memory_allows_and_shrinks_to_it(balancer_o
     assert decide(balancer, 8, 10, 30, most=(20, 0)) == [20, 12]
     assert decide(balancer, 16, 10, 30, most=(12, 0)) == [12, 20]
     assert "has memory for 12 samples" in balancer.said[-1]
+
+
+def test_beside_a_worker_whose_batches_have_one_size_all_reach_its_decisions(balancer_of):
+    whole, sharded = balancer_of(*ROUNDS), balancer_of(*ROUNDS)
+    assert decide(whole, 4, 1, 3) == [24, 8]
+    sharded.table.own_batches = Row(16)
+    for balancer in (whole, sharded):
+        for step in range(8, 80, 8):
+            balancer.counts.steps = step
+            balancer.hear({0: Effort(10**6, 0, 8, 128, 1), 1: Effort(4 * 10**6, 0, 8, 128, 1, ONE_SIZE)})
+    assert whole.table.usual(80).is_even
+    assert whole.table.pace
+    assert whole.table.pace == sharded.table.pace
 
 
 def test_batch_norm_keeps_two_samples_for_each_process_of_a_sharded_worker(balancer_of):

@@ -1,12 +1,20 @@
 """A script with Run trains alike with and without training.sharding=fsdp."""
 
+import json
+import os
+import subprocess
+import sys
+import time
+
 import pytest
 import torch
 import torch.nn.functional as F
+from safetensors.torch import load_file
 from torch import nn
 from torch.utils.data import TensorDataset
 
 from disttrain import Run
+from disttrain.elastic.store.joining import new_line
 from tests.training.test_sharded import SHARDED, distance, records
 
 CONFIG = """
@@ -74,13 +82,49 @@ def test_it_learns_what_one_process_does_and_resumes_bitwise(launched, config, t
 
 @pytest.mark.slow
 def test_it_is_a_site_of_an_elastic_run(launched, config, tmp_path):
-    from disttrain.elastic.store.joining import new_line
-
     settings = ["strategy={name: diloco, period: 3}"]
     lines = [new_line(str(tmp_path / name)).text() for name in ("store", "other store")]
     launched(2, script, config, tmp_path / "sharded", [SHARDED, *settings], lines[0])
     launched(1, script, config, tmp_path / "whole", settings, lines[1])
     assert distance(tmp_path / "sharded", tmp_path / "whole") < 1e-5
+
+
+def in_one_of_two_sites(config, folder, line, clamps):
+    """Processes 0 and 1 are a sharded site, and process 2 is a whole one. They go slowly until they have met."""
+    rank = int(os.environ["RANK"])
+    name, size = ("sharded", 2) if rank < 2 else ("whole", 1)
+    os.environ.update(RANK=str(rank % 2), LOCAL_RANK=str(rank % 2), WORLD_SIZE=str(size), LOCAL_WORLD_SIZE=str(size))
+    overrides = ["strategy={name: diloco, period: 3}", "training.steps=32", "training.gradient_accumulation=1"]
+    overrides += ["training.pace=equal"] * clamps  # a script cannot clamp in steps that it misses
+    run = Run.from_config(config, [f"run.directory={folder / name}", *overrides, *[SHARDED] * (size > 1)], line, name)
+    module = Blocks()
+    module.blocks[0].bias.requires_grad_(False)
+    model, optimizer = run.prepare(module)
+    (folder / f"{name} trains").touch()
+    inputs = torch.randn(40, 5, generator=torch.Generator().manual_seed(1))
+    for x, y in run.shard(TensorDataset(inputs, inputs.sum(1))):
+        time.sleep(0.02 if len(list(folder.glob("* trains"))) == 2 else 0.3)
+        loss = F.mse_loss(model(x), y)
+        loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if clamps:
+            module.head.weight.detach().clamp_(-0.1, 0.1)
+        run.record(loss)
+    run.finish()
+
+
+@pytest.mark.slow
+@pytest.mark.new_processes
+@pytest.mark.parametrize("clamps", [False, True])
+def test_it_ends_with_the_model_of_a_whole_site_beside_it(launched, config, tmp_path, clamps):
+    launched(3, in_one_of_two_sites, config, tmp_path, new_line(str(tmp_path / "store")).text(), clamps)
+    assert distance(tmp_path / "sharded", tmp_path / "whole") == 0
+    sharded, whole = (json.loads((tmp_path / name / "summary.json").read_text()) for name in ("sharded", "whole"))
+    assert sharded["status"] == whole["status"] == "finished"
+    assert sharded.get("pace") == whole.get("pace")
+    assert set(whole.get("shares", {}).values()) <= {8}
+    assert (load_file(tmp_path / "sharded" / "model.safetensors")["head.weight"].abs().max() <= 0.1) == clamps
 
 
 class Experts(nn.Module):
@@ -126,3 +170,23 @@ def test_processes_may_use_different_experts_and_evaluate_at_any_step(launched, 
 def test_a_single_worker_resumes_under_auto(launched, config, tmp_path):
     launched(2, three_runs, config, tmp_path, [SHARDED, "strategy.name=auto"])
     assert distance(tmp_path / "straight", tmp_path / "halves") == 0
+
+
+FAILING = """
+import sys, torch, disttrain
+overrides = ["strategy={name: diloco, period: 3}", "training.gradient_accumulation=1"]
+run = disttrain.Run.from_config(sys.argv[1], overrides, join=sys.argv[2])
+model, optimizer = run.prepare(torch.nn.Linear(1, 1))
+model(torch.ones(1)).backward()
+optimizer.step()
+raise KeyError("the real cause")
+"""
+
+
+@pytest.mark.slow
+def test_a_site_that_fails_is_not_said_to_have_forgotten_finish(config, tmp_path):
+    command = [sys.executable, "-c", FAILING, config, new_line(str(tmp_path / "store")).text()]
+    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+    assert ended.returncode == 1
+    assert "the real cause" in ended.stderr
+    assert "without run.finish()" not in ended.stderr

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from disttrain.driver.constraints import means_of, written_by_anybody
 from disttrain.driver.copies import averages_of, merge_common
 from disttrain.driver.sharded.base import Sharded
 from disttrain.driver.sharded.engines import Engines
@@ -17,7 +18,7 @@ from disttrain.driver.sharded.relay import RelayedLane
 from disttrain.driver.weights import LOADED_IN_THE_MIDDLE
 from disttrain.errors import UserError
 from disttrain.log import logger
-from disttrain.parameters import as_shard, is_sharded, shard_of
+from disttrain.parameters import Unit, as_shard, is_sharded, shard_of
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.local_updates.engine import LocalUpdates
 from disttrain.strategies.optimizer_kind import OptimizerKind, Steps
@@ -66,6 +67,7 @@ class ShardedSite(Sharded):
         super().__init__(module, engine if part.crew.is_first else _Follower(engine), part.model, part.crew)
         self._engine, self._engines = engine, Engines(engine, part)
         self._was_loaded = self._has_ended = False
+        self._ends_as_a_script = False
         self._ends.callback(module.register_load_state_dict_post_hook(lambda *_: setattr(self, "_was_loaded", True)).remove)
         self._ends.callback(setattr, self, "_has_ended", True)
         self._ends.callback(engine.await_exchanges, SECONDS_TO_END)
@@ -148,6 +150,28 @@ class ShardedSite(Sharded):
 
     def put_back(self, copy: Tensor) -> None:
         self._model.put_back(copy)
+
+    def allow_uneven_ends(self, also_meets: Callable[[int], bool] = lambda step: False) -> None:
+        self._ends_as_a_script = self._engine.world.elastic
+
+    @torch.no_grad()
+    def merge(self) -> None:
+        """Makes the last exchanges that a script with a whole model makes. Only such sites notice a script's clamps and masks."""
+        if not self._ends_as_a_script:
+            super().merge()
+            return
+        lane, units = self._engine.lane, self.strategy.layout.units
+        written = written_by_anybody(lane, units, torch.zeros(len(units), dtype=torch.bool, device="cpu"))
+        held = self._joined(written)
+        super().merge()
+        for unit, mean in means_of(written, lane, held, self._joined(written)) if written else ():
+            self._model.overwrite(unit.name, mean)
+        self.merge_copies(self._engine.world)
+
+    def _joined(self, units: list[Unit]) -> Tensor:
+        """Returns whole parameters one after another: ``[1, entries]``."""
+        whole = self._model.one_by_one(self._model.trained)
+        return torch.cat([self._model.like, *(whole[unit.name].flatten() for unit in units)])[None]
 
     def merge_copies(self, world: World, average: bool = True) -> None:
         """Makes the exchanges that the sites with whole models make. Inside the site, only buffers can differ."""

@@ -34,6 +34,7 @@ class ShardedModel:
         self.holders, self.like = Holders(first.device_mesh, 0), shard_of(first).new_empty(0)
         self._cuts = {name: self.holders.cut(p.shape, p.placements[0].dim) for name, p in self.trained.items()}
         self._whole = crew.task("gather", lambda name: gathered(self.parameters[name].detach()))
+        self.overwrite = crew.task("overwrite", self._overwrite)
 
     def reshard(self) -> None:
         reshard(self._module)
@@ -41,6 +42,11 @@ class ShardedModel:
     def one_by_one(self, names: Collection[str]) -> Mapping[str, Tensor]:
         """Returns whole parameters, each of which is gathered whenever it is looked at."""
         return _Fetched(names, lambda name: nn.Parameter(self._whole(name), requires_grad=False))
+
+    @torch.no_grad()
+    def _overwrite(self, name: str, whole: Tensor) -> None:
+        self.reshard()
+        shard_of(self.trained[name]).copy_(self._cuts[name].parts(whole)[self.holders.rank])
 
     # --- between shards and keepers ----------------------------------------------------------------------------------
 
