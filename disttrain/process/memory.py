@@ -10,6 +10,8 @@ import torch
 USED_SHARE = 0.5
 """The share of the free memory that larger batches may take. Other workers want theirs, and samples differ in length."""
 CONTAINER = Path("/sys/fs/cgroup")
+MODELS_IN_A_HEAP = 8
+"""A process that trains a sharded model on the CPU stays below so many times its size, even if its heap never shrinks."""
 
 
 def cures(has_shards: bool) -> str:
@@ -36,6 +38,11 @@ def peak_memory_bytes(device: torch.device) -> int | None:
 def available_bytes() -> int:
     """Memory that this machine could give to a new process without swapping."""
     return psutil.virtual_memory().available
+
+
+def has_room_for_heaps(model_bytes: int, processes: int) -> bool:
+    """Whether the processes of a sharded model can keep what they free. Returning it about doubles a step's time on a CPU."""
+    return MODELS_IN_A_HEAP * model_bytes * processes <= USED_SHARE * _capacity_bytes(torch.device("cpu"))
 
 
 class Headroom:

@@ -1,18 +1,20 @@
-"""Memory and time of a site that trains a PLM with COSMOS and `auto` under FSDP, against one process and a bare FSDP loop.
+"""Time of a step in a sharded site with COSMOS and `auto`, against a bare `fully_shard` loop with the same optimizer.
 
-    python -m simulations.benchmarks.sharded_site [--width 512] [--layers 12] [--tokens 64] [--steps 14] [--processes 2 4]
+    python -m simulations.benchmarks.sharded_site [--width 384] [--layers 4] [--rows 8] [--processes 2] [--turns 3]
 
-Memory is the largest peak of a process's resident set, from the first step to the last exchange, less what it had before it built
-the model. Time is the median of a step. Each process has one thread. The site is alone in its run, so it makes no isotropic step.
-Linux only.
+The site is made by `attach` in that loop, and by `disttrain train`. It is alone in its run, so it makes no isotropic step. Each
+process has one thread. A time is the mean over two rounds, and the best of some turns in which the three alternate.
 """
 
 import argparse
 import json
 import os
-import statistics
+import subprocess
+import sys
 import tempfile
 import time
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -29,61 +31,76 @@ from disttrain.models import PlmConfig
 from disttrain.optim import COSMOS, build_param_groups
 from simulations.shared.tables import markdown
 
-VOCABULARY, FIRST_TIMED_STEP = 256, 5
+VOCABULARY, TOKENS = 256, 128
+FIRST, LAST, STEPS = 6, 22, 23
+"""The time from the end of the first step to that of the last counts. `auto` has chosen its rounds by then."""
 
 
-def resident_bytes(key: str) -> int:
-    return 1024 * int(Path("/proc/self/status").read_text().split(f"{key}:")[1].split()[0])
-
-
-def train(rank: int, size: int, folder: Path, is_a_site: bool, options: argparse.Namespace) -> None:
+def train(rank: int, folder: Path, attaches: bool, options: argparse.Namespace) -> None:
     os.chdir(folder)
     torch.set_num_threads(1)
     torch.manual_seed(0)
-    if size > 1:
-        dist.init_process_group("gloo", f"file://{folder}/group", rank=rank, world_size=size)
-    attach, line = disttrain.attach, new_line(str(folder / "store")).text()
-    idle = resident_bytes("VmRSS")
-    model = PlmConfig(width=options.width, layers=options.layers, heads=8).build(TokenTask(VOCABULARY, options.tokens))
-    for part in (*blocks_of(model), model) if size > 1 else ():
+    dist.init_process_group("gloo", f"file://{folder}/group", rank=rank, world_size=options.processes)
+    model = PlmConfig(width=options.width, layers=options.layers, heads=8).build(TokenTask(VOCABULARY, TOKENS))
+    for part in (*blocks_of(model), model):
         fully_shard(part)
-    Path("/proc/self/clear_refs").write_text("5")  # forgets the peak so far
-    optimizer, seconds = COSMOS(build_param_groups(model)), []
-    exchange = attach(model, optimizer, "auto", steps=options.steps, join=line) if is_a_site else None
-    for _ in range(options.steps):
-        start, tokens = time.perf_counter(), torch.randint(VOCABULARY, (1, options.tokens))
-        F.cross_entropy(model(tokens)[0], tokens[0].roll(-1)).backward()
+    optimizer, ends = COSMOS(build_param_groups(model)), {}
+    exchange = disttrain.attach(model, optimizer, "auto", steps=STEPS, join=new_line("./store").text()) if attaches else None
+    for step in range(1, STEPS + 1):
+        tokens = torch.randint(VOCABULARY, (options.rows // options.processes, TOKENS))
+        F.cross_entropy(model(tokens).flatten(0, 1), tokens.roll(-1, 1).flatten()).backward()
         optimizer.step()
         optimizer.zero_grad()
-        seconds.append(time.perf_counter() - start)
+        ends[step] = time.perf_counter()
     if exchange is not None:
         exchange.finish()
-    peak = (resident_bytes("VmHWM") - idle) / sum(each.numel() for each in model.parameters())
-    Path(f"{rank}.json").write_text(json.dumps([peak, statistics.median(seconds[FIRST_TIMED_STEP:])]))
-    if size > 1:
-        dist.destroy_process_group()
+    Path(f"seconds-{rank}").write_text(str(ends[LAST] - ends[FIRST]))
+    dist.destroy_process_group()
 
 
-def measured(size: int, is_a_site: bool, options: argparse.Namespace) -> list[float]:
-    with tempfile.TemporaryDirectory() as folder:
-        mp.spawn(train, (size, Path(folder), is_a_site, options), nprocs=size)
-        return [max(each) for each in zip(*(json.loads(path.read_text()) for path in Path(folder).glob("*.json")), strict=True)]
+def in_a_loop(attaches: bool, folder: Path, options: argparse.Namespace) -> float:
+    mp.spawn(train, (folder, attaches, options), nprocs=options.processes)
+    return float((folder / "seconds-0").read_text())
+
+
+def by_a_config(folder: Path, options: argparse.Namespace) -> float:
+    config = {
+        "model": {"name": "plm", "heads": 8, "width": options.width, "layers": options.layers},
+        "data": {"name": "python_source", "sequence_length": TOKENS, "max_bytes": "400kB", "validation_ratio": 0.2},
+        "optimizer": {"name": "cosmos"},
+        "strategy": {"name": "auto"},
+        "training": {"sharding": "fsdp", "steps": STEPS, "batch_size": options.rows, "validate_every": 0},
+        "launch": {"threads": 1},
+        "checkpoint": {"every": 0},
+        "recording": {"log_every": 2, "report": False},
+        "run": {"directory": "run"},
+    }
+    (folder / "config.yaml").write_text(json.dumps(config))
+    command = [sys.executable, "-m", "disttrain", "train", "config.yaml", "--elastic", "--workers", str(options.processes)]
+    subprocess.run(command, cwd=folder, stdout=sys.stderr, check=True)
+    rows = map(json.loads, (folder / "run/metrics.jsonl").read_text().splitlines())
+    ends: dict[int, float] = {row["step"]: row["seconds"] for row in rows if "seconds" in row}
+    return ends[LAST] - ends[FIRST]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    for name, default in {"width": 512, "layers": 12, "tokens": 64, "steps": 14}.items():
+    for name, default in {"width": 384, "layers": 4, "rows": 8, "processes": 2, "turns": 3}.items():
         parser.add_argument(f"--{name}", type=int, default=default)
-    parser.add_argument("--processes", type=int, nargs="+", default=[2, 4])
     options = parser.parse_args()
-    os.environ["MALLOC_MMAP_THRESHOLD_"] = str(2**17)  # or freed tensors would stay in the resident set
-    sites = {size: measured(size, True, options) for size in (1, *options.processes)}
-    rows = [
-        [str(size), f"{peak:.1f}", f"{peak / sites[1][0]:.2f}", f"{seconds:.2f} s"] for size, (peak, seconds) in sites.items()
-    ]
-    print(markdown(["processes", "bytes for each parameter", "of one process's", "a step"], rows))
-    size = options.processes[0]
-    print(f"with {size} processes, a step takes {sites[size][1] / measured(size, False, options)[1]:.2f} of a bare loop's time")
+    ways: dict[str, Callable[[Path, argparse.Namespace], float]] = {
+        "bare loop": partial(in_a_loop, False),
+        "attach": partial(in_a_loop, True),
+        "config": by_a_config,
+    }
+    seconds: dict[str, list[float]] = {name: [] for name in ways}
+    for _ in range(options.turns):
+        for name, way in ways.items():
+            with tempfile.TemporaryDirectory() as folder:
+                seconds[name].append(way(Path(folder), options) / (LAST - FIRST))
+    bare = min(seconds["bare loop"])
+    rows = [[name, f"{min(each):.3f} s", f"{max(each):.3f} s", f"{min(each) / bare:.2f}"] for name, each in seconds.items()]
+    print(markdown(["way", "a step", "in the worst turn", "of the bare loop's"], rows))
 
 
 if __name__ == "__main__":

@@ -21,10 +21,18 @@ from disttrain.errors import UserError, users_mistakes
 from disttrain.log import logger
 from disttrain.optim import MatrixOptimizer
 from disttrain.parameters import sha256_of, training_mode
+from disttrain.process.memory import has_room_for_heaps
 from disttrain.process.rank_info import RankInfo
 from disttrain.process.sharding import divide
 from disttrain.process.shutdown import StopRequest
-from disttrain.process.start import be_deterministic, choose_device, return_freed_memory, start_cpu, start_world
+from disttrain.process.start import (
+    be_deterministic,
+    choose_device,
+    keep_freed_memory,
+    return_freed_memory,
+    start_cpu,
+    start_world,
+)
 from disttrain.random import Stream, key, seed_worker
 from disttrain.recording.weights import export_weights
 from disttrain.strategies import Strategy
@@ -127,6 +135,9 @@ class WorkerProcess:
         if self.crew.any(not Path(folder).is_dir()):
             raise UserError(f"the processes of a sharded worker save into one folder, and not all hosts have {folder}: set "
                             "run.directory to one that they share, or take strategy.name=auto")  # fmt: skip
+        model_bytes = sum(each.numel() * each.element_size() for each in self.module.parameters())
+        if self.device.type == "cpu" and has_room_for_heaps(model_bytes, self.crew.size):
+            keep_freed_memory()
         if self.crew.size > 1:  # a pass need not divide evenly, so any process may have a single sample
             refuse_single_samples(self.module, "a process")
         with users_mistakes():
