@@ -1,6 +1,5 @@
 """The memory that this process has used, and how much more it could get."""
 
-import gc
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -11,20 +10,17 @@ import torch
 USED_SHARE = 0.5
 """The share of the free memory that larger batches may take. Other workers want theirs, and samples differ in length."""
 CONTAINER = Path("/sys/fs/cgroup")
+MODELS_IN_A_HEAP = 8
+"""A process that trains a sharded model on the CPU stays below so many times its size, even if its heap never shrinks."""
 
 
-def cures() -> str:
+def cures(has_shards: bool) -> str:
     """Returns the advice for a user whose run has failed for lack of memory."""
     divide = "divide the model among several GPUs with training.sharding=fsdp"
-    if _shards_a_model():
+    if has_shards:
         divide = "shard the model over more processes, with a GPU for each"
     return (f"To need less memory, {divide}, or raise training.gradient_accumulation. "
             "`disttrain plan CONFIG --step-time 1s --memory 24GB` tells what fits")  # fmt: skip
-
-
-def _shards_a_model() -> bool:
-    """Looks for FSDP's mesh. It exists before the model does, and also if a script or a Trainer has sharded that."""
-    return any(type(each).__name__ == "DeviceMesh" for each in gc.get_objects())
 
 
 def peak_memory_bytes(device: torch.device) -> int | None:
@@ -42,6 +38,11 @@ def peak_memory_bytes(device: torch.device) -> int | None:
 def available_bytes() -> int:
     """Memory that this machine could give to a new process without swapping."""
     return psutil.virtual_memory().available
+
+
+def has_room_for_heaps(model_bytes: int, processes: int) -> bool:
+    """Whether the processes of a sharded model can keep what they free. Returning it about doubles a step's time on a CPU."""
+    return MODELS_IN_A_HEAP * model_bytes * processes <= USED_SHARE * _capacity_bytes(torch.device("cpu"))
 
 
 class Headroom:

@@ -7,6 +7,7 @@ import torch
 from torch import Tensor, nn
 
 from disttrain.batching import in_batches
+from disttrain.driver.sharded.building import reduce_unused_parameters
 from disttrain.driver.sharded.crew import Crew
 from disttrain.driver.sharded.division import Piece
 from disttrain.parameters import check_alike, gathered, is_sharded, reshard, shard_of
@@ -28,10 +29,12 @@ class ShardedModel:
         check_alike(list(self.trained.items()))
         for name, parameter in self.trained.items():
             _check(name, parameter, crew.ranks)
+        reduce_unused_parameters(module)
         first = next(iter(self.trained.values()))
         self.holders, self.like = Holders(first.device_mesh, 0), shard_of(first).new_empty(0)
         self._cuts = {name: self.holders.cut(p.shape, p.placements[0].dim) for name, p in self.trained.items()}
         self._whole = crew.task("gather", lambda name: gathered(self.parameters[name].detach()))
+        self.overwrite = crew.task("overwrite", self._overwrite)
 
     def reshard(self) -> None:
         reshard(self._module)
@@ -39,6 +42,11 @@ class ShardedModel:
     def one_by_one(self, names: Collection[str]) -> Mapping[str, Tensor]:
         """Returns whole parameters, each of which is gathered whenever it is looked at."""
         return _Fetched(names, lambda name: nn.Parameter(self._whole(name), requires_grad=False))
+
+    @torch.no_grad()
+    def _overwrite(self, name: str, whole: Tensor) -> None:
+        self.reshard()
+        shard_of(self.trained[name]).copy_(self._cuts[name].parts(whole)[self.holders.rank])
 
     # --- between shards and keepers ----------------------------------------------------------------------------------
 

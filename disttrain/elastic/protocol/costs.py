@@ -25,7 +25,8 @@ class DailyUse(NamedTuple):
     def of(cls, sites: int, sizes: Sequence[int], seconds: float, means: Sequence[int] = ()) -> "DailyUse":
         """Estimates it for sites that make exchanges with payloads of these ``sizes``, again and again in so many ``seconds``.
 
-        With a coordinator, they download ``means`` of these sizes. Sites that wait long for each other look more often than this assumes.
+        With a coordinator, they download ``means`` of these sizes. Sites that wait long for each other look more often
+        than this assumes.
         """
         patience, exchanges = Patience(), len(sizes)
         pieces, of_means = (sum(max(1, -(-size // LARGEST_PIECE_BYTES)) for size in each) for each in (sizes, means))
