@@ -187,7 +187,7 @@ class Arrivals:
         """Returns the others' contributions that have arrived, and their payloads. Notes who is late."""
         with self._connection.changed:
             missing, whole = self._missing(), self._whole()
-        self.late = [worker for worker in missing if worker not in whole]
+        self.late = [worker for worker in missing if self._is_overdue and worker not in whole]
         return list(whole.values()), {worker: self._parcels[worker].payload or head.inline for worker, head in whole.items()}
 
     def _set_deadline(self) -> None:
