@@ -46,7 +46,7 @@ def test_sites_end_with_one_model_although_one_goes_wrong(line, coordinator, nam
     coordinator.result(30)
     deltas = [each for each in records(line) if each.step > 16 and each.contributions[0].progress.fragment is not None]
     share = sum(each.mean is not None for each in deltas) / len(deltas)
-    assert share == pytest.approx(name not in GATHERED, abs=0.2 * (name == "power_sgd"))  # which has small exchanges too
+    assert share == pytest.approx(float(name not in GATHERED), abs=0.2 * (name == "power_sgd"))  # it has small exchanges too
     assert any(each.refused for each in deltas)
 
 

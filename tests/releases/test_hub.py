@@ -14,10 +14,10 @@ import time
 from contextlib import ExitStack, closing, suppress
 
 import pytest
-from disttrain.elastic.protocol.status import status
 
 from disttrain.elastic.protocol.run_state import RunState
 from disttrain.elastic.store.joining import JoinLine, OwnHub, new_line, open_store
+from disttrain.recording.watching.text import status
 from tests.releases.conftest import HERE, having
 from tests.releases.record_hub import SITE, digests
 from tests.releases.test_stored import assert_ends_as_stored
