@@ -73,7 +73,8 @@ def test_the_estimate_of_a_day_is_what_a_run_makes(sites, gap):
 
 @pytest.mark.slow
 def test_the_estimate_of_a_day_holds_with_a_coordinator():
-    _, requests, _ = paced(8, rounds=32, gap=2.0, is_coordinated=True)
+    _, requests, durations = paced(8, rounds=32, gap=2.0, is_coordinated=True)
+    assert sum(durations) / len(durations) < 1.5
     use, in_a_day = DailyUse.of(8, [1000], 2.0, [900]), DAY / 64
     assert use.writes == pytest.approx(in_a_day * (requests["write"] + requests["list"]), rel=0.15)
     assert use.reads == pytest.approx(in_a_day * requests["read"], rel=0.3)

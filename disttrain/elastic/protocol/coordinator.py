@@ -9,6 +9,7 @@ patience than the sites, so that they need not gather.
 
 import math
 import socket
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Protocol
@@ -18,6 +19,7 @@ from disttrain.elastic.protocol.arrivals import LOOKS_BEFORE_TELLING, Arrivals
 from disttrain.elastic.protocol.cleaning import clean_up
 from disttrain.elastic.protocol.connection import Cancelled
 from disttrain.elastic.protocol.guards import Guard, Payload
+from disttrain.elastic.protocol.looks import Habit
 from disttrain.elastic.protocol.messages import Contribution, Mean, Order, Recipe, Record
 from disttrain.elastic.protocol.pieces import Transfer
 from disttrain.elastic.protocol.run_state import RunState, beats_of
@@ -177,6 +179,7 @@ class _Round(Arrivals):
     def __init__(self, run_state: RunState, venue: Venue, coordinator: int) -> None:
         super().__init__(run_state, venue, None, lambda: None)
         self._coordinator = coordinator
+        self._habits = defaultdict(Habit)  # sites look into a bucket by habit, and two habits would lengthen each other
         self._senior: Contribution | None = None
         self._stock: tuple[list[Contribution], dict[int, Payload]] | None = None
         self.order: Order | None = None
@@ -193,6 +196,9 @@ class _Round(Arrivals):
         """Returns when the round has closed or was ended, with this coordinator's proposal if it has come to one."""
         self._terms, connection, proposal = terms, self._connection, None
         try:
+            if connection.store.bills_requests:  # one look stands for all, until the first upload shows
+                self._expect(terms.previous.members[:1])
+                connection.wait_for(lambda: self._is_closed() or self._senior is not None, connection.patience.beat)
             self._expect([*terms.previous.members, *self._run_state.present])
             self._wait_for(lambda: self.order is not None)
             if not self._is_closed():
