@@ -61,24 +61,31 @@ def test_a_coordinator_ends_with_the_run_and_leaves_broken_deltas_out():
     assert any(record.refused for record in records)
 
 
-def fails_at(run, coordinator, operation):
-    """Lets a coordinator die at its n-th write."""
-    create, calls = coordinator.store.create, []
+def dies_at(coordinator, fatal):
+    create = coordinator.store.create
 
-    def count(name, data):
-        calls.append(name)
-        coordinator.store.crashed |= len(calls) > operation
+    def die_or_create(name, data):
+        coordinator.store.crashed |= name == fatal
         return create(name, data)
 
-    coordinator.store.create = count
+    coordinator.store.create = die_or_create
+
+
+def test_in_a_bucket_a_coordinator_keeps_up_with_rounds_that_the_sites_close():
+    run = coordinated(BucketRun, 3, 40)
+    for worker in run.workers:
+        worker.recipe = lambda round: None if round % 3 == 0 else RECIPE
+    records = run.start().end()
+    assert [record.mean is None for record in records] == [record.number % 3 == 0 for record in records]
+    assert longest_round(records) < USUAL.silence / 2
 
 
 @in_both_stores
-@pytest.mark.parametrize("operation", range(4, 8))  # three pieces of the second mean, and its record
+@pytest.mark.parametrize("operation", ["round/2/mean/0/0", "round/2/mean/0/2", "record/2"])
 @pytest.mark.parametrize("coordinators", [1, 2])
 def test_a_spare_takes_over_before_the_sites_gather_and_without_one_they_do(kind, operation, coordinators, caplog):
     run = coordinated(kind, 3, 6, coordinators)
-    fails_at(run, run.coordinators[0], operation)
+    dies_at(run.coordinators[0], operation)
     records = run.start().end()
     assert [record.contributors for record in records] == [[0, 1, 2]] * 6
     salts = [record.mean and run.salts[record.mean.by] for record in records]

@@ -92,6 +92,7 @@ class Worker:
         self.ending = None
         self.is_alive = False
         self.before_round = lambda round: None
+        self.recipe = lambda round: RECIPE
         self.progress = lambda round: Progress(steps=self.loads, tokens=1, span=1)
 
     def start(self):
@@ -127,7 +128,7 @@ class Worker:
             while len(sent) <= self.the_run.ahead and (round := log.last.number + len(sent) + 1) <= last:
                 self.before_round(round)
                 payload = payload_of(self.number, round, self.the_run.size, self.loads, self.the_run.broken)
-                sent.append(log.send(round, payload, self.progress(round), 0, GUARD, RECIPE))
+                sent.append(log.send(round, payload, self.progress(round), 0, GUARD, self.recipe(round)))
             round, state = log.last.number + 1, self.states[log.last.number]
             if outcome := log.receive(sent.popleft(), GUARD):
                 assert not any(payload[0] for payload in outcome.payloads), "a delta that is not sound has landed"
@@ -200,6 +201,7 @@ class Run:
         self.wait_until(lambda: not any(each.is_alive for each in self.coordinators))
         for each in self.coordinators:
             assert each.error is None
+            assert each.coordinator is None or "Error: " not in each.coordinator.connection.given_up, "a thread has failed"
             assert each.commits <= sum(self.salts[record.mean.by] == each.salt for record in self.records() if record.mean)
         for worker in self.workers:
             assert worker.error is None

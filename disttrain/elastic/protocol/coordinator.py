@@ -60,7 +60,7 @@ class Coordinator:
         self._averagers: dict[tuple[int | None, str], Averager] = {}
         self._routes = Routes(self.connection)
         self._teller = Teller(run_state, None)
-        run_state.is_far_behind = lambda: False
+        run_state.is_far_behind, run_state.coordinates = lambda: False, True
 
     @property
     def is_acting(self) -> bool:
@@ -247,7 +247,7 @@ class _Round(Arrivals):
         with self._connection.changed:
             if self._stock is not None:
                 return
-            by_seniority = dict.fromkeys([*self._terms.previous.members, *self._parcels])
+            by_seniority = [each for each in (*self._terms.previous.members, *self._parcels) if each in self._parcels]
             heads = {each: head for each in by_seniority if (head := self._parcels[each].head) is not None}
             self._senior = next(iter(heads.values()), None)
             fitting = {sender: head for sender, head in heads.items() if self._fits(head)}

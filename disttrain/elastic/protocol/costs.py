@@ -9,8 +9,6 @@ from disttrain.elastic.protocol.pieces import LARGEST_PIECE_BYTES
 DAY = 86_400
 MISSES = 0.15
 """The looks that find nothing, for each one that finds a payload or a record."""
-COORDINATORS_MISSES = 4.5
-"""A coordinator looks more eagerly: so often in vain for each payload."""
 WRITE_DOLLARS, READ_DOLLARS, BYTE_DOLLARS = 5e-6, 0.4e-6, 0.09e-9
 """Usual prices at Amazon S3, for bytes that leave its network."""
 
@@ -36,7 +34,6 @@ class DailyUse(NamedTuple):
         writes = sites * (pieces + beats) + of_means + exchanges  # one record closes each exchange
         finds = sites * (pieces + of_means + exchanges) if means else (sites - 1) * (sites * pieces + exchanges)
         looks_for_news = sites * (seconds / patience.poll + beats * patience.beat / patience.silence)
-        looks_for_news += COORDINATORS_MISSES * sites * len(means)
         downloaded = sites * (sum(sizes) + sum(means) if means else (sites - 1) * sum(sizes))
         return cls(sites, *(DAY / seconds * each for each in (writes, (1 + MISSES) * finds + looks_for_news, downloaded)))
 

@@ -75,6 +75,7 @@ class RunState:
         newest: the newest record that is known. Records before it may have been skipped.
         answers_for: the workers that this process is, or has started.
         worker: the one that goes through the rounds in this process, if there is one.
+        coordinates: whether this process is a coordinator, which must soon learn of the rounds that sites have closed.
         closing: what :meth:`close` lets go of.
     """
 
@@ -85,6 +86,7 @@ class RunState:
         self.closing = ExitStack()
         self.answers_for: set[int] = set()
         self.worker: int | None = None
+        self.coordinates = False
         self._seats = (0, sites.seats(spec, []))  # after so many notices
         self.notices: list[Notice] = []
         self.newest = rules.first_record(spec)
@@ -343,6 +345,8 @@ class RunState:
     @property
     def _longest_pause(self) -> float:
         patience = self.connection.patience
+        if self.coordinates:
+            return patience.beat / 4
         if self.worker is None:
             return SILENCES_BETWEEN_LOOKS * patience.silence if self.newest.number else patience.beat
         return patience.silence if self.worker in self.newest.members else patience.beat / 2
