@@ -186,7 +186,7 @@ class _Round(Arrivals):
 
     @property
     def _pattern(self) -> Contribution | None:
-        """That of the longest-serving member that has come. As without a coordinator, that one stays if two do not fit."""
+        """The head of the longest-serving member that has come. As without a coordinator, it stays if two do not fit."""
         return self._senior
 
     def _is_closed(self) -> bool:

@@ -317,7 +317,7 @@ class Record(WireMessage):
 
     @property
     def replay_bytes(self) -> int:
-        """What a worker that was not in the round fetches."""
+        """The bytes that a worker fetches if it was not in the round."""
         return sum(each.size for each in self.contributions) if self.mean is None else self.mean.size
 
     @property

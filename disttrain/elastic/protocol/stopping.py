@@ -22,7 +22,7 @@ REQUEST_STAYS = "The request stays: a site that is starting, asleep or cut off s
 
 
 class Stopped(NamedTuple):
-    """What has come of a request, in a few sentences, and whether the run is known to be over."""
+    """The outcome of a request, in a few sentences, and whether the run is known to be over."""
 
     text: str
     is_over: bool = True
