@@ -169,7 +169,7 @@ def workers_models(run: Path, step: int | None, warn: Callable[[str], None]) -> 
     config = _config(run)
     store = CheckpointStore(RunFolder(run).checkpoints, 0, lambda: [0], token="")  # only to read
     step = _readable(store, run, step, warn)
-    if getattr(config.strategy, "inner", None) == "fsdp" or config.is_sharded:
+    if config.has_shards:
         setting = "training.sharding" if config.is_sharded else "strategy.inner"
         raise UserError(f"with {setting}=fsdp, workers of {run} have no whole models to merge: its model.safetensors is one")
     try:

@@ -348,8 +348,7 @@ class RunConfig(Config):
         """Returns the format in which a worker computes, if its model's values fit."""
         if self.training.precision == "auto" and self.strategy.build().forward_only:
             return Precision("fp32", "this strategy compares losses that 16 bits cannot tell apart")
-        is_sharded = self.is_sharded or getattr(self.strategy, "inner", None) == "fsdp"
-        return self.training.precision_on(device, may_scale=not is_sharded)
+        return self.training.precision_on(device, may_scale=not self.has_shards)
 
     def build_strategy(self) -> Strategy:
         strategy = self.strategy.build()

@@ -1,6 +1,7 @@
 """A run's ``rounds.jsonl``, with a line for each round: its step, its sites, and the names and hosts of those that are new.
 
-A round of deltas also has its tick, its fragment and the log's numbers of its workers, by which a simulation repeats it.
+A round of deltas also has its tick, its fragment, and the log's numbers of its workers and its coordinator. By these a
+simulation repeats it.
 """
 
 import json
@@ -22,6 +23,8 @@ class RoundsFile:
         line: dict[str, object] = {"round": record.number, "step": record.step, "contributors": [each.number for each in sites]}
         if sites and (fragment := record.contributions[0].progress.fragment) is not None:
             line |= {"tick": record.tick, "fragment": fragment, "workers": record.contributors}
+            if record.mean is not None:
+                line["coordinator"] = record.mean.by
         if new := [each for each in sites if each.number not in self._named]:
             self._named |= {each.number for each in new}
             line |= {"hosts": {each.number: each.host for each in new}, "names": {each.number: each.name for each in new}}

@@ -18,6 +18,7 @@ from disttrain.objectives.base import Objective
 from disttrain.objectives.logits import units_in
 from disttrain.random import Stream, key
 from disttrain.recording.timeline import Step, Timeline
+from disttrain.simulation.coordinated_world import Closed, CoordinatedWorld
 from disttrain.simulation.engine import Engine
 from disttrain.simulation.gradients import WorkerGradients, stacked_batches
 from disttrain.simulation.replicas import Replicas
@@ -25,11 +26,10 @@ from disttrain.strategies.auto.strategy import AutoConfig
 from disttrain.training.assembly import batch_rules
 from disttrain.training.passes import passes_of, weigher
 from disttrain.training.reading import slot_among
-from disttrain.worlds.recorded_world import RecordedWorld
 
 
 class LateRows:
-    """A row for each timeline. ``contributors`` returns the rows in the next round of a tick and a fragment.
+    """A row for each timeline. ``contributors`` returns who is in the next round of a tick and a fragment.
 
     Attributes:
         steps: each row's so far.
@@ -43,7 +43,7 @@ class LateRows:
         corpus: Corpus,
         objective: Objective,
         timelines: Sequence[Timeline],
-        contributors: Callable[[int, int], Sequence[int]],
+        contributors: Callable[[int, int], Closed],
     ) -> None:
         self._training, self._corpus, self._timelines = config.training, corpus, timelines
         training, self._founders = config.training, timelines[0].head.founders
@@ -51,7 +51,7 @@ class LateRows:
         self.steps = [0] * len(timelines)
         self.losses: list[float] = []
         sites = [each.head.site for each in timelines]
-        self.world = RecordedWorld(sites, self._founders, lambda fragment: contributors(self.ticks, fragment))
+        self.world = CoordinatedWorld(sites, self._founders, lambda fragment: contributors(self.ticks, fragment))
         self.replicas, self.strategy = Replicas(module, len(timelines)), _without_a_clock(config).build_strategy()
         self.strategy.tell = lambda _: None
         self.strategy.may_be_late = True

@@ -17,6 +17,7 @@ from disttrain.process.shutdown import StopRequest
 from disttrain.process.start import start_cpu
 from disttrain.recording.output import RunFolder, read_metrics, read_object
 from disttrain.recording.timeline import Timeline, read_timeline
+from disttrain.simulation.coordinated_world import Closed
 from disttrain.simulation.in_process import InProcessRun
 from disttrain.simulation.late_rows import LateRows
 from disttrain.simulation.replicas import measure
@@ -32,6 +33,7 @@ class _Round(BaseModel):
     tick: NonNegativeInt = 0
     fragment: NonNegativeInt | None = None
     workers: list[NonNegativeInt] = Field([], min_length=1)
+    coordinator: NonNegativeInt | None = None
 
 
 class Recording:
@@ -48,17 +50,17 @@ class Recording:
         if not self.summary:
             raise UserError(f"only a run that has finished can be repeated, and no summary.json says so: {ALL_FOLDERS}")
         rows = {worker: row for row, worker in enumerate(sorted(by_worker))}
-        self._rounds: dict[tuple[int, int], deque[list[int]]] = defaultdict(deque)
+        self._rounds: dict[tuple[int, int], deque[Closed]] = defaultdict(deque)
         for each in _rounds(hosts):
             if missing := set(each.workers) - rows.keys():
                 raise UserError(f"timelines/worker{min(missing)}.jsonl is in none of these folders: {ALL_FOLDERS}")
             if each.fragment is not None:
-                self._rounds[each.tick, each.fragment].append([rows[worker] for worker in each.workers])
+                self._rounds[each.tick, each.fragment].append(Closed([rows[worker] for worker in each.workers], each.coordinator))
         if not self._rounds:
             raise UserError(f"no rounds.jsonl in these folders has a round: {ALL_FOLDERS}")
         self.last_tick = max(tick for tick, _ in self._rounds)
 
-    def contributors(self, tick: int, fragment: int) -> list[int]:
+    def contributors(self, tick: int, fragment: int) -> Closed:
         """The last ones stand for any further exchanges at the end, whose number depends on the weights."""
         if not (rounds := self._rounds[tick, fragment]):
             raise UserError(f"the run had no round of fragment {fragment} at tick {tick}: take its own config, and {ALL_FOLDERS}")

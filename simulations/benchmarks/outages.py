@@ -25,6 +25,7 @@ from disttrain.process.shutdown import stop_with_parent
 from disttrain.process.start import start_cpu
 from disttrain.random import seed_model
 from disttrain.recording.timeline import Head, Timeline
+from disttrain.simulation.coordinated_world import Closed
 from disttrain.simulation.late_rows import LateRows
 from disttrain.simulation.replicas import measure
 from simulations.benchmarks.link_budget import Training, share_of_gain
@@ -70,7 +71,9 @@ def loss_of(training: Training, outages: Sequence[Outage]) -> float:
     module = config.model.build(corpus.task)
     objective = config.objective.begin(module)
     timelines, without = timelines_with(outages, training.workers)
-    rows = LateRows(config, module, corpus, objective, timelines, lambda tick, _: range(training.workers - (tick in without)))
+    rows = LateRows(
+        config, module, corpus, objective, timelines, lambda tick, _: Closed(range(training.workers - (tick in without)))
+    )
     while min(rows.steps) < training.steps:
         rows.tick()
     loss = measure(config.training, corpus.validation, objective, rows.replicas.load(rows.finish()))["loss"]

@@ -4,9 +4,11 @@ import json
 import shutil
 import signal
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from disttrain import coordinating
 from disttrain.cli.in_process import simulate
 from disttrain.config import load_config
 from disttrain.elastic.protocol import rules
@@ -14,7 +16,7 @@ from disttrain.errors import UserError
 from disttrain.parameters import sha256_of
 from disttrain.process.rank_info import RankInfo
 from disttrain.process.shutdown import StopRequest
-from disttrain.recording.output import RunFolder
+from disttrain.recording.output import RunFolder, read_metrics
 from disttrain.simulation.repeat import Recording
 from disttrain.training.loop import fit
 from disttrain.training.session import Session
@@ -91,6 +93,18 @@ def test_workers_train_validate_and_save_through_an_outage_and_the_simulator_rep
     assert "cannot be read" in refusal(lambda folder: (folder / "timelines/worker1.jsonl").write_text("[]\n"))
     assert "has no timelines" in refusal(lambda folder: shutil.rmtree(folder / "timelines"))
     assert "has finished" in refusal(lambda folder: (folder / "summary.json").unlink())
+
+
+def test_the_simulator_repeats_the_means_of_a_coordinator_that_comes_in_mid_run(elastic, launched, config, tmp_path, monkeypatch):
+    monkeypatch.setattr(coordinating, "start_cpu", lambda *_: None)
+    settings = ["model.hidden=[256, 256]", "training.steps=80"]
+    run = elastic(2, train, config, tmp_path / "run", {}, (0.03, 0.03), *settings)
+    run.wait_until(lambda: run.run_state.newest.number > 8)
+    ThreadPoolExecutor(1).submit(coordinating.coordinate, run.line)
+    results = run.results()
+    deltas = [each for each in read_metrics(RunFolder(tmp_path / "run").rounds) if "fragment" in each]
+    assert ("coordinator" in deltas[0], "coordinator" in deltas[-1]) == (False, True), run.accounts()
+    assert set(results.values()) == {(80, launched(1, repeated, config, tmp_path, *settings)[0]["weights_sha256"])}
 
 
 @slow
