@@ -4,13 +4,14 @@
     python -m simulations.benchmarks.many_sites scripted [--sites 8 32 128] [--without]
 
 real      Processes under `attach` with `thin_link`, rounds of 8 steps and 0.5 M parameters. A step sleeps for 0.25 s.
-scripted  Threads that speak the protocol, and send the same signs of 2 M parameters in each round without a pause. Also tells how
-          many payloads the hub and the coordinator pass in a second of one core.
+scripted  Processes that speak the protocol, and send the same signs of 2 M parameters in each round without a pause. Also tells
+          how many payloads the hub and the coordinator pass in a second of one core.
 
 Hub and coordinator are the commands, in processes of their own. Bytes are the sockets', with TLS, over the middle of the run.
 """
 
 import argparse
+import gc
 import multiprocessing
 import os
 import re
@@ -20,7 +21,6 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -33,7 +33,7 @@ from disttrain.compression import ScaledSign
 from disttrain.compression.averaging import recipe_for
 from disttrain.elastic.protocol.guards import Guard
 from disttrain.elastic.protocol.log import Log
-from disttrain.elastic.protocol.messages import Progress
+from disttrain.elastic.protocol.messages import Progress, RunSpec
 from disttrain.elastic.protocol.run_state import RunState, new_spec
 from disttrain.elastic.store.joining import JoinLine, open_store
 from disttrain.log import logger
@@ -108,37 +108,43 @@ def real(line: str, sites: int, _: list[psutil.Process]) -> dict[str, str]:
     }
 
 
-def scripted(line: str, sites: int, servers: list[psutil.Process]) -> dict[str, str]:
-    sign, proposal = ScaledSign(), new_spec(sites)
-    payload = sign.encode(1e-3 * torch.randn(ENTRIES)).numpy().tobytes()
-    recipe, guard = recipe_for(sign, [ENTRIES], torch.float32), Guard(0, 100.0, lambda _: 1.0)
+def scripted_site(line: str, spec: RunSpec, number: int, payload: bytes, barrier: Any, results: Any) -> None:
+    os.nice(19)  # as if the servers had their own host; otherwise the hub gets a 128th of the processors
+    recipe, guard = recipe_for(ScaledSign(), [ENTRIES], torch.float32), Guard(0, 100.0, lambda _: 1.0)
     progress = Progress(steps=PERIOD, span=PERIOD, tokens=65536, loss=2.345678, fragment=0, lag=1, anchor=(1.234567, 7.654321))
-    logs = [Log(RunState.open(open_store(JoinLine.parse(line)), proposal=proposal), worker) for worker in range(sites)]
-    logs[0].connection.wait_for(lambda: len(servers) == 1 or logs[0].run_state.coordinator is not None)
-    time.sleep(1)
+    log = Log(RunState.open(open_store(JoinLine.parse(line)), proposal=spec), number)
+    log.connection.wait_for(lambda: log.run_state.coordinator is not None, log.connection.patience.poll)
+    barrier.wait()
+    marks, fewest = [], spec.founders
+    for round in range(1, ROUNDS + 1):
+        outcome = log.receive(log.send(round * PERIOD, payload, progress, 0, guard, recipe), guard)
+        fewest = min(fewest, len(outcome.contributors) if outcome else 0)
+        if round in (FIRST_ROUNDS, ROUNDS):
+            marks.append(Mark.of(log))
+            barrier.wait()
+    results.put((marks[1].bytes - marks[0].bytes, fewest))
 
-    def rounds(log: Log, numbers: range) -> Mark:
-        for number in numbers:
-            outcome = log.receive(log.send(number * PERIOD, payload, progress, 0, guard, recipe), guard)
-            if outcome is None or len(outcome.contributors) < sites:
-                raise SystemExit(f"round {number} has lost a site")
-        return Mark.of(log)
 
-    def phase(numbers: range) -> tuple[list[Mark], list[float]]:
-        with ThreadPoolExecutor(sites) as threads:
-            marks = list(threads.map(rounds, logs, [numbers] * sites))
-        return marks, [sum(each.cpu_times()[:2]) for each in servers]
+def scripted(line: str, sites: int, servers: list[psutil.Process]) -> dict[str, str]:
+    payload = ScaledSign().encode(1e-3 * torch.randn(ENTRIES)).numpy().tobytes()
+    context, spec = multiprocessing.get_context("fork"), new_spec(sites)
+    barrier, results = context.Barrier(sites + 1, timeout=300), context.Queue()
+    for number in range(sites):
+        context.Process(target=scripted_site, args=(line, spec, number, payload, barrier, results), daemon=True).start()
 
-    (before, used_before), (after, used) = phase(range(1, FIRST_ROUNDS + 1)), phase(range(FIRST_ROUNDS + 1, ROUNDS + 1))
-    for log in logs:
-        log.run_state.close()
+    def times() -> list[float]:
+        barrier.wait()
+        return [time.monotonic(), *(sum(each.cpu_times()[:2]) for each in servers)]
+
+    barrier.wait()
     counted = ROUNDS - FIRST_ROUNDS
-    moved = statistics.mean(last.bytes - first.bytes for first, last in zip(before, after, strict=True)) / counted
-    rates = [f"{sites * counted / (last - first):.0f}" for first, last in zip(used_before, used, strict=True)]
+    seconds, *used = ((last - first) / counted for first, last in zip(times(), times(), strict=True))
+    moved, contributors = zip(*(results.get(timeout=60) for _ in range(sites)), strict=True)
     return {
-        "payloads a round, up and down": f"{moved / len(payload):.2f}",
-        "a round": f"{(after[0].seconds - before[0].seconds) / counted:.2f} s",
-    } | dict(zip(["hub, payloads a second", "coordinator"], rates, strict=False))
+        "payloads a round, up and down": f"{statistics.mean(moved) / counted / len(payload):.2f}",
+        "a round": f"{seconds:.2f} s",
+        "fewest in a round": str(min(contributors)),
+    } | {name: f"{sites / each:.0f}" for name, each in zip(["hub, payloads a second", "coordinator"], used, strict=False)}
 
 
 def main() -> None:
@@ -147,6 +153,7 @@ def main() -> None:
     parser.add_argument("--sites", type=int, nargs="+")
     parser.add_argument("--without", action="store_true", help="no coordinator")
     options = parser.parse_args()
+    gc.freeze()  # or each fork would copy all of torch's objects
     logger.setLevel("WARNING")
     measure, usual = {"real": (real, [8, 32]), "scripted": (scripted, [8, 32, 128])}[options.kind]
     rows = []

@@ -21,7 +21,7 @@ from disttrain.elastic.protocol.connection import Cancelled
 from disttrain.elastic.protocol.guards import Guard, Payload
 from disttrain.elastic.protocol.looks import Habit
 from disttrain.elastic.protocol.messages import Contribution, Mean, Order, Recipe, Record
-from disttrain.elastic.protocol.pieces import Transfer
+from disttrain.elastic.protocol.pieces import SMALLEST_PIECE_OF_A_MEAN, Transfer
 from disttrain.elastic.protocol.run_state import RunState, beats_of
 from disttrain.elastic.protocol.telling import Teller
 from disttrain.elastic.protocol.venue import Routes, Terms, Venue
@@ -224,7 +224,7 @@ class _Round(Arrivals):
             self._connection.create(self.venue.piece_of_mean(self._coordinator, number), bytes(mean[place]), self._is_closed)
             return True
 
-        upload = Transfer(self.venue.routes.up, len(mean), send, self.venue.number)
+        upload = Transfer(self.venue.routes.up, len(mean), send, self.venue.number, SMALLEST_PIECE_OF_A_MEAN)
         self._connection.wait_for(lambda: upload.complete or upload.failed)
         if upload.failed:
             raise Cancelled

@@ -22,7 +22,7 @@ from disttrain.elastic.protocol.connection import LOOKS, Cancelled
 from disttrain.elastic.protocol.guards import Payload
 from disttrain.elastic.protocol.looks import Looks
 from disttrain.elastic.protocol.messages import INLINE_BYTES, Contribution, Mean, Recipe, Record
-from disttrain.elastic.protocol.pieces import Transfer
+from disttrain.elastic.protocol.pieces import SMALLEST_PIECE_OF_A_MEAN, Transfer
 from disttrain.elastic.protocol.run_state import RunState, beats_of
 from disttrain.elastic.protocol.venue import Terms, Venue
 from disttrain.elastic.store.base import Damaged
@@ -122,7 +122,7 @@ class Gathering(Arrivals):
             elif self._mean is None:
                 mean = bytearray(record.mean.size)
                 fetch = partial(self._fetch_piece_of_mean, record.mean, mean)
-                self._mean = mean, Transfer(self.venue.routes.means, len(mean), fetch, self.venue.number)
+                self._mean = mean, Transfer(self.venue.routes.means, len(mean), fetch, self.venue.number, SMALLEST_PIECE_OF_A_MEAN)
 
     def _await_record(self) -> None:
         """Looks into a bucket seldom if :meth:`_propose` gets the record, unless others close the round sooner."""

@@ -21,6 +21,8 @@ BUCKET_STREAMS = 8
 WAVES = 4
 """An object has so many times as many pieces, if it is large enough. Its download ends one wave after its upload."""
 SMALLEST_PIECE_BYTES = 2**16
+SMALLEST_PIECE_OF_A_MEAN = 4 * SMALLEST_PIECE_BYTES
+"""All sites ask for a mean at once. It then takes no more connections than their payloads, which are a quarter of its size."""
 LARGEST_PIECE_BYTES = MAX_OBJECT_BYTES - 2**13
 """Leaves room for the head that stands before a payload's first piece."""
 
@@ -28,11 +30,11 @@ Move = Callable[[int, slice], bool | None]
 """Moves the piece with a number and a place. Returns whether it could, or None if the piece is not there yet."""
 
 
-def cut(size: int, store: Store) -> list[slice]:
+def cut(size: int, store: Store, smallest: int = SMALLEST_PIECE_BYTES) -> list[slice]:
     """Returns the places of the pieces in an object of ``size`` bytes."""
     length = min(store.piece_bytes, LARGEST_PIECE_BYTES)
     if not store.bills_requests:
-        length = min(length, max(-(-size // (STREAMS * WAVES)), SMALLEST_PIECE_BYTES))
+        length = min(length, max(-(-size // (STREAMS * WAVES)), smallest))
     return [slice(start, min(start + length, size)) for start in range(0, size, length)]
 
 
@@ -73,9 +75,9 @@ class Streams:
 class Transfer:
     """Calls ``move`` for every piece of an object. ``moved`` counts the calls that have returned True."""
 
-    def __init__(self, streams: Streams, size: int, move: Move, turn: int = 0) -> None:
+    def __init__(self, streams: Streams, size: int, move: Move, turn: int = 0, smallest: int = SMALLEST_PIECE_BYTES) -> None:
         self._connection, self._move = streams.connection, move
-        places = cut(size, self._connection.store)
+        places = cut(size, self._connection.store, smallest)
         self._total = len(places)
         self.moved = 0
         self.failed = False
