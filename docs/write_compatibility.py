@@ -29,8 +29,8 @@ NOTES = """
   begins the strategy anew.
 - **float16:** every strategy takes a GradScaler, except under FSDP.
 - **Optimizers:** [any of them](how-to/choose_an_optimizer.md).
-- **Sharded:** [`training.sharding=fsdp`](how-to/train_a_large_model.md), with every optimizer. `attach` takes a sharded model
-  only with `join=`.
+- **Sharded:** [`training.sharding=fsdp`](how-to/train_a_large_model.md), with every optimizer. A sharded Trainer needs `join=`
+  for any strategy but `ddp`.
 - **`auto`** is `thin_link` with rounds that fit the link. On a fast link it averages gradients instead, but not in elastic runs.
 """
 

@@ -15,6 +15,7 @@ from disttrain.import_path import preload
 from disttrain.models.four_bits import num_parameters
 from disttrain.optim.matrices import MatrixOptimizerConfig
 from disttrain.parameters import CACHE_LINE_BYTES, Layout, lay_out
+from disttrain.planning import many_sites
 from disttrain.planning.buckets import through_a_bucket
 from disttrain.planning.choice import ALONE, Forecast, Situation, Worker, forecast, forecast_of_auto, forecasts, not_worth_adding
 from disttrain.planning.memory import Memory, of_a_trial, of_an_outline, outline_of
@@ -117,12 +118,7 @@ def plan(
         totals = (to_be_sharded(subject.memory, loaded, situation, each).sharded(devices).total for each in among + own)
         rows = [(*cells[:4], readable_bytes(total), *cells[5:]) for cells, total in zip(rows, totals, strict=True)]
     display.table(COLUMNS, rows)
-    display.announce({"learns": "an estimate of how many times as fast as one machine a loss is reached"} | advice(situation))
-    display.announce({"or": better_row(situation, among)})
-    display.announce({"bucket": through_a_bucket(strategy, situation)})
-    for number, gain in not_worth_adding(situation).items():
-        effect = f"makes the others learn only {gain - 1:.0%} faster" if gain >= 1 else f"slows the others down by {1 - gain:.0%}"
-        display.announce({"leave out": f"worker {number} is not worth adding: it {effect}"})
+    _advise(display, strategy, situation, among)
     taken = _to_be_run(loaded, situation, among + own)
     name = str(taken).partition(" fragments=")[0] + ", as in the config" * (taken.strategy == strategy and num_workers > 1)
     shared = to_be_sharded(subject.memory, loaded, situation, taken)
@@ -130,6 +126,16 @@ def plan(
     needs.show(display, capacity, num_workers, devices if config.is_sharded else None)
     if capacity is not None and needs.with_reserve > capacity:
         display.announce({"shard": advice_on_sharding(shared, capacity)})
+
+
+def _advise(display: Display, strategy: StrategyConfig, situation: Situation, among: Sequence[Forecast]) -> None:
+    display.announce({"learns": "an estimate of how many times as fast as one machine a loss is reached"} | advice(situation))
+    display.announce({"or": better_row(situation, among)})
+    display.announce({"more": many_sites.one_more(situation), "hub": many_sites.coordinator(situation)})
+    display.announce({"bucket": through_a_bucket(strategy, situation)})
+    for number, gain in not_worth_adding(situation).items():
+        effect = f"makes the others learn only {gain - 1:.0%} faster" if gain >= 1 else f"slows the others down by {1 - gain:.0%}"
+        display.announce({"leave out": f"worker {number} is not worth adding: it {effect}"})
 
 
 def _sharded_line(devices: int, is_measured: bool) -> str:

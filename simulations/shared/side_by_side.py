@@ -4,7 +4,7 @@ All of them see the same samples and begin with the same parameters. An optimize
 all together, and Muon does.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor, nn
@@ -16,10 +16,12 @@ from disttrain.simulation.gradients import WorkerGradients
 from disttrain.simulation.replicas import Replicas, measure
 from disttrain.strategies import StrategyConfig
 from disttrain.strategies.base import Strategy
-from disttrain.worlds import StackedWorld
+from disttrain.worlds import StackedWorld, World
 
 
-def validation_losses(config: RunConfig, strategies: Sequence[StrategyConfig], workers: int) -> list[float]:
+def validation_losses(
+    config: RunConfig, strategies: Sequence[StrategyConfig], workers: int, world: Callable[[int], World] = StackedWorld
+) -> list[float]:
     """Trains workers under each strategy, and returns the validation losses. All other settings are the config's."""
     training, corpus = config.training, config.data.build(config.training.seed)
     seed_model(training.seed)
@@ -30,14 +32,14 @@ def validation_losses(config: RunConfig, strategies: Sequence[StrategyConfig], w
     peaks = [group["lr"] for group in optimizer.param_groups]
     gradients = WorkerGradients(replicas, objective, training.seed, len(replicas), lambda: training.autocast("cpu"))
     order = make_order(config.partition, corpus.train, workers, training.seed)
-    running = [begun(config, strategy, replicas, number, workers) for number, strategy in enumerate(strategies)]
+    running = [begun(config, strategy, replicas, number, world(workers)) for number, strategy in enumerate(strategies)]
     for strategy in running:
         strategy.follow(optimizer)
     for step in range(training.steps):
         samples = order.batch(step, training.batch_size, torch.arange(workers))
         batch = [part.unflatten(0, samples.shape).repeat(len(strategies), 1, 1) for part in corpus.train.batch(samples.flatten())]
         if step == 0:
-            gradients.choose(*batch, method="vmap")
+            gradients.choose(*batch, method="vmap" if len(replicas) > 1 else "loop")
         gradients(*batch)
         with torch.no_grad():
             share(running, replicas.g, training.clip_norm)
@@ -51,12 +53,12 @@ def validation_losses(config: RunConfig, strategies: Sequence[StrategyConfig], w
     return [measure(training, corpus.validation, objective, replicas.load(each))["loss"] for each in results]
 
 
-def begun(config: RunConfig, settings: StrategyConfig, replicas: Replicas, number: int, workers: int) -> Strategy:
+def begun(config: RunConfig, settings: StrategyConfig, replicas: Replicas, number: int, world: World) -> Strategy:
     """Returns a strategy for its own rows."""
     strategy = settings.build()
     strategy.total_steps = config.training.steps
-    own = replicas.x[workers * number : workers * (number + 1)]
-    strategy.begin(own, replicas.layout, StackedWorld(workers), config.training.seed)
+    own = replicas.x[world.size * number : world.size * (number + 1)]
+    strategy.begin(own, replicas.layout, world, config.training.seed)
     return strategy
 
 

@@ -122,7 +122,8 @@ class Gathering(Arrivals):
             elif self._mean is None:
                 mean = bytearray(record.mean.size)
                 fetch = partial(self._fetch_piece_of_mean, record.mean, mean)
-                self._mean = mean, Transfer(self.venue.routes.means, len(mean), fetch, self.venue.number, SMALLEST_PIECE_OF_A_MEAN)
+                transfer = Transfer(self.venue.routes.means, len(mean), fetch, self.venue.number, SMALLEST_PIECE_OF_A_MEAN)
+                self._mean = mean, transfer
 
     def _await_record(self) -> None:
         """Looks into a bucket seldom if :meth:`_propose` gets the record, unless others close the round sooner."""

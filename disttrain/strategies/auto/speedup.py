@@ -9,6 +9,8 @@ import math
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from disttrain.strategies.local_updates.defaults import MANY, MOST_MEASURED
+
 PERIODS = (8, 32, 64)
 SHARES = (1.0, 0.83, 0.6)
 """The share of DDP's gain at these periods, for two workers with Muon (`simulations/benchmarks/link_budget.py`)."""
@@ -18,6 +20,8 @@ MEASURED_STEPS = 2_000
 """The length of those runs. We assume that rounds in a run four times shorter cost as much as twice as long ones do there."""
 MORE_WORKERS = 0.15
 """The share is lower by this for each doubling beyond two workers (`simulations/benchmarks/thin_link_loss.py`)."""
+MANY_WORKERS = 0.1
+"""And by this much more for each doubling beyond eight (`simulations/benchmarks/many_sites_loss.py`)."""
 LAST_ROUNDS = 2
 """About how many exchanges of the whole model workers wait for at the end of a run."""
 NEARLY = 1.05
@@ -28,19 +32,44 @@ class Speedup(NamedTuple):
     speedup: float
     """How many times as fast as the fastest worker alone all of them reach a loss."""
     is_measured: bool = True
-    """Whether it rests on rounds that are no longer, and no fewer, than those that were measured."""
+    """Whether it rests on no more workers, and on rounds that are no longer and no fewer, than were measured."""
 
     @property
     def beats_one_machine(self) -> bool:
         return self.speedup >= NEARLY
 
     def verdict(self, num_workers: int) -> str:
-        guess = "" if self.is_measured else " (a guess: so few or so long rounds were not measured)"
+        unknown = "so many workers" if num_workers > MOST_MEASURED else "so few or so long rounds"
+        guess = "" if self.is_measured else f" (a guess: {unknown} were not measured)"
         times = f"{self.speedup:.1f}" if self.speedup >= 1 else f"{self.speedup:.2g}"
         estimate = f"{num_workers} workers learn about {times} times as fast as the fastest of them{guess}"
         if self.beats_one_machine:
             return f"this should beat one machine alone: {estimate}"
         return f"this will probably not beat one machine alone: {estimate}"
+
+
+class OneMore(NamedTuple):
+    """How many times as fast some workers learn with a further one, which has their mean speed and batch, in the same rounds."""
+
+    num_workers: int
+    gain: float
+
+    @classmethod
+    def beside(cls, num_workers: int, speed: float, period: int, optimizer: str, steps: int | None) -> "OneMore":
+        speeds = speed, speed * (num_workers + 1) / num_workers
+        now, then = (speedup_of_rounds(each, 1.0, period, 0.0, optimizer, steps).speedup for each in speeds)
+        return cls(num_workers, then / now)
+
+    @property
+    def is_worth_having(self) -> bool:
+        return self.gain >= NEARLY
+
+    @property
+    def verdict(self) -> str:
+        percent = round(100 * (self.gain - 1))
+        effect = f"about {percent} %" if percent > 0 else "no"
+        estimate = f"one more such worker would make these {self.num_workers} learn {effect} faster"
+        return estimate if self.is_worth_having else f"{estimate}: it is not worth having for speed, only for data of its own"
 
 
 def share_of_gain(period: float, optimizer: str) -> float:
@@ -64,5 +93,6 @@ def speedup_of_rounds(
     """As :func:`speedup_of_gradients`. An exchange of the whole model takes as long as ``link_steps`` of the run's ``steps``."""
     equivalent = period * math.sqrt(max(1.0, MEASURED_STEPS / (steps or MEASURED_STEPS)))
     learned = speed ** share_of_gain(equivalent, optimizer) / max(1.0, speed / 2) ** MORE_WORKERS
+    learned /= max(1.0, speed / MANY) ** MANY_WORKERS
     ending = LAST_ROUNDS * link_steps / steps if steps else 0.0
-    return Speedup(learned / (1 / computing + ending), is_measured=equivalent <= PERIODS[-1])
+    return Speedup(learned / (1 / computing + ending), is_measured=equivalent <= PERIODS[-1] and speed <= MOST_MEASURED)

@@ -6,7 +6,7 @@ from disttrain.log import logger
 from disttrain.strategies.auto import messages
 from disttrain.strategies.auto.estimates import Estimates
 from disttrain.strategies.auto.fitting import SECOND, RoundSettings, Timing, is_thrifty
-from disttrain.strategies.auto.speedup import Speedup, speedup_of_gradients, speedup_of_rounds
+from disttrain.strategies.auto.speedup import OneMore, Speedup, speedup_of_gradients, speedup_of_rounds
 from disttrain.strategies.base import Strategy
 from disttrain.worlds.same_start import speaks
 
@@ -25,6 +25,7 @@ class Teller:
         self._strategy, self._known, self._given_link = strategy, known, given_link
         self.has_told = False
         self._judged_workers = 0
+        self._has_told_of_enough = False
         self._verdicts: set[tuple[int, bool]] = set()  # each is told once, for near the limit they would take turns
 
     @property
@@ -70,8 +71,18 @@ class Teller:
         self._verdicts.add((workers, worth.beats_one_machine))
         if worth.beats_one_machine:
             (self._strategy.tell or logger.info)(worth.verdict(workers))
+            self._tell_of_enough_workers(chosen)
         else:
             logger.warning(f"{worth.verdict(workers)}; {messages.CURES}")
+
+    def _tell_of_enough_workers(self, chosen: Chosen) -> None:
+        if chosen.rounds is None or self._has_told_of_enough:
+            return
+        measures, steps = self._known.measures, self._strategy.total_steps
+        further = OneMore.beside(measures.workers, measures.speed / 1000, chosen.rounds.period, chosen.optimizer, steps)
+        if not further.is_worth_having:
+            self._has_told_of_enough = True
+            (self._strategy.tell or logger.info)(further.verdict)
 
     def _worth(self, chosen: Chosen) -> Speedup:
         strategy, measures, (rounds, timing, optimizer) = self._strategy, self._known.measures, chosen

@@ -21,6 +21,10 @@ GROWTH_IN_FRAGMENTS, GROWTH_IF_ISOTROPIC, MOST_OUTER_LR_IN_FRAGMENTS = 0.27, 0.6
 MOMENTUM = 0.5
 STRIP_WIDTH = 256
 """Wider matrices are made isotropic in strips. Narrower strips would take float64 on a GPU too, which most cards do slowly."""
+MANY, MOST_MEASURED = 8, 32
+AMONG_MANY = {Steps.NORMALISED: (2.8, 0.4), Steps.ISOTROPIC: (2.3, 0.3)}
+"""The outer learning rate of matrices and the momentum, for eight senders."""
+GROWTH_AMONG_MANY = 0.18
 
 
 def for_whole_models(senders: float, pulls: bool) -> OuterStep:
@@ -40,7 +44,20 @@ def for_fragments(senders: float, steps: Steps, period: int, total_steps: int | 
     if senders <= 1:
         return OuterStep(nesterov=True)
     is_long = total_steps is None or total_steps >= FEW_ROUNDS * period
+    if senders > MANY - 1 and is_long and not adapters and steps in AMONG_MANY:
+        return _among_many(senders, steps)
     isotropic = is_long and steps is Steps.NORMALISED
     lr = min(max(senders, 2) ** (GROWTH_IF_ISOTROPIC if isotropic else GROWTH_IN_FRAGMENTS), MOST_OUTER_LR_IN_FRAGMENTS)
     momentum = MOMENTUM if is_long and not adapters else 0.0
     return OuterStep(lr, momentum, nesterov=True, isotropic=isotropic, strip_width=STRIP_WIDTH if isotropic else None)
+
+
+def _among_many(senders: float, steps: Steps) -> OuterStep:
+    """The mean of many deltas is far from isotropic, even with Muon. Once it is, matrices bear a higher rate, and vectors do not.
+
+    Convolutions and stacked matrices are not made isotropic, and keep the rate of few senders.
+    """
+    lr, momentum = AMONG_MANY[steps]
+    lr *= (min(senders, MOST_MEASURED) / MANY) ** GROWTH_AMONG_MANY
+    others = 1.0, MOST_OUTER_LR_IN_FRAGMENTS
+    return OuterStep(lr, momentum, nesterov=True, isotropic=True, strip_width=STRIP_WIDTH, other_lrs=others)

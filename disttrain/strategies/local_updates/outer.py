@@ -77,13 +77,23 @@ class OuterStep:
     momentum: float = 0.0
     nesterov: bool = False
     clip: float | None = None
-    isotropic: bool = False  # applied by the caller, which knows the matrices
+    isotropic: bool = False  # applied by shape_()
     strip_width: int | None = None  # for the isotropic step; None: whole matrices
+    other_lrs: tuple[float, float] | None = None  # for parameters with fewer axes than a matrix, and with more; None: lr
 
     @property
     def description(self) -> str:
         momentum = f", outer_momentum {self.momentum:.3g}" if self.momentum else ""
-        return f"outer_lr {self.lr:.3g}{momentum}" + (", isotropic" if self.isotropic else "")
+        vectors = f" ({self.other_lrs[0]:g} for vectors)" if self.other_lrs else ""
+        return f"outer_lr {self.lr:.3g}{vectors}{momentum}" + (", isotropic" if self.isotropic else "")
+
+    def shape_(self, mean: Tensor, layout: Layout, device: torch.device, model_entries: int) -> None:
+        """Makes the part of the step that depends on the parameters' shapes, in ``mean [1, d]``."""
+        if self.isotropic:
+            make_isotropic_(mean, layout, device, model_entries, self.strip_width)
+        for unit in layout.units:
+            if self.other_lrs and len(unit.shape) != 2:
+                unit.flat(mean).mul_(self.other_lrs[len(unit.shape) > 2] / self.lr)
 
     def step_(self, anchor: Tensor, momentum: Tensor, delta: Tensor) -> Tensor:
         """Updates an anchor and its momentum in place; overwrites ``delta [R, d]``, and returns the direction that was taken."""

@@ -12,6 +12,9 @@ SAMPLED = 512
 LEAST_COSINE = -0.05
 """The limit for the running mean of the cosines. In the training of small language models, that is 0.1 to 0.3."""
 SMOOTHING = 0.6
+FAR_LR, AFTER_A_FAR_STEP = 2.0, -60.0
+"""A step with a higher rate can overshoot by several rounds' way, and the means on the way back point alike. So the running mean
+then begins at a value from which it needs eight rounds or more."""
 
 
 def sampled(entries: int) -> slice:
@@ -29,13 +32,16 @@ class Overshoot:
     def __init__(self, num_fragments: int) -> None:
         self.state = torch.zeros(1, num_fragments, 1 + SAMPLED, dtype=torch.float64, device="cpu")
 
-    def is_shown_by(self, number: int, mean: Tensor) -> bool:
-        """Takes a fragment's new mean ``[1, d_f]``. The sums are exactly rounded, so all hosts answer alike."""
+    def is_shown_by(self, number: int, mean: Tensor, lr: float = 1.0) -> bool:
+        """Takes a fragment's new mean ``[1, d_f]`` and its rate. The sums are exactly rounded, so all hosts answer alike."""
         now = mean[0, sampled(mean.shape[1])].to("cpu", torch.float64)
         before = self.state[0, number, 1 : 1 + len(now)]
         product, first, second = (math.fsum((a * b).tolist()) for a, b in ((now, before), (now, now), (before, before)))
         before.copy_(now)
         cosine = product / math.sqrt(first * second) if first * second > 0 else 0.0
-        running = SMOOTHING * float(self.state[0, number, 0]) + (1 - SMOOTHING) * cosine
+        earlier = float(self.state[0, number, 0])
+        running = SMOOTHING * earlier + (1 - SMOOTHING) * cosine
+        if lr > FAR_LR and running < LEAST_COSINE <= earlier:
+            running = AFTER_A_FAR_STEP
         self.state[0, number, 0] = running
         return running < LEAST_COSINE

@@ -41,7 +41,7 @@ from disttrain.strategies.local_updates.engine import Landing, LocalUpdatesConfi
 from disttrain.strategies.local_updates.fragments import Fragment, equal_fragments
 from disttrain.strategies.local_updates.late import LateUpdates
 from disttrain.strategies.local_updates.offload import is_short_of_memory, state_bytes
-from disttrain.strategies.local_updates.outer import OuterStep, make_isotropic_
+from disttrain.strategies.local_updates.outer import OuterStep
 from disttrain.strategies.local_updates.overshoot import Overshoot
 from disttrain.strategies.optimizer_kind import OptimizerKind
 from disttrain.worlds.world import CPU, Update, World
@@ -185,14 +185,13 @@ class ThinLink(LateUpdates):
         self._latest[:, fragment.number] = self.part.largest(torch.maximum(-low, high))
         self._largest[:, fragment.number].clamp_(min=self._latest[:, fragment.number])
         self._fit_outer(fragment.number)
-        if self._chooses_long_steps and self._overshoot.is_shown_by(fragment.number, self.part.for_overshoot(fragment, mean)):
+        if self._chooses_long_steps and self._overshoots(fragment, mean):
             self.outer = OuterStep()
             fragment.of(self.momentum).zero_()
         left_out, apart = self._note_landing(fragment)
         if not self._is_plain(fragment.number):
             self._pull_momenta(fragment, mean, left_out)
-        if self.outer.isotropic:
-            make_isotropic_(mean, fragment.layout, self.x.device, self.layout.d, self.outer.strip_width)
+        self.outer.shape_(mean, fragment.layout, self.x.device, self.layout.d)
         direction = super().apply(fragment, mean)
         x, sent = fragment.of(self.x), fragment.of(self.sent)
         for row in left_out:  # it takes back nothing, so its work is part of its next delta
@@ -205,6 +204,9 @@ class ThinLink(LateUpdates):
         if self._errors_fade and float(self._senders[0, fragment.number]) == LONG and fragment.number not in self._ending:
             self._keep_what_was_not_sent(fragment)
         return direction
+
+    def _overshoots(self, fragment: Fragment, mean: Tensor) -> bool:
+        return self._overshoot.is_shown_by(fragment.number, self.part.for_overshoot(fragment, mean), self.outer.lr)
 
     def _pull_momenta(self, fragment: Fragment, mean: Tensor, left_out: list[int]) -> None:
         here = {unit.name: (unit, inside) for unit, inside in zip(fragment.units, fragment.layout.units, strict=True)}

@@ -94,6 +94,13 @@ def test_it_says_whether_the_pair_beats_one_machine(pair, caplog):
     assert "not measured" in caplog.text
 
 
+@pytest.mark.parametrize(("workers", "lines"), [(4, 0), (24, 1)])
+def test_it_says_once_that_a_further_worker_is_not_worth_having(pair, workers, lines):
+    told = pair(1, workers=workers).train(FIRST_STEPS + 9).told
+    assert f"{workers} workers learn about" in told[1]
+    assert sum("not worth having for speed" in each for each in told) == lines
+
+
 @pytest.mark.parametrize("optimizer", [adamw, MuonConfig(lr=0.01).build], ids=["adamw", "muon"])
 def test_on_a_fast_link_workers_become_replicas_that_step_as_under_ddp(pair, optimizer):
     run = pair(1_000, optimizer=optimizer).train(FIRST_STEPS + 1)

@@ -17,6 +17,7 @@ from disttrain.parameters import Layout, Unit, lay_out
 from disttrain.simulation.engine import Engine
 from disttrain.simulation.replicas import Replicas
 from disttrain.strategies import ThinLinkConfig
+from disttrain.strategies.local_updates.defaults import Steps, for_fragments
 from disttrain.strategies.local_updates.fragments import equal_fragments
 from disttrain.strategies.local_updates.timetable import PERIOD, Timetable
 from disttrain.worlds import StackedWorld
@@ -64,7 +65,13 @@ def test_an_exchange_gets_the_time_until_the_next_one(given, delay):
     ("optimizer", "workers", "steps", "said"),
     [
         (MuonConfig(), 2, 2000, "momentum_pull 0.8, outer_lr 1.21, outer_momentum 0.5"),
-        (MuonConfig(), 8, None, "momentum_pull 0.8, outer_lr 1.75, outer_momentum 0.5"),
+        (MuonConfig(), 7, None, "momentum_pull 0.8, outer_lr 1.69, outer_momentum 0.5"),
+        (MuonConfig(), 8, None, "momentum_pull 0.8, outer_lr 2.3 (1 for vectors), outer_momentum 0.3, isotropic"),
+        (AdamWConfig(), 7, 2000, "outer_lr 1.8, outer_momentum 0.5, isotropic"),
+        (AdamWConfig(), 32, 2000, "outer_lr 3.59 (1 for vectors), outer_momentum 0.4, isotropic"),
+        (AdamWConfig(), 64, 2000, "outer_lr 3.59 (1 for vectors), outer_momentum 0.4, isotropic"),
+        (AdamWConfig(), 32, 128, "outer_lr 1.8"),
+        (SGDConfig(), 32, 2000, "outer_lr 1"),
         (AdamWConfig(), 2, 2000, "outer_lr 1.52, outer_momentum 0.5, isotropic"),
         (AdamWConfig(), 2, 128, "outer_lr 1.21"),
         (SGDConfig(), 2, 2000, "outer_lr 1"),
@@ -96,12 +103,22 @@ def test_the_outer_rate_follows_the_effective_number_of_workers_from_two_on(work
 def test_adapters_get_no_outer_momentum():
     adapter = nn.ModuleDict({"lora_A": nn.Linear(8, 2, bias=False), "lora_B": nn.Linear(2, 8, bias=False)})
     assert outer_step_after_a_round(adapter, [1, 1]) == "outer_lr 1.52, isotropic"
+    assert outer_step_after_a_round(adapter, [1] * 8) == "outer_lr 1.8, isotropic"
 
 
-def distance_from_the_minimum(optimizer, **settings):
+def test_among_many_only_matrices_get_the_higher_rate():
+    layout, outer = laid_out([(4,), (4, 4), (2, 2, 2)]), for_fragments(8, Steps.NORMALISED, 8, None, adapters=False)
+    mean = torch.cat([torch.ones(4), torch.eye(4).flatten(), torch.ones(8)])[None]
+    anchor, momentum = torch.zeros(2, 1, layout.d)
+    outer.shape_(mean, layout, mean.device, layout.d)
+    outer.step_(anchor, momentum, mean)
+    assert [-float(unit.flat(anchor).min()) / 1.4 for unit in layout.units] == pytest.approx([1, 2.8, 1.8])
+
+
+def distance_from_the_minimum(optimizer, workers=2, **settings):
     torch.manual_seed(0)
-    replicas, strategy = Replicas(nn.Linear(16, 16), 2), ThinLinkConfig(period=16, fragments=4, **settings).build()
-    engine = Engine(replicas, strategy, StackedWorld(2), optimizer.build, lambda step: min(1, (300 - step) / 120))
+    replicas, strategy = Replicas(nn.Linear(16, 16), workers), ThinLinkConfig(period=16, fragments=4, **settings).build()
+    engine = Engine(replicas, strategy, StackedWorld(workers), optimizer.build, lambda step: min(1, (300 - step) / 120))
     minimum = torch.randn(1, replicas.layout.d)
     for _ in range(300):
         engine.step(replicas.x - minimum)
@@ -112,6 +129,7 @@ def test_long_outer_steps_give_way_to_plain_ones_where_workers_reach_the_minimum
     adamw = AdamWConfig(lr=0.3, weight_decay=0.0)
     plain, long = distance_from_the_minimum(adamw, outer_lr=1.0), distance_from_the_minimum(adamw, outer_lr=1.8, isotropic=True)
     assert distance_from_the_minimum(adamw) < 2 * plain < long / 3
+    assert distance_from_the_minimum(adamw, 32, reducer="gather") < 2 * plain
 
 
 def reference(gradient, x0, n, steps, period, delay, parts, lr, momentum, decay):
