@@ -2,11 +2,11 @@
 
 The mean has at least four bits for each entry, and as many as the payloads. What they leave out is added to the fragment's next
 mean: q = C(mean + e), e ← mean + e − q. Only the coordinator has e. A successor begins at zero, which loses one rounding error
-and no agreement. Plain floats are averaged exactly as sites would do it.
+and no agreement. Plain floats are averaged exactly as sites would do it, unless the owner has chosen a mean of `robust.py`.
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 
 import numpy as np
@@ -15,6 +15,7 @@ from torch import Tensor
 
 from disttrain.compression.base import Cast, Compressor
 from disttrain.compression.quantize import Int8, LowBit
+from disttrain.compression.robust import PLAIN, MeanConfig, norms_of
 from disttrain.elastic.protocol.guards import Payload
 from disttrain.elastic.protocol.messages import Recipe
 from disttrain.worlds.weighing import Weighing, norm_beside_work
@@ -57,7 +58,8 @@ def by_vectors(messages: Tensor, runs: Runs, compressor: Compressor) -> list[Ten
 class Averager:
     """Makes the means of one fragment, on the CPU. Raises a ValueError if it does not know the recipe's compressors."""
 
-    def __init__(self, recipe: Recipe) -> None:
+    def __init__(self, recipe: Recipe, config: MeanConfig = PLAIN) -> None:
+        self._config = config
         self._recipe, self._dtype = recipe, getattr(torch, recipe.dtype)
         configs = recipe.compressor, recipe.mean_compressor
         self._compressors = None if recipe.compressor is None else [Compressor.model_validate(each) for each in configs]
@@ -82,19 +84,50 @@ class Averager:
         rows, weighing = self._rows(payloads), Weighing()
         if self._recipe.has_work:
             rows = weighing.take_work(rows)
-        mean = weighing.mean_of(rows) if self._compressors is None else self._compressed_mean(rows, weighing.weights)
-        return mean.flatten().view(torch.uint8).numpy().data, weighing.everybodys_work
+        work = weighing.everybodys_work
+        if not self._config.is_plain:
+            mean = self._robust_mean(rows, work if work and any(work) else [1.0] * len(rows))
+        elif self._compressors is None:
+            mean = weighing.mean_of(rows)
+        else:
+            mean = self._compressed(self._plain_means(rows, weighing.weights))
+        return mean.flatten().view(torch.uint8).numpy().data, work and self._config.limited(work)
 
     def commit(self) -> None:
         self._errors = self._next_errors
 
-    def _compressed_mean(self, rows: Tensor, weights: Sequence[float] | None) -> Tensor:
+    def _plain_means(self, rows: Tensor, weights: Sequence[float] | None) -> Iterator[Tensor]:
         assert self._compressors is not None
-        compressor, of_mean = self._compressors
-        payloads, self._next_errors = [], []
-        for number, (heard, run) in enumerate(zip(by_vectors(rows, self._runs, compressor), self._runs, strict=True)):
+        compressor = self._compressors[0]
+        for heard, run in zip(by_vectors(rows, self._runs, compressor), self._runs, strict=True):
             mean = torch.zeros(run, dtype=self._dtype, device=CPU)
             compressor.add_decoded_mean_(mean, heard, weights)
+            yield mean
+
+    def _robust_mean(self, rows: Tensor, work: Sequence[float]) -> Tensor:
+        if self._compressors is None:
+            return self._config.mean(rows, work)
+        norms = self._exact_norms(rows) if self._config.rule == "clipped" else None
+        parts = zip(self._decoded(rows), self._runs, strict=True)
+        return self._compressed(self._config.mean(part, work, norms).view(run) for part, run in parts)
+
+    def _exact_norms(self, rows: Tensor) -> list[float]:
+        """Decodes the payloads, for a compressor's own ``norm_of`` may only estimate."""
+        by_runs = [norms_of(part) for part in self._decoded(rows)]
+        return [math.hypot(*of_a_site) for of_a_site in zip(*by_runs, strict=True)]
+
+    def _decoded(self, rows: Tensor) -> Iterator[Tensor]:
+        """Yields ``[n, c · size]`` for each run of c vectors."""
+        assert self._compressors is not None
+        compressor = self._compressors[0]
+        for heard, (_, size) in zip(by_vectors(rows, self._runs, compressor), self._runs, strict=True):
+            yield compressor.decode(heard, size).to(self._dtype).transpose(0, 1).flatten(1)
+
+    def _compressed(self, means: Iterable[Tensor]) -> Tensor:
+        assert self._compressors is not None
+        of_mean = self._compressors[1]
+        payloads, self._next_errors = [], []
+        for number, mean in enumerate(means):
             resting = mean == 0  # there an old error waits, or it would move an entry that no site changes any more
             if self._errors:
                 mean += self._errors[number]
