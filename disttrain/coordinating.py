@@ -3,6 +3,8 @@
 from pydantic import ValidationError
 
 from disttrain.compression.averaging import Averager
+from disttrain.compression.owners_mean import OwnersMean
+from disttrain.compression.robust import MeanConfig
 from disttrain.elastic.protocol.connection import Cancelled, Connection, Patience, as_user_errors
 from disttrain.elastic.protocol.coordinator import Coordinator
 from disttrain.elastic.protocol.looks import Looks
@@ -19,21 +21,22 @@ SECONDS_BETWEEN_LINES = 60.0
 BEGINS_AGAIN = "the run begins again"
 
 
-def coordinate(line: JoinLine, patience: Patience | None = None) -> None:
+def coordinate(line: JoinLine, patience: Patience | None = None, mean: MeanConfig | None = None) -> None:
     """Returns when the run is over. Raises a UserError if its store refuses the line, or cannot be reached for long."""
     patience = patience or Patience()
     start_cpu(None, 1)
     with open_store(line) as store, as_user_errors():
-        while not _serve_an_attempt(store, patience):
+        while not _serve_an_attempt(store, patience, mean):
             logger.info(BEGINS_AGAIN)
 
 
-def _serve_an_attempt(store: Store, patience: Patience) -> bool:
+def _serve_an_attempt(store: Store, patience: Patience, given: MeanConfig | None) -> bool:
     """Returns whether the run is over."""
     _await_the_run(store, patience)
     run_state = RunState.open(store, patience)
-    connection, coordinator = run_state.connection, Coordinator(run_state, _averager_for)
-    coordinator.on_record = _Progress(connection).note
+    connection, mean = run_state.connection, OwnersMean(run_state, given)
+    coordinator = Coordinator(run_state, lambda recipe: _averager_for(recipe, mean.read()))
+    coordinator.on_record = _Progress(connection, mean).note
 
     def end_with_the_attempt() -> None:
         run_state.await_next_attempt()
@@ -62,9 +65,9 @@ def _await_the_run(store: Store, patience: Patience) -> None:
         connection.await_object(name, looks=Looks(connection.clock.monotonic(), patience.silence, shortest=patience.beat))
 
 
-def _averager_for(recipe: Recipe) -> Averager:
+def _averager_for(recipe: Recipe, mean: MeanConfig) -> Averager:
     try:
-        return Averager(recipe)
+        return Averager(recipe, mean)
     except ValidationError:
         raise UserError("the sites use a compressor that this host does not know: install their version of disttrain") from None
 
@@ -72,11 +75,13 @@ def _averager_for(recipe: Recipe) -> Averager:
 class _Progress:
     """Tells of the first mean, and then of one now and then."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: Connection, mean: OwnersMean) -> None:
+        self._mean = mean
         self._clock = connection.clock
         self._next_at = self._clock.monotonic()
 
     def note(self, record: Record) -> None:
+        self._mean.note(record)
         if record.mean is None or self._clock.monotonic() < self._next_at:
             return
         self._next_at = self._clock.monotonic() + SECONDS_BETWEEN_LINES
