@@ -14,15 +14,17 @@ if TYPE_CHECKING:
     from disttrain.integrations.attach import attach as attach
     from disttrain.integrations.first_broadcast import without_broadcast as without_broadcast
     from disttrain.integrations.handle import Handle as Handle
+    from disttrain.integrations.privacy import Privacy as Privacy
     from disttrain.process.rendezvous import prepare_gloo as prepare_gloo
     from disttrain.run import Run as Run
 
 __version__ = "0.2.0"
 
-__all__ = ["Handle", "Run", "attach", "load_config", "prepare_gloo", "without_broadcast"]
+__all__ = ["Handle", "Privacy", "Run", "attach", "load_config", "prepare_gloo", "without_broadcast"]
 
 _HOMES = {
     "Handle": "disttrain.integrations.handle",
+    "Privacy": "disttrain.integrations.privacy",
     "Run": "disttrain.run",
     "attach": "disttrain.integrations.attach",
     "load_config": "disttrain.config",

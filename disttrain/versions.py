@@ -66,5 +66,7 @@ TOKENS = Format("tokens", 2)
 """The manifest of a folder of prepared tokens."""
 PREPARATION = Format("preparation", 2)
 """The recipe of an unfinished folder of tokens."""
+PRIVACY_BUDGET = Format("privacy budget", 1)
+"""The steps that a site has made under differential privacy."""
 TIMELINE = Format("timeline", 1)
 """A worker's steps and ticks in an elastic run."""

@@ -24,6 +24,7 @@ class RidingStatus(StatusExchange):
         wish: that the run stops or is finished, at a step that all agree on.
         efforts: those that are not heard yet, with the tick at which they are due.
         validation: this site's latest, which rides with every round.
+        sends_figures: False under differential privacy, which covers only the deltas.
     """
 
     def __init__(self, strategy: Strategy, balancer: Balancer, world: ElasticWorld) -> None:
@@ -32,6 +33,7 @@ class RidingStatus(StatusExchange):
         self.wish: Literal["stop", "finish"] | None = None
         self.efforts: deque[tuple[int, dict[int, Effort]]] = deque()
         self.validation: Validation | None = None
+        self.sends_figures = True
         self._steps = self._tokens = 0  # since the last round
         self._tokens_under_way: dict[int, int] = {}  # by the tick of their round
         self._taken_back: deque[Progress] = deque()
@@ -126,7 +128,7 @@ class RidingStatus(StatusExchange):
         if self._tokens:
             self._tokens_under_way[tick] = self._tokens
         self._steps = self._tokens = 0
-        return progress
+        return progress if self.sends_figures else Progress(steps=progress.steps, lag=progress.lag)
 
     def _take_effort(self, step: int) -> Effort | None:
         """The first goes with the first round that waits for this worker, so that a slow newcomer holds nobody up for long."""

@@ -24,6 +24,7 @@ from disttrain.integrations.beginning import Request, begin_alone, begin_among
 from disttrain.integrations.first_broadcast import tell_the_cost
 from disttrain.integrations.handle import Handle, Training
 from disttrain.integrations.meshes import begin_on_meshes
+from disttrain.integrations.privacy import Privacy, guarded
 from disttrain.integrations.site import Site
 from disttrain.log import logger
 from disttrain.optim import OptimizerConfig
@@ -57,6 +58,7 @@ def attach(
     samples: int | None = None,
     site_name: str | None = None,
     tokenizer: Any = None,
+    privacy: Privacy | None = None,
     **settings: Any,
 ) -> Handle:
     """Lets a strategy decide what the workers exchange in a training loop that stays as it is.
@@ -91,6 +93,7 @@ def attach(
             knows it.
         site_name: with ``join``, the name under which this site is known, and comes back. Default: its folder and its host.
         tokenizer: one of transformers, whose vocabulary and chat template must be equal on all workers. A Trainer has its own.
+        privacy: in a private run, the budget of a loop that Opacus makes differentially private. The site then sends no figures.
         settings: of the strategy, as in a config file.
 
     Raises:
@@ -100,6 +103,7 @@ def attach(
         chosen(strategy, settings), steps, seed, scaler, join, pace, batch_size, site_name=site_name, samples=samples
     )
     request = replace(request, tokenizer=tokenizer_facts(tokenizer))
+    model, optimizer = guarded(model, optimizer, request, privacy)
     if join is not None:
         check_for_sites(request.strategy)
     elif scheduler is not None:
@@ -112,15 +116,18 @@ def attach(
         handle: Handle = import_module(home).attach(model, optimizer, request)
         return handle
     if join is not None:
-        return _as_site(Site(join, site_name), model, optimizer, request, scheduler)
+        return _as_site(Site(join, site_name), model, optimizer, request, scheduler, privacy)
     inner = _innermost(model)
     if isinstance(inner, DistributedDataParallel) and dist.get_rank() == 0 and dist.get_world_size() > 1:
         tell_the_cost(model, inner)
     return Handle(Training(begin(model, optimizer, request)))
 
 
-def _as_site(site: Site, model: nn.Module, optimizer: Any, request: Request, scheduler: Any) -> Handle:
+def _as_site(site: Site, model: nn.Module, optimizer: Any, request: Request, scheduler: Any, privacy: Privacy | None) -> Handle:
     account = begin(model, optimizer, request, site=site)
+    if privacy is not None:
+        assert account.member is not None
+        account.member.status.sends_figures = False
     if scheduler is not None:
         site.schedulers = scheduler if isinstance(scheduler, list | tuple) else [scheduler]
     elif "initial_lr" in account.attached.optimizer.param_groups[0]:
@@ -128,7 +135,9 @@ def _as_site(site: Site, model: nn.Module, optimizer: Any, request: Request, sch
     site.reseed()
     if site.is_newcomer:
         site.start()
-    return Handle(Training(account, site))
+    if privacy is not None:
+        privacy.begin((request.steps or 0) - account.step)
+    return Handle(Training(account, site, privacy))
 
 
 def chosen(strategy: str | StrategyConfig, settings: dict[str, Any]) -> StrategyConfig:

@@ -10,6 +10,7 @@ from torch import nn
 from disttrain.driver.attachment import Attachment
 from disttrain.errors import UserError
 from disttrain.integrations.fixed_sites import FixedWorker
+from disttrain.integrations.privacy import Privacy
 from disttrain.integrations.site import Site
 from disttrain.log import logger
 from disttrain.recording.summary import summary_lines
@@ -27,9 +28,10 @@ class Training:
         last: the newest value of each metric that the loop has reported.
     """
 
-    def __init__(self, account: Account, site: Site | None = None) -> None:
+    def __init__(self, account: Account, site: Site | None = None, privacy: Privacy | None = None) -> None:
         self.account, self.attached, self.world = account, account.attached, account.world
         self.site = site
+        self.privacy = privacy
         self.merged = False
         self.last: dict[str, Any] = {}
         self._summary: dict[str, Any] | None = None
@@ -70,6 +72,8 @@ class Training:
             for line in summary_lines(self._summary, None):
                 logger.info("%s", line)
             self._tell_of_skipped_batches()
+            if self.privacy is not None:
+                logger.info("privacy budget   %s", self.privacy)
             if self.site is not None and self.site.was_stopped:
                 logger.info(
                     "to continue      make a new line, and start first a site that resumes its state of step %d", self.step
@@ -129,9 +133,9 @@ class Handle:
 
     @property
     def should_stop(self) -> bool:
-        """Whether an elastic run has made its last step or was stopped, or this site has lost it for good."""
-        site = self._started().site
-        return site is not None and site.should_stop
+        """Whether an elastic run has made its last step or was stopped, or this site has lost it or spent its privacy budget."""
+        site, privacy = self._started().site, self._started().privacy
+        return site is not None and (site.should_stop or (privacy is not None and privacy.is_used_up))
 
     @property
     def site(self) -> int:
@@ -183,6 +187,8 @@ class Handle:
         training = self._started()
         if training.site is None:
             raise UserError("validated() is for runs that sites join: average the loss yourself, or add join=LINE")
+        if is_enough and training.privacy is not None:
+            raise UserError("a vote would tell of this site's data, which privacy=... forbids: remove is_enough")
         training.account.note_validation(float(loss), samples)
         training.account.vote(bool(is_enough))
 
