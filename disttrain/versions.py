@@ -70,3 +70,7 @@ PRIVACY_BUDGET = Format("privacy budget", 1)
 """The steps that a site has made under differential privacy."""
 TIMELINE = Format("timeline", 1)
 """A worker's steps and ticks in an elastic run."""
+MEMBERS = Format("members", 1)
+"""The list of a private run's members, at its hub."""
+SITE_KEY = Format("site key", 1)
+"""The file with a site's own secret for a private run."""

@@ -172,11 +172,11 @@ def _corrupted(name: str, arguments: tuple[Any, ...], byte: int) -> tuple[Any, .
 def cut_the_link(world, is_down) -> None:
     """Lets all requests of an elastic worker to its store fail while ``is_down()``."""
     connection = world.log.connection
-    repeat = connection._repeat
+    repeat = connection.repeat
 
     def through_the_link(call):
         if is_down():
             raise Unreachable("the link is down")
         return call()
 
-    connection._repeat = lambda call, *rest: repeat(lambda: through_the_link(call), *rest)
+    connection.repeat = lambda call, *rest: repeat(lambda: through_the_link(call), *rest)

@@ -11,6 +11,7 @@ from cyclopts import App, Parameter
 from disttrain import __version__
 from disttrain.cli.coordinating import coordinate
 from disttrain.cli.in_process import federated, plan, simulate
+from disttrain.cli.inviting import invite, revoke
 from disttrain.cli.preparing import doctor, init, prepare, show
 from disttrain.cli.results import evaluate, export, merge, report
 from disttrain.cli.steering import stop
@@ -24,7 +25,7 @@ app.default_parameter = Parameter(negative=())
 app.command(data := App("data", help="Make files of tokens."))
 app.command(config := App("config", help="Look at a config."))
 for _command in (
-    init, train, join, hub, new_run, list_runs, remove_run, coordinate, status, stop,
+    init, train, join, hub, new_run, invite, revoke, list_runs, remove_run, coordinate, status, stop,
     emulate, plan, simulate, federated, merge, evaluate, export, report, doctor
 ):  # fmt: skip
     app.command(_command)

@@ -14,11 +14,12 @@ def stop(line: Annotated[str, Parameter(name="LINE")], /) -> int:
     then stays, for sites that are starting, asleep or cut off.
 
     Args:
-        line: The line by which the run is joined, or env:NAME or @FILE that holds it.
+        line: The line by which the run is joined, or env:NAME or @FILE that holds it. For a private run, the owner's.
     """
     from disttrain.elastic.protocol.stopping import stop
-    from disttrain.elastic.store.joining import JoinLine, open_store
+    from disttrain.elastic.store.joining import open_store
+    from disttrain.elastic.store.lines import parse_steering
 
-    outcome = stop(open_store(JoinLine.parse(line)))
+    outcome = stop(open_store(parse_steering(line)))
     print(outcome.text)
     return DONE if outcome.is_over else FAILED

@@ -43,7 +43,7 @@ def hub(
     serve(listen, folder or Path("runs/hub"), max_disk_bytes, behind, coordinate_runs if coordinate else None)
 
 
-def new_run(hub: Annotated[str, Parameter(name="HUB")], /, *, min_workers: Workers = 1) -> None:
+def new_run(hub: Annotated[str, Parameter(name="HUB")], /, *, min_workers: Workers = 1, private: bool = False) -> None:
     """Make an empty run on a hub, in a bucket or in a shared folder, and print the line by which scripts join it.
 
     `disttrain train --elastic --hub LINE` can begin it too. The line holds the run's secret. Wherever it is asked for, env:NAME
@@ -52,11 +52,16 @@ def new_run(hub: Annotated[str, Parameter(name="HUB")], /, *, min_workers: Worke
     Args:
         hub: The address that `disttrain hub` prints, s3://BUCKET/PATH, or a folder. Or env:NAME or @FILE that holds one.
         min_workers: The run waits while it has fewer sites. Scripts that divide one data set make so many parts of it.
+        private: Print the owner's line of a run whose sites see only means. It needs a hub, `disttrain coordinate OWNER`, and
+            `disttrain invite OWNER NAME` for each site. No mean then has fewer updates than --min-workers.
     """
     from disttrain.elastic.protocol.connection import as_user_errors
     from disttrain.elastic.protocol.messages import RunTerms
-    from disttrain.elastic.store.joining import new_line, open_store
+    from disttrain.elastic.store.joining import new_line, new_private_line, open_store
 
+    if private:
+        print(new_private_line(hub, min_workers).text())
+        return
     line = new_line(hub)
     if min_workers > 1:
         with as_user_errors(), open_store(line) as store:

@@ -16,6 +16,8 @@ def status(
 ) -> None:
     """Say how far an elastic run is, who trains in it, and who is lost. Works from any host, and does not join the run.
 
+    In a private run, the owner's line shows every site's figures. A site's line shows its own, in the folder where it has joined.
+
     Args:
         line: The line by which the run is joined, or env:NAME or @FILE that holds it.
         web: Serve a live page with curves, for a browser on this machine, until Ctrl-C.
@@ -34,12 +36,12 @@ def status(
             raise UserError(f"--web needs packages that are not installed: pip install {' '.join(missing)}")
         from disttrain.recording.watching.server import serve_page
 
-        serve_page(open_store(run), str(run), port or 0)
+        serve_page(open_store(run, redeems=False), str(run), port or 0)
     elif json:
         from disttrain.recording.watching.watch import look
 
-        print(look(open_store(run)).model_dump_json(indent=2))
+        print(look(open_store(run, redeems=False)).model_dump_json(indent=2))
     else:
         from disttrain.recording.watching.text import status
 
-        print(status(open_store(run)))
+        print(status(open_store(run, redeems=False)))

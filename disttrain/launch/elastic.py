@@ -73,6 +73,10 @@ def _line_at(hub: str, least: int) -> JoinLine:
     if not is_join_line(hub):
         return new_line(hub)
     line = JoinLine.parse(hub)
+    if line.is_private:
+        raise UserError(
+            "`disttrain train` cannot begin a private run: use `disttrain federated --hub`, or scripts with join=LINE"
+        )
     with as_user_errors(), open_store(line) as store:
         if store.get("run") is not None:
             raise UserError(USED)

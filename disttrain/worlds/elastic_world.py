@@ -22,6 +22,7 @@ from disttrain.elastic.protocol import entering, sites
 from disttrain.elastic.protocol.connection import Patience, as_user_errors
 from disttrain.elastic.protocol.log import Log, Outcome
 from disttrain.elastic.protocol.messages import Facts, Meeting, Record
+from disttrain.elastic.protocol.rules import LEFT as LEFT
 from disttrain.elastic.protocol.run_state import RunState
 from disttrain.elastic.store.base import Store
 from disttrain.forwarding import legacy
@@ -33,8 +34,6 @@ from disttrain.worlds.traffic import Traffic
 from disttrain.worlds.world import CPU, Lane
 
 SILENCES_TO_START = 6
-LEFT = "it has left the run"
-"""The reason of a worker that goes of its own accord."""
 ALL_SAID = "start/complete"
 
 

@@ -106,7 +106,7 @@ class Connection:
                 return False
             return self.store.create(self.folder + name, data)
 
-        return self._repeat(attempt, unless)
+        return self.repeat(attempt, unless)
 
     def _exists(self, name: str) -> bool:
         try:
@@ -116,7 +116,7 @@ class Connection:
 
     def get(self, name: str, wait: float = 0.0, unless: Condition = never, may_be_damaged: bool = False) -> bytes | None:
         """With ``may_be_damaged``, raises ``Damaged`` after some attempts. Otherwise that is a failure like any other."""
-        return self._repeat(lambda: self.store.get(self.folder + name, wait), unless, may_be_damaged)
+        return self.repeat(lambda: self.store.get(self.folder + name, wait), unless, may_be_damaged)
 
     def look(
         self, name: str, looks: Looks, unless: Condition = never, may_be_damaged: bool = False, is_there: Condition = never
@@ -148,10 +148,10 @@ class Connection:
         return data
 
     def delete(self, prefix: str) -> None:
-        self._repeat(lambda: self.store.delete(self.folder + prefix), never)
+        self.repeat(lambda: self.store.delete(self.folder + prefix), never)
 
     def delete_many(self, prefixes: Sequence[str]) -> None:
-        self._repeat(lambda: self.store.delete_many([self.folder + prefix for prefix in prefixes]), never)
+        self.repeat(lambda: self.store.delete_many([self.folder + prefix for prefix in prefixes]), never)
 
     def first_free(self, prefix: str, start: int) -> int:
         """Returns the first number from ``start`` on that no object has, in few calls. The numbers must have no gaps."""
@@ -200,7 +200,8 @@ class Connection:
             self.given_up = self.given_up or reason
             self.changed.notify_all()
 
-    def _repeat(self, call: Callable[[], T], unless: Condition, may_be_damaged: bool = False) -> T:
+    def repeat(self, call: Callable[[], T], unless: Condition = never, may_be_damaged: bool = False) -> T:
+        """Makes a call to the store until it succeeds. Raises ``Cancelled`` if it is needless, or the connection given up."""
         pause = self.patience.beat / 32
         lone_failures = damages = 0  # the first counts the attempts that fail although other calls get answers
         failing_since: float | None = None

@@ -19,6 +19,9 @@
     agreed/NAME                 Record         closes that exchange
     snapshot/R/head             SnapshotHead   the state that record R has ordered
     snapshot/R/I                bytes          its piece I; deflated if that is shorter
+    figures/R-DIGEST            Figures        in a private run, what its record R leaves out
+
+In a private run, what a site writes into start/, recipe/ and snapshot/R/ has from/W/ before its last part.
 """
 
 import hashlib
@@ -68,7 +71,7 @@ class RunSpec(WireMessage):
     """The terms of a run. Its first workers, the founders, have the numbers from 0 and write to the folder ``place``."""
 
     protocol: int
-    founders: PositiveInt
+    founders: NonNegativeInt
     place: str
     host: str
     config: str = ""
@@ -106,11 +109,12 @@ class Notice(WireMessage):
     - stop: somebody on the host in ``text`` asks all sites to save and stop.
     - coordinates: a coordinator on the host in ``text`` closes the rounds from now on. It has this notice's number.
     - resigns: the coordinator whose number is in ``text`` closes no more rounds.
+    - void: stands for a notice to which a site of a private run had no right.
     """
 
     kind: Literal[
         "hello", "load", "pause", "ready", "gone", "done", "halt", "call", "here", "heir", "abandoned",
-        "stop", "coordinates", "resigns",
+        "stop", "coordinates", "resigns", "void",
     ]  # fmt: skip
     nonce: str
     """Tells its author that it is its own, after a lost answer."""
@@ -214,6 +218,10 @@ class Mean(WireMessage):
     size: NonNegativeInt
     work: tuple[float, ...] | None = None
     """The contributors' weights, in their order and relative to each other. None: they are equal."""
+    tag: Annotated[str, Field(pattern="^([0-9a-f]{32})?$")] = ""
+    """In a private run, a random part of its name. Sites must find no mean whose record has lost: two would reveal a delta."""
+    effective: float | None = None
+    """In a private run, all that sites learn of the weights: 1 ÷ Σw², rounded. 0 if nobody has worked."""
 
 
 class Contribution(WireMessage):
@@ -344,6 +352,13 @@ class Record(WireMessage):
         if not all(tokens for _, tokens in parts):
             parts = [(loss, 1) for loss, _ in parts]
         return sum(loss * weight for loss, weight in parts) / sum(weight for _, weight in parts) if parts else None
+
+
+class Figures(WireMessage):
+    """Sealed records: the ``whole`` one for the owner, and each worker's part for its site."""
+
+    whole: bytes
+    sites: dict[int, bytes]
 
 
 class SnapshotHead(WireMessage):

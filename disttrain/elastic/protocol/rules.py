@@ -19,6 +19,12 @@ ANCHOR_TOLERANCE = 1e-3
 """Unlike GPUs round differently, so anchors may differ by this share of their norm."""
 SILENT = "it fell silent"
 REPLACED = "it was started again"
+REVOKED = "the owner has revoked it"
+LEFT = "it has left the run"
+"""The reason of a worker that goes of its own accord."""
+UNSOUND = "its updates were not sound"
+FAILED = "it has failed"
+"""A private site gives this in place of an error's text, which may quote its data."""
 
 
 def first_record(spec: RunSpec) -> Record:

@@ -40,7 +40,7 @@ def read_spec(
         if proposal is not None:
             if terms := connection.get("terms"):
                 proposal = proposal.model_copy(update={"least": RunTerms.decode(terms).least})
-            connection.create(name, proposal.encode())
+            connection.create(name, proposal.model_copy(update={"host": store.site_name or proposal.host}).encode())
         data = connection.get(name)
         if data is None:
             raise UserError(
@@ -114,6 +114,14 @@ class RunState:
         connection.spawn(run_state._look_for_records if store.bills_requests else run_state._follow_records)
         return run_state
 
+    @property
+    def is_private(self) -> bool:
+        return self.connection.store.is_private
+
+    def folder_of(self, topic: str, worker: int | None) -> str:
+        """Returns the folder into which a worker writes. In a private run, each has its own."""
+        return f"{topic}/from/{worker}/" if self.is_private else f"{topic}/"
+
     def set_patience(self, patience: Patience) -> None:
         """Sets the connection's patience. A hub that the first host serves cannot come back, so refusals get a limit."""
         self.connection.patience = replace(patience, refused=patience.stuck) if self.spec.serves_hub else patience
@@ -130,7 +138,7 @@ class RunState:
     @property
     def may_begin_again(self) -> bool:
         """Whether so little would be lost that the line may serve another attempt. A launcher makes a new line instead."""
-        is_early = self.newest.step <= EARLY_STEPS or (bool(self.newest.refused) and not self.newest.usual)
+        is_early = self.newest.step <= EARLY_STEPS or (bool(self.newest.refused) and not (self.newest.usual or self.is_private))
         return is_early and not self.is_over and not self.spec.config
 
     @property
@@ -166,6 +174,8 @@ class RunState:
 
     def post(self, kind: Any, worker: int | None = None, text: str = "", place: str = "", **more: Any) -> int:
         """Appends a notice, exactly once; returns its number."""
+        if self.connection.store.site_name and kind == "gone" and text not in (rules.LEFT, rules.REPLACED, rules.UNSOUND):
+            text = rules.FAILED
         notice = Notice(kind=kind, nonce=secrets.token_hex(8), worker=worker, text=text, place=place, **more)
         number = len(self.notices)
         while True:
@@ -186,7 +196,7 @@ class RunState:
 
     def enrol(self, place: str, **site: Any) -> int:
         """Returns the number of a new worker, which nobody else has had. ``site`` has further fields of its hello."""
-        number = self.post("hello", text=socket.gethostname(), place=place, **site)
+        number = self.post("hello", text=self.connection.store.site_name or socket.gethostname(), place=place, **site)
         worker = len(rules.places(self.spec, self.notices[:number]))
         self.answers_for = self.answers_for | {worker}
         return worker
@@ -222,7 +232,9 @@ class RunState:
 
     @property
     def _end(self) -> str | None:
-        return next((each.kind for each in self.notices if each.kind in ("done", "halt", "abandoned")), None)
+        """Only the owner ends a private run. No site can post a notice of these kinds without a worker."""
+        counting = (each for each in self.notices if each.worker is None or not self.is_private)
+        return next((each.kind for each in counting if each.kind in ("done", "halt", "abandoned")), None)
 
     def is_deserted(self, but: int) -> bool:
         """Whether all workers have ended, except one."""

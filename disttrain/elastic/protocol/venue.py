@@ -61,8 +61,8 @@ class Venue:
     def piece(self, worker: int, number: int) -> str:
         return f"{self.folder}from/{worker}/{number or 'head'}"
 
-    def piece_of_mean(self, coordinator: int, number: int) -> str:
-        return f"{self.folder}mean/{coordinator}/{number}"
+    def piece_of_mean(self, coordinator: int, number: int, tag: str = "") -> str:
+        return f"{self.folder}mean/{coordinator}{tag and '-'}{tag}/{number}"
 
 
 @dataclass(frozen=True)

@@ -21,7 +21,7 @@ import re
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Self
+from typing import Protocol, Self
 
 MAX_NAME_LENGTH = 200
 MAX_OBJECT_BYTES = 4 * 2**20  # what a caller may pass; sealing adds a few bytes to it
@@ -45,6 +45,10 @@ class Damaged(Unreachable):
 
 class NobodyListens(Unreachable):
     """The hub's host has answered, and has refused the connection. So this is no silence: the hub does not run now."""
+
+
+class KeyChanged(Unreachable):
+    """A private run's hub has turned down an object that was sealed before the latest revocation."""
 
 
 class Refused(StoreError):
@@ -81,11 +85,23 @@ class StoreTraffic:
             self.received_bytes += received
 
 
+class Boxes(Protocol):
+    """Seals a part of an object for fewer readers: those who could read an object called ``name``."""
+
+    def box(self, name: str, data: bytes) -> bytes: ...
+
+    def unbox(self, name: str, box: bytes) -> bytes | None:
+        """Returns None if the box is for somebody else."""
+
+
 class Store(ABC):
     """Four operations on write-once objects. A store that wraps another has that one's attributes."""
 
     piece_bytes = 2**20  # the size of object that it carries best
     bills_requests = False  # whether each one costs money, and a ``get`` that waits makes many
+    is_private = False  # whether each member may write and read only some names: see `access.py`
+    site_name: str | None = None  # in a private run, the name under which this site was invited; None for the owner
+    boxes: Boxes | None = None  # those of a private run
 
     def __init__(self) -> None:
         self.traffic = StoreTraffic()

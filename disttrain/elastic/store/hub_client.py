@@ -2,8 +2,26 @@
 
 from typing import Self
 
-from disttrain.elastic.store.base import MAX_WAIT_SECONDS, Refused, Store, StoreTraffic, Unreachable, check_name, check_prefix
-from disttrain.elastic.store.hub_requests import ALL_RUNS, HUB_HEADER, MAX_LISTING_BYTES, PROGRESS_HEADER, ROOT, KeptRun, may_pass
+from disttrain.elastic.store.base import (
+    MAX_WAIT_SECONDS,
+    KeyChanged,
+    Refused,
+    Store,
+    StoreTraffic,
+    Unreachable,
+    check_name,
+    check_prefix,
+)
+from disttrain.elastic.store.hub_requests import (
+    ALL_RUNS,
+    HUB_HEADER,
+    MAX_LISTING_BYTES,
+    PRIVATE,
+    PROGRESS_HEADER,
+    ROOT,
+    KeptRun,
+    may_pass,
+)
 from disttrain.elastic.store.places import HubPlace
 from disttrain.elastic.store.sealing import MAX_SEALED_BYTES, check_size
 from disttrain.elastic.store.secret import Secret
@@ -46,7 +64,7 @@ class _Requests:
             said = f"{self.place} cannot be reached: another server answers there, with status {answer.status}"
             raise Unreachable(said + _CROWDED * (answer.status == 500 and not self._is_pinned))  # nginx, without a connection
         if answer.status not in expected:
-            kind = Unreachable if may_pass(answer.status) else Refused
+            kind = KeyChanged if answer.status == 409 else Unreachable if may_pass(answer.status) else Refused
             raise kind(f"{self.place} refuses: {printable(answer.body.decode(errors='replace'))}")
         return answer
 
@@ -56,13 +74,16 @@ class HubStore(Store):
 
     piece_bytes = 1_000_000  # with its seal, below the 1 MiB that nginx lets through by default
 
-    def __init__(self, place: HubPlace, secret: Secret) -> None:
+    def __init__(self, place: HubPlace, secret: Secret, run: str | None = None) -> None:
+        """A site of a private ``run`` has a secret from which the run's name does not follow."""
         super().__init__()
-        self._requests = _Requests(place, secret.run, secret, self.traffic)
+        self._requests = _Requests(place, run or secret.run, secret, self.traffic)
 
-    def register(self, hub_secret: Secret) -> None:
+    def register(self, hub_secret: Secret, is_private: bool = False) -> None:
         """Makes the hub keep this run. That takes the hub's own secret, which the run's members need not know."""
-        self._requests.make("POST", "", (201,), b"", token=hub_secret.token)
+        path, expected = (PRIVATE, (201, 405)) if is_private else ("", (201,))
+        if self._requests.make("POST", path, expected, b"", token=hub_secret.token).status == 405:
+            raise Refused(f"{self._requests.place} is too old for private runs: upgrade disttrain there, and start it again")
 
     def create(self, name: str, data: bytes) -> bool:
         check_name(name)

@@ -17,6 +17,7 @@ from disttrain.elastic.store.sealing import MAX_SEALED_BYTES
 
 _BLOCK_BYTES = 4096
 _RECOUNT_SECONDS = 10.0
+_PRIVATE = "is.private"  # no object can have a dot in its name
 
 
 def _on_disk(size: int) -> int:
@@ -51,9 +52,14 @@ class Disk:
         sync_folder(folder)
         self._count()
 
-    def add_run(self, run: str) -> None:
+    def add_run(self, run: str, is_private: bool = False) -> None:
         (self._runs / run).mkdir(exist_ok=True)
         sync_folder(self._runs)
+        if is_private:
+            self.create(run, _PRIVATE, b"")
+
+    def is_private(self, run: str) -> bool:
+        return self.may_have(run, _PRIVATE)
 
     def has_run(self, run: str) -> bool:
         return (self._runs / run).is_dir()
@@ -121,7 +127,8 @@ class Disk:
             return None
 
     def names(self, run: str, prefix: str) -> list[str]:
-        return sorted(path.relative_to(self._runs / run).as_posix() for path in _files(self._runs / run / prefix))
+        paths = (path for path in _files(self._runs / run / prefix) if path.name != _PRIVATE)
+        return sorted(path.relative_to(self._runs / run).as_posix() for path in paths)
 
     def delete(self, run: str, prefix: str) -> None:
         """Deletes objects and their folders. The run's own folder stays, for it admits the run's token."""

@@ -6,6 +6,7 @@ Paths begin with ``ROOT``, after whatever a reverse proxy puts before it.
 request                       token of   answer
 ============================  =========  ======================================================
 ``POST RUN/``                 the hub    201: the hub keeps this run from now on
+``POST RUN/private``          the hub    201: likewise, as a private run
 ``PUT RUN/NAME``              the run    201: created. 412: the name is taken
 ``GET RUN/NAME?wait=SECONDS`` the run    200: the object. 404: it did not appear in time
 ``GET RUN/PREFIX/``           the run    200: the names, one in each line
@@ -13,6 +14,9 @@ request                       token of   answer
 ``GET runs/``                 the hub    200: a ``KeptRun`` in each line, as words
 ``DELETE runs/RUN``           the hub    204: the run and its token are gone. 404: no such run
 ============================  =========  ======================================================
+
+In a private run, the run's token is the owner's. Each site has its own, for the requests that `hub_gate.py` allows it. There a
+``PUT`` may get 409: the object is sealed with an old key.
 
 Other answers have a sentence for the user as their body. 408, 429 and those from 500 on may pass, and the others will not.
 """
@@ -26,6 +30,16 @@ HUB_HEADER = "Disttrain-Hub"
 PROGRESS_HEADER = "Disttrain-Progress"
 """Asks for interim answers while an upload arrives. A proxy that buffers would otherwise hide that it moves."""
 MAX_LISTING_BYTES = 64 * 2**20
+PRIVATE = "private"
+NO_SUCH_RUN = "it has no run with this secret: the line is for another hub, or the run was deleted"
+USED = "this invitation has been used already"
+"""Sites recognise these two sentences, so they must stay as they are."""
+
+
+class Declined(Exception):
+    def __init__(self, status: int, reason: str) -> None:
+        super().__init__(reason)
+        self.status = status
 
 
 class KeptRun(NamedTuple):

@@ -18,7 +18,8 @@ from disttrain.elastic.store import base
 from disttrain.elastic.store.base import MAX_WAIT_SECONDS, Refused, check_name, check_prefix
 from disttrain.elastic.store.bodies import SLICE_BYTES, OutgoingBody
 from disttrain.elastic.store.hub_disk import Disk
-from disttrain.elastic.store.hub_requests import ALL_RUNS, HUB_HEADER, PROGRESS_HEADER, ROOT
+from disttrain.elastic.store.hub_gate import Gate
+from disttrain.elastic.store.hub_requests import ALL_RUNS, HUB_HEADER, NO_SUCH_RUN, PRIVATE, PROGRESS_HEADER, ROOT, Declined
 from disttrain.elastic.store.sealing import MAX_SEALED_BYTES
 from disttrain.elastic.store.secret import Secret, run_of
 from disttrain.log import logger
@@ -43,12 +44,6 @@ class Limits:
     arriving_bytes: int = 512 * 2**20  # of all uploads that are under way, which are held in memory
     stranger_seconds: float = 30.0  # for a new connection to show a valid token
     strangers: int = 4096  # the connections that have not done so yet
-
-
-class _Declined(Exception):
-    def __init__(self, status: int, reason: str) -> None:
-        super().__init__(reason)
-        self.status = status
 
 
 class _Allowance:
@@ -83,7 +78,8 @@ class HubServer(web.Server):
         self._disk = disk
         self._token = secret.token.encode()
         self._limits = limits
-        self._allowances: dict[str, _Allowance] = {}
+        self._allowances: dict[str, dict[int, _Allowance]] = {}  # each member of a private run has its own
+        self._gates: dict[str, Gate] = {}
         self._waiting: dict[tuple[str, str], set[asyncio.Future[bytes | None]]] = {}
         self._transports: dict[object, asyncio.Transport] = {}
         self._strangers: dict[object, asyncio.TimerHandle] = {}
@@ -117,7 +113,7 @@ class HubServer(web.Server):
     async def _answer(self, request: web.BaseRequest) -> web.Response:
         try:
             return await self._dispatch(request)
-        except _Declined as declined:
+        except Declined as declined:
             response = _response(declined.status, str(declined).encode())
         except Refused as error:
             response = _response(400, str(error).encode(errors="replace"))
@@ -132,25 +128,27 @@ class HubServer(web.Server):
         if root and run == ALL_RUNS:
             return await self._answer_the_owner(request, name)
         if not root or not _RUN.fullmatch(run):
-            raise _Declined(400, f"this is a hub of disttrain, whose paths begin with {ROOT} and the name of a run")
-        self._admit(request, run)
+            raise Declined(400, f"this is a hub of disttrain, whose paths begin with {ROOT} and the name of a run")
+        self._admit(request, run, name)
         is_prefix = not name or name.endswith("/")
         (check_prefix if is_prefix else check_name)(name)
         match request.method, is_prefix:
-            case "POST", True if not name:
-                await asyncio.to_thread(self._disk.add_run, run)
+            case "POST", _ if name in ("", PRIVATE):
+                await asyncio.to_thread(self._disk.add_run, run, name == PRIVATE)
                 return _response(201)
             case "PUT", False:
                 return _response(201 if await self._create(request, run, name) else 412)
             case "GET", False:
                 data = await self._await_object(run, name, _wait_of(request))
+                if gate := self._gates.get(run):
+                    gate.caller(_token_of(request))  # it may have been revoked while it waited
                 return _response(404) if data is None else _response(200, data)
             case "GET", True:
                 return _response(200, "\n".join(await asyncio.to_thread(self._disk.names, run, name)).encode())
             case "DELETE", True:
                 await asyncio.to_thread(self._disk.delete, run, name)
                 return _response(204)
-        raise _Declined(405, "it does not know this request")
+        raise Declined(405, "it does not know this request")
 
     async def _answer_the_owner(self, request: web.BaseRequest, run: str) -> web.Response:
         self._admit(request, ALL_RUNS)
@@ -158,27 +156,35 @@ class HubServer(web.Server):
             runs = await asyncio.to_thread(self._disk.runs)
             return _response(200, "\n".join(each.text() for each in runs if _RUN.fullmatch(each.name)).encode())
         if request.method != "DELETE" or not _RUN.fullmatch(run):
-            raise _Declined(405, "it does not know this request")
+            raise Declined(405, "it does not know this request")
         if not await asyncio.to_thread(self._disk.remove_run, run):
             return _response(404)
         self._allowances.pop(run, None)
+        self._gates.pop(run, None)
         logger.info(f"run {run[:8]} has been removed")
         return _response(204)
 
-    def _admit(self, request: web.BaseRequest, run: str) -> None:
-        token = request.headers.get("Authorization", "").removeprefix("Bearer ")
+    def _admit(self, request: web.BaseRequest, run: str, name: str = "") -> None:
+        token = _token_of(request)
+        member = 0
         if request.method == "POST" or run == ALL_RUNS:
             if not hmac.compare_digest(token.encode(errors="replace"), self._token):
-                raise _Declined(401, "the token is wrong: use the address that this hub printed when it started")
+                raise Declined(401, "the token is wrong: use the address that this hub printed when it started")
+        elif self._disk.is_private(run):
+            if run not in self._gates:
+                self._gates[run] = Gate(self._disk, run)
+            member = self._gates[run].check_request(token, request.method, name).number
         elif not hmac.compare_digest(run_of(token), run) or not self._disk.has_run(run):
-            raise _Declined(401, "it has no run with this secret: the line is for another hub, or the run was deleted")
+            raise Declined(401, NO_SUCH_RUN)
         self._forget_stranger(request.protocol)
         rate = self._limits.requests_per_second
-        if not self._allowances.setdefault(run, _Allowance(rate)).take():
-            raise _Declined(429, f"a run may make {rate:g} requests in a second")
+        if not self._allowances.setdefault(run, {}).setdefault(member, _Allowance(rate)).take():
+            raise Declined(429, f"a run may make {rate:g} requests in a second")
 
     async def _create(self, request: web.BaseRequest, run: str, name: str) -> bool:
         data = await self._receive(request)
+        if gate := self._gates.get(run):
+            gate.check_object(_token_of(request), name, data)
         is_new = False
         try:
             is_new = await asyncio.to_thread(self._disk.create, run, name, data)
@@ -190,7 +196,7 @@ class HubServer(web.Server):
 
     async def _receive(self, request: web.BaseRequest) -> bytes:
         size = MAX_SEALED_BYTES if request.content_length is None else request.content_length
-        too_large = _Declined(413, f"an object may have {MAX_SEALED_BYTES} bytes")
+        too_large = Declined(413, f"an object may have {MAX_SEALED_BYTES} bytes")
         if size > MAX_SEALED_BYTES:
             raise too_large
         body = bytearray()
@@ -206,7 +212,7 @@ class HubServer(web.Server):
     @contextmanager
     def _room_in_memory(self, size: int) -> Iterator[None]:
         if self._arriving_bytes + size > self._limits.arriving_bytes:
-            raise _Declined(503, "it is busy with other uploads")
+            raise Declined(503, "it is busy with other uploads")
         self._arriving_bytes += size
         try:
             yield
@@ -249,10 +255,14 @@ def _response(status: int, body: bytes = b"") -> web.Response:
     return web.Response(status=status, body=OutgoingBody(body) if len(body) > SLICE_BYTES else body or None, headers=_HEADERS)
 
 
+def _token_of(request: web.BaseRequest) -> str:
+    return request.headers.get("Authorization", "").removeprefix("Bearer ")
+
+
 def _wait_of(request: web.BaseRequest) -> float:
     text = request.query.get("wait", "0")
     if not _SECONDS.fullmatch(text):
-        raise _Declined(400, "wait must be a number of seconds")
+        raise Declined(400, "wait must be a number of seconds")
     return min(float(text), MAX_WAIT_SECONDS)
 
 
@@ -262,7 +272,7 @@ async def _next_chunk(request: web.BaseRequest) -> bytes:
         async with asyncio.timeout(4 * base.STALL_SECONDS):
             return await request.content.readany()
     except (OSError, HttpProcessingError, web.RequestPayloadError):
-        raise _Declined(408, "the upload broke off") from None
+        raise Declined(408, "the upload broke off") from None
 
 
 def _progress_teller(request: web.BaseRequest) -> Callable[[], None]:

@@ -4,14 +4,14 @@ from disttrain.elastic.store.atomicity import check_atomic
 from disttrain.elastic.store.base import Store, StoreError
 from disttrain.elastic.store.buckets import BucketStore, FolderStore, with_settings
 from disttrain.elastic.store.hub_client import HubStore
-from disttrain.elastic.store.lines import HubAddress, JoinLine, parse_hub
+from disttrain.elastic.store.lines import HubAddress, JoinLine, OwnerLine, SiteLine, parse_hub
 from disttrain.elastic.store.places import BucketPlace, HubPlace
 from disttrain.elastic.store.sealing import SealedStore
 from disttrain.elastic.store.secret import Secret
 from disttrain.elastic.store.serving import OwnHub
 from disttrain.errors import UserError
 
-__all__ = ["JoinLine", "OwnHub", "new_line", "open_store"]
+__all__ = ["JoinLine", "OwnHub", "new_line", "new_private_line", "open_store"]
 
 
 def new_line(hub: str) -> JoinLine:
@@ -37,8 +37,27 @@ def new_line(hub: str) -> JoinLine:
         raise UserError(str(error)) from None
 
 
-def open_store(line: JoinLine) -> Store:
-    """Returns the run's sealed store, without connecting. Raises ``UserError`` if a bucket's credentials are missing."""
+def new_private_line(hub: str, least: int = 1) -> OwnerLine:
+    """Makes an empty private run, whose rounds wait for ``least`` sites. Raises ``UserError`` as :func:`new_line` does."""
+    from disttrain.elastic.private.owning import new_run
+
+    if not isinstance(address := parse_hub(hub), HubAddress):
+        raise UserError(
+            "a private run needs a hub, because a bucket or folder cannot keep sites from deleting each other's objects: "
+            "start `disttrain hub`, and give the address that it prints"
+        )
+    return new_run(address, least)
+
+
+def open_store(line: JoinLine, redeems: bool = True) -> Store:
+    """Returns the run's sealed store. Raises ``UserError`` if a bucket's credentials are missing, or a site is no member.
+
+    Only an invitation makes it connect. The first time, it ``redeems`` that, and waits until the owner has admitted the site.
+    """
+    if isinstance(line, OwnerLine | SiteLine):
+        from disttrain.elastic.private import owning, redeeming  # they need HPKE, and a hub does not
+
+        return owning.open_as_owner(line) if isinstance(line, OwnerLine) else redeeming.open_as_site(line, redeems)
     return SealedStore(_unsealed(line), line.secret, str(line.place))
 
 

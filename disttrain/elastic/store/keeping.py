@@ -34,7 +34,7 @@ def list_runs(address: str) -> str:
 def remove_run(address: str, which: str, force: bool = False) -> str:
     """Removes the run that has the name or the line ``which``; returns a sentence that says so."""
     which = look_up(which)
-    name = JoinLine.parse(which).secret.run if is_join_line(which) else which
+    name = JoinLine.parse(which).run if is_join_line(which) else which
     if not re.fullmatch(f"[0-9a-f]{{{SHOWN_DIGITS},32}}", name):
         raise UserError("a run is named as `disttrain list-runs` shows it, such as 3fa9c01e, or by its line")
     with _owner(address) as owner:

@@ -38,24 +38,24 @@ class Secret:
         return secret
 
     def text(self) -> str:
-        return to_base32(self.value + self._derive("checksum")[:_CHECK_BYTES])
+        return to_base32(self.value + self.derive("checksum")[:_CHECK_BYTES])
 
     @property
     def key(self) -> bytes:
         """The key that seals objects."""
-        return self._derive("key")
+        return self.derive("key")
 
     @property
     def token(self) -> str:
         """The password that a hub is shown. Neither the secret nor the key follows from it."""
-        return self._derive("token").hex()
+        return self.derive("token").hex()
 
     @property
     def run(self) -> str:
         """The run's public name."""
         return run_of(self.token)
 
-    def _derive(self, purpose: str) -> bytes:
+    def derive(self, purpose: str) -> bytes:
         return HKDF(SHA256(), length=32, salt=b"disttrain mailbox 1", info=purpose.encode()).derive(self.value)
 
 

@@ -26,12 +26,13 @@ def colour_of(view: RunView, site: SiteView) -> str:
 
 def curve_figures(view: RunView) -> list[Figure]:
     figures = []
+    own = view.seen_by and f"Site {view.seen_by} alone."
     if view.curves.loss:
         svg = to_svg(partial(_draw_losses, view, "loss", lambda curves: curves.loss))
-        figures.append(Figure("Training loss", svg, "Dark: the run. Thin: each site."))
+        figures.append(Figure("Training loss", svg, own or "Dark: the run. Thin: each site."))
     if view.curves.validation:
         svg = to_svg(partial(_draw_losses, view, "validation", lambda curves: curves.validation))
-        figures.append(Figure("Validation loss", svg, "Dark: all held-out samples together. Thin: each site."))
+        figures.append(Figure("Validation loss", svg, own or "Dark: all held-out samples together. Thin: each site."))
     if any(size for _, size in view.curves.sent):
         figures.append(Figure("Bytes", to_svg(partial(_draw_bytes, view)), "The payloads of one site in one exchange."))
     return figures

@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import pairwise
 
+from disttrain.elastic.protocol import figures
 from disttrain.elastic.protocol.messages import Notice, Record
 from disttrain.elastic.protocol.pieces import STREAMS
 from disttrain.elastic.protocol.run_state import RunState
@@ -103,6 +104,7 @@ class Reader:
     def _read(self, number: int, data: bytes | None = None, weight: int = 1) -> None:
         record = Record.decode(data or self.connection.await_object(f"record/{number}"))
         self.connection.wait_for(lambda: len(self.run_state.notices) >= record.notices)  # they say who its workers are
+        record = figures.restored(self.connection, record)
         with self.connection.changed:
             self.history.add(record, self.run_state.seats, weight)
         self.run_state.note(record)

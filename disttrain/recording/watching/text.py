@@ -24,6 +24,8 @@ def remarks(view: RunView) -> list[str]:
         lines.append(f"A coordinator on {view.coordinator} closes the rounds.")
     if view.stop_asked_on is not None:
         lines.append(f"A stop was asked for on {view.stop_asked_on}.")
+    if view.seen_by is not None:
+        lines.append(f"The run is private, so all losses here are those of site {view.seen_by} alone.")
     return lines
 
 

@@ -37,7 +37,7 @@ SENTENCES: dict[RunCondition, str] = {
     ),
 }
 LONGEST_TEXT = 300
-SECRET = re.compile(r"\b(run|hub)-[a-z2-7]{32}@", re.IGNORECASE)
+SECRET = re.compile(r"\b(run|hub|owner|site)-[a-z2-7]{32}(\.[a-z2-7]+)?@", re.IGNORECASE)
 
 
 class _Frozen(BaseModel):
@@ -97,6 +97,8 @@ class RunView(_Frozen):
     coordinator: str | None = None
     stop_asked_on: str | None = None
     sites: list[SiteView] = []
+    seen_by: str | None = Field(None, exclude=True)
+    """The site of a private run whose figures are the only ones here."""
     curves: Curves = Field(Curves(), exclude=True)
     exchanges_per_point: int = Field(1, exclude=True)
 
@@ -155,6 +157,7 @@ def view_of(reader: Reader, state: RunCondition, says: str = "") -> RunView:
         received_bytes_per_exchange=round(fmean(each.received_bytes for each in counted)) if counted else None,
         coordinator=None if coordinator is None else plain(run_state.host_of_coordinator(coordinator)),
         stop_asked_on=None if stopper is None else plain(stopper),
+        seen_by=run_state.connection.store.site_name,
         sites=_sites(reader, state, recent, shares),
         curves=Curves(
             loss=history.curve("loss"),

@@ -144,6 +144,7 @@ class _Heeded(Store):
     def __init__(self, inner: Store, clock: Clock) -> None:
         self._inner, self._clock = inner, clock
         self.traffic, self.piece_bytes, self.bills_requests = inner.traffic, inner.piece_bytes, inner.bills_requests
+        self.is_private, self.site_name, self.boxes = inner.is_private, inner.site_name, inner.boxes
         self._failures: dict[str, tuple[float, Unreachable]] = {}
 
     def failure(self, seconds: float) -> Unreachable | None:

@@ -1,0 +1,140 @@
+"""The owner's side of a private run: it invites, admits and revokes. Its line is all the state that this takes."""
+
+import math
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from functools import partial
+
+from disttrain.elastic.names import check_name
+from disttrain.elastic.private.keys import with_keys
+from disttrain.elastic.private.store import PrivateStore
+from disttrain.elastic.protocol import rules
+from disttrain.elastic.protocol.connection import Connection, Patience, as_user_errors
+from disttrain.elastic.protocol.messages import RunTerms
+from disttrain.elastic.protocol.run_state import RunState, name_of_spec
+from disttrain.elastic.store.base import Store
+from disttrain.elastic.store.hub_client import HubStore
+from disttrain.elastic.store.lines import HubAddress, OwnerLine, SiteLine
+from disttrain.elastic.store.members import Identity, Member, Members
+from disttrain.elastic.store.secret import Secret, run_of
+from disttrain.elastic.store.signing import Signer, body_of, is_signed_by
+from disttrain.errors import UserError
+from disttrain.log import logger
+
+BRIEF = Patience(unreachable=Patience.silence)
+Change = Callable[[Members], Members]
+
+
+def open_as_owner(line: OwnerLine) -> PrivateStore:
+    return PrivateStore(HubStore(line.place, line.secret), line, line.secret)
+
+
+def new_run(address: HubAddress, least: int) -> OwnerLine:
+    line = OwnerLine(Secret.new(), address.place)
+    with as_user_errors(), HubStore(line.place, line.secret) as hub:
+        hub.register(address.secret, is_private=True)
+        store = PrivateStore(hub, line, line.secret)
+        _publish(store, 0, Members())
+        store.create("terms", RunTerms(least=least).encode())
+    return line
+
+
+def invite(line: OwnerLine, name: str) -> SiteLine:
+    """Puts a site on the list, and returns the line with which it joins."""
+    check_name(name)
+    secret = Secret.new()
+    invited = Member(name=name, invitation_key=Signer(secret, line.run).public_key, invitation_hash=run_of(secret.token))
+
+    def add(members: Members) -> Members:
+        if invited in members.sites.values():
+            return members
+        if any(site.name == name for site in members.current.values()):
+            raise UserError(f"site {name} is invited already: choose another name, or first `disttrain revoke OWNER {name}`")
+        return members.with_site(len(members.sites) + 1, invited)
+
+    with as_user_errors(), open_as_owner(line) as store:
+        Connection(store, BRIEF).repeat(partial(_change, store, add))
+    return SiteLine(secret, line.place, line.run, line.owners_key)
+
+
+def revoke(line: OwnerLine, name: str) -> None:
+    """Voids a site's token and invitation, and gives the others a new key. It can be repeated if it has failed."""
+
+    def remove(members: Members) -> Members:
+        if all(site.name != name for site in members.sites.values()):
+            known = ", ".join(site.name for site in members.current.values()) or "none"
+            raise UserError(f"the run has no site {name!r:.80}; it has {known}")
+        numbers = [number for number, site in members.current.items() if site.name == name]
+        return members.model_copy(update={"revoked": (*members.revoked, *numbers)})
+
+    with as_user_errors(), open_as_owner(line) as store:
+        connection = Connection(store, BRIEF)
+        connection.repeat(partial(_change, store, remove))
+        if connection.get(name_of_spec(connection.first_free("attempt/", 0))) is not None:
+            with closing(RunState.open(store, BRIEF)) as run_state:
+                for worker in sorted(store.revoked_workers(run_state.connection.folder) - run_state.ended.keys()):
+                    run_state.post("gone", worker, rules.REVOKED)
+
+
+def _change(store: PrivateStore, change: Change) -> None:
+    """Publishes lists until ``change`` has nothing left to do. So it may race with the owner's other processes."""
+    while True:
+        number, members = store.roster.refresh()
+        if (changed := change(members)) == members:
+            return
+        _publish(store, number + 1, changed)
+
+
+def _publish(store: PrivateStore, number: int, members: Members) -> None:
+    name, secret = f"members/{number}", store.line.secret
+    store.hub.create(name, Signer(secret, secret.run).signed(name, with_keys(secret, members).encode()))
+
+
+@contextmanager
+def admitting(store: Store) -> Iterator[None]:
+    """Admits the sites that redeem their invitations meanwhile, and keeps the owner's ``store`` aware of revocations."""
+    assert isinstance(store, PrivateStore)
+    connection = Connection(store.hub, Patience(unreachable=math.inf))
+    connection.speaks = False
+    connection.spawn(_follow_invitations, store, connection)
+    try:
+        yield
+    finally:
+        connection.give_up("the owner's process has ended")
+
+
+def _follow_invitations(store: PrivateStore, connection: Connection) -> None:
+    awaited: set[int] = set()
+    seen = connection.repeat(store.roster.refresh)
+    while True:
+        for number, site in seen.members.current.items():
+            if site.identity is None and number not in awaited:
+                awaited.add(number)
+                connection.spawn(_admit, store, connection, number, site.name)
+        connection.await_object(f"members/{seen.number + 1}")
+        seen = connection.repeat(store.roster.refresh)
+
+
+def _admit(store: PrivateStore, connection: Connection, number: int, name: str) -> None:
+    claim = connection.await_object(f"claim/{number}", unless=lambda: number in store.roster.known.members.revoked)
+    try:
+        connection.repeat(partial(_change, store, partial(with_claim, store.line.run, number, claim)))
+    except ValueError:
+        logger.warning(f"the invitation of site {name} was redeemed with a key that is not valid: revoke it, and invite it again")
+    else:
+        logger.info(f"site {name} has redeemed its invitation")
+
+
+def with_claim(run: str, number: int, claim: bytes, members: Members) -> Members:
+    """Returns the list in which a site has the identity that it claims. Raises ``ValueError`` if the claim is not valid."""
+    site = members.current.get(number)
+    if site is None or site.identity is not None:
+        return members
+    if not is_signed_by(site.invitation_key, run, f"claim/{number}", claim):
+        raise ValueError("the claim lacks its invitation's signature")
+    identity = Identity.model_validate_json(body_of(claim))
+    taken = {run, *(each.invitation_hash for each in members.sites.values())}
+    taken |= {value for each in members.sites.values() for _, value in each.identity or ()}
+    if any(value in taken for _, value in identity):
+        raise ValueError("the claim has another member's key or token")
+    return members.with_site(number, site.model_copy(update={"identity": identity}))

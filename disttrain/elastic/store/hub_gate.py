@@ -1,0 +1,99 @@
+"""A hub's rules for private runs. All that it knows of them is on its disk, so a restart changes nothing."""
+
+from typing import NamedTuple
+
+from disttrain.elastic.store.access import OF_ANY_MEMBER, Header, access_to, is_from_a_site
+from disttrain.elastic.store.hub_disk import Disk
+from disttrain.elastic.store.hub_requests import NO_SUCH_RUN, USED, Declined
+from disttrain.elastic.store.members import OWNER, Members
+from disttrain.elastic.store.secret import run_of
+from disttrain.elastic.store.signing import body_of
+
+MOST_NOTICE_BYTES = 2**14
+"""Every member keeps all notices in memory."""
+
+
+class Caller(NamedTuple):
+    number: int
+    is_admitted: bool = True
+
+
+class Gate:
+    """Judges the requests for one private run. Its checks raise ``Declined``."""
+
+    def __init__(self, disk: Disk, run: str) -> None:
+        self._disk = disk
+        self._run = run
+        self._num_lists = 0
+        self._members = Members()
+
+    def caller(self, token: str) -> Caller:
+        self._read_new_lists()
+        if (shown := run_of(token)) == self._run:
+            return Caller(OWNER)
+        for number, site in self._members.sites.items():
+            is_admitted = site.identity is not None and shown == site.identity.token_hash
+            if is_admitted or shown == site.invitation_hash:
+                if number in self._members.revoked:
+                    raise Declined(401, f"the run's owner has revoked site {site.name}; only a new invitation lets it in again")
+                if site.identity is not None and not is_admitted:
+                    raise Declined(401, USED)
+                return Caller(number, is_admitted)
+        raise Declined(401, NO_SUCH_RUN)
+
+    def check_request(self, token: str, method: str, name: str) -> Caller:
+        caller = self.caller(token)
+        if caller.number == OWNER:
+            if method == "DELETE" and name in ("", "members/"):
+                raise Declined(403, "a private run keeps its list of members: remove the whole run by `disttrain remove-run`")
+        elif method not in ("GET", "PUT") or not name or name.endswith("/"):
+            raise Declined(403, "only the owner of a private run may list or delete its objects")
+        elif not self._allows(caller, method, name):
+            raise Declined(403, f"this site may not {'read' if method == 'GET' else 'write'} {name} in a private run")
+        return caller
+
+    def check_object(self, token: str, name: str, data: bytes) -> None:
+        """Runs when an upload is complete, for its sender may have been revoked meanwhile."""
+        caller = self.caller(token)
+        if not caller.is_admitted:
+            return  # a claim, which the owner judges
+        if name.startswith("members/"):
+            Members.decode(body_of(data))
+            return
+        header = Header.of(data)
+        if header is None or header.author != caller.number:
+            raise Declined(403, f"{name} does not name its sender as its author")
+        if header.epoch != self._members.epoch:
+            raise Declined(409, "the run's key has changed")
+        if caller.number != OWNER:
+            if not is_from_a_site(self._members, self._run, name, data):
+                raise Declined(403, f"{name} lacks this site's signature for that name")
+            if OF_ANY_MEMBER.fullmatch(name) and len(data) > MOST_NOTICE_BYTES:
+                raise Declined(413, f"{name} may have {MOST_NOTICE_BYTES} bytes")
+
+    def _allows(self, caller: Caller, method: str, name: str) -> bool:
+        if not caller.is_admitted:
+            return name == f"claim/{caller.number}" or (method == "GET" and name.startswith("members/"))
+        if method == "GET":
+            return access_to(name).reader in (None, caller.number)
+        return access_to(name).writer == caller.number or self._is_next(name)
+
+    def _is_next(self, name: str) -> bool:
+        """Lets no site leave a notice or a spec for later, when it may have been revoked."""
+        if (match := OF_ANY_MEMBER.fullmatch(name)) is None:
+            return False
+        if match["notice"] is None:
+            before = f"attempt/{match['attempt']}" if match["attempt"] else "terms"
+        else:
+            before = match["folder"] + ("run" if match["notice"] == "0" else f"notice/{int(match['notice']) - 1}")
+        return self._disk.may_have(self._run, before)
+
+    def _read_new_lists(self) -> None:
+        count = self._num_lists
+        while self._disk.may_have(self._run, f"members/{count}"):
+            count += 1
+        for number in reversed(range(self._num_lists, count)):  # the newest may not be synced yet
+            if (data := self._disk.read(self._run, f"members/{number}")) is not None:
+                self._members = Members.decode(body_of(data))
+                self._num_lists = number + 1
+                return
