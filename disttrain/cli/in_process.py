@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from disttrain.cli.options import Config, Folders, Gradients, Overrides, Workers, speeds_of
+from disttrain.cli.options import Config, Folders, Gradients, OptionalOutput, Overrides, Workers, speeds_of
 from disttrain.errors import UserError
 from disttrain.import_path import preload
 from disttrain.launch.claimed import claimed_folder
@@ -95,17 +95,23 @@ def _repeat(path: str, overrides: Sequence[str], folders: Sequence[Path]) -> int
     return _run_here(loaded, lambda folder, stop_request: Repetition(loaded, recording, folder, stop_request))
 
 
-def federated(path: Config, /, *overrides: Overrides, workers: Workers | None = None) -> int:
+def federated(path: Config, /, *overrides: Overrides, workers: Workers | None = None, repeat: OptionalOutput = None) -> int:
     """Train one model on the data of many clients, a few of which take part in each round, in this process or on Ray actors.
 
     Args:
         workers: Start so many processes, each of which is a client. Only for runs without a server.
+        repeat: The owner's folder of a real run. Each simulated round has the sites that have counted there.
     """
     from disttrain.config import load_config
-    from disttrain.simulation.federated import FederatedRun, check
+    from disttrain.simulation.federated import FederatedRun, check, site_paths
+    from disttrain.simulation.federated_sites import SitesRun
 
     loaded = load_config(path, [*overrides, *([f"federated.clients={workers}"] if workers else [])])
     check(loaded, workers is not None)
+    if site_paths(loaded.config):
+        return _run_here(loaded, lambda folder, stop_request: SitesRun(loaded, folder, stop_request, repeat))
+    if repeat is not None:
+        raise UserError("--repeat needs the sites' data: give data.paths one entry for each site, and remove partition")
     return _run_here(loaded, lambda folder, stop_request: FederatedRun(loaded, folder, stop_request, workers is not None))
 
 

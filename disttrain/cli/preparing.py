@@ -16,8 +16,9 @@ def init(name: Annotated[str, Parameter(name="NAME")], /) -> None:
 
     Args:
         name: quickstart: a small language model, from scratch. finetune: LoRA on a model from Hugging Face, with conversations.
-            preference: DPO on such a model. trainer: a TRL script. configs: a folder with a config for each strategy and
-            optimizer. launchers: a folder with files for Slurm, Kubernetes, MPI, Ray and systemd.
+            preference: DPO on such a model. trainer: a TRL script. federated: LoRA between three sites with private data.
+            configs: a folder with a config for each strategy and optimizer. launchers: a folder with files for Slurm, Kubernetes,
+            MPI, Ray and systemd.
     """
     from disttrain.templates import write_template
 

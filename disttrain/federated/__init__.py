@@ -6,9 +6,11 @@ A round, from the outside in::
     rounds.py         the round loop: ask, compute, decide, aggregate, keep. ray_engine.py: computes clients on a Ray cluster
     participation.py  which clients are asked and which answer; curriculum.py: with easy clients or samples first
     work.py           an algorithm as three pure functions, and what it can ask of clients. The algorithms are in algorithms/
+    links.py          compression of both ways, with error feedback
     decentralized.py  rounds without a server. member.py: what each member does then
 
 ``disttrain.simulation.federated`` is the run around them: it trains a config's model on a config's data.
+``disttrain.consortium`` makes the same rounds between real sites.
 """
 
 from disttrain.federated.algorithms import fedamd, fedavg, feddyn, fedpage, mifa, rerce, scallion  # registers them

@@ -187,7 +187,7 @@ class DeadlineConfig(WaitingConfig):
 
     name: Literal["deadline"] = "deadline"
     seconds: Duration = Field(60.0, gt=0)
-    """Virtual time after which the server stops waiting."""
+    """The time after which the server stops waiting. In a simulation, it is virtual."""
 
     def decide(self, answers: Tensor, seconds: Tensor, cohort: int) -> Arrivals:
         in_time = answers & (seconds <= self.seconds)

@@ -28,10 +28,11 @@ from torch import Tensor
 from torch.utils._pytree import register_dataclass, tree_map
 
 from disttrain.compression.base import all_finite
-from disttrain.federated.curriculum import LOSS, EasyClientsConfig, Ordered
+from disttrain.federated.curriculum import LOSS, EasyClientsConfig
+from disttrain.federated.links import HELD, Downlink, compresses
 from disttrain.federated.participation import Arrivals, answering
 from disttrain.federated.section import FederatedConfig
-from disttrain.federated.work import AlgorithmConfig, Ledger, Part, Plan, Problem, Reply, Sum, Vectors, Work
+from disttrain.federated.work import Clients, Ledger, Part, Plan, Problem, Reply, Sum, Vectors, Work
 
 
 @dataclass(frozen=True)
@@ -73,7 +74,7 @@ class BatchedEngine:
     A client's row does not depend on the others', so the sums do not depend on which blocks are computed together.
     """
 
-    clients: AlgorithmConfig | Ordered
+    clients: Clients
     problem: Problem
     together: int = 0  # blocks are computed together up to so many clients; a larger block is computed alone
 
@@ -92,11 +93,11 @@ class BatchedEngine:
 
     def _run(self, group: list[Block]) -> list[BlockResult]:
         clients, state = torch.cat([block.clients for block in group]), joined([block.state for block in group])
-        outcome = self._compute(replace(group[0], clients=clients, state=state))
+        outcome = self.compute(replace(group[0], clients=clients, state=state))
         borders = accumulate((len(block.clients) for block in group), initial=0)
         return [reduce(block, *rows_in(outcome, slice(*rows))) for block, rows in zip(group, pairwise(borders), strict=True)]
 
-    def _compute(self, block: Block) -> tuple[Reply, Vectors, Ledger]:
+    def compute(self, block: Block) -> tuple[Reply, Vectors, Ledger]:
         work = Work.of_block(self.problem, block.plan, block.clients)
         reply, state = self.clients.client(work.receive(block.message), block.state, work)
         return reply, state, work.ledger
@@ -105,10 +106,10 @@ class BatchedEngine:
 class SerialEngine(BatchedEngine):
     """Fastest for models whose one step is long: a client's rows then fit the caches, and vmap has nothing to gain."""
 
-    def _compute(self, block: Block) -> tuple[Reply, Vectors, Ledger]:
+    def compute(self, block: Block) -> tuple[Reply, Vectors, Ledger]:
         rows = [slice(row, row + 1) for row in range(len(block.clients))]
         singles = [replace(block, clients=block.clients[row], state=rows_in(block.state, row)) for row in rows]
-        return joined([super(SerialEngine, self)._compute(single) for single in singles])
+        return joined([super(SerialEngine, self).compute(single) for single in singles])
 
 
 def reduce(block: Block, reply: Reply, state: Vectors, ledger: Ledger) -> BlockResult:
@@ -171,6 +172,7 @@ class Federation:
 
     Attributes:
         kept: the clients' vectors ``[N, d]`` and numbers ``[N, w]`` by name.
+        change: the payload that has last changed what clients hold, if ``federated.down`` compresses.
         totals: the cost of all rounds so far.
         loss: of the last round, the mean over the clients used of their batches' losses before each local step; may be NaN.
     """
@@ -178,7 +180,7 @@ class Federation:
     def __init__(
         self,
         config: FederatedConfig,
-        clients: AlgorithmConfig | Ordered,
+        clients: Clients,
         engine: BlockEngine,
         x: Tensor,
         sizes: Tensor,
@@ -192,15 +194,28 @@ class Federation:
             raise ValueError(f"federated.cohort: only {len(self.clients)} clients have samples; set partition.on_small=repair")
         self._seed, self._lr = seed, lr or (lambda number: config.lr)
         self.server: Vectors = self.algorithm.init(x)
-        names = self.algorithm.client_vectors
-        files = folder if len(names) * len(sizes) * x.nbytes >= LARGE_BYTES else None
-        self.kept = {name: _zeros(len(sizes), x, None if files is None else files / name) for name in names}
-        self.kept |= {name: each.to(x.dtype) for name, each in clients.client_numbers(sizes).items()}
+        self.downlink = Downlink(self.algorithm, config.down)
+        self._held = self.downlink.published(self.algorithm.init(x)) if compresses(config.down) else {}
+        self.change: Tensor | None = None
+        self.kept = self._first_states(clients, x, folder)
         self.round, self.totals, self.loss = 0, Counts(), math.nan
+
+    def _first_states(self, clients: Clients, x: Tensor, folder: Path | None) -> dict[str, Tensor]:
+        return first_states(self.config, clients, x, self.sizes, folder)
 
     @property
     def x(self) -> Tensor:
-        return self.server["x"]
+        return (self._held or self.server)["x"]
+
+    @property
+    def held(self) -> Vectors:
+        """The model and the server's message, as clients have them."""
+        return self._held or self.downlink.published(self.server)
+
+    @property
+    def quorum(self) -> tuple[int, int]:
+        """The numbers of replies that must arrive, and that must be finite."""
+        return max(self.config.quorum, self.config.mean.least_sites), self.config.quorum
 
     def plan(self, number: int) -> Plan:
         by_samples = not self.config.participation.counts_samples
@@ -209,18 +224,19 @@ class Federation:
     def step(self) -> Counts:
         plan = self.plan(self.round)
         cohort, arrivals = self.ask(plan)
-        message = self.algorithm.broadcast(self.server)
+        message = {name: self._held.get(name, vector) for name, vector in self.algorithm.broadcast(self.server).items()}
         bytes_down = int(self.algorithm.bytes_down(message, plan, cohort).sum())
-        needed = max(1, math.ceil(round(self.config.min_completion * self.config.cohort_size, 9)))
-        enough, results, dropped = int(arrivals.used.sum()) >= needed, [], 0
+        awaited, needed = self.quorum
+        enough, results, dropped = int(arrivals.used.sum()) >= awaited, [], 0
         if enough:
             results = self._compute(message, plan, cohort[arrivals.used])
             dropped = int(arrivals.used.sum()) - sum(len(result.clients) for result in results)
             enough = sum(int(result.accepted.sum()) for result in results) >= needed
         if enough:
-            sums = {name: functools.reduce(add, (result.sums[name] for result in results)) for name in results[0].sums}
-            self.server = self.algorithm.aggregate(self.server, sums, plan)
+            self._aggregate(results, plan)
             self._keep(results)
+        if self._held:
+            bytes_down = enough * len(self.clients) * self.downlink.payload_bytes(self._held)
         spent, self.loss = cost_of(results if enough else [])
         counts = replace(
             spent,
@@ -256,8 +272,22 @@ class Federation:
         return self.clients[participation.among(losses, count, plan.round, self.config.rounds)]
 
     def _compute(self, message: Vectors, plan: Plan, clients: Tensor) -> list[BlockResult]:
-        blocks = [Block(part, message, rows_in(self.kept, part), plan) for part in clients.split(self.config.block_size)]
+        size = self.config.block_size if self.config.mean.is_plain else 1  # a robust mean needs every reply by itself
+        blocks = [Block(part, message, rows_in(self.kept, part), plan) for part in clients.split(size)]
         return [result for result in self.engine.run(blocks) if result is not None]
+
+    def _aggregate(self, results: Sequence[BlockResult], plan: Plan) -> None:
+        sums = {name: self._total([result.sums[name] for result in results]) for name in results[0].sums}
+        self.server = self.algorithm.aggregate(self.server, sums, plan)
+        if self._held:
+            self.change = self.downlink.encode(self.server, self._held, plan)
+            self._held = self.downlink.applied(self._held, self.change)
+
+    def _total(self, sums: Sequence[Sum]) -> Sum:
+        if (mean := self.config.mean).is_plain:
+            return functools.reduce(add, sums)
+        weights = mean.limited([each.weight for each in sums])
+        return Sum(mean.mean(torch.stack([each.mean for each in sums]), weights) * sum(weights), sum(weights))
 
     def _keep(self, results: Sequence[BlockResult]) -> None:
         for result in results:
@@ -268,20 +298,47 @@ class Federation:
 
     def state(self) -> tuple[dict[str, Tensor], dict[str, Tensor], dict[str, float]]:
         """For a checkpoint: the server's vectors, the clients', and plain facts."""
-        return dict(self.server), dict(self.kept), asdict(self.totals) | {"round": self.round}
+        server = dict(self.server) | {HELD + name: vector for name, vector in self._held.items()}
+        return server, dict(self.kept), asdict(self.totals) | {"round": self.round}
 
     def restore(self, server: Vectors, clients: Vectors, facts: Mapping[str, float]) -> None:
         """Continues from a checkpoint. Raises a ValueError if it is of another algorithm, model or number of clients."""
-        for who, live, saved in (("the server keeps", self.server, server), ("clients keep", self.kept, clients)):
+        for who, live, saved in (("the server keeps", self.state()[0], server), ("clients keep", self.kept, clients)):
             here, there = ({name: list(each.shape) for name, each in vectors.items()} for vectors in (live, saved))
             if here != there:
                 raise ValueError(f"what {who} is {here} here, and {there} there")
-        self.server = {name: each.clone() for name, each in server.items()}
+        self.server = {name: each.clone() for name, each in server.items() if name in self.server}
+        self._held = {name: server[HELD + name].clone() for name in self._held}
         for name, rows in clients.items():
             self.kept[name].copy_(rows)
         totals = dict(facts)
         self.round = int(totals.pop("round"))
         self.totals = Counts(**totals)  # type: ignore[arg-type]
+
+
+class ObedientFederation(Federation):
+    """Makes the rounds that real sites have decided. Before each, it is told who counts, in order, and who was asked in vain."""
+
+    used: Sequence[int] = ()
+    lost: Sequence[int] = ()
+
+    @property
+    def quorum(self) -> tuple[int, int]:
+        return 1, 1
+
+    def ask(self, plan: Plan) -> tuple[Tensor, Arrivals]:
+        cohort = torch.tensor([*self.used, *self.lost], dtype=torch.int64)
+        return cohort, Arrivals(torch.arange(len(cohort)) < len(self.used), 0.0)
+
+
+def first_states(
+    config: FederatedConfig, clients: Clients, x: Tensor, sizes: Tensor, folder: Path | None = None
+) -> dict[str, Tensor]:
+    """Returns the vectors ``[N, d]`` and numbers ``[N, w]`` with which clients of these ``sizes [N]`` begin."""
+    names = config.client_vectors
+    files = folder if len(names) * len(sizes) * x.nbytes >= LARGE_BYTES else None
+    vectors = {name: _zeros(len(sizes), x, None if files is None else files / name) for name in names}
+    return vectors | {name: each.to(x.dtype) for name, each in clients.client_numbers(sizes).items()}
 
 
 def _zeros(num_clients: int, x: Tensor, file: Path | None) -> Tensor:

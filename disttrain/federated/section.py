@@ -1,5 +1,6 @@
 """The section ``federated`` of a config: who takes part, what they do, and for how long."""
 
+import math
 from collections.abc import Iterator
 from typing import Literal
 
@@ -8,6 +9,8 @@ from pydantic import Field
 from torch import Tensor
 
 from disttrain.component import Config
+from disttrain.compression import Compressor, Identity, PowerSGD, Variance
+from disttrain.compression.robust import MeanConfig
 from disttrain.federated.algorithms.fedavg import FedAvg
 from disttrain.federated.curriculum import (
     EasyClientsConfig,
@@ -17,6 +20,7 @@ from disttrain.federated.curriculum import (
     OrderingConfig,
     SampleOrder,
 )
+from disttrain.federated.links import ERROR, Uplink, compresses
 from disttrain.federated.member import DecentralizedConfig
 from disttrain.federated.participation import (
     LatencyConfig,
@@ -25,7 +29,7 @@ from disttrain.federated.participation import (
     WaitForAllConfig,
     WaitingConfig,
 )
-from disttrain.federated.work import AlgorithmConfig, Count, RoundsConfig
+from disttrain.federated.work import AlgorithmConfig, Clients, Count, RoundsConfig
 
 
 class RayConfig(Config):
@@ -38,6 +42,12 @@ class RayConfig(Config):
 class FederatedConfig(RoundsConfig):
     algorithm: AlgorithmConfig = FedAvg()
     """The federated algorithm: what clients and server compute."""
+    up: Compressor = Identity()
+    """The compressor for what clients send, such as {name: sign}. A client sends its rounding error with its next reply."""
+    down: Compressor = Identity()
+    """The compressor for the changes of what the server sends, such as {name: low_bit}. Its error is fed back too."""
+    mean: MeanConfig = MeanConfig()
+    """How the server averages the replies."""
     ordering: OrderingConfig = NoOrderingConfig()
     """The order in which a client uses its samples."""
     participation: ParticipationConfig = UniformConfig()
@@ -49,7 +59,7 @@ class FederatedConfig(RoundsConfig):
     latency: LatencyConfig = LatencyConfig()
     """How long clients take to answer, in virtual time."""
     min_completion: float = Field(0.0, ge=0, le=1)
-    """The share of the cohort that must answer. With fewer answers, the round changes nothing."""
+    """The share of the cohort that must answer. With fewer answers, a simulated round changes nothing, and a real one waits."""
     decentralized: DecentralizedConfig | None = None
     """Settings of a run without a server: {} takes every default. null: there is a server."""
     engine: Literal["auto", "serial", "batched", "ray"] = "auto"
@@ -61,7 +71,7 @@ class FederatedConfig(RoundsConfig):
     """Clients that are computed together. It changes results in the last digits only."""
 
     def check_settings(self) -> None:
-        if problems := list(self._problems()):
+        if problems := [*self._problems(), *self._problems_of_links(), *self._problems_of_the_mean()]:
             raise ValueError("; ".join(problems))
         self.participation.check(self.clients)
 
@@ -92,8 +102,43 @@ class FederatedConfig(RoundsConfig):
         if asks_the_model and "x" not in algorithm.broadcast(algorithm.init(torch.zeros(1))):
             yield f"{name} does not send clients the model, by whose loss samples or clients are to be ordered"
 
-    def build(self, expert: Tensor | None = None) -> AlgorithmConfig | Ordered:
-        """The clients' side of the algorithm, with the order of samples and clients around it if there is one."""
+    def _problems_of_links(self) -> Iterator[str]:
+        for way, compressor in (("up", self.up), ("down", self.down)):
+            if not compresses(compressor):
+                continue
+            if isinstance(compressor, PowerSGD) or isinstance(compressor.bound(2**20), Variance):
+                yield f"{way}: the error of {compressor.name} cannot be fed back here: take sign, low_bit, int8, top_k or cast"
+            if getattr(self.noise, way) or self.decentralized is not None:
+                yield f"{way} works neither with noise.{way} nor with decentralized: remove one of them"
+        if compresses(self.up) and hasattr(self.algorithm, "compressor"):
+            yield f"{self.algorithm.name} compresses by itself: set algorithm.compressor in place of up"
+        if compresses(self.up) and self.algorithm.name.startswith("rerce"):
+            yield f"{self.algorithm.name} sends whole models, which up would spoil: remove it"
+
+    def _problems_of_the_mean(self) -> Iterator[str]:
+        if not self.mean.is_plain and (self.algorithm.client_vectors or self.decentralized is not None):
+            who = self.algorithm.name if self.decentralized is None else "decentralized"
+            yield f"{who} needs the exact sum of all replies: remove mean, or take fedavg or fedadam with a server"
+        if self.cohort_size and (shortfall := self.mean.shortfall(self.cohort_size)):
+            yield f"{shortfall}: raise cohort"
+
+    @property
+    def quorum(self) -> int:
+        """The number of sound answers that a round needs."""
+        return max(1, math.ceil(round(self.min_completion * self.cohort_size, 9)))
+
+    @property
+    def client_vectors(self) -> tuple[str, ...]:
+        """The names of all vectors that a client keeps."""
+        errors = [ERROR + name for name in self.algorithm.replied] if compresses(self.up) else []
+        return (*self.algorithm.client_vectors, *errors)
+
+    def build(self, expert: Tensor | None = None) -> Clients:
+        """The clients' side of the algorithm, with the order of samples and clients and the compression around it."""
+        clients = self._ordered(expert)
+        return Uplink(clients, self.algorithm.replied, self.up) if compresses(self.up) else clients
+
+    def _ordered(self, expert: Tensor | None) -> Clients:
         reports = self.participation.pacing if isinstance(self.participation, EasyClientsConfig) else None
         if isinstance(self.ordering, NoOrderingConfig) and reports is None:
             return self.algorithm

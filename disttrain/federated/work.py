@@ -33,6 +33,7 @@ from torch import Tensor
 from disttrain import random
 from disttrain.component import ComponentConfig, Config, Registry
 from disttrain.compression import Compressor
+from disttrain.errors import UserError
 
 MOST_DRAWS = 2**20
 CLIPPING_EPSILON = 1e-6  # of torch.nn.utils.clip_grads_with_norm_
@@ -98,8 +99,9 @@ class Plan:
 class Problem(Protocol):
     """The clients' problem: each has a mean loss f_i over samples of its own."""
 
-    sizes: Tensor
-    """int64 ``[N]``: how many samples each client has."""
+    @property
+    def sizes(self) -> Tensor:
+        """int64 ``[N]``: how many samples each client has."""
 
     def gradients(self, y: Tensor, clients: Tensor, draws: Tensor | None) -> tuple[Tensor, Tensor]:
         """Each client's mean loss ``[L]`` at its own point ``y [L, d]``, and its gradient, a fresh tensor ``[L, d]``.
@@ -120,6 +122,7 @@ class Part:
 
     values: Tensor  # [L, d], after compression and noise
     weights: Tensor  # [L], by which the server adds them up; 0: this client has sent no such vector
+    payload: Tensor | None = None  # uint8 [L, bytes], of which a compressor has made the values
 
 
 @dataclass(frozen=True)
@@ -257,6 +260,7 @@ class Work:
         Vectors with another ``number`` have noise of their own.
         """
         values, num_bytes = x, x.shape[-1] * x.element_size()
+        payload = None
         if compressor is not None:
             keys = self._keys(random.Stream.COMPRESSION) if compressor.is_random else None
             payload = compressor.encode(x, keys)
@@ -267,7 +271,7 @@ class Work:
             values = x + self._noise(random.Stream.NOISE_UP, variance, x, number)
         sends = torch.ones(len(self), dtype=torch.bool) if who is None else who
         self.note(bytes_up=num_bytes * sends.long())
-        return Part(values, sends.double() if weights is None else weights.double() * sends)
+        return Part(values, sends.double() if weights is None else weights.double() * sends, payload)
 
     # --- draws -------------------------------------------------------------------------------------------------------
 
@@ -313,6 +317,14 @@ class Sum:
 Replies: TypeAlias = Mapping[str, Sum]
 
 
+class Clients(Protocol):
+    """The clients' side of an algorithm: see :class:`AlgorithmConfig`."""
+
+    def client_numbers(self, sizes: Tensor) -> Vectors: ...
+
+    def client(self, message: Vectors, state: Vectors, work: Work) -> tuple[Reply, Vectors]: ...
+
+
 class AlgorithmConfig(ComponentConfig):
     """Base of all algorithms. The fields are the settings, and the methods the algorithm, which keeps no state in itself."""
 
@@ -322,6 +334,8 @@ class AlgorithmConfig(ComponentConfig):
     """Names of those that the server keeps beside the model ``x``."""
     sent: ClassVar[tuple[str, ...]] = ("x",)
     """Names of the server's vectors that are sent to every client of the cohort."""
+    replied: ClassVar[tuple[str, ...]] = ("delta",)
+    """Names of the vectors in a client's reply. Real sites and ``federated.up`` need them."""
     plain_steps: ClassVar[bool] = True
     """Whether local steps must be plain SGD: with momentum or weight decay, a client's move is not the sum of its gradients."""
     clips: ClassVar[bool] = True
@@ -355,6 +369,13 @@ class AlgorithmConfig(ComponentConfig):
     def aggregate(self, server: Vectors, replies: Replies, plan: Plan) -> Vectors:
         """The server's new vectors; the old ones are not changed."""
         raise NotImplementedError(f"{type(self).__name__} must define aggregate()")
+
+    @staticmethod
+    def check_reply(reply: Reply, names: tuple[str, ...]) -> None:
+        if not reply.keys() >= set(names):
+            raise UserError(
+                f"the algorithm's client() does not send {names}: give its class `replied: ClassVar = {tuple(reply)}`"
+            )
 
     def with_everybody(self, plan: Plan) -> bool:
         """Whether all clients are asked in this round, rather than a cohort."""

@@ -18,7 +18,7 @@ from torch.func import functional_call, vmap
 from disttrain import random
 from disttrain.checkpoint.resume import newest_agreed, refuse_other_run
 from disttrain.checkpoint.store import CheckpointStore, Snapshot
-from disttrain.config import ConfigError, LoadedConfig
+from disttrain.config import ConfigError, LoadedConfig, RunConfig
 from disttrain.data import Dataset
 from disttrain.data.partitions import Part, describe
 from disttrain.driver.status import LossMean
@@ -37,11 +37,9 @@ from disttrain.recording.output import RunFolder
 from disttrain.recording.weights import load_weights
 from disttrain.simulation.gradients import Method, ModuleLoss, WorkerGradients, stacked_batches
 from disttrain.simulation.in_process import Diverged, InProcessRun, cpu_only
+from disttrain.simulation.own_data import PIECE, RUNNING_STATISTICS
 from disttrain.simulation.replicas import Replicas
 from disttrain.worlds import StackedWorld
-
-PIECE = 512
-"""Samples of a client that are computed at a time, where a gradient or losses of all it has are asked for."""
 
 
 class ModelProblem:
@@ -75,10 +73,7 @@ class ModelProblem:
         before = {name: buffer.clone() for name, buffer in self.replicas.buffers.items()}
         self._gradients(inputs[:2], targets[:2])
         if any(not torch.equal(before[name], buffer) for name, buffer in self.replicas.buffers.items()):
-            raise UserError(
-                "the model keeps running statistics (BatchNorm), which no client has and the server would not get: take "
-                "another normalisation, such as model.norm=layer or group"
-            )
+            raise UserError(RUNNING_STATISTICS)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickles the constructor's arguments: the tensors here are views of one vector."""
@@ -181,10 +176,25 @@ def check(loaded: LoadedConfig, processes: bool = False) -> None:
         problems.append(fault)
     if processes and (section.decentralized is None or section.participation.name != "uniform" or section.engine == "ray"):
         problems.append("--workers: is for runs without a server: set federated.decentralized={}, and neither a trace nor Ray")
-    if config.partition.name == "none":
-        problems.append("partition.name=none: clients must own their samples: take iid, shards, dirichlet or another partition")
+    if config.partition.name == "none" and len(site_paths(config)) != section.clients:
+        problems.append("partition.name=none: clients must own their samples: take iid, shards, dirichlet or another partition, "
+                        f"or give data.paths one entry for each of federated.clients={section.clients}")  # fmt: skip
+    elif site_paths(config) and (
+        section.engine in ("batched", "ray") or section.decentralized or getattr(section.ordering, "expert", None)
+    ):
+        problems.append("federated: engine=batched or ray, decentralized and ordering.expert need a partition of common data")
     if problems:
         raise ConfigError(problems)
+
+
+def site_paths(config: RunConfig) -> list[str]:
+    """Returns each client's own data; nothing if a partition divides common ones."""
+    return getattr(config.data, "paths", []) if config.partition.name == "none" else []
+
+
+def local_lr(config: RunConfig, round: int) -> float:
+    assert config.federated is not None
+    return config.federated.lr * config.schedule.multiplier(round, config.federated.rounds)
 
 
 class FederatedRun(InProcessRun):
@@ -202,15 +212,7 @@ class FederatedRun(InProcessRun):
         super().__init__(config, folder, stop_request, section.rounds)
         self.display.step_name = "round"
         with users_mistakes(), ExitStack() as resources:
-            parts = config.partition.divide(self.corpus.train, section.clients, config.training.seed)
-            assert parts is not None, "checked"
-            module = self.build_model()
-            rows = max(section.block_size, min(MOST_TOGETHER, TOGETHER_BYTES // (4 * num_trainable(module))))
-            self._problem = ModelProblem(
-                module, self.objective, self.corpus.train, parts, config.training.seed, rows, METHODS.get(section.engine)
-            )
-            self._say_what(describe(parts, self.corpus.train, "clients"), num_trainable(module))
-            self.federation = self._build(resources)
+            self.federation = self._set_up(resources)
             self._resources = resources.pop_all()
         self._store = CheckpointStore(folder.checkpoints, 0, lambda: [0], secrets.token_hex(4), config.checkpoint.keep)
         self._store.forget_leftovers()
@@ -221,12 +223,23 @@ class FederatedRun(InProcessRun):
 
     # --- before training ---------------------------------------------------------------------------------------------
 
-    def _say_what(self, partition: str, num_parameters: int) -> None:
+    def _set_up(self, resources: ExitStack) -> Federation:
+        section, config, data = self._section, self.config, self.corpus.train
+        parts = config.partition.divide(data, section.clients, config.training.seed)
+        assert parts is not None, "checked"
+        module = self.build_model()
+        rows = max(section.block_size, min(MOST_TOGETHER, TOGETHER_BYTES // (4 * num_trainable(module))))
+        self._problem = ModelProblem(module, self.objective, data, parts, config.training.seed, rows, METHODS.get(section.engine))
+        clients = f"{config.partition.name}: {describe(parts, data, 'clients')}"
+        self._say_what(self.corpus.description, clients, num_trainable(module))
+        return self._build(resources)
+
+    def _say_what(self, data: str, clients: str, num_parameters: int) -> None:
         section, config = self._section, self.config
         steps = f"{section.local_steps} local steps of {section.batch_size} samples"
         self.display.announce({
-            "data": self.corpus.description,
-            "clients": f"{config.partition.name}: {partition}",
+            "data": data,
+            "clients": clients,
             "model": f"{config.model.description}, {num_parameters:,} trainable parameters",
             "order": f"clients {section.participation.name}, samples {section.ordering.name}",
             "algorithm": f"{section.algorithm.name}, {section.cohort_size} clients a round, {steps}",
@@ -259,7 +272,7 @@ class FederatedRun(InProcessRun):
         return RayEngine(engine, self._threads, timeout)
 
     def _lr(self, number: int) -> float:
-        return self._section.lr * self.config.schedule.multiplier(number, self._section.rounds)
+        return local_lr(self.config, number)
 
     def _expert(self) -> Tensor | None:
         """The parameters ``[d]`` of the model that says which samples are easy, if there is one."""

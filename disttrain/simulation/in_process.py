@@ -8,16 +8,16 @@ from torch import nn
 
 from disttrain.config import RunConfig, dump, load_config
 from disttrain.config.schema import LaunchConfig
+from disttrain.data import Corpus
 from disttrain.errors import users_mistakes
-from disttrain.frozen import leave_out_frozen
 from disttrain.parameters import sha256_of
 from disttrain.process.shutdown import StopRequest
-from disttrain.random import seed_model
 from disttrain.recording.display import Display
 from disttrain.recording.output import RunFolder, write_atomically
 from disttrain.recording.recorder import Recorder
 from disttrain.recording.summary import summary_of
 from disttrain.recording.weights import export_weights
+from disttrain.simulation.own_data import first_model
 from disttrain.training.counters import RunClock
 from disttrain.worlds.timer import StepTimer
 from disttrain.worlds.traffic import Traffic
@@ -42,16 +42,16 @@ class InProcessRun(ABC):
         self.display = Display(total_steps, True, folder.logs / "console.log")
         self.objective = config.objective
         with users_mistakes():
-            self.corpus = config.build_corpus()
+            self.corpus = self.build_corpus()
             self.objective.check(self.corpus.task)
         self.display.unit = self.objective.unit(self.corpus.unit)
 
+    def build_corpus(self) -> Corpus:
+        return self.config.build_corpus()
+
     def build_model(self) -> nn.Module:
         """Builds the initial model, the same as in a run of processes, and lets the objective begin with it."""
-        seed_model(self.config.training.seed)
-        module = self.config.model.build(self.corpus.task)
-        self.config.initialise(module)
-        leave_out_frozen(module)
+        module = first_model(self.config, self.corpus.task)
         self.objective = self.objective.begin(module)
         return module
 

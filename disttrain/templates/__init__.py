@@ -3,11 +3,12 @@
 import os
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from disttrain.errors import UserError, did_you_mean
-from disttrain.templates.example_data import conversations, pairs
+from disttrain.templates.example_data import conversations, conversations_of, pairs
 
 FILES = Path(__file__).with_name("files")
 
@@ -16,18 +17,21 @@ class Template(NamedTuple):
     source: str
     """The file or folder below :data:`FILES`; the copy has its last name."""
     next_command: str
-    data: str | None = None
+    data: tuple[str, ...] = ()
 
 
+OF_SITES = ("east.jsonl", "north.jsonl", "south.jsonl")
 TEMPLATES = {
     "quickstart": Template("configs/quickstart.yaml", "disttrain train quickstart.yaml --workers 2"),
-    "finetune": Template("finetune.yaml", "disttrain train finetune.yaml --workers 2", "conversations.jsonl.gz"),
-    "preference": Template("preference.yaml", "disttrain train preference.yaml --workers 2", "pairs.jsonl.gz"),
-    "trainer": Template("trainer.py", "torchrun --nproc-per-node 2 trainer.py", "conversations.jsonl.gz"),
+    "finetune": Template("finetune.yaml", "disttrain train finetune.yaml --workers 2", ("conversations.jsonl.gz",)),
+    "preference": Template("preference.yaml", "disttrain train preference.yaml --workers 2", ("pairs.jsonl.gz",)),
+    "trainer": Template("trainer.py", "torchrun --nproc-per-node 2 trainer.py", ("conversations.jsonl.gz",)),
+    "federated": Template("study.yaml", "disttrain federated study.yaml", OF_SITES),
     "configs": Template("configs", "disttrain train configs/quickstart.yaml --workers 2 strategy.name=auto"),
     "launchers": Template("launchers", "edit the file for your cluster; its first lines say how to start it"),
 }
 DATA: dict[str, Callable[[], bytes]] = {"conversations.jsonl.gz": conversations, "pairs.jsonl.gz": pairs}
+DATA |= {name: partial(conversations_of, site, len(OF_SITES)) for site, name in enumerate(OF_SITES)}
 
 
 def write_template(name: str, folder: Path) -> None:
@@ -42,8 +46,8 @@ def write_template(name: str, folder: Path) -> None:
     try:
         _copy(source, target)
         print(f"written {target}")
-        if template.data is not None:
-            _write_data(folder / template.data)
+        for file in template.data:
+            _write_data(folder / file)
     except PermissionError as error:
         raise UserError(f"{error.filename} cannot be written: go to a folder of your own") from None
     print(f"next: {template.next_command}")

@@ -24,6 +24,12 @@ def conversations() -> bytes:
     return _file({"messages": [*prompt, _answer(command)]} for prompt, command in _examples())
 
 
+def conversations_of(site: int, num_sites: int) -> bytes:
+    """Returns a .jsonl file for one of several sites, each of which knows other rooms."""
+    own = [(prompt, command) for prompt, command in _examples() if command["room"] in ROOMS[site::num_sites]]
+    return gzip.decompress(_file({"messages": [*prompt, _answer(command)]} for prompt, command in own))
+
+
 def pairs() -> bytes:
     """Returns a .jsonl.gz file of preferences. The rejected answer has the right form, and the opposite state."""
     opposite = {"on": "off", "off": "on"}

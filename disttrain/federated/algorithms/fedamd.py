@@ -41,6 +41,7 @@ class _AnchorsAndMiners(AlgorithmConfig):
     client_vectors: ClassVar = ("cache",)
     server_vectors: ClassVar = ("mean_cache",)
     sent: ClassVar = ("x", "mean_cache")
+    replied: ClassVar = ("change", "delta")
     meets_everybody: ClassVar = True
     large_batches: ClassVar = True
 

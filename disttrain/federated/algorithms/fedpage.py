@@ -41,6 +41,7 @@ class FedPAGE(AlgorithmConfig):
     server_lr: float = Field(1.0, gt=0)
     """The server's learning rate."""
     sent: ClassVar = ("x", "before", "g")
+    replied: ClassVar = ("direction",)
     clips: ClassVar = False
     large_batches: ClassVar = True
 

@@ -28,6 +28,7 @@ class MIFA(AlgorithmConfig):
     """The server's learning rate."""
     client_vectors: ClassVar = ("memory",)
     server_vectors: ClassVar = ("mean_memory",)
+    replied: ClassVar = ("change",)
     meets_everybody: ClassVar = True
 
     def client(self, message: Vectors, state: Vectors, work: Work) -> tuple[Reply, Vectors]:

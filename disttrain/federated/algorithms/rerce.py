@@ -50,6 +50,7 @@ class RERCE(AlgorithmConfig):
     """The penalty ρ that holds clients together."""
     client_vectors: ClassVar[tuple[str, ...]] = ("dual",)
     sent: ClassVar[tuple[str, ...]] = ("s",)
+    replied: ClassVar = ("model",)
     meets_everybody: ClassVar = True
 
     def init(self, x: Tensor) -> Vectors:
@@ -77,6 +78,7 @@ class ContinualRERCE(RERCE):
     name: Literal["rerce_continual"] = "rerce_continual"  # type: ignore[assignment]
     client_vectors: ClassVar[tuple[str, ...]] = ("model", "dual", "heard", "memory")
     sent: ClassVar[tuple[str, ...]] = ("x",)
+    replied: ClassVar = ("change",)
 
     def client_numbers(self, sizes: Tensor) -> Vectors:
         return {"rounds": torch.zeros(len(sizes), 1)}

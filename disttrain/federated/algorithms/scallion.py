@@ -42,6 +42,7 @@ class SCAFFOLD(AlgorithmConfig):
     client_vectors: ClassVar[tuple[str, ...]] = ("control",)
     server_vectors: ClassVar = ("c",)
     sent: ClassVar = ("x", "c")
+    replied: ClassVar = ("news",)
     adds_up: ClassVar = True
 
     def client(self, message: Vectors, state: Vectors, work: Work) -> tuple[Reply, Vectors]:
