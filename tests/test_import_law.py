@@ -15,7 +15,7 @@ ORDER = [  # from the top to the bottom; a room imports from its own and lower l
     {"doctor", "selftest"},
     {"emulation"},
     {"launch"},
-    {"run", "coordinating", "merging", "exporting", "evaluating", "integrations", "planning"},
+    {"run", "consortium", "coordinating", "merging", "exporting", "evaluating", "integrations", "planning"},
     {"simulation"},
     {"training"},
     {"checkpoint"},

@@ -95,17 +95,27 @@ def _repeat(path: str, overrides: Sequence[str], folders: Sequence[Path]) -> int
     return _run_here(loaded, lambda folder, stop_request: Repetition(loaded, recording, folder, stop_request))
 
 
-def federated(path: Config, /, *overrides: Overrides, workers: Workers | None = None, repeat: OptionalOutput = None) -> int:
-    """Train one model on the data of many clients, a few of which take part in each round, in this process or on Ray actors.
+def federated(
+    path: Config, /, *overrides: Overrides, workers: Workers | None = None, hub: str | None = None, repeat: OptionalOutput = None
+) -> int:
+    """Train one model on data that stay with their owners. With --hub these are real sites, and otherwise they are simulated.
 
     Args:
         workers: Start so many processes, each of which is a client. Only for runs without a server.
+        hub: The address that `disttrain hub` has printed. This process then owns a private run there, and needs no data. It
+            prints the line OWNER, for `disttrain invite`. Given again, the command continues its run.
         repeat: The owner's folder of a real run. Each simulated round has the sites that have counted there.
     """
     from disttrain.config import load_config
     from disttrain.simulation.federated import FederatedRun, check, site_paths
     from disttrain.simulation.federated_sites import SitesRun
 
+    if hub is not None:
+        from disttrain.launch.federated import own
+
+        if workers or repeat:
+            raise UserError("--workers and --repeat are for simulations, and --hub is for real sites: leave out one of them")
+        return own(load_config(path, overrides), hub)
     loaded = load_config(path, [*overrides, *([f"federated.clients={workers}"] if workers else [])])
     check(loaded, workers is not None)
     if site_paths(loaded.config):

@@ -89,21 +89,25 @@ def join(
     max_restarts: Restarts = 0,
     yes: bool = False,
     name: str | None = None,
+    alone: bool = False,
 ) -> int:
     """Join an elastic run, with worker processes of this host. Its first host prints the whole command.
 
     The config comes from there. Ctrl-C leaves the run, and the others go on.
 
+    A site of a federated run gives the line of its invitation, and names its data: "data.paths=[ours.jsonl]".
+
     Args:
         yes: Run the code that the run's config names, without asking.
         name: The name under which the run knows this host, and under which it comes back. Default: its working folder and its own
             name.
+        alone: After a federated run, also train on this site's data alone, and show both validation losses.
     """
     from disttrain.elastic.names import check_name
     from disttrain.launch.joining import join
 
     check_name(name)
-    return join(line, workers, overrides, max_restarts, yes, name)
+    return join(line, workers, overrides, max_restarts, yes, name, alone)
 
 
 def emulate(

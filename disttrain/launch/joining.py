@@ -16,6 +16,7 @@ from tempfile import TemporaryDirectory
 
 from disttrain.config import RunConfig, load_config
 from disttrain.config.yaml import Origin, dotted, leaves, read_yaml
+from disttrain.consortium.terms import is_federated
 from disttrain.elastic.names import Claim
 from disttrain.elastic.protocol import entering, rules
 from disttrain.elastic.protocol.connection import Cancelled, Patience, as_user_errors
@@ -29,6 +30,7 @@ from disttrain.launch.claimed import claimed_folder, with_directory
 from disttrain.launch.crew import Crew
 from disttrain.launch.elastic import ElasticOptions, lead, open_run_state
 from disttrain.launch.failover import own_hub
+from disttrain.launch.federated import take_part
 from disttrain.launch.relay import say
 from disttrain.launch.supervision import WORKER, Ending, forget_reports, say_ending, supervise
 from disttrain.process.network import route_to
@@ -44,13 +46,28 @@ HEIR_SECONDS = 300.0
 
 
 def join(
-    text: str, workers: int, overrides: Sequence[str], restarts: int = 0, approved: bool = False, name: str | None = None
+    text: str,
+    workers: int,
+    overrides: Sequence[str],
+    restarts: int = 0,
+    approved: bool = False,
+    name: str | None = None,
+    also_alone: bool = False,
 ) -> int:
     """Runs this host's part of the run of a join line to its end; returns the exit code."""
     line = JoinLine.parse(text)
     with TemporaryDirectory() as place, closing(open_run_state(line, Patience.stuck)) as run_state:
         if not run_state.spec.config:
             raise UserError("every site of this run has a script of its own: pass the line to yours, as join=LINE")
+        if is_federated(run_state.spec.config):
+            if (workers, restarts, name) != (1, 0, None):
+                raise UserError("a federated site is one process, with the name of its invitation: leave out --workers, "
+                                "--max-restarts and --name")  # fmt: skip
+            if not approved:
+                ask_about_code(run_state.spec.config)
+            return take_part(line, run_state, overrides, also_alone)
+        if also_alone:
+            raise UserError("--alone is for the sites of a federated run, and this is none: leave it out")
         if run_state.is_over:
             print(f"disttrain: {TOO_LATE}", file=sys.stderr)
             return DONE

@@ -20,7 +20,8 @@ def site_lines(summary: Mapping[str, Any]) -> list[str]:
     lines = []
     for site, each in summary.get("site_validation", {}).items():
         when = "" if each["step"] == summary["steps"] else f", at step {each['step']}"
-        lines.append(f"validation at    {label_in(summary, site)}: loss {_figure(each)}{when}")
+        alone = f"; trained alone, {each['alone']:.4f} at best" if "alone" in each else ""
+        lines.append(f"validation at    {label_in(summary, site)}: loss {_figure(each)}{when}{alone}")
     if count := summary.get("non_finite_steps"):
         lines.append(f"not finite       the gradients of {count:,} step{'s' * (count > 1)} here, which changed nothing")
     if count := summary.get("recoveries"):

@@ -81,9 +81,11 @@ def _waits(summary: dict[str, Any]) -> str:
 def _federated_lines(summary: dict[str, Any]) -> list[str]:
     scored = f", and losses of {summary['samples_scored']:,} for the curriculum" if summary["samples_scored"] else ""
     void = f", {summary['void_rounds']:,} rounds without effect" if summary["void_rounds"] else ""
-    return [
+    lines = [
         f"clients          {summary['clients_used']:,} answers used, {summary['clients_lost']:,} lost{void}",
         f"sent             up {readable_bytes(summary['bytes_up'])}, down {readable_bytes(summary['bytes_down'])}",
         f"gradients        {summary['gradient_evaluations']:,} of single samples{scored}",
-        f"virtual time     {readable_seconds(summary['virtual_seconds'])}, by the clients' simulated speeds",
     ]
+    if "virtual_seconds" in summary:
+        lines.append(f"virtual time     {readable_seconds(summary['virtual_seconds'])}, by the clients' simulated speeds")
+    return lines

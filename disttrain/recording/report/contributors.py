@@ -22,6 +22,8 @@ def contributor_figures(runs: Sequence[RunRecord]) -> list[Figure]:
             continue
         shown = sorted(sorted(run.rounds.contributors, key=lambda each: -each.rounds)[:MOST_ROWS], key=lambda each: each.worker)
         note = f"Each worker's share of {run.rounds.count:,} exchanges. If the model travels in fragments, each is an exchange."
+        if run.federated:
+            note = f"Each site's share of {run.rounds.count:,} rounds."
         if run.rounds.unseen:
             note += " Grey: exchanges that this host has not seen."
         if hidden := len(run.rounds.contributors) - len(shown):

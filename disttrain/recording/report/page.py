@@ -12,6 +12,7 @@ from disttrain.recording.report import figures
 from disttrain.recording.report.contributors import contributor_figures
 from disttrain.recording.report.figures import COLOURS
 from disttrain.recording.report.reading import RunRecord, read_run, read_runs
+from disttrain.recording.report.sites import site_table
 from disttrain.recording.speeds import worker_rows
 
 NAMES = ("run.name", "run.directory")
@@ -206,6 +207,7 @@ def _contents(runs: Sequence[RunRecord]) -> dict[str, Any]:
         "rows": list(zip(chips, rows, strict=True)),
         "sections": [(title, each) for title, each in _sections(runs) if each],
         "workers": [(run.name, own) for run in runs if (own := worker_rows(run.summary))],
+        "sites": [(run.name, table) for run in runs if (table := site_table(run))],
         "left_out": _metrics(runs)[MOST_METRICS:],
         "differences": differences(runs) if len(runs) > 1 else [],
         "configs": [(run.name, run.config) for run in runs],

@@ -1,0 +1,235 @@
+"""A site of a federated run: one client of the algorithm, with data and a state that never leave it."""
+
+import math
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+import torch
+
+from disttrain.config import RunConfig
+from disttrain.consortium.alone import train_alone
+from disttrain.consortium.books import Books
+from disttrain.consortium.following import Follower
+from disttrain.consortium.messages import Call, Model, digest_of, upload
+from disttrain.consortium.replies import Answer, ReplyFormat
+from disttrain.consortium.states import States, Version
+from disttrain.elastic.protocol import figures
+from disttrain.elastic.protocol.connection import Cancelled
+from disttrain.elastic.protocol.messages import Contribution, Progress, Record, Validation
+from disttrain.elastic.protocol.pieces import Streams
+from disttrain.elastic.protocol.run_state import RunState
+from disttrain.errors import UserError, users_mistakes
+from disttrain.federated.links import Downlink
+from disttrain.federated.rounds import Block, Counts, SerialEngine, first_states
+from disttrain.federated.work import Plan, Vectors, Work
+from disttrain.log import logger
+from disttrain.recording.output import RunFolder
+from disttrain.simulation.federated import local_lr
+from disttrain.simulation.own_data import OwnDataProblem, first_model
+
+
+class _TooLate(Exception):
+    """The round has closed while this site computed."""
+
+
+class Site:
+    """Loads its data and the model before it enters the run, so that nobody waits for a mistake."""
+
+    def __init__(self, config: RunConfig, folder: RunFolder, run_state: RunState, name: str, device: torch.device) -> None:
+        assert config.federated is not None
+        self._config, self._section, self._name = config, config.federated, name
+        self._run_state, self._connection = run_state, run_state.connection
+        with users_mistakes():
+            self._corpus = corpus = config.build_corpus()
+            config.objective.check(corpus.task)
+            module = first_model(config, corpus.task)
+            self._model = Model.of(module, corpus.task)
+            objective = config.objective.begin(module.to(device))
+            self._problem = OwnDataProblem(module, objective, {0: corpus}, config.training.seed, self._section.batch_size)
+        self._engine = SerialEngine(self._section.build(), self._problem)
+        self._format, self._streams = ReplyFormat(self._section, self._problem.start), Streams(self._connection)
+        self._states = States(folder.checkpoints)
+        self._state: Vectors = first_states(self._section, self._engine.clients, self._problem.start, self._problem.sizes)
+        self._version: Version | None = None
+        self._books = Books(config, folder, run_state.newest.number, corpus.task.units_per_sample, objective.unit(corpus.unit))
+        model = f"{config.model.description}, {len(self._problem.start):,} trainable parameters, on {device}"
+        self._books.display.announce({"site": name, "data": corpus.description, "model": model})
+        self._totals, self._loss = self._books.last_totals, math.nan
+        self._measured: tuple[int, dict[str, float]] | None = None
+        self._asked_in = self._noted = 0
+        self._has_compared = False
+
+    def run(self, worker: int, also_alone: bool = False) -> bool:
+        """Returns whether the run has made all its rounds. Raises ``Cancelled`` if the connection is given up."""
+        self._worker, downlink = worker, Downlink(self._section.algorithm, self._section.down)
+        self._follower = follower = Follower(self._run_state, worker, downlink, self._problem.start, self._model.offer)
+        follower.start()
+        if follower.call is None:
+            logger.info(f"the run begins when {self._section.clients} sites are there")
+        try:
+            while not follower.has_ended:
+                self._take_a_turn()
+        finally:
+            self._books.display.close()
+        return self._finish(also_alone)
+
+    def _take_a_turn(self) -> None:
+        follower, connection = self._follower, self._connection
+        if (call := follower.call) is not None:
+            self._compare(call)
+        follower.catch_up()
+        self._obey_the_records()
+        follower.be_a_member()
+        if call is not None and call.round == follower.rounds + 1 and call.round > self._asked_in:
+            if call.held != digest_of(follower.held):  # such as initial weights that this host has drawn differently
+                follower.load_snapshot()
+                return
+            self._serve(call)
+
+        def has_news() -> bool:
+            return follower.call is not call or self._run_state.newest.number > follower.rounds or follower.has_ended
+
+        if not connection.wait_for(has_news, connection.patience.stuck):
+            logger.info(f"round {follower.rounds + 1} still waits for other sites, or for the owner's process")
+
+    def _compare(self, call: Call) -> None:
+        """Raises a UserError if this site does not fit the run."""
+        if self._has_compared:
+            return
+        theirs, algorithm = Model.decode(self._connection.await_object("model")), self._section.algorithm
+        if (theirs.shapes, theirs.base) != (self._model.shapes, self._model.base):
+            what = "trained parameters have other shapes" if theirs.shapes != self._model.shapes else "frozen weights differ"
+            raise UserError(f"this site's model is not the run's: its {what}. Take the owner's model and tokenizer")
+        if algorithm.client_vectors and self._name not in call.sites:
+            raise UserError(f"{algorithm.name} keeps a mean over the {len(call.sites)} sites that began the run, so no other can "
+                            "join: ask the owner for a new run. fedavg and fedadam take new sites at any time")  # fmt: skip
+        self._has_compared = True
+        self._books.start_clock()
+
+    # --- the client's state ------------------------------------------------------------------------------------------
+
+    def _obey_the_records(self) -> None:
+        """Takes the newest stored state that a record names, also one of an earlier process."""
+        closed = self._follower.rounds
+        for version in (each for each in self._states.versions() if each.round <= closed):
+            if version == self._version:
+                break
+            if version.author in self._record(version.round).contributors:
+                self._state, self._version = self._states.load(version)[0], version
+                break
+        self._states.keep_only(self._version, closed)
+        if self._noted < self._asked_in <= closed:
+            self._note_the_verdict(self._asked_in)
+        if self._noted < closed:
+            self._noted = closed
+            self._books.note_round(closed, [], {0: self._name})
+
+    def _record(self, number: int) -> Record:
+        newest = self._run_state.newest
+        return newest if newest.number == number else self._run_state.record(number)
+
+    def _note_the_verdict(self, number: int) -> None:
+        record, self._noted = self._record(number), number
+        counts = self._worker in record.contributors
+        self._totals += Counts(clients_used=int(counts), clients_lost=int(not counts))
+        self._books.note_round(number, [0] * counts, {0: self._name})
+        if counts:
+            self._books.warn_if_few(record)
+        else:
+            reason = figures.restored(self._connection, record).refusal_of(self._worker) or "late"
+            logger.warning(f"round {number}: this site's update is {reason}, and is left out")
+
+    def _check_the_state(self, call: Call, client: int) -> None:
+        if (last := call.counted.get(client, 0)) > (self._version.round if self._version else 0):
+            raise UserError(f"{self._section.algorithm.name} needs this site's state after round {last}, which is not in "
+                            f"{self._states.folder}: name the folder that has it as run.directory")  # fmt: skip
+
+    # --- a round -----------------------------------------------------------------------------------------------------
+
+    def _serve(self, call: Call) -> None:
+        """Validates if that is due, and replies if it is asked."""
+        every, rounds = self._config.training.validate_every, self._follower.rounds
+        is_asked = self._worker in call.asked
+        if is_asked:
+            self._asked_in = call.round
+        self._problem.on_pass = lambda: self._before_a_pass(call.round if is_asked else math.inf)
+        with suppress(_TooLate):
+            is_due = call.is_last or (rounds and every and rounds % every == 0)
+            self._log(rounds, self._validate(rounds, self._follower.held["x"]) if is_due else {})
+            if is_asked:
+                answer = self._answer(call)
+                self._follower.busy_since = None
+                self._send(call, answer)
+        self._follower.busy_since = None
+
+    def _before_a_pass(self, round: float = math.inf) -> None:
+        self._follower.busy_since = self._connection.clock.monotonic()
+        if self._connection.given_up:
+            raise Cancelled(self._connection.given_up)
+        if self._run_state.newest.number >= round:
+            raise _TooLate
+
+    def _validate(self, rounds: int, x: torch.Tensor) -> dict[str, float]:
+        if self._measured is None or self._measured[0] != rounds:
+            self._measured = rounds, self._problem.validate(x, self._corpus)
+        return {f"validation_{name}": value for name, value in self._measured[1].items()}
+
+    def _answer(self, call: Call) -> Answer:
+        section, number, client = self._section, call.round - 1, call.sites.index(self._name)
+        plan = Plan(section, section.clients, self._config.training.seed, number, 0.0)
+        clients, self._problem.corpora = torch.tensor([client]), {client: self._corpus}
+        if call.is_last:
+            return Answer({}, Work.of_block(self._problem, plan, clients).ledger)
+        self._check_the_state(call, client)
+        message = {name: self._follower.held[name] for name in self._sent}
+        block = Block(clients, message, self._state, replace(plan, lr=local_lr(self._config, number)))
+        reply, state, ledger = self._engine.compute(block)
+        if state:
+            self._states.save(Version(call.round, self._worker), state, {})
+        self._loss = float(ledger.loss_sums / ledger.losses)
+        self._totals += Counts(bytes_up=int(ledger.bytes_up), evaluations=int(ledger.evaluations), scored=int(ledger.scored))
+        return Answer(reply, ledger)
+
+    @property
+    def _sent(self) -> list[str]:
+        """The names in the algorithm's message, which need not have the model."""
+        return list(self._section.algorithm.broadcast(self._section.algorithm.init(torch.zeros(1))))
+
+    def _send(self, call: Call, answer: Answer) -> None:
+        figure = None
+        if self._measured is not None:
+            rounds, measured = self._measured
+            figure = Validation(step=rounds, samples=len(self._corpus.validation), loss=measured["loss"])
+            answer = answer._replace(accuracy=measured.get("accuracy", math.nan))
+        payload, tokens = self._format.encode(answer), int(answer.ledger.evaluations) * self._corpus.task.units_per_sample
+        progress = Progress(tokens=tokens, loss=self._loss, validation=figure)  # JSON has null for what is not finite
+        head = Contribution(worker=self._worker, step=call.step, size=len(payload), progress=progress).head()
+        folder = f"round/{call.round}/from/{self._worker}/"
+        upload(self._streams, folder, payload, head, lambda: self._run_state.newest.number >= call.round)
+
+    # --- records -----------------------------------------------------------------------------------------------------
+
+    def _log(self, rounds: int, measured: dict[str, float]) -> None:
+        self._totals += Counts(bytes_down=self._follower.received_bytes)
+        self._follower.received_bytes = 0
+        if measured or not math.isnan(self._loss):
+            self._books.log(rounds, self._loss, self._totals, measured)
+
+    def _finish(self, also_alone: bool) -> bool:
+        run_state, self._problem.on_pass = self._run_state, self._before_a_pass
+        result = self._follower.result()
+        self._connection.wait_for(lambda: run_state.is_over, self._connection.patience.poll)  # `stop` looks for that first
+        run_state.post_briefly("done", self._worker)
+        if result is None:
+            logger.info("the run was stopped without a result")
+            return False
+        rounds, x = result
+        measured = self._validate(rounds, x)
+        self._log(rounds, measured)
+        figure: dict[str, Any] = {"step": rounds, "loss": measured["validation_loss"], "samples": len(self._corpus.validation)}
+        if also_alone and rounds:
+            figure["alone"] = train_alone(self._config, self._problem, self._corpus, rounds)
+        more = {"sites": {0: self._name}, "site_validation": {0: figure}, **measured}
+        self._books.finish(rounds, self._problem.module_at(x), self._totals, more)
+        return rounds >= self._section.rounds
