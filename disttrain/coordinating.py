@@ -1,14 +1,20 @@
 """``disttrain coordinate``: waits until a run exists, and is its coordinator until it is over."""
 
+from contextlib import nullcontext
+from functools import partial
+
 from pydantic import ValidationError
 
 from disttrain.compression.averaging import Averager
 from disttrain.compression.owners_mean import OwnersMean
+from disttrain.compression.recipes import can_average
 from disttrain.compression.robust import MeanConfig
+from disttrain.elastic.private.owning import admitting
 from disttrain.elastic.protocol.connection import Cancelled, Connection, Patience, as_user_errors
 from disttrain.elastic.protocol.coordinator import Coordinator
 from disttrain.elastic.protocol.looks import Looks
 from disttrain.elastic.protocol.messages import Recipe, Record
+from disttrain.elastic.protocol.private_coordinator import PrivateCoordinator
 from disttrain.elastic.protocol.run_state import RunState, name_of_spec
 from disttrain.elastic.store.base import Store
 from disttrain.elastic.store.joining import JoinLine, open_store
@@ -25,7 +31,7 @@ def coordinate(line: JoinLine, patience: Patience | None = None, mean: MeanConfi
     """Returns when the run is over. Raises a UserError if its store refuses the line, or cannot be reached for long."""
     patience = patience or Patience()
     start_cpu(None, 1)
-    with open_store(line) as store, as_user_errors():
+    with open_store(line) as store, as_user_errors(), admitting(store) if store.is_private else nullcontext():
         while not _serve_an_attempt(store, patience, mean):
             logger.info(BEGINS_AGAIN)
 
@@ -34,8 +40,12 @@ def _serve_an_attempt(store: Store, patience: Patience, given: MeanConfig | None
     """Returns whether the run is over."""
     _await_the_run(store, patience)
     run_state = RunState.open(store, patience)
+    if run_state.is_private and run_state.spec.config:
+        run_state.stop_following()
+        raise UserError("this is a federated run, which `disttrain federated` coordinates: start that command again")
     connection, mean = run_state.connection, OwnersMean(run_state, given)
-    coordinator = Coordinator(run_state, lambda recipe: _averager_for(recipe, mean.read()))
+    kind = partial(PrivateCoordinator, can_average=can_average) if store.is_private else Coordinator
+    coordinator = kind(run_state, lambda recipe: _averager_for(recipe, mean.read()))
     coordinator.on_record = _Progress(connection, mean).note
 
     def end_with_the_attempt() -> None:
@@ -77,17 +87,18 @@ class _Progress:
 
     def __init__(self, connection: Connection, mean: OwnersMean) -> None:
         self._mean = mean
+        self._is_private = connection.store.is_private
         self._clock = connection.clock
         self._next_at = self._clock.monotonic()
 
     def note(self, record: Record) -> None:
         self._mean.note(record)
-        if record.mean is None or self._clock.monotonic() < self._next_at:
+        if record.mean is None or record.is_withheld or self._clock.monotonic() < self._next_at:
             return
         self._next_at = self._clock.monotonic() + SECONDS_BETWEEN_LINES
         sites, size = len(record.contributions), record.contributions[0].size
         least = record.mean.size // size + 2
-        remark = f"; a coordinator saves bytes only from {least} sites on" if sites < least else ""
+        remark = f"; a coordinator saves bytes only from {least} sites on" if sites < least and not self._is_private else ""
         logger.info(
             f"step {record.step}: {sites} update{'s' * (sites != 1)} of {readable_bytes(size)}; each site downloads a mean of "
             f"{readable_bytes(record.mean.size)}, in place of {readable_bytes((sites - 1) * size)}{remark}"

@@ -19,6 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from disttrain.checkpoint.store import CheckpointStore, Snapshot
 from disttrain.driver.attachment import Attachment
@@ -72,6 +73,12 @@ class KeptObjects:
             return {name: plain(each.state_dict(), name) for name, each in self._objects.items()}
         except (TypeError, AttributeError) as error:  # AttributeError: there is no state_dict
             raise UserError(f"run.keep({', '.join(self._objects)}): a checkpoint cannot hold this: {error}") from None
+
+    def capture_schedules(self) -> dict[str, Any]:
+        """Returns the states that follow from the step alone, and so tell nothing of this worker's data."""
+        names = [name for name, each in self._objects.items() if isinstance(each, LRScheduler)]
+        timed = [name for name in names if not isinstance(self._objects[name], ReduceLROnPlateau)]
+        return {name: plain(self._objects[name].state_dict(), name) for name in timed}
 
     def restore(self, saved: dict[str, Any], optimizer: Optimizer) -> None:
         """Gives saved states back to their objects, now or when they are added. ``optimizer`` is restored already."""

@@ -8,11 +8,14 @@ from torch import Tensor
 
 from disttrain.compression.reducers import cut
 from disttrain.worlds.stacked_world import rank_ordered_mean
+from disttrain.worlds.weighing import EQUAL
 from disttrain.worlds.world import World
 
 
 def bounded_mean(world: World, x: Tensor, weights: Tensor | None = None) -> Tensor:
     """Averages ``x [L, d]`` over all workers to ``[1, d]``; with ``weights [L, 1]``, these are relative to each other."""
+    if world.is_private and weights is None:  # its coordinator rounds far below the last bit of narrower floats
+        return EQUAL.mean(world, x.double()).to(x.dtype)
     if world.elastic and weights is None:  # its workers cannot divide work among them
         return mean_between(world.gather(x)[0])
     if weights is None and _is_all_reduced(x.shape[1], world.size):

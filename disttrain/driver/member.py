@@ -16,6 +16,7 @@ from typing import Any, Literal, Protocol
 from rich.filesize import decimal
 from torch import Tensor
 
+from disttrain.compression.power_sgd import PowerSGD
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.bucket_bill import BucketBill
 from disttrain.driver.packing import pack, unpack
@@ -26,6 +27,7 @@ from disttrain.driver.ticks import Ticks
 from disttrain.elastic.protocol import rules, snapshots
 from disttrain.elastic.protocol.connection import Cancelled
 from disttrain.elastic.protocol.entering import TOO_LATE
+from disttrain.elastic.protocol.log import NEEDS_ALL_UPDATES
 from disttrain.elastic.protocol.messages import Progress, Record, Validation
 from disttrain.errors import UserError
 from disttrain.frozen import sha256_of_values
@@ -35,6 +37,7 @@ from disttrain.process.differences import refuse_differences
 from disttrain.recording.output import RunFolder
 from disttrain.recording.rounds import RoundsFile
 from disttrain.recording.timeline import Head, Jump, Step, TimelineFile
+from disttrain.strategies.base import Strategy
 from disttrain.waits import Cause
 from disttrain.worlds.by_value import has_the_first_ones_base
 from disttrain.worlds.elastic_world import LEFT, ElasticWorld
@@ -71,6 +74,8 @@ class ElasticMember(Participant):
         self.recovery = Recovery(attached)
         self.figures: dict[int, Validation] = {}  # each site's latest
         self._strategy = attached.strategy
+        if world.is_private and not _needs_only_means(self._strategy):
+            raise UserError(NEEDS_ALL_UPDATES)
         self._bill = BucketBill(attached.strategy, world)
         self._extras: Extras | None = None
         self._rounds_file: RoundsFile | None = None
@@ -198,7 +203,7 @@ class ElasticMember(Participant):
         self.world.pass_meetings()
         self.recovery.after_step()
         if self.recovery.failure:
-            self.fail("its updates were not sound")
+            self.fail(rules.UNSOUND)
         self._make_pressing_ticks()
         if self.log.has_lost_track and not self.log.connection.given_up:
             self._load()
@@ -249,7 +254,7 @@ class ElasticMember(Participant):
         if self.world.rounds is not None:
             self.world.rounds.wait_for_rounds(self.tick)
         strategy.settle()
-        persistent = module.state_dict(keep_vars=True).keys()
+        persistent = () if self.world.is_private else module.state_dict(keep_vars=True).keys()  # they follow from its data
         buffers = {f"buffer {name}": buffer for name, buffer in module.named_buffers() if name in persistent}
         own = {} if strategy.one_result else strategy.local | {"parameters": strategy.x}  # without an anchor, it copies ours
         return self.attached.shared_state() | buffers | own
@@ -320,7 +325,7 @@ class ElasticMember(Participant):
 
     def listen(self, is_asked: Callable[[], bool], stops_all: bool) -> None:
         """Acts on a request to stop, also while this worker waits. With ``stops_all`` the run stops; otherwise it is left."""
-        self._is_asked, self._stops_all = is_asked, stops_all
+        self._is_asked, self._stops_all = is_asked, stops_all and not self.world.is_private
         self.log.connection.spawn(self._watch)
 
     def _watch(self) -> None:
@@ -376,6 +381,11 @@ class ElasticMember(Participant):
             self._has_left.set()
             self.log.run_state.post_briefly(kind, self.log.worker, reason)
             self.log.connection.give_up("this worker was asked to stop" if self._is_asked() else "this worker has left")
+
+
+def _needs_only_means(strategy: Strategy) -> bool:
+    """Gossip needs the others' models, and PowerSGD the places of their zeros."""
+    return strategy.one_result and not isinstance(getattr(strategy.config, "compressor", None), PowerSGD)
 
 
 def wait_for_the_summary(world: ElasticWorld) -> None:

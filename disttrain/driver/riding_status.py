@@ -35,6 +35,7 @@ class RidingStatus(StatusExchange):
         self.validation: Validation | None = None
         self.sends_figures = True
         self._steps = self._tokens = 0  # since the last round
+        self._own_tokens = 0
         self._tokens_under_way: dict[int, int] = {}  # by the tick of their round
         self._taken_back: deque[Progress] = deque()
         self._agreed_end: int | None = None
@@ -50,6 +51,7 @@ class RidingStatus(StatusExchange):
         super().count(loss)
         self._steps += 1
         self._tokens += tokens
+        self._own_tokens += tokens
 
     def forget(self) -> None:
         self._steps = self._tokens = 0
@@ -98,6 +100,8 @@ class RidingStatus(StatusExchange):
     @property
     def tokens(self) -> int:
         """The tokens of all workers since the run was last started. For rounds that are still open, it is an estimate."""
+        if self._world.is_private:  # a site knows only its own
+            return self._own_tokens
         last = self._log.last
         self._tokens_under_way = {tick: tokens for tick, tokens in self._tokens_under_way.items() if tick > last.tick}
         own = self._tokens + sum(self._tokens_under_way.values())
@@ -125,7 +129,7 @@ class RidingStatus(StatusExchange):
             epochs=self._balancer.epochs,
             validation=self.validation,
         )
-        if self._tokens:
+        if self._tokens and not self._world.is_private:
             self._tokens_under_way[tick] = self._tokens
         self._steps = self._tokens = 0
         return progress if self.sends_figures else Progress(steps=progress.steps, lag=progress.lag)

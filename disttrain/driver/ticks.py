@@ -147,7 +147,7 @@ class Ticks:
             return Cause.LIMIT, math.inf
         if balancer.has_missed:
             return None, 0.0
-        if balancer.keeps_pace:  # so it never gets faster than the slowest worker, which would have to miss steps
+        if balancer.keeps_pace or self._lane.is_private:  # so it never outruns the slowest worker, which would miss steps
             slowest = balancer.slowest_step_seconds
             return None, self._margin(slowest) + self._stalled * slowest if slowest else patience.silence
         is_tiny = 1e9 * self._log.step_seconds < SHORTEST_STEP  # any hiccup would take hundreds of such steps

@@ -20,6 +20,7 @@ from disttrain.config.load import Settings, validate
 from disttrain.config.yaml import Origin
 from disttrain.driver.attachment import Attachment, followed
 from disttrain.errors import UserError, users_mistakes
+from disttrain.federated import federated_algorithms
 from disttrain.integrations.beginning import Request, begin_alone, begin_among
 from disttrain.integrations.first_broadcast import tell_the_cost
 from disttrain.integrations.handle import Handle, Training
@@ -31,6 +32,7 @@ from disttrain.optim import OptimizerConfig
 from disttrain.parameters import check_alike, exchange_device, sharded_parts
 from disttrain.process.rendezvous import prepare_gloo
 from disttrain.strategies import LocalConfig, OneByteConfig, StrategyConfig
+from disttrain.strategies.base import strategies
 from disttrain.training.accounts import Account
 from disttrain.training.function import tokenizer_facts
 from disttrain.worlds import StackedWorld, TorchWorld
@@ -81,7 +83,7 @@ def attach(
         steps: the length of the run in optimizer steps, which some strategies use. A Trainer knows it.
         seed: for the strategy's random numbers. For a Trainer of transformers, 0 stands for the Trainer's own seed.
         scaler: the GradScaler that multiplies the loss, if any. Those of a Trainer and of Accelerate are found.
-        join: the line of an elastic run, from ``disttrain new-run``. The script is then one site of that run, which it starts
+        join: the line of an elastic run, from ``disttrain new-run`` or ``invite``. The script is one site, and starts the run
             if nobody has. It needs ``steps``, and no process group. End the loop once ``exchange.should_stop`` is true.
         scheduler: with ``join``, the scheduler that the loop steps after every step, or a list of them. It is moved on when the
             run is ahead.
@@ -144,6 +146,12 @@ def chosen(strategy: str | StrategyConfig, settings: dict[str, Any]) -> Strategy
     """Returns a strategy's config from its name and settings. A ConfigError names every mistake."""
     if isinstance(strategy, str) and strategy.endswith((".yaml", ".yml")):
         strategy = load_config(strategy).config.strategy
+    if isinstance(strategy, str) and strategy in federated_algorithms.names() and strategy not in strategies.names():
+        raise UserError(
+            f"{strategy} is a federated algorithm, which brings its own loop: see `disttrain init federated`. For FedAvg in "
+            'your loop, write attach(model, optimizer, "local_sgd", period=LOCAL_STEPS, samples=len(data), steps=STEPS, '
+            "join=LINE), with a line of `disttrain new-run ADDRESS --private` and `disttrain invite`"
+        )
     given = strategy.model_dump(mode="json") if isinstance(strategy, StrategyConfig) else {"name": strategy}
     text = json.dumps({"strategy": given | settings}, default=lambda config: config.model_dump(mode="json"))
     return validate(Settings(json.loads(text), {(): Origin("attach()")}), _Chosen).strategy

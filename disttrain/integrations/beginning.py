@@ -89,7 +89,7 @@ def begin_among(
         meet_optimizers(world, strategy, optimizer)
         attached.follow(optimizer, sees_overflow=False, wrappers=wrappers)
     pace = str({step: list(counts) for step, counts in given_pace(request.pace)} or request.pace)
-    everybody = world.exchange_facts({"pace": pace, "batch": request.batch_size, "samples": request.samples})
+    everybody = _exchange_sizes(world, {"pace": pace, "batch": request.batch_size, "samples": request.samples})
     if others := {each["pace"] for each in everybody} - {pace}:
         raise UserError(f"this worker has pace={pace}, and another pace={others.pop()}: give every worker the same")
     batches = _batches(world, request, [each["batch"] for each in everybody])
@@ -97,6 +97,17 @@ def begin_among(
     if importance := _importance(world, [each["samples"] for each in everybody], [each["batch"] for each in everybody]):
         attached.balancer.count_by_data(importance, request.samples or 1, request.batch_size or 0)
     return Account(attached, config.name)
+
+
+def _exchange_sizes(world: TorchWorld, own: dict[str, Any]) -> list[dict[str, Any]]:
+    """In a private run, the first site says that it has one sample. Weights are relative, so any unit will do."""
+    if not world.is_private:
+        return world.exchange_facts(own)
+    first = world.exchange_facts(own | {"samples": own["samples"] and 1})[0]
+    if first["samples"] and not own["samples"]:
+        raise UserError(f"{world.label(0)} counts by the size of its data, which a private run tells no other site: give "
+                        "attach(samples=...) on every site, or on none")  # fmt: skip
+    return [first, own]
 
 
 def _importance(world: TorchWorld, samples: Sequence[int | None], batches: Sequence[int | None]) -> dict[int, float]:

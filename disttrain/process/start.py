@@ -131,7 +131,7 @@ def end_earlier_entry(line: str, name: str | None, end: Callable[[], None]) -> N
     """
     from disttrain.elastic.store.joining import JoinLine
 
-    key = JoinLine.parse(line).secret.run, name
+    key = JoinLine.parse(line).secret.run, name  # each invitation has a secret of its own
     if earlier := _entered.pop(key, None):
         earlier()
     _entered[key] = end

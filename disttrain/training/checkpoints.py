@@ -146,11 +146,16 @@ class Checkpoints:
 
     def capture_extras(self) -> Any:
         account, shares = self._account, self._attached.balancer.table.shares
+        if self._world.is_private:
+            return None, account.clock.seconds, None, self._kept.capture_schedules(), shares
         return account.earlier_tokens, account.clock.seconds, self._results.best.found, self._kept.capture(), shares
 
     def restore_extras(self, extras: Any, is_ahead: bool = False) -> None:
         """A worker that ``is_ahead`` of the snapshot stays at its own step, and so do its schedulers."""
-        self._account.earlier_tokens, seconds, self._results.best.found, kept, shares = extras
+        tokens, seconds, best, kept, shares = extras
+        if not self._world.is_private:
+            self._account.earlier_tokens = tokens
+            self._results.best.found = best
         self._attached.balancer.restore_shares(shares, of_this_run=True)
         if not is_ahead:
             self._kept.restore(kept, self._attached.optimizer)

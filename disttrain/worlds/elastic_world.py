@@ -34,7 +34,9 @@ from disttrain.worlds.traffic import Traffic
 from disttrain.worlds.world import CPU, Lane
 
 SILENCES_TO_START = 6
-ALL_SAID = "start/complete"
+ALL_SAID = "complete"
+OF_THE_HOST = ("host", "directory", "gpu")
+"""In a private run, the site's name stands in place of these facts."""
 
 
 class ElasticWorld(GatheringWorld):
@@ -57,6 +59,7 @@ class ElasticWorld(GatheringWorld):
         log: Log = getattr(membership, "log", membership)  # a Membership of version 0.1 has one
         super().__init__(log, traffic or Traffic(), device, debug)
         self.name = name
+        self._start = log.run_state.folder_of("start", 0)
         self.timeout = timeout
         if timeout is not None:
             log.run_state.set_patience(Patience.from_timeout(timeout.total_seconds()))
@@ -142,6 +145,8 @@ class ElasticWorld(GatheringWorld):
         return [self.site_of(worker) for worker in self._neighbours()]
 
     def _neighbours(self) -> list[int]:
+        if self.is_private:  # another site could claim this one's folder
+            return [self.log.worker]
         dead, seats = self._dead, self.log.run_state.seats
         alive = [worker for worker, seat in enumerate(seats) if seat.place == seats[self.log.worker].place and worker not in dead]
         here = [worker for worker in self._last_members if worker in alive] or alive[:1]
@@ -172,7 +177,7 @@ class ElasticWorld(GatheringWorld):
         self._first_step = self.participant.step
         self.end_step()
         if self.log.worker == 0:
-            self.log.connection.spawn(self.log.connection.create, ALL_SAID, b"")
+            self.log.connection.spawn(self.log.connection.create, self._start + ALL_SAID, b"")
 
     def pass_meetings(self) -> None:
         """Notes that this worker comes to no more exchanges inside the present step."""
@@ -211,13 +216,14 @@ class ElasticWorld(GatheringWorld):
         """Before training, a newcomer hears what the founders have said with the same keys, followed by its own facts."""
         if not self.is_starting:
             return super().exchange_facts(facts)
-        name = f"start/{hashlib.sha256(' '.join(facts).encode()).hexdigest()[:16]}"
+        name = f"{self._start}{hashlib.sha256(' '.join(facts).encode()).hexdigest()[:16]}"
         with as_user_errors():
             if not self.log.is_founder:
                 return [*self._founders_facts(name), facts]
             everybody = super().exchange_facts(facts)
             if self.log.worker == 0:
-                self.log.connection.create(name, Facts(everybody=everybody).encode())
+                hidden = {key: self.seat.name for key in OF_THE_HOST if key in facts and self.is_private}
+                self.log.connection.create(name, Facts(everybody=[each | hidden for each in everybody]).encode())
         return everybody
 
     def _founders_facts(self, name: str) -> list[dict[str, Any]]:
@@ -233,7 +239,7 @@ class ElasticWorld(GatheringWorld):
             def look_for(each: str) -> None:
                 found.append(connection.await_object(each, unless=lambda: found or run_state.newest.number > 0))
 
-            for each in (name, ALL_SAID):  # a founder with another optimizer may never say these
+            for each in (name, self._start + ALL_SAID):  # a founder with another optimizer may never say these
                 connection.spawn(look_for, each)
             run_state.wait_while_anybody_lives(
                 lambda: found or run_state.newest.number or 0 in run_state.ended, SILENCES_TO_START

@@ -92,6 +92,7 @@ class GatheringWorld(TorchWorld):
         self.is_newcomer = not log.is_founder
         self.ids = self.positions = torch.tensor([self.rank], device="cpu")
         self.bills_requests = log.connection.store.bills_requests
+        self.is_private = log.run_state.is_private
         self.timeout = None
         self._pinned = PinnedCopy()
         self.participant = Participant()

@@ -166,7 +166,7 @@ class RoundLane(GatheringWorld, TorchLane):
         round: Round = self._here.round
         round.recipe = recipe
         rows = self.gather_deltas(x, norm_of)[0]
-        return Heard(rows) if round.mean is None else Heard(rows, True, round.mean.work)
+        return Heard(rows) if round.mean is None else Heard(rows, True, round.mean.work, round.mean.effective)
 
     def _gather(self, x: Tensor) -> Tensor:
         round: Round = self._here.round

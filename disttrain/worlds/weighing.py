@@ -33,6 +33,7 @@ class Weighing:
         self.work = None if work is None else work.to("cpu", torch.float64)
         self._everybodys: list[float] | None = None
         self._has_anybody_worked = False
+        self._effective: float | None = None
 
     def mean(self, world: World, x: Tensor) -> Tensor:
         """Averages ``[L, d]`` to ``[1, d]``."""
@@ -64,7 +65,11 @@ class Weighing:
             return heard
         if not heard.is_mean:
             return Heard(self.take_work(heard.rows))
-        self._hear(heard.work or ())
+        if heard.effective is None:
+            self._hear(heard.work or ())
+        else:
+            self._effective = heard.effective
+            self._has_anybody_worked = heard.effective > 0
         return heard
 
     def take_work(self, messages: Tensor) -> Tensor:
@@ -118,7 +123,7 @@ class Weighing:
     def effective_number(self, senders: int) -> float:
         """Returns 1 ÷ Σw²: so many equal workers have a mean with the same noise. Without work, these are the ``senders``."""
         if self._everybodys is None:
-            return float(senders)
+            return self._effective or float(senders)
         most = max(self._everybodys)
         relative = [each / most for each in self._everybodys]  # so that equal work gives a whole number
         total = math.fsum(relative)

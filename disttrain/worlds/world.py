@@ -63,6 +63,8 @@ class Heard(NamedTuple):
     is_mean: bool = False
     work: Sequence[float] | None = None
     """With a mean: each contributor's, if it rode with the messages."""
+    effective: float | None = None
+    """In a private run, in place of that: the effective number of contributors; 0 if nobody has worked."""
 
 
 class NothingSound(Exception):
@@ -225,6 +227,8 @@ class World(ABC):
     debug: bool
     elastic: bool = False
     """Whether workers come and go. A lane's job then learns ``size``, ``positions`` and ``left_out`` from its gather."""
+    is_private: bool = False
+    """Whether workers hear only means of each other's deltas. Outside its lane, each then hears only itself."""
     bills_requests: bool = False
     """Whether exchanges cost money, as they do through a bucket."""
     left_out: bool = False

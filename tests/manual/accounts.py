@@ -24,6 +24,9 @@ ELSEWHERE = {
     ("train_with_many_sites.md", "disttrain coordinate"): (
         "launch/test_coordinator_behind_routers.py::test_a_coordinator_is_killed_and_started_again_and_the_run_ends_as_one"
     ),
+    ("keep_a_run_private.md", "disttrain invite"): (
+        "private/test_processes.py::test_a_site_joins_late_and_the_coordinator_is_killed_and_started_again"
+    ),
     ("README.md", "disttrain.attach("): TRAINERS,
     ("configs/plm/README.md", "run.py"): "test_plm_recipe.py::test_all_stages_run_once",
     ("launch_on_several_hosts.md", "ray_cluster"): "launch/test_ray_cluster.py::test_ray_leads_to_torchruns_weights",

@@ -53,5 +53,6 @@ class Study:
 @pytest.fixture
 def study(tmp_path, monkeypatch, request):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("os.fsync", lambda _: None)  # no test here cuts the power
     with ExitStack() as stack:
         yield Study(tmp_path / "hub", stack, getattr(request, "param", 1))

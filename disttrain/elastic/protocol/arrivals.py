@@ -220,10 +220,13 @@ class Arrivals:
             data = self._connection.await_object(name, self._is_closed, may_be_damaged=True, looks=self._looks(worker, 0))
             self._note_move()
             head, parcel.first_piece = Contribution.from_head(data)
-            parcel.head = head
+            self._take_head(worker, head)
         except Damaged as error:
             logger.warning(f"{error}; the round goes on without {self._run_state.label(worker)}")
             parcel.will_not_come = True
+
+    def _take_head(self, worker: int, head: Contribution) -> None:
+        self._parcels[worker].head = head
 
     def _fetch_payload(self, worker: int, size: int, senders: int) -> None:
         parcel = self._parcels[worker]

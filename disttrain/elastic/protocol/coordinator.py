@@ -12,15 +12,16 @@ import socket
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Protocol
 
-from disttrain.elastic.protocol import guards, rules, sites
+from disttrain.elastic.protocol import guards, rules
 from disttrain.elastic.protocol.arrivals import LOOKS_BEFORE_TELLING, Arrivals
 from disttrain.elastic.protocol.cleaning import clean_up
 from disttrain.elastic.protocol.connection import Cancelled
 from disttrain.elastic.protocol.guards import Guard, Payload
 from disttrain.elastic.protocol.looks import Habit
-from disttrain.elastic.protocol.messages import Contribution, Mean, Order, Recipe, Record
+from disttrain.elastic.protocol.messages import INLINE_BYTES, Contribution, Mean, Order, Recipe, Record
 from disttrain.elastic.protocol.pieces import Transfer
 from disttrain.elastic.protocol.run_state import RunState, beats_of
 from disttrain.elastic.protocol.telling import Teller
@@ -104,7 +105,7 @@ class Coordinator:
         seen, quiet_looks = (0, 0, 0), 0
         while not connection.wait_for(lambda: run_state.coordinator != acting or self.is_needless, connection.patience.beat):
             round = run_state.newest.number + 1
-            if not any(self._has_ordered(round, worker) for worker in run_state.present):
+            if not any(self._has_ordered(round, worker) for worker in run_state.present or run_state.living):
                 continue
             beats = run_state.count_beats(round, beats_of(acting), seen[1] if seen[0] == round else 0)
             now = round, beats, connection.lasting_failures
@@ -124,61 +125,84 @@ class Coordinator:
     def _close_the_round_after(self, previous: Record) -> None:
         run_state, number = self.run_state, self.number
         assert number is not None
-        round = _Round(run_state, Venue.of_round(previous.number + 1, self._routes), number)
-        averager: Averager | None = None
+        round = self._open(Venue.of_round(previous.number + 1, self._routes), number)
 
         def end_if_dismissed() -> None:
             if not self.is_acting or self.is_needless:
                 round.end()
 
-        def propose(parts: Sequence[Contribution], payloads: Mapping[int, Payload]) -> Record:
-            nonlocal averager
-            order, fragment = round.order, parts[0].progress.fragment
-            assert order is not None
-            averager = self._averager(fragment, order)
-            scale = math.inf if order.scale is None else order.scale
-            guard = Guard(fragment or 0, scale, averager.norm_of if order.shows_norm else None, order.leeway)
-            verdict, mean = guards.judge(guard, previous, parts, payloads), None
-            if sound := sorted(payloads.keys() - {each.worker for each in verdict.refused}):
-                data, work = averager.mean([payloads[worker] for worker in sound])
-                round.publish(data)
-                mean = Mean(by=number, size=len(data), work=None if work is None else tuple(work))
-            spec, notices = run_state.spec, run_state.notices
-            record = rules.next_record(spec, previous, notices, parts, None, order.state_bytes, *verdict, round.late, mean)
-            return record.model_copy(update={"steps": order.steps, "time": self.connection.clock.wall()})
-
         run_state.on_notice = end_if_dismissed
         end_if_dismissed()
-        proposal, newest = round.run(Terms(previous, propose, run_state.spec.least)), run_state.newest
+        proposal = round.run(Terms(previous, partial(self._propose, round, previous), run_state.spec.least))
+        newest = run_state.newest
         if newest.number == previous.number:
             return
         record = newest if newest.number == round.venue.number else run_state.record(round.venue.number)
-        if averager is not None and record == proposal:
-            if record.mean is not None:
-                averager.commit()
+        is_own = record == proposal
+        record = self._with_figures(record)
+        if is_own:
+            if round.averager is not None and record.mean is not None and not record.is_withheld:
+                round.averager.commit()
             self.rounds += 1
             self.connection.spawn(clean_up, self.connection, previous, record)
             self.on_record(record)
         self.connection.wait_for(lambda: len(run_state.notices) >= record.notices)
         self._teller.tell_of_others(previous, record)
 
+    def _open(self, venue: Venue, number: int) -> "Round":
+        return Round(self.run_state, venue, number)
+
+    def _with_figures(self, record: Record) -> Record:
+        return record
+
+    def _propose(
+        self, round: "Round", previous: Record, parts: Sequence[Contribution], payloads: Mapping[int, Payload]
+    ) -> Record:
+        assert round.order is not None
+        verdict, mean = self._average(round, previous, parts, payloads)
+        spec, notices = self.run_state.spec, self.run_state.notices
+        record = rules.next_record(spec, previous, notices, parts, None, round.order.state_bytes, *verdict, round.late, mean)
+        return record.model_copy(update={"steps": round.order.steps, "time": self.connection.clock.wall()})
+
+    def _average(
+        self, round: "Round", previous: Record, parts: Sequence[Contribution], payloads: Mapping[int, Payload]
+    ) -> tuple[guards.Verdict, Mean | None]:
+        """Lets the guards judge the payloads, and uploads the mean of the sound ones."""
+        order, fragment = round.order, parts[0].progress.fragment
+        assert order is not None
+        round.averager = averager = self._averager(fragment, order)
+        scale = math.inf if order.scale is None else order.scale
+        guard = Guard(fragment or 0, scale, averager.norm_of if order.shows_norm else None, order.leeway)
+        verdict = guards.judge(guard, previous, parts, payloads)
+        sound = sorted(payloads.keys() - {each.worker for each in verdict.refused})
+        return verdict, self._mean(round, averager, [payloads[worker] for worker in sound]) if sound else None
+
+    def _mean(self, round: "Round", averager: Averager, payloads: Sequence[Payload]) -> Mean:
+        data, work = averager.mean(payloads)
+        round.publish(data)
+        return Mean(by=round.coordinator, size=len(data), work=None if work is None else tuple(work))
+
+    def _recipe(self, digest: str) -> Recipe:
+        return Recipe.decode(self.connection.await_object(f"recipe/{digest}"))
+
     def _averager(self, fragment: int | None, order: Order) -> Averager:
         if (fragment, order.recipe) not in self._averagers:
-            recipe = Recipe.decode(self.connection.await_object(f"recipe/{order.recipe}"))
-            self._averagers[fragment, order.recipe] = self._averager_for(recipe)
+            self._averagers[fragment, order.recipe] = self._averager_for(self._recipe(order.recipe))
         return self._averagers[fragment, order.recipe]
 
 
-class _Round(Arrivals):
+class Round(Arrivals):
     """A round as its coordinator sees it. It fetches only heads, until one of them has an order.
 
     Attributes:
         order: that of the longest-serving member that has given one.
+        averager: the one that has judged its payloads.
     """
 
     def __init__(self, run_state: RunState, venue: Venue, coordinator: int) -> None:
         super().__init__(run_state, venue, None, lambda: None)
-        self._coordinator = coordinator
+        self.coordinator = coordinator
+        self.averager: Averager | None = None
         self._habits = defaultdict(Habit)  # sites look into a bucket by habit, and two habits would lengthen each other
         self._senior: Contribution | None = None
         self._stock: tuple[list[Contribution], dict[int, Payload]] | None = None
@@ -219,9 +243,9 @@ class _Round(Arrivals):
             self.end()
         return proposal
 
-    def publish(self, mean: Payload) -> None:
+    def publish(self, mean: Payload, tag: str = "") -> None:
         def send(number: int, place: slice) -> bool:
-            self._connection.create(self.venue.piece_of_mean(self._coordinator, number), bytes(mean[place]), self._is_closed)
+            self._connection.create(self.venue.piece_of_mean(self.coordinator, number, tag), bytes(mean[place]), self._is_closed)
             return True
 
         upload = Transfer(self.venue.routes.up, len(mean), send, self.venue.number)
@@ -240,27 +264,34 @@ class _Round(Arrivals):
         run_state, connection = self._run_state, self._connection
         while not connection.wait_for(lambda: self._is_closed() or condition(), connection.patience.beat):
             after_a_beat()
-            self._expect(list(sites.holders(run_state.seats).values() - run_state.ended.keys()))
+            self._expect(run_state.living)
 
-    def _fetch_head(self, worker: int) -> None:
-        super()._fetch_head(worker)
+    def _take_head(self, worker: int, head: Contribution) -> None:
         with self._connection.changed:
+            super()._take_head(worker, head)
             if self._stock is not None:
                 return
             by_seniority = [each for each in (*self._terms.previous.members, *self._parcels) if each in self._parcels]
-            heads = {each: head for each in by_seniority if (head := self._parcels[each].head) is not None}
-            self._senior = next(iter(heads.values()), None)
+            heads = {each: said for each in by_seniority if (said := self._parcels[each].head) is not None}
+            self._senior = self._pattern_among(list(heads.values()))
             fitting = {sender: head for sender, head in heads.items() if self._fits(head)}
-            self.order = next((head.order for head in fitting.values() if head.order is not None), None)
-            for sender, head in fitting.items() if self.order else ():
-                if self._parcels[sender].transfer is None:
-                    self._fetch_payload(sender, head.size, len(self._parcels))
+            orders = [each.order for each in fitting.values() if each.order is not None]
+            self.order = self._order_among(orders) if orders else None
+            for sender, part in fitting.items() if self.order else ():
+                if self._parcels[sender].transfer is None and part.size > INLINE_BYTES:
+                    self._fetch_payload(sender, part.size, len(self._parcels))
+
+    def _pattern_among(self, heads: Sequence[Contribution]) -> Contribution:
+        return heads[0]
+
+    def _order_among(self, orders: Sequence[Order]) -> Order:
+        return orders[0]
 
     def _beat(self) -> None:
         """Is silent if it cannot read the payloads of those who wait for it. They then close the round themselves."""
         connection, beats = self._connection, 0
         while not connection.wait_for(self._is_closed, connection.patience.beat):
-            parcels = list(self._parcels.values())
-            if any(each.head and each.head.order and each.transfer and not each.failed for each in parcels):
-                connection.create(f"{self.venue.folder}alive/{beats_of(self._coordinator)}/{beats}", b"", self._is_closed)
+            parcels = [each for each in list(self._parcels.values()) if each.transfer or each.has_all_pieces]
+            if any(each.head and each.head.order and not each.failed for each in parcels):
+                connection.create(f"{self.venue.folder}alive/{beats_of(self.coordinator)}/{beats}", b"", self._is_closed)
                 beats += 1

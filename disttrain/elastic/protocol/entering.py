@@ -16,6 +16,8 @@ TOO_LATE = "the run has ended before this worker could join it, so nothing was t
 
 def enter(store: Store, patience: Patience, name: str | None) -> tuple[RunState, int]:
     """Enters a run as one site, and returns the worker. It starts the run if nobody has, or if that attempt has failed early."""
+    if store.is_private:
+        name = _invited_name(store, name)
     claim = next(names.claims(name))
     proposal = new_spec(1, names=(claim.name,), claim=claim.token)
     try:
@@ -34,13 +36,25 @@ def enter(store: Store, patience: Patience, name: str | None) -> tuple[RunState,
             worker = enrol(run_state, claim, claim.name, proposal.place)
             if not (run_state.may_begin_again and run_state.has_been_deserted):
                 return run_state, worker
-            run_state.end_attempt()
+            if store.is_private:
+                logger.info("waiting until the owner's coordinator begins the run again")
+                run_state.await_next_attempt()
+            else:
+                run_state.end_attempt()
     except BaseException:
         run_state.close()
         raise
     run_state.stop_following()
     logger.info("the run's sites have all ended before step %d, so it begins again", run_state.newest.step + 1)
     return enter(store, patience, name)
+
+
+def _invited_name(store: Store, given: str | None) -> str:
+    if store.site_name is None:
+        raise UserError("this is the owner's line, which no site may have: join by the line of `disttrain invite OWNER NAME`")
+    if given not in (None, store.site_name):
+        raise UserError(f"this line is the invitation of site {store.site_name}, not of {given}: leave the site's name out")
+    return store.site_name
 
 
 def take_name(run_state: RunState, given: str | None, num_workers: int = 1) -> Claim:

@@ -4,7 +4,7 @@ A worker proposes a record once it holds the payloads of all members that still 
 are whole, and a sender's death no longer matters. Whoever loses the race, or gets no answer, reads the record that stands.
 
 All would then fetch from all. So a worker leaves a round of deltas to the coordinator, if there is one. Among many, it leaves a
-round of a few bytes to the longest-serving member. It gathers only if that one falls silent.
+round of a few bytes to the longest-serving member. It gathers only if that one falls silent, and never in a private run.
 
 Payloads travel from the moment a round is opened, also while earlier rounds are still open. Only the records follow each other.
 
@@ -67,7 +67,7 @@ class Gathering(Arrivals):
                 self._upload = Transfer(venue.routes.up, own.size, self._send_piece, venue.number)
             else:
                 self._connection.spawn(self._send_piece, 0, slice(0))
-            if self._closer() is None:
+            if self._closer() is None and not run_state.is_private:
                 self._expect(run_state.present)
         self._connection.spawn(self._await_record)
 
@@ -94,7 +94,9 @@ class Gathering(Arrivals):
         """
         self._terms = terms
         try:
-            if not self.venue.is_closed:
+            if self._run_state.is_private:
+                self._await_the_coordinator()
+            elif not self.venue.is_closed:
                 self._leave_it_to_the_closer()
                 if not self._is_closed():
                     self._take_part()
@@ -172,12 +174,32 @@ class Gathering(Arrivals):
             seen, quiet_looks = now, quiet_looks + 1 if was_heard and now == seen else 0
             if quiet_looks >= LOOKS or (isinstance(closer, int) and self._terms.has_moved_on(closer)):
                 return True
-            there = [self.own.worker, *self._run_state.present]
-            if rules.headcount(self._terms.previous, self._run_state.notices, there) < self._terms.least:
+            if self._are_too_few():
                 self._wait_for_more_workers()
             elif was_up:
                 self.held_up_by = Cause.OTHER_SITE
         return False
+
+    def _are_too_few(self) -> bool:
+        there = [self.own.worker, *self._run_state.present]
+        return rules.headcount(self._terms.previous, self._run_state.notices, there) < self._terms.least
+
+    def _await_the_coordinator(self) -> None:
+        """Returns when the round has closed. A site of a private run cannot gather, so it waits for as long as that takes."""
+        connection, run_state = self._connection, self._run_state
+        seen, quiet_looks = self._signs(""), 0
+        while not connection.wait_for(self._is_closed, connection.patience.beat):
+            if run_state.is_over and connection.get(self.venue.record_name) is None:
+                connection.give_up("the run has ended")
+            now = seen if (closer := self._closer()) is None else self._look_for_signs(closer, seen)
+            seen, quiet_looks = now, quiet_looks + 1 if self._is_heard and now == seen else 0
+            if quiet_looks == LOOKS:
+                logger.warning(f"step {self.own.step}: no round closes until the owner runs `disttrain coordinate OWNER` again")
+            if self._are_too_few():
+                self._wait_for_more_workers()
+            elif self._is_up:
+                self.held_up_by = Cause.OTHER_SITE
+                self._on_progress()  # it is not stuck, and so goes on beating
 
     # --- while this worker may close it ------------------------------------------------------------------------------
 
@@ -249,7 +271,8 @@ class Gathering(Arrivals):
     def _send_piece(self, number: int, place: slice) -> bool:
         piece, order, routes = bytes(self._payload[place]), self.own.order, self.venue.routes
         if number == 0 and order is not None and self._recipe is not None and order.recipe not in routes.recipes:
-            self._connection.create(f"recipe/{order.recipe}", self._recipe.encode(), self._is_closed)
+            folder = self._run_state.folder_of("recipe", self.own.worker)
+            self._connection.create(folder + order.recipe, self._recipe.encode(), self._is_closed)
             routes.recipes.add(order.recipe)
         name = self.venue.piece(self.own.worker, number)
         self._connection.create(name, piece if number else self.own.head(piece), self._is_closed)
@@ -261,7 +284,7 @@ class Gathering(Arrivals):
 
     def _fetch_piece_of_mean(self, mean: Mean, into: bytearray, number: int, place: slice) -> bool:
         try:
-            data = self._connection.get(self.venue.piece_of_mean(mean.by, number), 0.0, lambda: self._is_over, True)
+            data = self._connection.get(self.venue.piece_of_mean(mean.by, number, mean.tag), 0.0, lambda: self._is_over, True)
         except Damaged as error:
             logger.warning(f"{error}; it is not used")
             return False

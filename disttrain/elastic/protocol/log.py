@@ -12,10 +12,11 @@ from disttrain.elastic.protocol.connection import Cancelled, Patience
 from disttrain.elastic.protocol.gathering import Gathering, OutOfStep
 from disttrain.elastic.protocol.guards import Guard, Payload
 from disttrain.elastic.protocol.messages import INLINE_BYTES, Contribution, Mean, Meeting, Order, Progress, Recipe, Record
-from disttrain.elastic.protocol.run_state import RunState
+from disttrain.elastic.protocol.run_state import RunState, beats_of
 from disttrain.elastic.protocol.telling import Teller
 from disttrain.elastic.protocol.venue import Routes, Terms, Venue
 from disttrain.elastic.store.base import Damaged
+from disttrain.errors import UserError
 from disttrain.log import logger
 from disttrain.waits import Cause
 
@@ -25,6 +26,10 @@ ROUNDS_AHEAD, BYTES_AHEAD = 8, 64 * 2**20
 """A worker that replays fetches so much in advance. Otherwise every round would cost it two round trips."""
 STEPS_TO_PAUSE = 3
 """A worker that trains on pauses if it has done nothing for the time of so many steps, and has held up a round for a beat."""
+NEEDS_ALL_UPDATES = (
+    "sites of a private run see only means, and this strategy or compressor needs the others' updates: take auto, thin_link, "
+    "diloco or local_sgd, with one of disttrain's compressors other than power_sgd"
+)
 
 
 @dataclass(frozen=True)
@@ -151,9 +156,14 @@ class Log:
         return round
 
     def _order(self, size: int, guard: Guard | None, recipe: Recipe | None) -> Order | None:
-        if guard is None or recipe is None or size <= INLINE_BYTES:
+        is_private = self.run_state.is_private
+        if guard is None or recipe is None:
+            if is_private and (guard or recipe or size > INLINE_BYTES):
+                raise UserError(NEEDS_ALL_UPDATES)
+            return Order(recipe="", state_bytes=self.state_bytes, steps=self.total_steps) if is_private else None
+        if size <= INLINE_BYTES and not is_private:
             return None
-        if self.run_state.coordinator is None:
+        if self.run_state.coordinator is None and not is_private:
             self._teller.advise(size, recipe.mean_bytes)
             return None
         return Order(
@@ -206,6 +216,8 @@ class Log:
             self.has_lost_track = self.has_strayed = True
         has_long_delta = any(each.progress.is_long for each in record.contributions)
         held_up_by = Cause.CATCHING_UP if round.venue.is_closed else round.held_up_by
+        if record.is_withheld:
+            return Outcome([], [], record.refusal_of(self.worker), held_up_by=held_up_by)
         return Outcome(record.contributors, payloads, record.refusal_of(self.worker), has_long_delta, held_up_by, record.mean)
 
     def _await_notices(self, record: Record) -> None:
@@ -217,9 +229,9 @@ class Log:
     ) -> Outcome | None:
         """Exchanges what does not enter the model, such as a validation loss. Workers that skip ``step`` may skip this.
 
-        One that ``may_miss`` it gets None, as soon as the store is found not to answer.
+        One that ``may_miss`` it gets None, as soon as the store is found not to answer. In a private run, all get None.
         """
-        if self.is_cut_off or (may_miss and not self.connection.is_in_touch):
+        if self.is_cut_off or self.run_state.is_private or (may_miss and not self.connection.is_in_touch):
             return None
 
         def propose(parts: Sequence[Contribution], _: Mapping[int, Payload]) -> Record:
@@ -280,7 +292,7 @@ class Log:
 
     def _take_back(self, venue: Venue) -> None:
         """Deletes an upload that nobody needs, because the round's cleanup may be over."""
-        if not venue.is_closed:
+        if not venue.is_closed and not self.run_state.is_private:
             self.connection.spawn(self.connection.delete, f"{venue.folder}from/{self.worker}/")
 
     def _pass(self, previous: Record, record: Record) -> None:
@@ -352,5 +364,8 @@ class Log:
             return False
         if connection.clock.monotonic() - self._progress_at < STEPS_TO_PAUSE * self.step_seconds:
             return False
+        if self.run_state.is_private:  # it cannot read the others' heads, but the coordinator beats once it has one
+            acting = self.run_state.coordinator
+            return acting is not None and self.run_state.count_beats(round, beats_of(acting)) > 0
         steps = (self._step_in(round, worker) for worker in present if worker != self.worker)
         return any(0 < step != self.total_steps for step in steps)

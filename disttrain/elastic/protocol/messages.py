@@ -199,8 +199,8 @@ class Recipe(WireMessage):
 class Order(WireMessage):
     """Leaves a round to the coordinator, and tells it what only sites know."""
 
-    recipe: Annotated[str, Field(pattern="^[0-9a-f]{32}$")]
-    """The digest of the payload's recipe."""
+    recipe: Annotated[str, Field(pattern="^([0-9a-f]{32})?$")]
+    """The digest of the payload's recipe. Empty in a private run for a few bytes on the timetable, which all are to see."""
     scale: float | None = None
     """The guards' measure of the weights; None: infinite."""
     leeway: float = 1.0
@@ -317,6 +317,11 @@ class Record(WireMessage):
     @property
     def contributors(self) -> list[int]:
         return [each.worker for each in self.contributions]
+
+    @property
+    def is_withheld(self) -> bool:
+        """Whether a private run's coordinator has shown no mean, because too few updates would be in it. Then none counts."""
+        return self.mean is not None and not self.mean.size
 
     @property
     def senders(self) -> list[int]:

@@ -221,6 +221,17 @@ class RunState:
         return {each.worker: each for each in last if each.worker is not None}
 
     @property
+    def living(self) -> list[int]:
+        """Each site's latest worker, unless it is known to have ended."""
+        return list(sites.holders(self.seats).values() - self.ended.keys())
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether a worker says that it is done, and the records bear that out."""
+        has_an_end = self.newest.is_near_the_end or self.newest.stop_at is not None or not self.living
+        return has_an_end and any(each.kind == "done" for each in self.notices)
+
+    @property
     def is_over(self) -> bool:
         """Whether some worker has reached the end of the run, or has stopped it."""
         return self._end in ("done", "halt")

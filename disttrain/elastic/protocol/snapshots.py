@@ -35,19 +35,20 @@ def write(log: Log, state: bytes) -> None:
 
 def _upload(log: Log, order: int, head: SnapshotHead, state: bytes) -> None:
     connection = log.connection
+    folder = log.run_state.folder_of(f"snapshot/{order}", log.worker)
 
     def is_needless() -> bool:
         return order not in log.run_state.newest.loading.values()
 
     def send(number: int, place: slice) -> bool:
-        connection.create(f"snapshot/{order}/{number}", _packed(state[place]), is_needless)
+        connection.create(f"{folder}{number}", _packed(state[place]), is_needless)
         return True
 
-    connection.create(f"snapshot/{order}/head", head.encode(), is_needless)
+    connection.create(f"{folder}head", head.encode(), is_needless)
     transfer = Transfer(Streams(connection, UPLOADS), head.size, send)
     connection.wait_for(lambda: transfer.complete or is_needless())
-    if is_needless():
-        connection.delete(f"snapshot/{order}/")
+    if is_needless() and not log.run_state.is_private:
+        connection.delete(folder)
 
 
 def _packed(piece: bytes) -> bytes:
@@ -144,9 +145,10 @@ def _await_part(log: Log, order: Record, part: int | str) -> bytes | None:
     """Returns a part of a snapshot; None if it is damaged, or its writer has failed."""
     run_state, connection = log.run_state, log.connection
     signs, quiet_looks = None, 0
+    folder = run_state.folder_of(f"snapshot/{order.number}", order.snapshot_by or 0)
     while quiet_looks < SILENCES_UNTIL_DESERTED * LOOKS:
         try:
-            data = connection.get(f"snapshot/{order.number}/{part}", connection.patience.beat, may_be_damaged=True)
+            data = connection.get(f"{folder}{part}", connection.patience.beat, may_be_damaged=True)
         except Damaged:
             return None
         if data is not None:

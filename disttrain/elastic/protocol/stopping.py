@@ -58,6 +58,8 @@ def _stop(run_state: RunState) -> Stopped:
         _ask(run_state)
         if (outage := _wait(run_state)) is not None:
             return outage
+    if run_state.is_ending and not (run_state.is_over or run_state.is_abandoned or _awaited(run_state)):
+        run_state.post("done")  # only an owner's notice ends a private run, and the coordinator's may not have come yet
     if run_state.is_over:
         return Stopped(f"The run {_how_it_ended(run_state)}.{_absent(run_state)}")
     if _living(run_state):
@@ -82,6 +84,8 @@ def _ask(run_state: RunState) -> None:
         run_state.post("stop", text=socket.gethostname())
     logger.info(f"step {run_state.newest.step}: all sites are asked to save and stop. That takes up to two rounds, and goes on "
                 "if you end this command")  # fmt: skip
+    if run_state.is_private:
+        logger.info("the run is private, so these rounds close only while the owner's process runs")
 
 
 def _wait(run_state: RunState) -> Stopped | None:

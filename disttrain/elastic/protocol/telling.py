@@ -9,6 +9,8 @@ STEPS_BETWEEN_REFUSALS = 100
 """A site that goes wrong has several payloads under way. They are one event."""
 WORTH_A_COORDINATOR = 1.5
 """A run is told of it once gathering downloads so many times as much as a mean would."""
+FEWEST_TO_HIDE = 3
+"""From a mean of fewer updates, a member can work out another site's."""
 
 
 class Teller:
@@ -21,6 +23,7 @@ class Teller:
         self._non_finite: set[int] = set()
         self._late: set[int] = set()
         self._knows_of_coordinators = False
+        self._smallness = ""
 
     def tell(self, previous: Record, record: Record) -> None:
         assert self._worker is not None
@@ -39,10 +42,22 @@ class Teller:
     def tell_of_others(self, previous: Record, record: Record) -> None:
         self._tell_changes(previous, record)
         self._tell_faults(record)
+        if self._run_state.is_private and record.mean is not None:
+            self._tell_of_a_small_mean(record)
         for worker in record.late.keys() - self._late:
             self._late.add(worker)
             label = self._run_state.label(worker)
             logger.info(f"step {record.step}: {label} has missed a round's deadline; such work goes with its next update")
+
+    def _tell_of_a_small_mean(self, record: Record) -> None:
+        count, smallness = len(record.contributions), ""
+        if record.is_withheld:
+            smallness = f"the round has no mean, which needs the sound updates of --min-workers {self._run_state.spec.least}"
+        elif count < FEWEST_TO_HIDE:
+            smallness = f"a mean of {count} hides no site's update from the others; `new-run --min-workers 3` prevents such means"
+        if smallness and smallness != self._smallness:
+            logger.warning(f"step {record.step}: {smallness}")
+        self._smallness = smallness
 
     def advise(self, payload_bytes: int, mean_bytes: int) -> None:
         """Takes the sizes of a round that has no coordinator."""
@@ -57,7 +72,7 @@ class Teller:
                 )
 
     def _tell_of_the_coordinator(self, previous: Record, record: Record) -> None:
-        if record.coordinator == previous.coordinator:
+        if record.coordinator == previous.coordinator or self._run_state.is_private:
             return
         self._knows_of_coordinators = True
         if record.coordinator is None:

@@ -151,7 +151,7 @@ class Auto(ThinLink):
         self._reporter.begin_step()
 
     def _end_timed_step(self) -> None:
-        self._reporter.end_step(1.0 if self.work is None else float(self.work[0]))
+        self._reporter.end_step(1.0 if self.work is None or self.world.is_private else float(self.work[0]))
 
     def after_step(self) -> None:
         if self.backlog is None:
