@@ -114,9 +114,8 @@ def test_sites_share_a_model_and_only_the_owner_sees_their_figures(study, coordi
     assert "site south alone" in str(page.news(souths))
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[pytest.mark.slow] * (name != "auto")) for name in list(STRATEGIES)[:-3]]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["auto", "co2", "streaming", "top_k"])
 def test_strategies_get_by_with_means_although_a_site_goes_wrong(study, coordinator, name):
     settings = STRATEGIES[name] | ({"adapts": True, "pace": "auto"} if name == "auto" else {})
     sites = train(enter_all(study, settings, west={"harm": noise(math.nan, [34])}))
@@ -168,7 +167,8 @@ LIES = {
 }
 
 
-@pytest.mark.parametrize("lie", [pytest.param(lie, marks=[pytest.mark.slow] * (lie != "wish")) for lie in LIES])
+@pytest.mark.slow
+@pytest.mark.parametrize("lie", LIES)
 def test_the_first_sites_heads_cannot_end_the_run(study, coordinator, monkeypatch, lie):
     head = Contribution.head
 

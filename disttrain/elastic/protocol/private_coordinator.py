@@ -129,6 +129,12 @@ class _PrivateRound(Round):
             raise Damaged("an update is malformed, is too large for this host's memory, or has a compressor that it lacks")
         super()._take_head(worker, head)
 
+    def _whole(self) -> dict[int, Contribution]:
+        """Leaves out what a site has sent just before its revocation."""
+        news = rules.news(self._terms.previous, self._run_state.notices)
+        revoked = {worker for worker, notice in news.items() if notice.text == rules.REVOKED}
+        return {worker: head for worker, head in super()._whole().items() if worker not in revoked}
+
     def _pattern_among(self, heads: Sequence[Contribution]) -> Contribution:
         counts = Counter(map(doubting.form_of, heads))
         return max(heads, key=lambda head: counts[doubting.form_of(head)])
