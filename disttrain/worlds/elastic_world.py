@@ -59,7 +59,7 @@ class ElasticWorld(GatheringWorld):
         log: Log = getattr(membership, "log", membership)  # a Membership of version 0.1 has one
         super().__init__(log, traffic or Traffic(), device, debug)
         self.name = name
-        self._start = log.run_state.folder_of("start", 0)
+        self._facts_folder = log.run_state.folder_of("start", 0)
         self.timeout = timeout
         if timeout is not None:
             log.run_state.set_patience(Patience.from_timeout(timeout.total_seconds()))
@@ -177,7 +177,7 @@ class ElasticWorld(GatheringWorld):
         self._first_step = self.participant.step
         self.end_step()
         if self.log.worker == 0:
-            self.log.connection.spawn(self.log.connection.create, self._start + ALL_SAID, b"")
+            self.log.connection.spawn(self.log.connection.create, self._facts_folder + ALL_SAID, b"")
 
     def pass_meetings(self) -> None:
         """Notes that this worker comes to no more exchanges inside the present step."""
@@ -216,7 +216,7 @@ class ElasticWorld(GatheringWorld):
         """Before training, a newcomer hears what the founders have said with the same keys, followed by its own facts."""
         if not self.is_starting:
             return super().exchange_facts(facts)
-        name = f"{self._start}{hashlib.sha256(' '.join(facts).encode()).hexdigest()[:16]}"
+        name = f"{self._facts_folder}{hashlib.sha256(' '.join(facts).encode()).hexdigest()[:16]}"
         with as_user_errors():
             if not self.log.is_founder:
                 return [*self._founders_facts(name), facts]
@@ -239,7 +239,7 @@ class ElasticWorld(GatheringWorld):
             def look_for(each: str) -> None:
                 found.append(connection.await_object(each, unless=lambda: found or run_state.newest.number > 0))
 
-            for each in (name, self._start + ALL_SAID):  # a founder with another optimizer may never say these
+            for each in (name, self._facts_folder + ALL_SAID):  # a founder with another optimizer may never say these
                 connection.spawn(look_for, each)
             run_state.wait_while_anybody_lives(
                 lambda: found or run_state.newest.number or 0 in run_state.ended, SILENCES_TO_START
