@@ -32,6 +32,8 @@ NOTES = """
 - **Sharded:** [`training.sharding=fsdp`](how-to/train_a_large_model.md), with every optimizer. `attach` takes a sharded model
   only with `join=`.
 - **`auto`** is `thin_link` with rounds that fit the link. On a fast link it averages gradients instead, but not in elastic runs.
+- **Federated algorithms** are not strategies. They run [from a config](how-to/train_federated.md), between real sites or
+  simulated, and not under `Run` or `attach`.
 """
 
 

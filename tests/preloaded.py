@@ -19,6 +19,7 @@ preload(
     "disttrain.driver.sharded.in_groups",
     "disttrain.driver.zero",
     "disttrain.launch.worker",
+    "disttrain.launch.federated",
     "disttrain.elastic.store.joining",
     "disttrain.training.settling",
     "sklearn.datasets",

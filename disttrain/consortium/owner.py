@@ -100,6 +100,7 @@ class Owner:
 
     def _set_up(self, offer: Offer, newest: Record) -> None:
         task = offer.as_task()
+        self._units = task.units_per_sample
         with users_mistakes():
             self._module = first_model(self._config, task)
             self._flat = FlatParameters(self._module, alignment=1)
@@ -110,7 +111,7 @@ class Owner:
             server.load(*self._states.load(Version(newest.number, newest.coordinator)))
             logger.info(f"continuing after round {server.round}")
         unit = self._config.objective.unit("sample" if isinstance(task, ClassificationTask) else "token")
-        self._books = Books(self._config, self._folder, server.round, task.units_per_sample, unit)
+        self._books = Books(self._config, self._folder, server.round, self._units, unit)
         self._books.display.announce({
             "sites": ", ".join(self._sites),
             "model": f"{self._config.model.description}, {len(server.x):,} trainable parameters",
@@ -235,6 +236,7 @@ class Owner:
             notices=len(notices),
             lost={worker: reason for worker, reason in lost.items() if worker not in members},
             kept_from=max(previous.kept_from, number + 1 - kept * (rules.LOADING_FACTOR if self._served else 1)),
+            tokens=server.totals.evaluations * self._units,
             steps=self._section.rounds,
         )
 

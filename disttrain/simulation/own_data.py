@@ -107,7 +107,9 @@ class OwnDataProblem:
             torch.cuda.manual_seed(key)
         loss = self._objective(self._module, *batch)
         parameters = [self._flat.parameters[unit.name] for unit in self._flat.layout.units]
-        gradients = torch.autograd.grad(loss, parameters, materialize_grads=True)
+        self._module.zero_grad()
+        loss.backward()  # type: ignore[no-untyped-call]
+        gradients = [torch.zeros_like(each) if each.grad is None else each.grad for each in parameters]
         return loss.detach().cpu(), torch.cat([each.flatten() for each in gradients]).cpu()
 
     def _batch(self, data: Dataset, samples: Tensor) -> tuple[Tensor, Tensor]:

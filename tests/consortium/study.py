@@ -16,7 +16,6 @@ from disttrain.elastic.private.owning import invite
 from disttrain.elastic.protocol.connection import Connection
 from disttrain.elastic.store.joining import JoinLine, OwnHub
 from disttrain.recording.output import read_metrics
-from disttrain.templates.example_data import conversations_of
 from tests.hosts import ENVIRONMENT
 from tests.launch.programs import Program
 from tests.waiting import wait_until
@@ -24,13 +23,17 @@ from tests.waiting import wait_until
 NAMES = ("east", "north", "south")
 TINY = """
 model: {name: gpt, width: 16, layers: 1, heads: 2, dropout: 0.1}
-data: {name: answers, paths: [east.jsonl, north.jsonl, south.jsonl], sequence_length: 160, chat_template: plain}
+data: {name: answers, paths: [east.jsonl, north.jsonl, south.jsonl], sequence_length: 16}
 federated: {clients: 3, cohort: 3, rounds: 5, local_steps: 2, batch_size: 4}
 training: {validate_every: 2}
 recording: {report: false}
 """
 COMPRESSED = ("federated.up.name=sign", "federated.down.name=low_bit")
 CRASHED = 9
+
+
+def rows_of(site):
+    return "".join(json.dumps({"prompt": f"{n}*{site}=", "completion": str(n * site)}) + "\n" for n in range(20 + 3 * site))
 
 
 def command(folder, arguments, faults=()):
@@ -103,7 +106,7 @@ class Study:
             (folder / name / "study.yaml").write_text(TINY)
         for number, name in enumerate([*NAMES, "west", "yonder"]):
             (folder / name).mkdir()
-            (folder / name / "ours.jsonl").write_bytes(conversations_of(number, 7))
+            (folder / name / "ours.jsonl").write_text(rows_of(number))
             shutil.copy(folder / name / "ours.jsonl", folder / "simulation" / f"{name}.jsonl")
 
     def start(self, place, *arguments, faults=()):

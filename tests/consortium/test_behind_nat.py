@@ -15,8 +15,19 @@ from safetensors.torch import load_file
 from disttrain import huggingface_files
 from disttrain.config import load_config
 from disttrain.elastic.store.joining import JoinLine, open_store
-from disttrain.templates import write_template
-from tests.consortium.study import COMPRESSED, NAMES, TINY, answering, command, ended, owners_line, rounds_in, slowly, summary_in
+from tests.consortium.study import (
+    COMPRESSED,
+    NAMES,
+    TINY,
+    answering,
+    command,
+    ended,
+    owners_line,
+    rounds_in,
+    rows_of,
+    slowly,
+    summary_in,
+)
 from tests.launch.launchers import ROOT
 from tests.waiting import wait_until
 
@@ -59,7 +70,8 @@ def test_one_run_through_an_outage_of_six_minutes_and_restarts_of_owner_and_hub(
         wait_until(lambda: len(rounds_in(them.owner.folder)) >= made + more, 120, pause=0.5)
 
     them = Consortium(internet, start)
-    write_template("federated", them.lab.folder)
+    for number, name in enumerate(NAMES):
+        (them.lab.folder / f"{name}.jsonl").write_text(rows_of(number))
     (them.lab.folder / "study.yaml").write_text(TINY)
     settings = ("federated.algorithm.name=fedamd", "federated.rounds=80", "federated.min_completion=0.6", "federated.lr=0.01")
     owning, joined = them.own(*settings, *COMPRESSED), [them.join(site) for site in them.sites]

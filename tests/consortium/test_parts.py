@@ -1,20 +1,28 @@
 """A site's last word on files and code, and the readers of what others have written."""
 
+from contextlib import nullcontext
+
+import numpy as np
 import pytest
 import torch
 from hypothesis import given, strategies as st
 
 from disttrain.compression import BlockTopK, Identity, LowBit, RandK, ScaledSign, TopK
-from disttrain.config import load_config
+from disttrain.config import RunConfig, load_config
 from disttrain.consortium import terms
 from disttrain.consortium.messages import Offer
 from disttrain.consortium.replies import Answer, ReplyFormat
 from disttrain.consortium.states import States, Version
 from disttrain.data.base import ClassificationTask, PairTask, TokenTask
+from disttrain.data.digits import DigitsConfig
 from disttrain.errors import UserError
 from disttrain.federated import FederatedConfig
+from disttrain.simulation.federated import ModelProblem
 from disttrain.simulation.federated_sites import recorded_clients
+from disttrain.simulation.own_data import OwnDataProblem, first_model
 from tests.consortium.study import TINY, ended
+from tests.fake_cuda import FakeCuda
+from tests.fake_machine import machine
 from tests.federated.quadratics import Quadratics, work
 
 OURS = ["data.paths=[ours.jsonl]"]
@@ -68,6 +76,21 @@ def test_a_site_runs_no_code_unasked(study):
 def test_what_is_only_simulated_is_refused(here, setting):
     with pytest.raises(UserError, match=setting.partition("=")[0]):
         terms.check(load_config("study.yaml", [f"federated.{setting}"]))
+
+
+@pytest.mark.parametrize("device", ["cpu", "cuda:0"])
+def test_a_sites_gradients_are_those_of_a_partitions_client(device):
+    config = RunConfig.model_validate_json('{"model": {"name": "mlp"}, "objective": {"name": "classification"}}')
+    corpus, client, draws = DigitsConfig().build(0), torch.tensor([0]), torch.tensor([[5, 2**40, 7]])
+    parts = [np.arange(len(corpus.train))]
+    reference = ModelProblem(first_model(config, corpus.task), config.objective, corpus.train, parts, 0, 2, "loop")
+    y = 2 * reference.start[None]
+    expected = [reference.gradients(y, client, each) for each in (draws, None)]
+    with nullcontext() if device == "cpu" else machine(FakeCuda()):
+        own = OwnDataProblem(first_model(config, corpus.task).to(device), config.objective, {0: corpus}, 0, 3)
+        got = [own.gradients(y, client, each) for each in (draws, None)]
+        assert own.validate(y[0], corpus).keys() == {"loss", "accuracy"}
+    torch.testing.assert_close(got, expected)
 
 
 @pytest.mark.parametrize("task", [TokenTask(9, 4), PairTask(9, 4), ClassificationTask((1, 8), 3)])

@@ -30,6 +30,9 @@ ELSEWHERE = {
     ("README.md", "disttrain.attach("): TRAINERS,
     ("configs/plm/README.md", "run.py"): "test_plm_recipe.py::test_all_stages_run_once",
     ("launch_on_several_hosts.md", "ray_cluster"): "launch/test_ray_cluster.py::test_ray_leads_to_torchruns_weights",
+    ("train_federated.md", "--hub ADDRESS"): (
+        "consortium/test_behind_nat.py::test_three_sites_tune_one_adapter_from_a_wheel_and_their_rows_stay_with_them"
+    ),
     ("train_federated.md", "engine=ray"): (
         "federated/test_ray_engine.py::test_a_run_of_the_users_own_model_has_the_bits_of_one_process_and_resumes"
     ),
