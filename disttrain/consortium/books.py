@@ -80,8 +80,10 @@ class Books:
             )
             logger.warning(f"round {record.number} has only {what}; the owner's federated.min_completion sets the least number")
 
-    def finish(self, step: int, module: nn.Module, totals: Counts, more: Mapping[str, Any]) -> None:
+    def export(self, module: nn.Module) -> None:
         export_weights(module, self._folder.weights)
+
+    def finish(self, step: int, module: nn.Module, totals: Counts, more: Mapping[str, Any]) -> None:
         summary = summary_of(step >= self._section.rounds, step, self.last, module, torch.device("cpu")) | {
             "mode": "federated",
             "algorithm": self._section.algorithm.name,

@@ -63,6 +63,7 @@ class OpenRound(Arrivals):
                 if not self._await_news(connection.patience.beat if self._is_overdue else deadline - clock.monotonic()):
                     self._listen_to(self._seen)
                 self._is_overdue = clock.monotonic() >= deadline
+            self.late = self._missing()
             return {worker: (head, self._parcels[worker].payload) for worker, head in self._whole().items()}
         finally:
             self.end()

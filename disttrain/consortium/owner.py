@@ -45,6 +45,7 @@ class Owner:
         self._routes, self._states = Routes(self._connection), States(folder.checkpoints)
         self._teller = Teller(run_state, None)
         self._sites: list[str] = []
+        self._late: set[int] = set()  # the workers that have missed their last deadline
         self._served: set[int] = set()  # the notices that have asked for a snapshot
         run_state.is_far_behind = lambda: False
 
@@ -214,13 +215,19 @@ class Owner:
         upload(self._routes.up, folder_of(venue.number, mean), payload)
         return mean
 
+    def _absent(self, round: OpenRound) -> dict[int, str]:
+        """Returns whom later rounds do not ask. A deadline may be too short to tell a dead site from a slow one."""
+        twice = self._late & {*round.late}
+        self._late = (self._late - {*round.asked}) | ({*round.late} - twice)
+        return dict.fromkeys(twice, "it has missed two deadlines") | dict.fromkeys(round.silent, rules.SILENT)
+
     def _record(
         self, previous: Record, round: OpenRound, heads: Mapping[int, Contribution], reasons: Mapping[int, str], mean: Mean | None
     ) -> Record:
         server, notices, number = self._server, self._run_state.notices, round.venue.number
-        silent = [worker for worker in round.silent if worker not in heads]
-        members = tuple(worker for worker in present(previous, notices) if worker not in silent)
-        lost = previous.lost | dict.fromkeys(silent, rules.SILENT)
+        absent = {worker: reason for worker, reason in self._absent(round).items() if worker not in heads}
+        members = tuple(worker for worker in present(previous, notices) if worker not in absent)
+        lost = previous.lost | absent
         lost |= {worker: each.text for worker, each in rules.news(previous, notices).items() if each.kind == "gone"}
         kept = rules.kept_rounds(len(server.held) * server.x.nbytes, server.downlink.payload_bytes(server.held))
         return Record(
@@ -257,6 +264,7 @@ class Owner:
     def _finish(self) -> None:
         server = self._server
         self._flat.x[0].copy_(server.x)
+        self._books.export(self._module)
         more = {"clients": len(self._sites), "sites": dict(enumerate(self._sites))}
         self._books.finish(
             server.round, self._module, server.totals, more | {"site_validation": dict(sorted(server.figures.items()))}

@@ -51,7 +51,7 @@ class ReplyFormat:
         if reply:
             AlgorithmConfig.check_reply(reply, self.names)
         weights = [float(reply[name].weights) if reply else 0.0 for name in self.names]
-        figures = map(float, (ledger.evaluations, ledger.scored, ledger.losses, ledger.loss_sums, answer.accuracy))
+        figures = [*map(float, (ledger.evaluations, ledger.scored, ledger.losses, ledger.loss_sums)), answer.accuracy]
         numbers = torch.frombuffer(bytearray(self._numbers.pack(*figures, *weights)), dtype=torch.uint8)
         return torch.cat(
             [numbers, *(self._encoded(reply[name]) for name, weight in zip(self.names, weights, strict=True) if weight)]

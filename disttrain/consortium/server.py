@@ -90,7 +90,8 @@ class Server(ObedientFederation):
 
     def _judge(self, answers: Mapping[int, Answer]) -> dict[int, str]:
         """Lets the guards judge each vector of the replies, with a history of its own."""
-        scale, reasons = guards.scale_of(float(self.x.norm()), len(self.x)), {}
+        scale = guards.scale_of(float(self.x.norm()), len(self.x))
+        reasons: dict[int, str] = {}
         for fragment, name in enumerate(self.algorithm.replied):
             sent = {client: each.reply[name].values for client, each in answers.items() if each.reply[name].weights}
             norms = {client: Progress(norm=float(each.norm()), span=self.config.local_steps) for client, each in sent.items()}

@@ -123,7 +123,8 @@ class Site:
             self._note_the_verdict(self._asked_in)
         if self._noted < closed:
             self._noted = closed
-            self._books.note_round(closed, [], {0: self._name})
+            own = {worker for worker, seat in enumerate(self._run_state.seats) if seat.name == self._name}
+            self._books.note_round(closed, [0] if own & {*self._record(closed).contributors} else [], {0: self._name})
 
     def _record(self, number: int) -> Record:
         newest = self._run_state.newest
@@ -228,6 +229,7 @@ class Site:
         measured = self._validate(rounds, x)
         self._log(rounds, measured)
         figure: dict[str, Any] = {"step": rounds, "loss": measured["validation_loss"], "samples": len(self._corpus.validation)}
+        self._books.export(self._problem.module_at(x))
         if also_alone and rounds:
             figure["alone"] = train_alone(self._config, self._problem, self._corpus, rounds)
         more = {"sites": {0: self._name}, "site_validation": {0: figure}, **measured}

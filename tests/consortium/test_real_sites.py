@@ -6,7 +6,9 @@ import signal
 from functools import partial
 
 import pytest
+import torch
 
+from disttrain import random
 from disttrain.elastic.private.owning import revoke
 from disttrain.federated import federated_algorithms
 from disttrain.recording.report.page import render
@@ -88,10 +90,10 @@ def test_a_broken_and_a_late_site_keep_their_states_and_the_run_is_repeated(stud
         study.join("north", faults=[study.hold(5)]),
         study.join("south"),
     )
-    wait_until(lambda: len(study.rounds) >= 6)
+    wait_until(lambda: len(study.rounds) >= 5)
     study.release()
     _, east, north, _ = finish(owner, *sites)
-    assert [{0, 1, 2} - set(each) for each in study.rounds] == [set(), {0}, {0}, set(), {1}, {1}, set(), set()]
+    assert [{0, 1, 2} - set(each) for each in study.rounds] == [set(), {0}, {0}, set(), {1}, set(), set(), set()]
     assert "round 2: this site's update is not finite" in east
     assert "round 2 has only two sites' updates" in north
     assert "round 5: this site's update is late" in north
@@ -127,15 +129,28 @@ def test_a_dead_cohort_is_drawn_again_and_its_site_gets_the_result_after_the_end
     study.assert_one_model(*NAMES)
 
 
+@slow
+def test_a_dead_site_costs_two_short_deadlines(study):
+    owner = study.own("federated.waiting={name: deadline, seconds: 2s}", "federated.min_completion=0.6")
+    study.join("east", faults=[partial(answering, die)])
+    said, *_ = finish(owner, *map(study.join, NAMES[1:]))
+    assert "step 2: site east is lost: it has missed two deadlines" in said
+    assert study.summary("owner")["clients_lost"] == 2
+
+
+def draw_other_weights():
+    random.seed_model = torch.manual_seed
+
+
 def die(round, answer):
     signal.raise_signal(signal.SIGKILL)
 
 
 @slow
-def test_a_robust_mean_is_the_simulations(study):
+def test_a_robust_mean_is_the_simulations_also_if_a_site_has_drawn_other_weights(study):
     names = [*NAMES, "west", "yonder"]
     owner = study.own("federated.clients=5", "federated.cohort=5", "federated.mean.rule=trimmed", *COMPRESSED)
-    finish(owner, *map(study.join, names))
+    finish(owner, study.join("east", faults=[draw_other_weights]), *map(study.join, names[1:]))
     study.simulate(f"data.paths={[f'{name}.jsonl' for name in names]}")
     study.assert_one_model(*names)
 
