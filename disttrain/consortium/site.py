@@ -90,7 +90,7 @@ class Site:
         def has_news() -> bool:
             return follower.call is not call or self._run_state.newest.number > follower.rounds or follower.has_ended
 
-        if not connection.wait_for(has_news, connection.patience.stuck):
+        if not connection.wait_for(has_news, connection.patience.stuck) and connection.is_in_touch:
             logger.info(f"round {follower.rounds + 1} still waits for other sites, or for the owner's process")
 
     def _compare(self, call: Call) -> None:

@@ -106,7 +106,8 @@ def test_three_sites_tune_one_adapter_from_a_wheel_and_their_rows_stay_with_them
 
     def start(host, *words):
         program = partial(os.execv, sys.executable, [sys.executable, "-m", "disttrain", *words])
-        return host.start(program, PYTHONPATH=str(installed), HF_HUB_OFFLINE="1", XDG_CACHE_HOME=str(host.folder / "cache"))
+        caches = {"HF_HOME": os.environ["HF_HOME"], "XDG_CACHE_HOME": str(host.folder / "cache")}
+        return host.start(program, PYTHONPATH=str(installed), HF_HUB_OFFLINE="1", **caches)
 
     them = Consortium(internet, start)
     ended(start(them.lab, "init", "federated"))
