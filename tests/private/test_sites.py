@@ -235,3 +235,19 @@ def test_attach_says_what_to_write(study):
     with pytest.raises(UserError, match="on every site, or on none"):
         enter(study, "east")
     first.exchange.training.site.close()
+
+
+@pytest.mark.slow
+def test_a_trainer_takes_its_own_best_checkpoint(study, coordinator, caplog):
+    from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
+
+    model = GPT2LMHeadModel(GPT2Config(vocab_size=8, n_positions=4, n_embd=8, n_layer=1, n_head=1))
+    rows = [{"input_ids": [1, 2, 3, 4], "labels": [1, 2, 3, 4]}] * 16
+    choosing = {"eval_strategy": "steps", "eval_steps": 4, "save_steps": 4, "load_best_model_at_end": True}
+    arguments = TrainingArguments("out", max_steps=12, use_cpu=True, report_to="none", **choosing)
+    trainer = Trainer(model, arguments, train_dataset=rows, eval_dataset=rows[:5])
+    disttrain.attach(trainer, join=invite(study.line, "north").text(), **FEDAVG)
+    trainer.train()
+    coordinator.result(30)
+    assert "takes its own best checkpoint" in caplog.text
+    assert look(study.open(study.line)).sites[0].validation_samples == 5
