@@ -1,12 +1,20 @@
 """``disttrain coordinate``: waits until a run exists, and is its coordinator until it is over."""
 
+from contextlib import nullcontext
+from functools import partial
+
 from pydantic import ValidationError
 
 from disttrain.compression.averaging import Averager
+from disttrain.compression.owners_mean import OwnersMean
+from disttrain.compression.recipes import can_average
+from disttrain.compression.robust import MeanConfig
+from disttrain.elastic.private.owning import admitting
 from disttrain.elastic.protocol.connection import Cancelled, Connection, Patience, as_user_errors
 from disttrain.elastic.protocol.coordinator import Coordinator
 from disttrain.elastic.protocol.looks import Looks
 from disttrain.elastic.protocol.messages import Recipe, Record
+from disttrain.elastic.protocol.private_coordinator import PrivateCoordinator
 from disttrain.elastic.protocol.run_state import RunState, name_of_spec
 from disttrain.elastic.store.base import Store
 from disttrain.elastic.store.joining import JoinLine, open_store
@@ -19,21 +27,26 @@ SECONDS_BETWEEN_LINES = 60.0
 BEGINS_AGAIN = "the run begins again"
 
 
-def coordinate(line: JoinLine, patience: Patience | None = None) -> None:
+def coordinate(line: JoinLine, patience: Patience | None = None, mean: MeanConfig | None = None) -> None:
     """Returns when the run is over. Raises a UserError if its store refuses the line, or cannot be reached for long."""
     patience = patience or Patience()
     start_cpu(None, 1)
-    with open_store(line) as store, as_user_errors():
-        while not _serve_an_attempt(store, patience):
+    with open_store(line) as store, as_user_errors(), admitting(store) if store.is_private else nullcontext():
+        while not _serve_an_attempt(store, patience, mean):
             logger.info(BEGINS_AGAIN)
 
 
-def _serve_an_attempt(store: Store, patience: Patience) -> bool:
+def _serve_an_attempt(store: Store, patience: Patience, given: MeanConfig | None) -> bool:
     """Returns whether the run is over."""
     _await_the_run(store, patience)
     run_state = RunState.open(store, patience)
-    connection, coordinator = run_state.connection, Coordinator(run_state, _averager_for)
-    coordinator.on_record = _Progress(connection).note
+    if run_state.is_private and run_state.spec.config:
+        run_state.stop_following()
+        raise UserError("this is a federated run, which `disttrain federated` coordinates: start that command again")
+    connection, mean = run_state.connection, OwnersMean(run_state, given)
+    kind = partial(PrivateCoordinator, can_average=can_average) if store.is_private else Coordinator
+    coordinator = kind(run_state, lambda recipe: _averager_for(recipe, mean.read()))
+    coordinator.on_record = _Progress(connection, mean).note
 
     def end_with_the_attempt() -> None:
         run_state.await_next_attempt()
@@ -62,9 +75,9 @@ def _await_the_run(store: Store, patience: Patience) -> None:
         connection.await_object(name, looks=Looks(connection.clock.monotonic(), patience.silence, shortest=patience.beat))
 
 
-def _averager_for(recipe: Recipe) -> Averager:
+def _averager_for(recipe: Recipe, mean: MeanConfig) -> Averager:
     try:
-        return Averager(recipe)
+        return Averager(recipe, mean)
     except ValidationError:
         raise UserError("the sites use a compressor that this host does not know: install their version of disttrain") from None
 
@@ -72,17 +85,20 @@ def _averager_for(recipe: Recipe) -> Averager:
 class _Progress:
     """Tells of the first mean, and then of one now and then."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: Connection, mean: OwnersMean) -> None:
+        self._mean = mean
+        self._is_private = connection.store.is_private
         self._clock = connection.clock
         self._next_at = self._clock.monotonic()
 
     def note(self, record: Record) -> None:
-        if record.mean is None or self._clock.monotonic() < self._next_at:
+        self._mean.note(record)
+        if record.mean is None or record.is_withheld or self._clock.monotonic() < self._next_at:
             return
         self._next_at = self._clock.monotonic() + SECONDS_BETWEEN_LINES
         sites, size = len(record.contributions), record.contributions[0].size
         least = record.mean.size // size + 2
-        remark = f"; a coordinator saves bytes only from {least} sites on" if sites < least else ""
+        remark = f"; a coordinator saves bytes only from {least} sites on" if sites < least and not self._is_private else ""
         logger.info(
             f"step {record.step}: {sites} update{'s' * (sites != 1)} of {readable_bytes(size)}; each site downloads a mean of "
             f"{readable_bytes(record.mean.size)}, in place of {readable_bytes((sites - 1) * size)}{remark}"

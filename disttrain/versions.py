@@ -62,9 +62,17 @@ CONFIG = Format("config", 7)
 """A run's ``config.yaml``, and the copy in its checkpoints."""
 ATTACH_STATE = Format("attach state", 4)
 """The ``state_dict`` of ``attach``, also inside the checkpoints of Trainer and Lightning."""
+FEDERATED_STATE = Format("federated state", 1)
+"""The state of a federated run's owner or site, and the ``federated.json`` in its folder."""
 TOKENS = Format("tokens", 2)
 """The manifest of a folder of prepared tokens."""
 PREPARATION = Format("preparation", 2)
 """The recipe of an unfinished folder of tokens."""
+PRIVACY_BUDGET = Format("privacy budget", 1)
+"""The steps that a site has made under differential privacy."""
 TIMELINE = Format("timeline", 1)
 """A worker's steps and ticks in an elastic run."""
+MEMBERS = Format("members", 1)
+"""The list of a private run's members, at its hub."""
+SITE_KEY = Format("site key", 1)
+"""The file with a site's own secret for a private run."""

@@ -20,16 +20,19 @@ from disttrain.config.load import Settings, validate
 from disttrain.config.yaml import Origin
 from disttrain.driver.attachment import Attachment, followed
 from disttrain.errors import UserError, users_mistakes
+from disttrain.federated import federated_algorithms
 from disttrain.integrations.beginning import Request, begin_alone, begin_among
 from disttrain.integrations.first_broadcast import tell_the_cost
 from disttrain.integrations.handle import Handle, Training
 from disttrain.integrations.meshes import begin_on_meshes
+from disttrain.integrations.privacy import Privacy, guarded
 from disttrain.integrations.site import Site
 from disttrain.log import logger
 from disttrain.optim import OptimizerConfig
 from disttrain.parameters import check_alike, exchange_device, sharded_parts
 from disttrain.process.rendezvous import prepare_gloo
 from disttrain.strategies import LocalConfig, OneByteConfig, StrategyConfig
+from disttrain.strategies.base import strategies
 from disttrain.training.accounts import Account
 from disttrain.training.function import tokenizer_facts
 from disttrain.worlds import StackedWorld, TorchWorld
@@ -57,6 +60,7 @@ def attach(
     samples: int | None = None,
     site_name: str | None = None,
     tokenizer: Any = None,
+    privacy: Privacy | None = None,
     **settings: Any,
 ) -> Handle:
     """Lets a strategy decide what the workers exchange in a training loop that stays as it is.
@@ -79,7 +83,7 @@ def attach(
         steps: the length of the run in optimizer steps, which some strategies use. A Trainer knows it.
         seed: for the strategy's random numbers. For a Trainer of transformers, 0 stands for the Trainer's own seed.
         scaler: the GradScaler that multiplies the loss, if any. Those of a Trainer and of Accelerate are found.
-        join: the line of an elastic run, from ``disttrain new-run``. The script is then one site of that run, which it starts
+        join: the line of an elastic run, from ``disttrain new-run`` or ``invite``. The script is one site, and starts the run
             if nobody has. It needs ``steps``, and no process group. End the loop once ``exchange.should_stop`` is true.
         scheduler: with ``join``, the scheduler that the loop steps after every step, or a list of them. It is moved on when the
             run is ahead.
@@ -91,6 +95,7 @@ def attach(
             knows it.
         site_name: with ``join``, the name under which this site is known, and comes back. Default: its folder and its host.
         tokenizer: one of transformers, whose vocabulary and chat template must be equal on all workers. A Trainer has its own.
+        privacy: in a private run, the budget of a loop that Opacus makes differentially private. The site then sends no figures.
         settings: of the strategy, as in a config file.
 
     Raises:
@@ -100,6 +105,7 @@ def attach(
         chosen(strategy, settings), steps, seed, scaler, join, pace, batch_size, site_name=site_name, samples=samples
     )
     request = replace(request, tokenizer=tokenizer_facts(tokenizer))
+    model, optimizer = guarded(model, optimizer, request, privacy)
     if join is not None:
         check_for_sites(request.strategy)
     elif scheduler is not None:
@@ -112,15 +118,18 @@ def attach(
         handle: Handle = import_module(home).attach(model, optimizer, request)
         return handle
     if join is not None:
-        return _as_site(Site(join, site_name), model, optimizer, request, scheduler)
+        return _as_site(Site(join, site_name), model, optimizer, request, scheduler, privacy)
     inner = _innermost(model)
     if isinstance(inner, DistributedDataParallel) and dist.get_rank() == 0 and dist.get_world_size() > 1:
         tell_the_cost(model, inner)
     return Handle(Training(begin(model, optimizer, request)))
 
 
-def _as_site(site: Site, model: nn.Module, optimizer: Any, request: Request, scheduler: Any) -> Handle:
+def _as_site(site: Site, model: nn.Module, optimizer: Any, request: Request, scheduler: Any, privacy: Privacy | None) -> Handle:
     account = begin(model, optimizer, request, site=site)
+    if privacy is not None:
+        assert account.member is not None
+        account.member.status.sends_figures = False
     if scheduler is not None:
         site.schedulers = scheduler if isinstance(scheduler, list | tuple) else [scheduler]
     elif "initial_lr" in account.attached.optimizer.param_groups[0]:
@@ -128,13 +137,21 @@ def _as_site(site: Site, model: nn.Module, optimizer: Any, request: Request, sch
     site.reseed()
     if site.is_newcomer:
         site.start()
-    return Handle(Training(account, site))
+    if privacy is not None:
+        privacy.begin((request.steps or 0) - account.step)
+    return Handle(Training(account, site, privacy))
 
 
 def chosen(strategy: str | StrategyConfig, settings: dict[str, Any]) -> StrategyConfig:
     """Returns a strategy's config from its name and settings. A ConfigError names every mistake."""
     if isinstance(strategy, str) and strategy.endswith((".yaml", ".yml")):
         strategy = load_config(strategy).config.strategy
+    if isinstance(strategy, str) and strategy in federated_algorithms.names() and strategy not in strategies.names():
+        raise UserError(
+            f"{strategy} is a federated algorithm, which brings its own loop: see `disttrain init federated`. For FedAvg in "
+            'your loop, write attach(model, optimizer, "local_sgd", period=LOCAL_STEPS, samples=len(data), steps=STEPS, '
+            "join=LINE), with a line of `disttrain new-run ADDRESS --private` and `disttrain invite`"
+        )
     given = strategy.model_dump(mode="json") if isinstance(strategy, StrategyConfig) else {"name": strategy}
     text = json.dumps({"strategy": given | settings}, default=lambda config: config.model_dump(mode="json"))
     return validate(Settings(json.loads(text), {(): Origin("attach()")}), _Chosen).strategy

@@ -19,6 +19,9 @@
     agreed/NAME                 Record         closes that exchange
     snapshot/R/head             SnapshotHead   the state that record R has ordered
     snapshot/R/I                bytes          its piece I; deflated if that is shorter
+    figures/R-DIGEST            Figures        in a private run, what its record R leaves out
+
+In a private run, what a site writes into start/, recipe/ and snapshot/R/ has from/W/ before its last part.
 """
 
 import hashlib
@@ -68,7 +71,7 @@ class RunSpec(WireMessage):
     """The terms of a run. Its first workers, the founders, have the numbers from 0 and write to the folder ``place``."""
 
     protocol: int
-    founders: PositiveInt
+    founders: NonNegativeInt
     place: str
     host: str
     config: str = ""
@@ -106,11 +109,12 @@ class Notice(WireMessage):
     - stop: somebody on the host in ``text`` asks all sites to save and stop.
     - coordinates: a coordinator on the host in ``text`` closes the rounds from now on. It has this notice's number.
     - resigns: the coordinator whose number is in ``text`` closes no more rounds.
+    - void: stands for a notice to which a site of a private run had no right.
     """
 
     kind: Literal[
         "hello", "load", "pause", "ready", "gone", "done", "halt", "call", "here", "heir", "abandoned",
-        "stop", "coordinates", "resigns",
+        "stop", "coordinates", "resigns", "void",
     ]  # fmt: skip
     nonce: str
     """Tells its author that it is its own, after a lost answer."""
@@ -195,8 +199,8 @@ class Recipe(WireMessage):
 class Order(WireMessage):
     """Leaves a round to the coordinator, and tells it what only sites know."""
 
-    recipe: Annotated[str, Field(pattern="^[0-9a-f]{32}$")]
-    """The digest of the payload's recipe."""
+    recipe: Annotated[str, Field(pattern="^([0-9a-f]{32})?$")]
+    """The digest of the payload's recipe. Empty in a private run for a few bytes on the timetable, which all are to see."""
     scale: float | None = None
     """The guards' measure of the weights; None: infinite."""
     leeway: float = 1.0
@@ -214,6 +218,10 @@ class Mean(WireMessage):
     size: NonNegativeInt
     work: tuple[float, ...] | None = None
     """The contributors' weights, in their order and relative to each other. None: they are equal."""
+    tag: Annotated[str, Field(pattern="^([0-9a-f]{32})?$")] = ""
+    """In a private run, a random part of its name. Sites must find no mean whose record has lost: two would reveal a delta."""
+    effective: float | None = None
+    """In a private run, all that sites learn of the weights: 1 ÷ Σw², rounded. 0 if nobody has worked."""
 
 
 class Contribution(WireMessage):
@@ -311,6 +319,11 @@ class Record(WireMessage):
         return [each.worker for each in self.contributions]
 
     @property
+    def is_withheld(self) -> bool:
+        """Whether a private run's coordinator has shown no mean, because too few updates would be in it. Then none counts."""
+        return self.mean is not None and not self.mean.size
+
+    @property
     def senders(self) -> list[int]:
         """The workers whose payloads the others fetch."""
         return self.contributors if self.mean is None else []
@@ -344,6 +357,13 @@ class Record(WireMessage):
         if not all(tokens for _, tokens in parts):
             parts = [(loss, 1) for loss, _ in parts]
         return sum(loss * weight for loss, weight in parts) / sum(weight for _, weight in parts) if parts else None
+
+
+class Figures(WireMessage):
+    """Sealed records: the ``whole`` one for the owner, and each worker's part for its site."""
+
+    whole: bytes
+    sites: dict[int, bytes]
 
 
 class SnapshotHead(WireMessage):
