@@ -29,7 +29,7 @@ class OwnersMean:
         if (config := self._stored()) != self._config:
             self._config = config
             logger.info(f"this run takes {config}")
-            if not config.is_plain and not getattr(self._connection.store, "is_private", False):
+            if not config.is_plain and not self._connection.store.is_private:
                 logger.warning("this run is not private, so sites take the plain mean in rounds that they close themselves: "
                                "while no coordinator acts, and for gossip, their own compressor or tiny updates")  # fmt: skip
         return config

@@ -132,7 +132,7 @@ class RidingStatus(StatusExchange):
         if self._tokens and not self._world.is_private:
             self._tokens_under_way[tick] = self._tokens
         self._steps = self._tokens = 0
-        return progress if self.sends_figures else Progress(steps=progress.steps, lag=progress.lag)
+        return progress if self.sends_figures else Progress(steps=progress.steps, wish=progress.wish, lag=progress.lag)
 
     def _take_effort(self, step: int) -> Effort | None:
         """The first goes with the first round that waits for this worker, so that a slow newcomer holds nobody up for long."""

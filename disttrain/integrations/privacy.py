@@ -172,7 +172,7 @@ def _problems_of_the_run(request: Request) -> Iterator[str]:
         yield "a GradScaler skips steps by the gradients before their noise: compute in bfloat16 or float32"
     if request.strategy.name == "auto":
         yield "auto sends the times of steps, which depend on their samples: take thin_link on all sites"
-    if request.line is None or not getattr(JoinLine.parse(request.line), "is_private", False):
+    if request.line is None or not JoinLine.parse(request.line).is_private:
         yield "only a private run keeps buffers at the site: join=LINE needs an invitation to one (`disttrain new-run --private`)"
 
 
