@@ -1,0 +1,78 @@
+"""Our deployment: a hub and the owner on one host, and sites that join by their invitations."""
+
+import json
+import re
+import subprocess
+from pathlib import Path
+from typing import Any
+
+from safetensors.numpy import load_file
+
+from simulations.benchmarks.beside_flower import task
+from simulations.benchmarks.beside_flower.perceptron import Weights
+from simulations.shared.wide_area import DISTTRAIN, Host, Program, WideArea
+
+COMPRESSORS = {1: {"name": "sign"}, 2: {"name": "low_bit", "bits": 2}, 4: {"name": "low_bit"}, 32: {"name": "identity"}}
+
+
+def section(setting: task.Setting, sites: int = task.SITES) -> dict[str, Any]:
+    """Returns a config's section ``federated``."""
+    return {key: getattr(setting, key) for key in ("rounds", "local_steps", "batch_size", "lr")} | {
+        "clients": sites,
+        "cohort": sites,
+        "algorithm": {"name": "fedavgm", "beta1": setting.beta1, "server_lr": setting.server_lr},
+        "up": COMPRESSORS[setting.bits_up],
+        "down": COMPRESSORS[setting.bits_down],
+        "mean": {"rule": setting.mean},
+        "waiting": {"name": "deadline", "seconds": setting.deadline},
+    }
+
+
+class Disttrain:
+    """Starts a run in the working folder."""
+
+    def __init__(self, network: WideArea, setting: task.Setting, seed: int) -> None:
+        config = {
+            "model": {"name": "import", "target": f"{task.__name__}:model", "arguments": {"first_seed": seed}},
+            "data": {"name": "import", "target": f"{task.__name__}:corpus", "arguments": {"file": "ours.npz"}},
+            "objective": {"name": "classification"},
+            "training": {"seed": seed},
+            "schedule": {"name": "constant"},
+            "federated": section(setting, len(network.sites)),
+            "run": {"directory": "owner"},
+            "recording": {"report": False},
+        }
+        Path("study.yaml").write_text(json.dumps(config))
+        command = [*DISTTRAIN, "federated", "study.yaml", "--hub", network.start_hub(Path.cwd())]
+        self._hub, self._owner = network.hub, network.hub.start(command, Path("owner.txt"))
+        self._line = self._owner.says(r"(owner-[^\s'\"]+@[^\s'\"]+)[\s'\"]")
+        self.programs = [self._owner, *map(self._add_site, network.sites)]
+
+    def _add_site(self, host: Host) -> Program:
+        invite = self._hub.inside([*DISTTRAIN, "invite", self._line, host.name])
+        line = re.findall(r"site-[^\s'\"]+@[^\s'\"]+", subprocess.run(invite, check=True, capture_output=True, text=True).stdout)[
+            0
+        ]
+        Path(host.name).mkdir()
+        join = [
+            *DISTTRAIN,
+            "join",
+            line,
+            f"data.arguments.file=../{host.name}.npz",
+            "recording.report=false",
+            "launch.threads=1",
+            "--yes",
+        ]
+        return host.start(["env", "-C", host.name, *join], Path(f"{host.name}.txt"))
+
+    def rounds(self) -> list[int] | None:
+        """Returns the number of sites in each closed round; None before the first has begun."""
+        if (file := Path("owner/rounds.jsonl")).exists():
+            return [len(json.loads(line)["contributors"]) for line in file.read_text().split("\n")[:-1]]
+        return [] if "trainable parameters" in self._owner.output.read_text() else None
+
+    def result(self) -> Weights:
+        self._owner.process.wait(120)
+        self._owner.check()
+        tensors = load_file(next(Path("owner").glob("*.safetensors")))
+        return [tensors[name] for name, _ in task.model(0).named_parameters()]
