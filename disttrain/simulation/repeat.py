@@ -160,7 +160,10 @@ class Repetition(InProcessRun):
     def run(self) -> dict[str, Any]:
         summary = super().run()
         if self.completed:
-            other = "are not bitwise the run's: that takes its settings, its kind of processor and its launch.threads"
+            other = (
+                "are not bitwise the run's: that takes its settings, its kind of processor and its launch.threads, and a run "
+                "that is not private and has plain means"
+            )
             are_equal = summary["weights_sha256"] == self._recording.summary.get("weights_sha256")
             self.display.say("repeated         the weights " + ("are bitwise the run's" if are_equal else other))
         return summary

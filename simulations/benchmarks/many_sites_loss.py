@@ -1,6 +1,6 @@
 """How much of DDP's gain do 8, 16 and 32 sites keep, and what does a coordinator's compressed mean cost?
 
-    python -m simulations.benchmarks.many_sites_loss [--tasks muon adamw all lora] [--seeds 0 1 2]
+    python -m simulations.benchmarks.many_sites_loss [--tasks muon adamw all lora] [--seeds 0 1]
 
 muon, adamw  A PLM of two layers, 32 wide, trains from scratch for 384 steps, with 128 bytes a site and step.
 all, lora    pythia-14m with 1,024 of its tokens learns Python with AdamW for 192 steps, with 32 tokens a site and step.
@@ -47,16 +47,15 @@ class Task:
     rates: dict[int, float]
     """Those of DDP, by the number of sites. One site is the machine alone."""
     our_rate: float
-    seeds: int
     rate_with_outer_step: float | None = None
     """That of the baselines, if the step helps them."""
 
 
 TASKS = {
-    "muon": Task(MODEL, 384, 4, {1: 16e-3, 8: 32e-3, 16: 32e-3, 32: 32e-3}, 32e-3, 3),
-    "adamw": Task((*MODEL, *ADAMW), 384, 4, {1: 4e-3, 8: 16e-3, 16: 16e-3, 32: 16e-3}, 16e-3, 3, 8e-3),
-    "all": Task((*small_pythia.settings(), *ADAMW), 192, 1, {1: 2.5e-5, 8: 5e-5, 32: 1e-4}, 1e-4, 2),
-    "lora": Task((*small_pythia.settings(rank=8), *ADAMW), 192, 1, {1: 2.5e-4, 8: 1e-3, 32: 1e-3}, 2e-3, 2),
+    "muon": Task(MODEL, 384, 4, {1: 16e-3, 8: 32e-3, 16: 32e-3, 32: 32e-3}, 32e-3),
+    "adamw": Task((*MODEL, *ADAMW), 384, 4, {1: 4e-3, 8: 16e-3, 16: 16e-3, 32: 16e-3}, 16e-3, 8e-3),
+    "all": Task((*small_pythia.settings(), *ADAMW), 192, 1, {1: 2.5e-5, 8: 5e-5, 32: 1e-4}, 1e-4),
+    "lora": Task((*small_pythia.settings(rank=8), *ADAMW), 192, 1, {1: 2.5e-4, 8: 1e-3, 32: 1e-3}, 2e-3),
 }
 
 
@@ -129,16 +128,15 @@ def lines_of(name: str, sites: int, losses: dict[str, list[float]]) -> Iterator[
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
-    parser.add_argument("--seeds", nargs="+", type=int)
+    parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1])
     parser.add_argument("--factor", type=float, default=1.0, help="for all learning rates")
     options = parser.parse_args()
     start_cpu(1, 1)
     lines: list[list[str]] = []
     for name in options.tasks:
-        seeds = options.seeds or range(TASKS[name].seeds)
         for sites in list(TASKS[name].rates)[1:]:
             losses = {
-                method: [loss_of(replace(each, seed=seed, lr=options.factor * each.lr)) for seed in seeds]
+                method: [loss_of(replace(each, seed=seed, lr=options.factor * each.lr)) for seed in options.seeds]
                 for method, each in trainings_of(name, sites).items()
             }
             lines += lines_of(name, sites, losses)

@@ -1,5 +1,6 @@
 """A site's last word on files and code, and the readers of what others have written."""
 
+import re
 from contextlib import nullcontext
 
 import numpy as np
@@ -13,10 +14,12 @@ from disttrain.consortium import terms
 from disttrain.consortium.messages import Offer
 from disttrain.consortium.replies import Answer, ReplyFormat
 from disttrain.consortium.states import States, Version
-from disttrain.data.base import ClassificationTask, PairTask, TokenTask
+from disttrain.data.base import ClassificationTask, PairTask, TokenTask, data_sources
 from disttrain.data.digits import DigitsConfig
 from disttrain.errors import UserError
 from disttrain.federated import FederatedConfig
+from disttrain.models.base import models
+from disttrain.objectives.base import objectives
 from disttrain.simulation.federated import ModelProblem
 from disttrain.simulation.federated_sites import recorded_clients
 from disttrain.simulation.own_data import OwnDataProblem, first_model
@@ -50,6 +53,21 @@ def here(tmp_path, monkeypatch):
 def test_a_site_uses_no_file_that_only_the_owner_names(here, published, key):
     with pytest.raises(UserError, match=f"{key}.*has not named itself"):
         terms.at_a_site(published, OURS)
+
+
+def test_every_setting_with_free_text_is_known_to_name_a_file_or_not():
+    """A new one that names a file belongs into ``terms.FILES``."""
+    texts = set()
+    for section, registry in (("data", data_sources), ("model", models), ("objective", objectives)):
+        for kind in (registry[name] for name in registry.names() if registry[name].__module__.startswith("disttrain.")):
+            texts |= {
+                f"{section}.{key}"
+                for key, field in kind.model_fields.items()
+                if re.search(r"\bstr\b|Path", str(field.annotation))
+            }
+    code = {f"{section}.{key}" for section in ("data", "model", "objective") for key in ("target", "arguments")}
+    columns = {f"data.{key}" for key in ("field", "prompt", "answer", "chosen", "rejected", "label")}
+    assert texts - terms.FILES.keys() - code - columns == set()
 
 
 def test_the_owner_chooses_neither_a_sites_data_nor_its_folder_nor_a_tracker(here):

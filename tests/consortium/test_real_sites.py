@@ -166,6 +166,7 @@ def test_mistakes_lose_nothing_and_stop_ends_the_run_with_one_model(study):
     assert "other shapes" in ended(study.join("east", "model.width=32"), 2)
     assert "needs this site's state" in ended(study.join("east", "run.directory=empty"), 2)
     assert "another process has the run" in ended(study.own(), 2)
+    assert "this is a federated run" in ended(study.start("owner", "coordinate", study.owner.text()), 2)
     owner.terminate()
     ended(owner, 143)
     assert "federated.lr: 0.1 there, 0.2 here" in ended(study.own(*settings, "federated.lr=0.2"), 2)

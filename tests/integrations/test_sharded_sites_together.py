@@ -9,8 +9,10 @@ import torch
 import torch.distributed as dist
 
 import disttrain
+from disttrain.cli import main
 from disttrain.coordinating import coordinate
-from disttrain.elastic.store.joining import JoinLine, new_line
+from disttrain.elastic.private.owning import invite
+from disttrain.elastic.store.joining import JoinLine, OwnHub, new_line, new_private_line
 from disttrain.optim import COSMOS, Muon, build_param_groups
 from disttrain.parameters import gathered, sha256_of, shard_of
 from tests.faults import cut_the_link
@@ -121,6 +123,19 @@ def test_a_coordinator_serves_sites_of_any_number_of_processes(sites):
     assert "sites download their mean" in results[0]["said"]
     assert not any("coordinator is gone" in each["said"] for each in results)
     coordinator.join(30)
+    assert coordinator.exitcode == 0
+
+
+def test_sharded_sites_take_part_in_a_private_run_with_a_robust_mean(sites, tmp_path):
+    with OwnHub("127.0.0.1", tmp_path / "hub") as hub:
+        owner = new_private_line(hub.address)
+        coordinator = sites.server.Process(target=main, args=(["coordinate", owner.text(), "--mean", "clipped"],), daemon=True)
+        coordinator.start()
+        for name, size in (("a", 2), ("b", 1), ("c", 2)):
+            sites.line = invite(owner, name).text()
+            sites.start(name, size, "muon")
+        sites.finish()
+        coordinator.join(30)
     assert coordinator.exitcode == 0
 
 

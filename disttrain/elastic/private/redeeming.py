@@ -9,6 +9,7 @@ from tempfile import NamedTemporaryFile
 from disttrain.disk import sync_folder
 from disttrain.elastic.names import FOLDER
 from disttrain.elastic.private.keys import identity_of
+from disttrain.elastic.private.owning import BRIEF
 from disttrain.elastic.private.roster import Roster
 from disttrain.elastic.private.store import PrivateStore
 from disttrain.elastic.protocol.connection import Cancelled, Connection, Patience, as_user_errors
@@ -20,8 +21,6 @@ from disttrain.elastic.store.signing import Signer
 from disttrain.errors import UserError
 from disttrain.log import logger
 from disttrain.versions import SITE_KEY, NewerRelease
-
-BRIEF = Patience(unreachable=Patience.silence)
 
 
 def key_file(line: SiteLine) -> Path:

@@ -14,9 +14,9 @@ from disttrain.elastic.store.base import (
 )
 from disttrain.elastic.store.hub_requests import (
     ALL_RUNS,
+    AS_PRIVATE,
     HUB_HEADER,
     MAX_LISTING_BYTES,
-    PRIVATE,
     PROGRESS_HEADER,
     ROOT,
     KeptRun,
@@ -81,7 +81,7 @@ class HubStore(Store):
 
     def register(self, hub_secret: Secret, is_private: bool = False) -> None:
         """Makes the hub keep this run. That takes the hub's own secret, which the run's members need not know."""
-        path, expected = (PRIVATE, (201, 405)) if is_private else ("", (201,))
+        path, expected = (AS_PRIVATE, (201, 405)) if is_private else ("", (201,))
         if self._requests.make("POST", path, expected, b"", token=hub_secret.token).status == 405:
             raise Refused(f"{self._requests.place} is too old for private runs: upgrade disttrain there, and start it again")
 

@@ -30,7 +30,7 @@ HUB_HEADER = "Disttrain-Hub"
 PROGRESS_HEADER = "Disttrain-Progress"
 """Asks for interim answers while an upload arrives. A proxy that buffers would otherwise hide that it moves."""
 MAX_LISTING_BYTES = 64 * 2**20
-PRIVATE = "private"
+AS_PRIVATE = "private"
 NO_SUCH_RUN = "it has no run with this secret: the line is for another hub, or the run was deleted"
 USED = "this invitation has been used already"
 """Sites recognise these two sentences, so they must stay as they are."""

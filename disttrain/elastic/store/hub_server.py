@@ -19,7 +19,7 @@ from disttrain.elastic.store.base import MAX_WAIT_SECONDS, Refused, check_name, 
 from disttrain.elastic.store.bodies import SLICE_BYTES, OutgoingBody
 from disttrain.elastic.store.hub_disk import Disk
 from disttrain.elastic.store.hub_gate import Gate
-from disttrain.elastic.store.hub_requests import ALL_RUNS, HUB_HEADER, NO_SUCH_RUN, PRIVATE, PROGRESS_HEADER, ROOT, Declined
+from disttrain.elastic.store.hub_requests import ALL_RUNS, AS_PRIVATE, HUB_HEADER, NO_SUCH_RUN, PROGRESS_HEADER, ROOT, Declined
 from disttrain.elastic.store.sealing import MAX_SEALED_BYTES
 from disttrain.elastic.store.secret import Secret, run_of
 from disttrain.log import logger
@@ -133,8 +133,8 @@ class HubServer(web.Server):
         is_prefix = not name or name.endswith("/")
         (check_prefix if is_prefix else check_name)(name)
         match request.method, is_prefix:
-            case "POST", _ if name in ("", PRIVATE):
-                await asyncio.to_thread(self._disk.add_run, run, name == PRIVATE)
+            case "POST", _ if name in ("", AS_PRIVATE):
+                await asyncio.to_thread(self._disk.add_run, run, name == AS_PRIVATE)
                 return _response(201)
             case "PUT", False:
                 return _response(201 if await self._create(request, run, name) else 412)

@@ -1,7 +1,6 @@
 """Our deployment: a hub and the owner on one host, and sites that join by their invitations."""
 
 import json
-import re
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -50,19 +49,10 @@ class Disttrain:
 
     def _add_site(self, host: Host) -> Program:
         invite = self._hub.inside([*DISTTRAIN, "invite", self._line, host.name])
-        line = re.findall(r"site-[^\s'\"]+@[^\s'\"]+", subprocess.run(invite, check=True, capture_output=True, text=True).stdout)[
-            0
-        ]
+        line = subprocess.check_output(invite, text=True).strip()
         Path(host.name).mkdir()
-        join = [
-            *DISTTRAIN,
-            "join",
-            line,
-            f"data.arguments.file=../{host.name}.npz",
-            "recording.report=false",
-            "launch.threads=1",
-            "--yes",
-        ]
+        settings = [f"data.arguments.file=../{host.name}.npz", "recording.report=false", "launch.threads=1"]
+        join = [*DISTTRAIN, "join", line, *settings, "--yes"]
         return host.start(["env", "-C", host.name, *join], Path(f"{host.name}.txt"))
 
     def rounds(self) -> list[int] | None:
