@@ -116,7 +116,8 @@ def _reaching_out(settings: Mapping[str, Any]) -> Iterator[str]:
     for key, value in settings.items():
         is_published = key in MAY_BE_PUBLISHED and isinstance(value, str) and is_name(value)
         is_kernel = key.startswith("model.config.") and "implementation" in key and "/" in str(value)
-        if is_kernel or (key in FILES and value not in (None, *FILES[key]) and not is_published):
+        leaves_the_cache = key.endswith("revision") and (".." in str(value) or str(value).startswith("/"))
+        if is_kernel or leaves_the_cache or (key in FILES and value not in (None, *FILES[key]) and not is_published):
             yield key
 
 

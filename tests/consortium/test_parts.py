@@ -46,6 +46,7 @@ def here(tmp_path, monkeypatch):
         ("model: {name: huggingface, path: patients}", "model.path"),
         ("model: {name: huggingface, path: ~/patients}", "model.path"),
         ("model: {name: huggingface, config: {attn_implementation: some/kernel}}", "attn_implementation"),
+        ("model: {name: huggingface, path: some/model, revision: ../../patients}", "model.revision"),
         ("training: {initial_weights: patients}", "training.initial_weights"),
         ("federated: {participation: {name: trace, path: patients/list.csv}}", "participation.path"),
     ],
@@ -67,7 +68,12 @@ def test_every_setting_with_free_text_is_known_to_name_a_file_or_not():
             }
     code = {f"{section}.{key}" for section in ("data", "model", "objective") for key in ("target", "arguments")}
     columns = {f"data.{key}" for key in ("field", "prompt", "answer", "chosen", "rejected", "label")}
-    assert texts - terms.FILES.keys() - code - columns == set()
+    assert texts - terms.FILES.keys() - code - columns == {
+        "model.config",
+        "model.revision",
+        "model.base_revision",
+        "data.tokenizer_revision",
+    }
 
 
 def test_the_owner_chooses_neither_a_sites_data_nor_its_folder_nor_a_tracker(here):

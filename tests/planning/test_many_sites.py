@@ -1,8 +1,11 @@
 """What a plan says of one more worker, and of a coordinator."""
 
+import math
+
 import pytest
 
 from disttrain.planning.command import load_subject, plan
+from disttrain.strategies.auto.speedup import speedup_of_rounds
 from tests.planning.test_sharding import CONFIG
 
 
@@ -13,6 +16,11 @@ def said(capsys):
         return " ".join(capsys.readouterr().out.split())
 
     return for_workers
+
+
+@pytest.mark.parametrize(("sites", "measured"), [(8, 0.82), (16, 0.79), (32, 0.70)])
+def test_the_estimate_is_near_the_measured_share_of_ddps_gain(sites, measured):
+    assert math.log(speedup_of_rounds(sites, 1.0, 8, 0.0, "muon", 384).speedup, sites) == pytest.approx(measured, abs=0.05)
 
 
 def test_few_workers_gain_by_one_more_and_need_no_coordinator(said):
