@@ -11,7 +11,7 @@ from disttrain.data import Corpus
 from disttrain.errors import UserError
 from disttrain.federated.rounds import Federation, ObedientFederation, SerialEngine
 from disttrain.process.shutdown import StopRequest
-from disttrain.recording.output import RunFolder, read_metrics
+from disttrain.recording.output import RunFolder, read_metrics, read_object
 from disttrain.simulation.federated import FederatedRun, site_paths
 from disttrain.simulation.own_data import OwnDataProblem
 
@@ -71,8 +71,9 @@ def recorded_clients(folder: Path, num_clients: int) -> list[list[int]]:
         lines = {}
     if not lines:
         raise UserError(f"--repeat: {folder} has no rounds of a federated run between sites: name the owner's run folder")
+    made = read_object(RunFolder(folder).summary).get("steps")  # a run that goes on has no summary yet
     rounds = []
-    for number in range(1, len(lines) + 1):
+    for number in range(1, max(len(lines), made if isinstance(made, int) else 0) + 1):
         clients = lines.get(number)
         if not isinstance(clients, list) or not all(type(each) is int and each >= 0 for each in clients):
             raise UserError(f"--repeat: round {number} of {path} is missing or damaged, so the run cannot be repeated")

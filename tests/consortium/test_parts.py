@@ -153,3 +153,10 @@ def test_damaged_records_are_not_repeated(tmp_path, step, clients):
     (tmp_path / "rounds.jsonl").write_text(f'{{"step": {step}, "asked": [], "contributors": {clients}}}\n')
     with pytest.raises(UserError, match="--repeat"):
         recorded_clients(tmp_path, 3)
+
+
+def test_a_damaged_last_round_does_not_shorten_a_repetition(tmp_path):
+    (tmp_path / "rounds.jsonl").write_text('{"step": 1, "asked": [0], "contributors": [0]}\n{"step": 2,}\n')
+    (tmp_path / "summary.json").write_text('{"steps": 2}')
+    with pytest.raises(UserError, match=r"round 2 of .* is missing or damaged"):
+        recorded_clients(tmp_path, 3)

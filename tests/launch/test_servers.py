@@ -19,6 +19,7 @@ from tests.manual.blocks import blocks_of
 UNITS = sorted((ROOT / "launchers").glob("*.service"))
 OF_A_HUB = [
     "disttrain.cli",
+    "disttrain.elastic.private.owning",
     "disttrain.elastic.protocol.stopping",
     "disttrain.elastic.store.joining",
     "disttrain.elastic.store.keeping",
