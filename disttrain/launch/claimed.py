@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import select
 import shutil
+import signal
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -20,6 +22,15 @@ if TYPE_CHECKING:
     from disttrain.config import LoadedConfig
     from disttrain.recording.output import RunFolder
 
+STDOUT = 1
+
+
+def _nobody_reads_the_output() -> bool:
+    """As after ``| head``. Any other broken pipe is a fault."""
+    faults = select.poll()
+    faults.register(STDOUT, select.POLLERR)
+    return bool(faults.poll(0))
+
 
 def _run(app: App, arguments: Sequence[str]) -> int:
     try:
@@ -34,13 +45,19 @@ def _run(app: App, arguments: Sequence[str]) -> int:
 def exit_code_of(app: App, arguments: Sequence[str] | None) -> int:
     """Runs a command line. Returns 0 for done, 1 for an error, 2 for a mistake of the user, 143 for stopped and saved."""
     try:
-        return _run(app, sys.argv[1:] if arguments is None else arguments)
+        code = _run(app, sys.argv[1:] if arguments is None else arguments)
+        if sys.stdout is not None:
+            sys.stdout.flush()
+        return code
     except (UserError, CycloptsError) as error:
         print(f"disttrain: {error}", file=sys.stderr)
         return USERS_MISTAKE
     except AlreadyReported:
         return USERS_MISTAKE
     except OSError as error:
+        if isinstance(error, BrokenPipeError) and _nobody_reads_the_output():
+            os.dup2(os.open(os.devnull, os.O_WRONLY), STDOUT)  # or Python's last flush would complain
+            return 128 + signal.SIGPIPE
         kind, reason = describe(error)
         if kind != "disk":
             raise

@@ -2,6 +2,8 @@
 
 import os
 import re
+import subprocess
+import sys
 from functools import partial
 
 import pytest
@@ -76,3 +78,11 @@ def test_under_the_bar_a_message_is_shown_once_on_a_line_of_its_own_and_logged_o
         assert (screen.count(message), logged.count(message)) == (1, 1), screen
         assert re.search(rf"(\n|\x1b\[2K){message}", screen)
     assert "\x1b" not in logged
+
+
+@pytest.mark.parametrize("unbuffered", ["", "1"])
+def test_a_command_whose_reader_has_gone_ends_without_a_traceback(tmp_path, unbuffered):
+    command, environment = [sys.executable, "-m", "disttrain", "new-run", tmp_path], os.environ | {"PYTHONUNBUFFERED": unbuffered}
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment) as process:
+        process.stdout.close()
+        assert (process.stderr.read(), process.wait()) == (b"", 141)

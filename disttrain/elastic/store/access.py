@@ -1,4 +1,4 @@
-"""Who may write and read an object of a private run, by its name. The hub enforces this, and every reader checks it again.
+"""The writer and the readers of a private run's object, by its name. The hub enforces this, and every reader checks it again.
 
 At the hub, a worker's number W stands as ``W-S``, where S is its site's number. So the hub need not understand the log.
 """
