@@ -41,8 +41,8 @@ def test_a_coordinator_is_killed_and_started_again_and_the_run_ends_as_one(inter
     def start(host, command):
         return host.run("sh", "-c", f"exec {command} > said 2>&1")
 
-    def all_have_said(words, times=1):
-        wait_for(lambda: all(text_of(host.folder / "said").count(words) >= times for host in sites), middle, *sites)
+    def all_have_said(pattern):
+        wait_for(lambda: all(re.search(pattern, text_of(host.folder / "said"), re.DOTALL) for host in sites), middle, *sites)
 
     start(public, f"{disttrain} hub --listen 198.18.1.2:4242")
     address = wait_for(lambda: re.search(r"hub-\S+@\S+", text_of(public.folder / "said")))[0]
@@ -54,9 +54,8 @@ def test_a_coordinator_is_killed_and_started_again_and_the_run_ends_as_one(inter
     wait_for(lambda: "3 updates of" in text_of(middle.folder / "said"), middle, *sites)
     coordinator.kill()
     all_have_said("the coordinator is gone")
-    before = [text_of(host.folder / "said").count("a coordinator on middle") for host in sites]
     coordinator = start(middle, f"{disttrain} coordinate @../line")
-    all_have_said("a coordinator on middle", max(before) + 1)
+    all_have_said("the coordinator is gone.*a coordinator on middle")
     (tmp_path / "hurry").touch()
     for program, host in zip([*programs, coordinator], [*sites, middle], strict=True):
         program.communicate(300)
