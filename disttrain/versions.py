@@ -57,10 +57,10 @@ class Format:
         return content
 
 
-CHECKPOINT = Format("checkpoint", 10)
-CONFIG = Format("config", 7)
+CHECKPOINT = Format("checkpoint", 11)
+CONFIG = Format("config", 8)
 """A run's ``config.yaml``, and the copy in its checkpoints."""
-ATTACH_STATE = Format("attach state", 4)
+ATTACH_STATE = Format("attach state", 5)
 """The ``state_dict`` of ``attach``, also inside the checkpoints of Trainer and Lightning."""
 FEDERATED_STATE = Format("federated state", 1)
 """The state of a federated run's owner or site, and the ``federated.json`` in its folder."""

@@ -9,7 +9,7 @@ from disttrain.optim.muon import newton_schulz
 from disttrain.parameters import lay_out
 from disttrain.products import lengths, product
 from disttrain.strategies.local_updates.defaults import STRIP_WIDTH
-from disttrain.strategies.local_updates.outer import THIN, isotropic, make_isotropic_
+from disttrain.strategies.local_updates.outer import THIN, isotropic, map_matrices_
 from disttrain.worlds import StackedWorld
 from tests.compression.vectors import gaussian
 from tests.fake_cuda import CUDA, FakeCuda
@@ -51,9 +51,9 @@ def test_strips_are_those_of_a_cpu_and_spare_the_gpu_float64(gpu):
     layout = lay_out([("matrix", torch.empty(300, STRIP_WIDTH + 2))])
     mean = gaussian(1, layout.d).sign().float()
     there = mean.cuda()
-    make_isotropic_(there, layout, CUDA, layout.d, STRIP_WIDTH)
+    map_matrices_(isotropic, there, layout, CUDA, layout.d, STRIP_WIDTH)
     assert torch.float64 not in gpu.dtypes
-    make_isotropic_(mean, layout, mean.device, layout.d, STRIP_WIDTH)
+    map_matrices_(isotropic, mean, layout, mean.device, layout.d, STRIP_WIDTH)
     assert error(there, mean.double()) < 1e-4
 
 
@@ -63,7 +63,7 @@ def test_more_adapters_of_one_shape_launch_no_more_kernels(gpu):
         mean = gaussian(1, layout.d).float()
         expected, there = torch.cat([isotropic(unit.of(mean[0])).flatten() for unit in layout.units]), mean.cuda()
         gpu.forget()
-        make_isotropic_(there, layout, CUDA, model_entries=2**20)
+        map_matrices_(isotropic, there, layout, CUDA, model_entries=2**20)
         launched = gpu.kernels.total()
         torch.testing.assert_close(there.cpu()[0], expected)
         return launched

@@ -157,9 +157,9 @@ class ShardedState(TrainingState):
     def load(self, store: CheckpointStore, step: int, snapshot: Snapshot, adopts: bool) -> None:
         own = snapshot.own
         self._attached.settle()
-        self._parts.read([str(store.path(step) / name) for name in own["parts"]], own["worker"] == self._worker)
         copy_into(small_state(self._strategy), own["strategy"], "strategy state", OTHER_STRATEGY)
-        self._attached.spread_small_state()
+        self._attached.spread_small_state()  # first, for it says which pieces there are
+        self._parts.read([str(store.path(step) / name) for name in own["parts"]], own["worker"] == self._worker)
         self._kept.restore(own["kept"], self._attached.optimizer)
         self._attached.counts.restore(own["counts"])
         self._attached.restore_own(own["driver"])

@@ -103,6 +103,19 @@ def _checkpoint_with_trained_towers(parts: Stored, fresh: Fresh) -> Stored:
     return parts | {"shared": shared | {"config": config | _with_trained_towers({"model": model} if model else {}, None)}}
 
 
+def _auto_without_refining(state: Stored, fresh: Fresh) -> Stored:
+    """auto had the rules that thin_link has with refines_steps=false. A run keeps them, and hands them to its newcomers."""
+    strategy = state.get("strategy", {})
+    if "timetable" not in strategy:
+        return state
+    return state | {"strategy": strategy | {"refines": strategy["timetable"].new_zeros(1, 1).bool()}}
+
+
+def _checkpoint_without_refining(parts: Stored, fresh: Fresh) -> Stored:
+    """A sharded worker has the shared state in its own file."""
+    return parts | {name: _auto_without_refining(parts[name], None) for name in ("shared", "own") if name in parts}
+
+
 def _names_rows(data: Stored) -> bool:
     names = [name for key in ("paths", "validation_paths", "suffixes") if isinstance(data.get(key), list) for name in data[key]]
     return any(str(name).lower().endswith((".jsonl", ".ndjson", ".json", ".csv", ".tsv")) for name in names)
@@ -115,15 +128,18 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (CHECKPOINT, 7): (8, _checkpoint_with_trained_towers),  # otherwise, its config lacks only settings that have defaults
     (CHECKPOINT, 8): (9, _unchanged),  # without a backlog, no round was late
     (CHECKPOINT, 9): (10, _unchanged),  # without parts, no worker was sharded
+    (CHECKPOINT, 10): (11, _checkpoint_without_refining),
     (CONFIG, 1): (2, _unchanged),  # its retired settings are translated like those of any config, in settings.py
     (CONFIG, 2): (3, _config_of_0_2),
     (CONFIG, 3): (4, _config_of_0_3),
     (CONFIG, 4): (5, _with_trained_towers),  # other new settings have defaults that change nothing
     (CONFIG, 5): (6, _unchanged),  # it lacks strategy.waits
     (CONFIG, 6): (7, _unchanged),  # it lacks training.sharding
+    (CONFIG, 7): (8, _unchanged),  # it lacks strategy.refines_steps
     (ATTACH_STATE, 1): (2, _unchanged),
     (ATTACH_STATE, 2): (3, _attach_state_of_0_3),
     (ATTACH_STATE, 3): (4, _unchanged),  # without a backlog, no round was late
+    (ATTACH_STATE, 4): (5, _auto_without_refining),
     (TOKENS, 1): (2, _unchanged),
     (PREPARATION, 1): (2, _inputs_by_path),
 }

@@ -33,8 +33,8 @@ from torch import Tensor
 
 from disttrain.optim.base import optimizers
 from disttrain.optim.matrices import MatrixOptimizerConfig, NSDtype, blocks
-from disttrain.optim.matrix_optimizer import MatrixOptimizer, State
-from disttrain.optim.muon import newton_schulz
+from disttrain.optim.matrix_optimizer import State
+from disttrain.optim.muon import OrthogonalMomentum, newton_schulz
 from disttrain.optim.subspace import initial_basis, orthonormalise
 from disttrain.optim.torch_optimizers import Beta
 
@@ -70,7 +70,7 @@ class COSMOSConfig(MatrixOptimizerConfig):
     on, CPUs with AMX), otherwise float32. A resumed run keeps what it had."""
 
 
-class COSMOS(MatrixOptimizer):
+class COSMOS(OrthogonalMomentum):
     """Steps the leading directions of each weight matrix as SOAP does, the rest as Muon does, and other parameters by AdamW.
 
     It needs little more memory than Muon. ``rank`` is the number of leading directions (arXiv 2502.17410).

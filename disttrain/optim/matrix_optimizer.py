@@ -75,6 +75,8 @@ class MatrixOptimizer(Optimizer):
 
     def __init_subclass__(cls) -> None:
         """Tells the config which class it builds, and gives the class the config's settings as its signature."""
+        if not hasattr(cls, "config_class"):  # a base of others
+            return
         if "config_class" in vars(cls):
             cls.config_class.optimizer = cls
         settings = [each for each in signature(cls.config_class).parameters.values() if each.name not in OF_THE_MODULE]

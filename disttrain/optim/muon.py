@@ -106,6 +106,29 @@ def pull_(momentum: Tensor, own: Tensor, mean: Tensor, share: float) -> None:
     momentum.baddbmm_(p.mul_(size / square / torch.maximum(own_size, mean_size)), mean - own, alpha=share)
 
 
+class OrthogonalMomentum(MatrixOptimizer):
+    """The base of optimizers whose steps are about their orthogonalised momentum, so that :func:`pull_` suits them."""
+
+    def pull_momentum(
+        self, deltas: Mapping[Tensor, tuple[Tensor, Tensor]], share: float, first_rows: Mapping[Tensor, int] | None = None
+    ) -> None:
+        """Moves momenta this ``share`` of the way to the workers' mean. ``deltas`` has each parameter's own and mean delta.
+
+        Deltas may have some rows only, from the parameter's entry in ``first_rows`` on. Those count as a matrix of their own.
+        """
+        for block in (block for group in self._groups() for block in blocks(group)):
+            if block.parameter not in deltas or not self._owns(block) or self._sharded.is_anothers(block):
+                continue
+            both, first = deltas[block.parameter], (first_rows or {}).get(block.parameter, 0)
+            start, stop = max(block.start, first), min(block.stop, first + len(both[0]))
+            if start < stop:
+                momentum = self.state[block.parameter][f"momentum{block.suffix}"][start - block.start : stop - block.start]
+                momentum = momentum.view(-1, *momentum.shape[-2:])
+                own, mean = (x[start - first : stop - first].view_as(momentum).to(momentum) for x in both)
+                with torch.autocast(momentum.device.type, enabled=False):  # a script may step inside one
+                    pull_(momentum, own, mean, share)
+
+
 @optimizers.register
 class MuonConfig(MatrixOptimizerConfig):
     """Muon for matrices; AdamW, whose settings start with ``adamw_``, for the rest."""
@@ -125,7 +148,7 @@ class MuonConfig(MatrixOptimizerConfig):
     on, CPUs with AMX), otherwise float32. A resumed run keeps what it had."""
 
 
-class Muon(MatrixOptimizer):
+class Muon(OrthogonalMomentum):
     """Steps each weight matrix along its orthogonalised momentum, and all other parameters by AdamW.
 
     It keeps one number for each entry of a matrix, where AdamW keeps two. Learning rates that suit AdamW are a good start. A step
@@ -160,22 +183,3 @@ class Muon(MatrixOptimizer):
 
     def scale(self, m: int, n: int, group: dict[str, Any]) -> float:
         return math.sqrt(max(1, m / n)) if group["adjust"] == "original" else 0.2 * math.sqrt(max(m, n))
-
-    def pull_momentum(
-        self, deltas: Mapping[Tensor, tuple[Tensor, Tensor]], share: float, first_rows: Mapping[Tensor, int] | None = None
-    ) -> None:
-        """Moves momenta this ``share`` of the way to the workers' mean. ``deltas`` has each parameter's own and mean delta.
-
-        Deltas may have some rows only, from the parameter's entry in ``first_rows`` on. Those count as a matrix of their own.
-        """
-        for block in (block for group in self._groups() for block in blocks(group)):
-            if block.parameter not in deltas or not self._owns(block) or self._sharded.is_anothers(block):
-                continue
-            both, first = deltas[block.parameter], (first_rows or {}).get(block.parameter, 0)
-            start, stop = max(block.start, first), min(block.stop, first + len(both[0]))
-            if start < stop:
-                momentum = self.state[block.parameter][f"momentum{block.suffix}"][start - block.start : stop - block.start]
-                momentum = momentum.view(-1, *momentum.shape[-2:])
-                own, mean = (x[start - first : stop - first].view_as(momentum).to(momentum) for x in both)
-                with torch.autocast(momentum.device.type, enabled=False):  # a script may step inside one
-                    pull_(momentum, own, mean, share)

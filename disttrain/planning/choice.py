@@ -55,6 +55,11 @@ class Situation(NamedTuple):
         return len(self.workers) * min(each.step_seconds for each in self.workers)
 
     @property
+    def has_adam(self) -> bool:
+        """An imported optimizer is taken for one of its kin."""
+        return self.optimizer in ("adamw", "import")
+
+    @property
     def speed(self) -> float:
         """The sum of the workers' speeds, over the fastest one's."""
         least = min(each.step_seconds for each in self.workers)
@@ -121,17 +126,17 @@ def _changed(config: Config) -> Iterator[tuple[str, str]]:
             own = (inner for inner in value if inner[1] != getattr(default, inner[0]))
             yield from ((f"{key}.{name}", str(setting)) for name, setting in own)
         elif value != default:
-            yield key, getattr(value, "name", str(value))
+            yield key, str(value).lower() if isinstance(value, bool) else getattr(value, "name", str(value))
 
 
 @lru_cache(maxsize=16)
-def rehearsal_of(config: StrategyConfig, layout: Layout, num_workers: int) -> Rehearsal:
+def rehearsal_of(config: StrategyConfig, layout: Layout, num_workers: int, has_adam: bool = False) -> Rehearsal:
     """Rehearses a strategy for a model of any size, in little time and memory."""
     small = stand_in(layout)
     size = bytes_sent = layout.numel / small.numel
     if isinstance(compressor := getattr(config, "compressor", None), PowerSGD):  # its bytes follow the matrices' sides
         bytes_sent = compressor.wire_bytes(layout.units, 2) / compressor.wire_bytes(small.units, 2)
-    return rehearse(config.build(), torch.zeros(1, small.d), small, num_workers, size).scaled(size, bytes_sent)
+    return rehearse(config.build(), torch.zeros(1, small.d), small, num_workers, size, has_adam).scaled(size, bytes_sent)
 
 
 def forecast(config: StrategyConfig, situation: Situation) -> Forecast:
@@ -139,7 +144,7 @@ def forecast(config: StrategyConfig, situation: Situation) -> Forecast:
     if isinstance(config, ThinLinkConfig) and config.period > LONGEST_REHEARSAL:
         longer = config.period / LONGEST_REHEARSAL
         rehearsed = config.model_copy(update={"period": LONGEST_REHEARSAL, "delay": round(config.delay / longer)})
-    rehearsal = rehearsal_of(rehearsed, situation.layout, len(situation.workers))
+    rehearsal = rehearsal_of(rehearsed, situation.layout, len(situation.workers), situation.has_adam)
     compute = situation.compute_seconds + situation.is_here * rehearsal.own_seconds / longer
     seconds = rehearsal.step_seconds(compute * longer, situation.link) / longer
     memory = rehearsal.state_bytes + round(config.build().temporary_copies * 4 * situation.layout.numel)
@@ -154,7 +159,9 @@ def forecast(config: StrategyConfig, situation: Situation) -> Forecast:
 
 def strategy_for(rounds: RoundSettings | None) -> StrategyConfig:
     """Returns the strategy that does what ``auto`` does after this decision."""
-    return DDPConfig() if rounds is None else ThinLinkConfig(period=rounds.period, fragments=FRAGMENTS, delay=rounds.delay)
+    if rounds is None:
+        return DDPConfig()
+    return ThinLinkConfig(period=rounds.period, fragments=FRAGMENTS, delay=rounds.delay, refines_steps=True)
 
 
 def forecasts(situation: Situation) -> list[Forecast]:

@@ -24,6 +24,7 @@ from disttrain.strategies.auto.fitting import BUCKET, SECOND
 from disttrain.strategies.auto.measuring import LinkSpeed
 from disttrain.strategies.auto.messages import link_text
 from disttrain.strategies.base import Strategy
+from disttrain.strategies.local_updates.refined_updates import RefinedUpdates
 from disttrain.worlds.stacked_world import AbsentLane
 from disttrain.worlds.world import InFlight, Lane, World, members_of
 
@@ -144,13 +145,17 @@ def stand_in(layout: Layout) -> Layout:
 
 
 @torch.no_grad()
-def rehearse(strategy: Strategy, x: Tensor, layout: Layout, num_workers: int, size: float = 1.0) -> Rehearsal:
+def rehearse(
+    strategy: Strategy, x: Tensor, layout: Layout, num_workers: int, size: float = 1.0, has_adam: bool = False
+) -> Rehearsal:
     """Runs a new strategy for a few rounds from the parameters ``x [1, d]``, which it moves at random.
 
     DDP's buckets are those of a model that is ``size`` times as large.
     """
     stage = Stage(num_workers)
     strategy.begin(x, layout, stage)
+    if has_adam and isinstance(strategy, RefinedUpdates):
+        strategy.expect_adams_steps()
     gradients = torch.randn_like(x) * 1e-3
     ends, clock = [], [time.thread_time()]  # which stands still while others use the processor
     for _ in range(ROUNDS * strategy.period):

@@ -33,7 +33,7 @@ def to_be_sharded(memory: Memory, loaded: LoadedConfig, situation: Situation, ta
         return memory
     if isinstance(taken.strategy, LocalUpdatesConfig):
         return memory.with_strategy(taken.strategy.name, taken.memory_bytes + memory.kept)
-    return memory.with_strategy("rounds", state_bytes(True, False) * situation.layout.numel + memory.kept)
+    return memory.with_strategy("rounds", state_bytes(True, False, situation.has_adam) * situation.layout.numel + memory.kept)
 
 
 def advice_on_sharding(memory: Memory, capacity: int) -> str:

@@ -12,6 +12,7 @@ import torch
 
 import disttrain
 from disttrain.errors import UserError
+from disttrain.versions import CHECKPOINT
 from disttrain.worlds import World
 
 MOST_NAMED = 3
@@ -72,6 +73,7 @@ def refuse_other_versions(world: World) -> None:
     with suppress(PackageNotFoundError):
         installed = version("disttrain")
     versions = {"disttrain": disttrain.__version__, "torch": torch.__version__.partition("+")[0]}
+    versions["the format of its state"] = str(CHECKPOINT.version)  # commits with one version number may compute differently
     if installed != disttrain.__version__:
         versions["disttrain"] += f" (installed as {installed})"
     refuse_differences(world, "versions", versions, "Install the same version on every host")

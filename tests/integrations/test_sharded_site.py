@@ -122,6 +122,14 @@ def test_momenta_are_pulled_where_they_are_kept(workers, folder, size):
     torch.testing.assert_close(workers(size, history, folder, "muon", ISOTROPIC)[0][0], expected)
 
 
+@pytest.mark.parametrize("optimizer", ["adamw", pytest.param("cosmos", marks=slow)])
+def test_steps_are_refined_as_those_of_a_whole_model(workers, folder, optimizer):
+    settings = {"strategy": "thin_link", "period": 8, "fragments": 4, "refines_steps": True}
+    expected = history(None, folder, optimizer, settings)[0]
+    assert (history(None, folder, optimizer, settings | {"refines_steps": False})[0] - expected).abs().max() > 1e-3
+    torch.testing.assert_close(workers(3, history, folder, optimizer, settings)[0][0], expected)
+
+
 def saved_and_resumed(world, folder, optimizer):
     straight, first, again = (LoneSite(world, folder, optimizer, AUTO) for _ in range(3))
     first.train_to(10)

@@ -84,7 +84,9 @@ def test_a_run_that_is_shorter_than_a_round_is_left_to_one_machine():
 
 def test_the_choice_can_be_written_on_the_command_line():
     rounds = forecasts(situation(0.03))[-1]
-    assert str(rounds) == f"thin_link period={rounds.strategy.period} fragments=8 delay={rounds.strategy.delay}"
+    assert (
+        str(rounds) == f"thin_link period={rounds.strategy.period} fragments=8 delay={rounds.strategy.delay} refines_steps=true"
+    )
 
 
 def test_uneven_workers_step_at_the_sum_of_their_speeds():

@@ -15,7 +15,7 @@ from disttrain.strategies.local_updates.engine import LocalUpdates
 from disttrain.strategies.local_updates.overlap_local_sgd import OverlapLocalSGD
 from disttrain.strategies.local_updates.thin_link import ThinLink
 
-OF_A_FRAGMENT = ("close", "land", "note_changes", "close_own_round")
+OF_A_FRAGMENT = ("close", "land", "note_changes", "refine")
 OF_THE_MODEL = ("open", "settle", "finish", "join", "rejoin", "recover")
 """The engine's methods that read or move the parameters."""
 VECTORS = ("anchor", "momentum", "landed")

@@ -11,7 +11,7 @@ from disttrain.driver.sharded.crew import Crew
 from disttrain.driver.sharded.division import Division
 from disttrain.driver.sharded.model import ShardedModel
 from disttrain.driver.sharded.relay import Relay
-from disttrain.optim import Muon
+from disttrain.optim import MatrixOptimizer
 from disttrain.parameters import Unit, alignment_of, lay_out
 from disttrain.strategies.local_updates import overshoot
 from disttrain.strategies.local_updates.engine import LocalUpdates
@@ -65,9 +65,11 @@ class ShardedPart(Part):
     def weighing(self, fragment: Fragment, work: Tensor | None, compressed: CompressedMean | None) -> Weighing:
         return Relay(self.crew, self.division, fragment.number, work, compressed)
 
-    def at_their_momenta(self, deltas: Deltas, fragment: Fragment, muon: Muon, names: Mapping[Tensor, str]) -> Deltas:
+    def at_their_momenta(
+        self, deltas: Deltas, fragment: Fragment, optimizer: MatrixOptimizer, names: Mapping[Tensor, str]
+    ) -> Deltas:
         pieces = {piece.in_model.name: piece for piece in self.division.pieces_of(fragment.number)}
-        like, owners_of = self.x.new_empty(0, dtype=torch.promote_types(self.x.dtype, torch.float32)), muon.owners
+        like, owners_of = self.x.new_empty(0, dtype=torch.promote_types(self.x.dtype, torch.float32)), optimizer.owners
         if self.crew.size == 1:
             return deltas
         cuts, owners, parts, arriving = [], [], [], []

@@ -31,9 +31,9 @@ from pydantic import BaseModel, ConfigDict, Field, NonNegativeInt, PositiveInt, 
 
 from disttrain.elastic.store.base import Refused
 
-PROTOCOL = 5
+PROTOCOL = 6
 """The version of these messages and of their rules."""
-READABLE = (2, 3, 4, PROTOCOL)
+READABLE = (2, 3, 4, 5, PROTOCOL)
 """Earlier versions lack only fields that have defaults. Their runs can be read, but their workers could not read ours."""
 NAME = r"\w[\w.@-]{0,63}"
 """The form of a site's name."""

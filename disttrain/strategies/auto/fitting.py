@@ -14,6 +14,10 @@ FRAGMENTS = 8
 SHORTEST_ROUND = 8
 LEEWAY = 115
 """The time that an exchange gets, in percent of what it takes."""
+LEEWAY_OF_A_ROUND = 103
+"""The same for all fragments together. Their errors average out, and longer rounds cost more than an exchange that is late."""
+SCANT = 96
+"""Rounds are lengthened only if exchanges get less than this percentage of their time."""
 AMPLE = 145
 """Rounds are shortened only if exchanges could then take this percentage of their time. So noise changes nothing."""
 BEARABLE = 15
@@ -56,9 +60,10 @@ class Timing(NamedTuple):
         return self.fragments * each
 
 
-def fitting(timing: Timing, leeway: int = LEEWAY) -> RoundSettings:
+def fitting(timing: Timing, leeway: int | None = None) -> RoundSettings:
     """Returns the shortest rounds, and the shortest delay, with which no worker waits for the link and thrift is served."""
-    period = max(SHORTEST_ROUND, _steps(timing.round * leeway // 100 + timing.report, timing))
+    period = max(SHORTEST_ROUND, _steps(timing.round * (leeway or LEEWAY_OF_A_ROUND) // 100 + timing.report, timing))
+    leeway = leeway or LEEWAY
     period = max(period, timing.thrift.period(timing.step, timing.fragments, leeway))
     return RoundSettings(period, _delay(timing, period, leeway))
 
@@ -70,7 +75,7 @@ def is_thrifty(timing: Timing) -> bool:
 
 def adapted(rounds: RoundSettings, timing: Timing, worst: Timing) -> RoundSettings:
     """Returns ``rounds`` itself, unless workers wait with it, or it is much longer than they have lately needed at ``worst``."""
-    is_too_short = fitting(timing, 100).period > rounds.period or _delay(timing, rounds.period, 100) > rounds.delay
+    is_too_short = fitting(timing, SCANT).period > rounds.period or _delay(timing, rounds.period, 100) > rounds.delay
     if is_too_short:
         return fitting(timing)
     is_too_long = fitting(worst, AMPLE).period < rounds.period or _delay(worst, rounds.period, AMPLE) < rounds.delay

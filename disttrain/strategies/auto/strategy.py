@@ -34,6 +34,7 @@ from disttrain.strategies.auto.fitting import (
     suits_gradients,
 )
 from disttrain.strategies.auto.measuring import LinkSpeed, Measures, Reporter, probe, summed_up
+from disttrain.strategies.auto.speedup import Speedup
 from disttrain.strategies.auto.telling import Chosen, Teller
 from disttrain.strategies.auto.thrift import Thrift
 from disttrain.strategies.base import Cadence, StrategyConfig, strategies
@@ -80,7 +81,7 @@ class Auto(ThinLink):
     def __init__(self, config: "AutoConfig") -> None:
         common = {key: value for key, value in config if key in StrategyConfig.model_fields and key != "name"}
         common |= {"offload": config.offload, "waits": config.waits}
-        super().__init__(ThinLinkConfig(period=SHORTEST_ROUND, fragments=FRAGMENTS, **common))
+        super().__init__(ThinLinkConfig(period=SHORTEST_ROUND, fragments=FRAGMENTS, refines_steps=True, **common))
         self.given_step_seconds = config.step_time or 0.0
         self.settings, self.find_unused_parameters = config, config.find_unused_parameters
         self._choice = torch.tensor([Choice()], device=CPU)
@@ -101,7 +102,8 @@ class Auto(ThinLink):
             self._note(way=Way.GRADIENTS, probe_at=0, workers=1)
 
     def follow(self, optimizer: Optimizer) -> None:
-        super().follow(optimizer)
+        if not self._is_alone:
+            super().follow(optimizer)
         if optimizer not in self._optimizers:
             self._optimizers.append(optimizer)
 
@@ -298,6 +300,11 @@ class Auto(ThinLink):
         optimizer = type(self._optimizers[0]).__name__.lower() if self._optimizers else ""
         return Chosen(rounds, self._timing(self._known.measures), optimizer)
 
+    @property
+    def worth(self) -> Speedup:
+        """The estimate that the run tells, once it has chosen."""
+        return self._teller.worth(self._chosen)
+
     def _tell(self, verb: str) -> None:
         self._teller.tell(verb, self._chosen, is_by_the_link=self.steps == self.choice.since)
 
@@ -310,7 +317,7 @@ class Auto(ThinLink):
         if self._is_alone:
             return "nothing, for there is one worker"
         again = ", and again if the link or the steps change" * self.settings.adapts
-        return "; ".join(filter(None, [f"chosen after {FIRST_STEPS} steps{again}", self._offload_note]))
+        return "; ".join(filter(None, [f"chosen after {FIRST_STEPS} steps{again}", self._refining_note, self._offload_note]))
 
     @property
     def metrics(self) -> dict[str, float]:
@@ -372,7 +379,7 @@ class AutoConfig(StrategyConfig):
     find_unused_parameters: bool = False
     """Set this if some parameters get no gradient in some steps. It matters only while gradients are averaged."""
     offload: bool | None = None
-    """Keep the state of the rounds in the host's memory, and compress there. It saves 18 to 22 bytes of GPU memory for each
+    """Keep the state of the rounds in the host's memory, and compress there. It saves 18 to 26 bytes of GPU memory for each
     parameter. null: if the GPU would be short of memory. Hosts may differ in it."""
 
     @property

@@ -64,7 +64,7 @@ class Teller:
         workers = self._known.measures.workers
         if not (self._speaks and self._known.has_the_link) or workers == 1 or workers != len(self._strategy.world.members):
             return
-        worth = self._worth(chosen)
+        worth = self.worth(chosen)
         self._judged_workers = workers
         if (workers, worth.beats_one_machine) in self._verdicts:
             return
@@ -84,7 +84,7 @@ class Teller:
             self._has_told_of_enough = True
             (self._strategy.tell or logger.info)(further.verdict)
 
-    def _worth(self, chosen: Chosen) -> Speedup:
+    def worth(self, chosen: Chosen) -> Speedup:
         strategy, measures, (rounds, timing, optimizer) = self._strategy, self._known.measures, chosen
         speed = measures.speed / 1000
         if rounds is None:

@@ -4,6 +4,8 @@ AdamW and Muon make steps of a fixed length, most of which is noise. The mean of
 so the outer learning rate is a power of n.
 """
 
+from dataclasses import replace
+
 from disttrain.compression import EF14
 from disttrain.parameters import Layout
 from disttrain.strategies.local_updates.outer import OuterStep
@@ -25,6 +27,8 @@ MANY, MOST_MEASURED = 8, 32
 AMONG_MANY = {Steps.NORMALISED: (2.8, 0.4), Steps.ISOTROPIC: (2.3, 0.3)}
 """The outer learning rate of matrices and the momentum, for eight senders."""
 GROWTH_AMONG_MANY = 0.18
+SHORT_ROUND = 16
+"""In longer rounds, the mean of refined deltas gains nothing from the isotropic step."""
 
 
 def for_whole_models(senders: float, pulls: bool) -> OuterStep:
@@ -50,6 +54,16 @@ def for_fragments(senders: float, steps: Steps, period: int, total_steps: int | 
     lr = min(max(senders, 2) ** (GROWTH_IF_ISOTROPIC if isotropic else GROWTH_IN_FRAGMENTS), MOST_OUTER_LR_IN_FRAGMENTS)
     momentum = MOMENTUM if is_long and not adapters else 0.0
     return OuterStep(lr, momentum, nesterov=True, isotropic=isotropic, strip_width=STRIP_WIDTH if isotropic else None)
+
+
+def for_refined(senders: float, period: int, total_steps: int | None, adapters: bool) -> OuterStep:
+    """Adam's refined deltas are about isotropic, and get Muon's step. Without a momentum, they bear a higher rate."""
+    if not 1 < senders <= MANY - 1:
+        return for_fragments(senders, Steps.NORMALISED, period, total_steps, adapters)
+    outer = for_fragments(senders, Steps.ISOTROPIC, period, total_steps, adapters)
+    if not outer.momentum:
+        return replace(outer, lr=min(max(senders, 2) ** GROWTH_IF_ISOTROPIC, MOST_OUTER_LR_IN_FRAGMENTS))
+    return replace(outer, isotropic=True, strip_width=STRIP_WIDTH) if period <= SHORT_ROUND else outer
 
 
 def _among_many(senders: float, steps: Steps) -> OuterStep:

@@ -9,8 +9,6 @@ from disttrain.parameters import Layout
 from disttrain.strategies.backlog import LONG_ROUNDS, Backlog
 from disttrain.strategies.local_updates.engine import LocalUpdates
 from disttrain.strategies.local_updates.fragments import Fragment
-from disttrain.strategies.local_updates.outer import OuterStep
-from disttrain.strategies.local_updates.own_rounds import FIRST_ROUND, OwnRounds
 from disttrain.worlds.world import CPU, InFlight, Update, World
 
 
@@ -21,7 +19,6 @@ class LateUpdates(LocalUpdates):
         super().begin(x, layout, world, seed)
         trains_on = world.elastic and self.may_be_late and not self.config.waits
         self.backlog = Backlog(len(x), len(self.fragments)) if trains_on else None
-        self._own_rounds: dict[tuple[int, int], OwnRounds] = {}  # by row and fragment
 
     @property
     def flights_due(self) -> list[InFlight]:
@@ -45,47 +42,14 @@ class LateUpdates(LocalUpdates):
 
     def _note_landing(self, fragment: Fragment) -> tuple[list[int], list[int]]:
         """Returns the rows that the mean has left out, and those of them whose models it must not move."""
+        return ([], []) if self.backlog is None else self.backlog.land(fragment.number, self.period)
+
+    def _late_steps(self, fragment: Fragment, row: int) -> int:
+        """Returns the steps of a worker that a fragment of the anchor lacks, if the next tick leaves it behind; otherwise 0."""
         if self.backlog is None:
-            return [], []
-        left_out, apart = self.backlog.land(fragment.number, self.period)
-        for row in set(range(len(self.x))) - set(apart):
-            self._own_rounds.pop((row, fragment.number), None)
-        return left_out, apart
-
-    def _keep_what_was_not_sent(self, fragment: Fragment) -> None:
-        """Moves the errors of long deltas into the workers' models. They would fade before they are learned again."""
-        compressed, x = self._means[fragment.number], fragment.of(self.x)
-        for unit in compressed.layout.units:
-            unit.flat(x).sub_(compressed.memory.of(unit)["error"].to(x.device))
-        compressed.forget_errors()
-
-    # --- while no mean lands -----------------------------------------------------------------------------------------
-
-    @property
-    def _outer_step_alone(self) -> OuterStep | None:
-        """The run's outer step, if it also helps a worker that is on its own."""
-        return None
-
-    def count_step(self, is_missed: bool = False, row: int = 0) -> None:
-        super().count_step(is_missed, row)
-        period = self.period
-        if is_missed or self.backlog is None or self.backlog.longest(row) < FIRST_ROUND * period:
-            return
-        if self._outer_step_alone is None:
-            return
-        for fragment, account in zip(self.fragments, self.backlog.rows[row], strict=True):
-            is_late = account.is_apart or account.steps > self.steps + 1 - account.counted_at
-            if is_late and account.steps >= FIRST_ROUND * period and account.steps % period == 0:
-                self.close_own_round(fragment, row)
-
-    def close_own_round(self, fragment: Fragment, row: int) -> None:
-        outer = self._outer_step_alone
-        assert outer is not None
-        x, place = fragment.of(self.x)[row : row + 1], (row, fragment.number)
-        if place in self._own_rounds:
-            self._own_rounds[place].close_(x, outer, fragment.layout, self.layout.d)
-        else:
-            self._own_rounds[place] = OwnRounds(x, fragment.of(self.momentum))
+            return 0
+        account = self.backlog.rows[row][fragment.number]
+        return account.steps * (account.is_apart or account.steps > self.steps + 1 - account.counted_at)
 
     # --- coming back -------------------------------------------------------------------------------------------------
 
@@ -98,7 +62,6 @@ class LateUpdates(LocalUpdates):
             return super().rejoin(row)
         for state in self.local.values():
             state[row] = 0
-        self._own_rounds = {place: each for place, each in self._own_rounds.items() if place[0] != row}
         if self.backlog.longest(row) > LONG_ROUNDS * self.period:
             self.backlog.set_apart(row)
             return True
@@ -112,7 +75,6 @@ class LateUpdates(LocalUpdates):
         super().recover()
 
     def _clear_backlog(self) -> None:
-        self._own_rounds.clear()
         if self.backlog is not None:
             for row in range(len(self.x)):
                 self.backlog.clear(row, self.steps)

@@ -8,14 +8,14 @@ TRAINING_BYTES = 12
 STATE_BYTES = 14
 """Bytes for each parameter of the anchor, the errors, the delta in flight and the mean."""
 VECTOR_BYTES = 4
-"""Bytes for each parameter of the outer momentum, and of the second copy of the errors that an elastic run needs."""
+"""Bytes for each parameter of the outer momentum, of refining, and of the second copy of the errors in an elastic run."""
 MOST_SHARE = 1 / 3
 """The share of the remaining memory that the state may take. Activations get the rest, for their size is not known yet."""
 
 
-def state_bytes(has_momentum: bool, is_elastic: bool) -> int:
+def state_bytes(has_momentum: bool, is_elastic: bool, refines: bool = False) -> int:
     """Returns the most bytes of the state for each parameter."""
-    return STATE_BYTES + VECTOR_BYTES * (has_momentum + is_elastic)
+    return STATE_BYTES + VECTOR_BYTES * (has_momentum + is_elastic + refines)
 
 
 def is_short_of_memory(x: Tensor, state_bytes: int) -> bool:

@@ -11,6 +11,7 @@ and multiplies the step by it. We leave out both, as DiLoCo and the authors' cod
 unit of parameters.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import torch
@@ -50,8 +51,13 @@ def strips_of(matrix: Tensor, strip_width: int | None) -> tuple[Tensor, ...]:
     return matrix.tensor_split(-(-min(rows, columns) // strip_width), dim=int(rows > columns))
 
 
-def make_isotropic_(
-    mean: Tensor, layout: Layout, device: torch.device, model_entries: int, strip_width: int | None = None
+def map_matrices_(
+    function: Callable[[Tensor], Tensor],
+    mean: Tensor,
+    layout: Layout,
+    device: torch.device,
+    model_entries: int,
+    strip_width: int | None = None,
 ) -> None:
     """Overwrites each matrix in ``mean [1, d]``, whole or strip by strip. Equal shapes are computed together, on ``device``.
 
@@ -65,7 +71,7 @@ def make_isotropic_(
     limit = min(MOST_STACKED, int(STACK_SHARE * model_entries))
     for strips in by_shape.values():
         for places in in_batches(strips, Tensor.numel, limit):
-            results = isotropic(torch.stack(places).to(device)).to(mean.device)
+            results = function(torch.stack(places).to(device)).to(mean.device)
             torch._foreach_copy_(places, list(results.contiguous()))
 
 
@@ -90,7 +96,7 @@ class OuterStep:
     def shape_(self, mean: Tensor, layout: Layout, device: torch.device, model_entries: int) -> None:
         """Makes the part of the step that depends on the parameters' shapes, in ``mean [1, d]``."""
         if self.isotropic:
-            make_isotropic_(mean, layout, device, model_entries, self.strip_width)
+            map_matrices_(isotropic, mean, layout, device, model_entries, self.strip_width)
         for unit in layout.units:
             if self.other_lrs and len(unit.shape) != 2:
                 unit.flat(mean).mul_(self.other_lrs[len(unit.shape) > 2] / self.lr)

@@ -6,7 +6,7 @@ from typing import TypeVar
 from torch import Tensor
 
 from disttrain.compression.mean import CompressedMean
-from disttrain.optim import Muon
+from disttrain.optim import MatrixOptimizer
 from disttrain.products import lengths
 from disttrain.strategies.local_updates.fragments import Fragment
 from disttrain.worlds.weighing import EQUAL, Weighing
@@ -49,6 +49,8 @@ class Part:
         """Returns the way in which a fragment's message meets the other workers'."""
         return EQUAL if work is None else Weighing(work)
 
-    def at_their_momenta(self, deltas: Deltas, fragment: Fragment, muon: Muon, names: Mapping[Tensor, str]) -> Deltas:
+    def at_their_momenta(
+        self, deltas: Deltas, fragment: Fragment, optimizer: MatrixOptimizer, names: Mapping[Tensor, str]
+    ) -> Deltas:
         """Takes this part's deltas of the parameters in ``names``. Returns those whose momenta are in this process."""
         return deltas

@@ -16,14 +16,12 @@ Uncompressed, with α = 1 and a whole round of delay, this is CoCoD-SGD (arXiv 1
 In 16 bits, small steps move only a few weights, by whole units of their last bit. Signs need several rounds for such a delta, and
 workers cannot make up for what is dropped. So errors do not decay there, and the run ends with more exchanges.
 
-With our Muon, each worker also pulls its momentum towards the mean of all, which it estimates from D and D̄. That sends nothing,
-and takes noise of its own small batches out of its steps. The mean of Muon's steps is shorter than each of them, so α grows with
-the number of workers. Neither rule is from a paper: `docs/explanations/local_updates.md` has the measurements.
+Workers also improve their own steps, for no bytes: see `pull.py` and `refining.py`. The mean of such steps is shorter than each
+of them, so α grows with the number of workers. None of this is from a paper: see `docs/explanations/local_updates.md`.
 """
 
 from collections.abc import Iterator
 from itertools import zip_longest
-from math import prod
 from typing import Annotated, Any, ClassVar, Literal
 
 import torch
@@ -34,15 +32,17 @@ from torch.optim import Optimizer
 from disttrain.compression import EF14, Compressor, Feedback, LowBit, ScaledSign
 from disttrain.compression.sweeps import pieces
 from disttrain.optim import Muon
-from disttrain.parameters import Layout, Unit
+from disttrain.optim.muon import OrthogonalMomentum
+from disttrain.parameters import Layout
 from disttrain.strategies.base import strategies
-from disttrain.strategies.local_updates import defaults
+from disttrain.strategies.local_updates import defaults, refining
 from disttrain.strategies.local_updates.engine import Landing, LocalUpdatesConfig
 from disttrain.strategies.local_updates.fragments import Fragment, equal_fragments
-from disttrain.strategies.local_updates.late import LateUpdates
 from disttrain.strategies.local_updates.offload import is_short_of_memory, state_bytes
 from disttrain.strategies.local_updates.outer import OuterStep
 from disttrain.strategies.local_updates.overshoot import Overshoot
+from disttrain.strategies.local_updates.pull import Pull
+from disttrain.strategies.local_updates.refined_updates import RefinedUpdates
 from disttrain.strategies.optimizer_kind import OptimizerKind
 from disttrain.worlds.world import CPU, Update, World
 
@@ -58,9 +58,9 @@ LONG = 0.0
 """Stands for the senders of an exchange with a long delta, which gets a plain step."""
 
 
-class ThinLink(LateUpdates):
+class ThinLink(RefinedUpdates):
     temporary_copies = 2.0
-    optional_state = ("senders",)
+    optional_state = ("senders", "refined")
     may_retime = False
     """Whether :meth:`retime` may be called; set it before :meth:`begin`."""
 
@@ -70,12 +70,12 @@ class ThinLink(LateUpdates):
             self.in_16_bits = world.exchange_facts({"in_16_bits": self.in_16_bits})[0]["in_16_bits"]
         if self.in_16_bits and self.config.has_usual_feedback:
             self.config = self.config.model_copy(update={"feedback": EF14()})
-        needed = state_bytes(self.config.leaves_outer_step_open or self.config.outer_momentum > 0, world.elastic)
+        has_momentum = self.config.leaves_outer_step_open or self.config.outer_momentum > 0
+        needed = state_bytes(has_momentum, world.elastic, self.config.refines_steps)
         offload = is_short_of_memory(x, needed) if self.config.offload is None else self.config.offload
         self.home = CPU if offload and x.device != CPU else None
         self._senders = torch.full((1, self.num_fragments), world.size // self.group_size, dtype=torch.float64, device="cpu")
-        self._muons: list[tuple[Muon, dict[Tensor, tuple[int, Unit]]]] = []  # with each parameter's row and place in x
-        self._pull = 0.0
+        self._pulls: list[Pull] = []
         self._run_pulls = False  # whether the run's first worker does, which decides the outer step of all
         self._steps_are = defaults.Steps.PROPORTIONAL
         self._has_adapters = defaults.has_adapters(layout)
@@ -97,27 +97,34 @@ class ThinLink(LateUpdates):
         return equal_fragments(layout, self.num_fragments, self.period)
 
     def follow(self, optimizer: Optimizer) -> None:
+        super().follow(optimizer)
         kind = self.soundness.optimizer or OptimizerKind.of(optimizer)
         self._steps_are = kind.steps
-        self._run_pulls = kind.is_muon and self.config.momentum_pull != 0 and not self.sharded
-        if not isinstance(optimizer, Muon):
+        may_pull = self.config.momentum_pull != 0 and not self.sharded
+        self._run_pulls = kind.is_muon and may_pull
+        if not isinstance(optimizer, OrthogonalMomentum):
             if self.config.momentum_pull and not kind.is_muon:
                 name = f"{type(optimizer).__module__}.{type(optimizer).__name__}"
-                raise ValueError(f"strategy.momentum_pull is for disttrain's Muon, not for {name}: remove it")
-        elif self.config.momentum_pull != 0 and not self.sharded:
-            parameters = (each for group in optimizer.param_groups for each in group["params"])
-            named = self.parameters_abroad
-            by_name = {named[unit.name]: (0, unit) for unit in self.layout.units if unit.name in named}
-            if places := by_name | self.layout.places((each for each in parameters if each not in by_name), self.x):
-                self._muons.append((optimizer, places))
-                self._pull = self.config.momentum_pull or defaults.PULL
+                raise ValueError(f"strategy.momentum_pull is for disttrain's Muon and COSMOS, not for {name}: remove it")
+        elif may_pull and (pull := Pull(optimizer, self)).places:
+            self._pulls.append(pull)
         self._fit_outer(0)
+
+    @property
+    def _pull(self) -> float:
+        """The share of the momentum pull."""
+        if not self._pulls:
+            return 0.0
+        is_usual = isinstance(self._pulls[0].optimizer, Muon) or bool(self._refines)
+        return float(self.config.momentum_pull or defaults.PULL * is_usual)
 
     def _fit_outer(self, number: int) -> None:
         """Fits the outer step to the senders of a fragment's exchange, unless the user has set a part of it."""
         config, senders = self.config, float(self._senders[0, number])
         if self._is_plain(number):
             self.outer = OuterStep()
+        elif self._chooses_long_steps and self._deltas_are_refined:
+            self.outer = defaults.for_refined(senders, self.period, self.total_steps, self._has_adapters)
         elif self._chooses_long_steps:
             self.outer = defaults.for_fragments(senders, self._steps_are, self.period, self.total_steps, self._has_adapters)
         else:
@@ -131,9 +138,9 @@ class ThinLink(LateUpdates):
         return self.config.leaves_outer_step_open and self._steps_are is not defaults.Steps.PROPORTIONAL
 
     @property
-    def _outer_step_alone(self) -> OuterStep | None:
-        outer = defaults.for_fragments(2, self._steps_are, self.period, self.total_steps, self._has_adapters)
-        return outer if self._chooses_long_steps and outer.isotropic and not self._has_adapters else None
+    def _deltas_are_refined(self) -> bool:
+        """Whether those of the run's first worker are."""
+        return self._steps_are is defaults.Steps.NORMALISED and bool(self._refines) and not self.in_16_bits
 
     @property
     def _errors_fade(self) -> bool:
@@ -154,12 +161,12 @@ class ThinLink(LateUpdates):
 
     def close(self, fragment: Fragment) -> None:
         self.land(fragment)  # if its delay is a whole round
-        anchor, x, sent = map(fragment.of, (self.anchor, self.x, self.sent))  # views, for our fragments are contiguous
+        sent = fragment.of(self.sent)  # a view, for our fragments are contiguous
         self.post(fragment, self._write_delta(fragment, sent))
         if self.delay == 0:
             self.land(fragment)
             if not self._misses[fragment.number]:
-                x.copy_(anchor)
+                self._go_to_the_anchor(fragment)
 
     def _describe(self, fragment: Fragment) -> tuple[Update, Tensor | None]:
         update, work = super()._describe(fragment)
@@ -178,7 +185,7 @@ class ThinLink(LateUpdates):
         if left_out:
             fragment.of(self.sent).zero_()
         if misses > MOST_MISSES:
-            fragment.of(self.x).copy_(fragment.of(self.anchor))
+            self._go_to_the_anchor(fragment)
 
     def apply(self, fragment: Fragment, mean: Tensor) -> Tensor:
         low, high = mean.aminmax()  # a norm might round differently on another host, and drain() would hang
@@ -189,18 +196,20 @@ class ThinLink(LateUpdates):
             self.outer = OuterStep()
             fragment.of(self.momentum).zero_()
         left_out, apart = self._note_landing(fragment)
-        if not self._is_plain(fragment.number):
-            self._pull_momenta(fragment, mean, left_out)
+        if self._pull and not self._is_plain(fragment.number):
+            for pull in self._pulls:
+                pull.apply(fragment, self.sent, mean, left_out, self._pull)
         self.outer.shape_(mean, fragment.layout, self.x.device, self.layout.d)
         direction = super().apply(fragment, mean)
-        x, sent = fragment.of(self.x), fragment.of(self.sent)
+        sent = fragment.of(self.sent)
         for row in left_out:  # it takes back nothing, so its work is part of its next delta
             sent[row].zero_()
         for piece in pieces(sent, fragment.layout.d):  # all at once would need another copy of the model
             shift = sent[:, piece].to(self.dtype, copy=True).sub_(direction[:, piece], alpha=self.outer.lr)
             for row in apart:
                 shift[row].zero_()
-            x[:, piece].add_(shift.to(x.device))
+            for x in map(fragment.of, self._moved):
+                x[:, piece].add_(shift.to(x.device))
         if self._errors_fade and float(self._senders[0, fragment.number]) == LONG and fragment.number not in self._ending:
             self._keep_what_was_not_sent(fragment)
         return direction
@@ -208,20 +217,17 @@ class ThinLink(LateUpdates):
     def _overshoots(self, fragment: Fragment, mean: Tensor) -> bool:
         return self._overshoot.is_shown_by(fragment.number, self.part.for_overshoot(fragment, mean), self.outer.lr)
 
-    def _pull_momenta(self, fragment: Fragment, mean: Tensor, left_out: list[int]) -> None:
-        here = {unit.name: (unit, inside) for unit, inside in zip(fragment.units, fragment.layout.units, strict=True)}
-        starts = {unit.name: unit.offset for unit in self.whole_fragments[fragment.number].units}
-        for muon, places in self._muons:
-            deltas, names, first_rows = {}, {}, {}
-            for parameter, (row, whole) in places.items():
-                if whole.name not in starts or row in left_out or not muon.state.get(parameter):
-                    continue
-                names[parameter] = whole.name
-                first_rows[parameter] = (starts[whole.name] - whole.offset) // max(1, prod(whole.shape[1:]))
-                if whole.name in here:
-                    unit, inside = here[whole.name]
-                    deltas[parameter] = unit.of(self.sent[row]), inside.of(mean[0])
-            muon.pull_momentum(self.part.at_their_momenta(deltas, fragment, muon, names), self._pull, first_rows)
+    def _keep_what_was_not_sent(self, fragment: Fragment) -> None:
+        """Moves the errors of long deltas into the workers' models. They would fade before they are learned again."""
+        compressed = self._means[fragment.number]
+        for x in map(fragment.of, self._moved):
+            for unit in compressed.layout.units:
+                unit.flat(x).sub_(compressed.memory.of(unit)["error"].to(x.device))
+        compressed.forget_errors()
+
+    def _go_to_the_anchor(self, fragment: Fragment) -> None:
+        for x in map(fragment.of, self._moved):
+            x.copy_(fragment.of(self.anchor))
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
@@ -283,11 +289,16 @@ class ThinLink(LateUpdates):
         chosen = [f"momentum_pull {self._pull:g}"] if self._pull else []
         if self._pull or self._run_pulls or self.num_fragments > 1:
             notes.append(", ".join([*chosen, self.outer.description]))
+        notes.append(self._refining_note)
         if self.backlog is not None:
             notes.append("workers train on if a round is late")
         if self._means and self.in_16_bits and self.config.feedback == EF14():
             notes.append("errors do not decay, for the weights have 16 bits")
         return "; ".join(filter(None, [*notes, self._offload_note]))
+
+    @property
+    def _refining_note(self) -> str:
+        return "" if self.refiner is None else f"workers make every {refining.STEPS} steps of a round isotropic"
 
     @property
     def _offload_note(self) -> str:
@@ -308,9 +319,9 @@ class ThinLink(LateUpdates):
         largest = {"largest": self._largest} if self._means else {}
         counts_senders = self._run_pulls or self.num_fragments > 1 or not self.config.waits
         senders = {"senders": self._senders} if counts_senders else {}
-        timetable = {"timetable": self.timetable.state} if self.may_retime else {}
+        choices = {"timetable": self.timetable.state, "refines": self._refines} if self.may_retime else {}
         overshoot = {"last_means": self._overshoot.state} if self.num_fragments > 1 else {}
-        return super().shared | largest | senders | timetable | overshoot
+        return super().shared | largest | senders | choices | overshoot
 
     @property
     def local(self) -> dict[str, Tensor]:
@@ -324,7 +335,7 @@ class ThinLinkConfig(LocalUpdatesConfig):
 
     name: Literal["thin_link"] = "thin_link"
     runs: ClassVar = ThinLink
-    state_depends_on: ClassVar = ("waits",)
+    state_depends_on: ClassVar = ("waits", "refines_steps")
     period: int = Field(8, ge=1)
     """Local steps in a round. More of them send fewer bytes, and cost more in loss."""
     fragments: int = Field(1, ge=1)
@@ -341,12 +352,15 @@ class ThinLinkConfig(LocalUpdatesConfig):
     waits: bool = True
     """false: in an elastic run, workers train on if an exchange takes longer than the delay, and its mean lands when it arrives.
     The weights then depend on the clock."""
+    refines_steps: bool = False
+    """Let workers improve their own steps, as under auto. With AdamW and its kin, they make the sum of every 4 steps isotropic,
+    unless the weights have 16 bits. That needs 4 bytes per parameter, and sends nothing. COSMOS gets the momentum pull."""
     momentum_pull: Annotated[float, Field(ge=0, le=1)] | None = None
-    """For Muon: the share of the way by which each worker moves its momentum towards the mean of all, when an exchange lands. It
-    sends nothing more. null: 0.8 with disttrain's Muon, and none with other optimizers. Without fragments, 0 also changes the
-    default of outer_lr to 1."""
+    """For Muon and COSMOS: the share of the way by which each worker moves its momentum towards the mean of all, when an
+    exchange lands. It sends nothing more. null: 0.8 with disttrain's Muon, and with COSMOS under refines_steps. Without
+    fragments, 0 also changes the default of outer_lr to 1."""
     outer_lr: Annotated[float, Field(gt=0)] | None = None
-    """The outer learning rate, a factor for the mean delta. null: with a momentum pull, from 1.27 for two workers to 2 for eight,
+    """The outer learning rate, a factor for the mean delta. null: with Muon's pull, from 1.27 for two workers to 2 for eight,
     and otherwise 1. With fragments, the run chooses it, outer_momentum and isotropic for the optimizer and the number of
     rounds. If you set one of these two, it is 1."""
     outer_momentum: float = Field(0.0, ge=0, lt=1)
@@ -354,7 +368,7 @@ class ThinLinkConfig(LocalUpdatesConfig):
     isotropic: bool = False
     """Make the singular values of each matrix's mean delta equal (IsoLoCo, arXiv 2607.03011). See configs/isoloco.yaml."""
     offload: bool | None = None
-    """Keep the anchor and all other state in the host's memory, and compress there. It saves 14 to 22 bytes of GPU memory for
+    """Keep the anchor and all other state in the host's memory, and compress there. It saves 14 to 26 bytes of GPU memory for
     each parameter. null: if the GPU would be short of memory. Hosts may differ in it."""
 
     @model_validator(mode="before")
@@ -401,3 +415,4 @@ class ThinLinkConfig(LocalUpdatesConfig):
         if not (self.waits or self.delay):
             raise ValueError("waits=false lets means land late, and delay=0 at once: set delay=1, or remove waits")
         self.refuse_with_rows(fragments=self.fragments > 1, isotropic=self.isotropic, momentum_pull=bool(self.momentum_pull))
+        self.refuse_with_rows(refines_steps=self.refines_steps)

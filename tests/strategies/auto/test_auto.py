@@ -78,8 +78,8 @@ def test_rounds_fit_any_budget_and_choosing_takes_about_a_second(pair, budget):
     period, delay = run.rounds
     sent_bits = 8 * run.strategy._round_bytes / PARAMETERS
     assert sent_bits <= budget * period
-    assert period == 8 or budget * period < 1.3 * sent_bits
-    assert delay <= period // 8 + 2
+    assert period == 8 or budget * period < 1.15 * sent_bits
+    assert delay <= period // 7 + 2
     assert f"auto has chosen thin_link period={period} fragments=8 delay={delay}" in run.told[0]
     assert f"{budget:g} bits for each parameter and step" in run.told[0]
     assert budget < 0.1 or run.seconds < 2, "thinner links carry less than 8 kbit/s here"
@@ -161,7 +161,7 @@ def test_a_choice_can_be_kept(pair):
 
 
 def test_a_link_that_is_set_may_turn_out_slower_but_not_faster(pair):
-    config = AutoConfig(link=100_000)
+    config = AutoConfig(link=90_000)
     assert pair(1_000, config).train(40).rounds[0] == 9
     assert pair(0.05, config).train(40).rounds[0] > 20
 
@@ -169,7 +169,7 @@ def test_a_link_that_is_set_may_turn_out_slower_but_not_faster(pair):
 def test_with_a_link_and_a_step_time_no_clock_matters(pair):
     config = AutoConfig(link=20_000, step_time=STEP_SECONDS)
     one, other = (pair(budget, config).train(50) for budget in (0.005, 1_000))
-    assert one.rounds == other.rounds == (41, 6)
+    assert one.rounds == other.rounds == (37, 6)
     assert torch.equal(one.strategy.finish(), other.strategy.finish())
 
 

@@ -42,7 +42,7 @@ def test_nobody_waits_with_fitting_rounds_and_the_link_is_busy_most_of_the_time(
     assert pace.period == SHORTEST_ROUND or timing.round + timing.latency > 0.75 * pace.period * timing.step
 
 
-@given(timings, st.integers(85, 114))
+@given(timings, st.integers(85, 107))
 def test_noise_changes_no_rounds(timing, percent):
     noisy = timing._replace(exchange=timing.exchange * percent // 100)
     assert adapted(fitting(timing), noisy, noisy) == fitting(timing)
@@ -50,11 +50,11 @@ def test_noise_changes_no_rounds(timing, percent):
 
 def test_rounds_follow_a_link_that_is_twice_as_slow_or_as_fast():
     timing = Timing(STEP, 4 * STEP)
-    assert fitting(timing) == RoundSettings(37, 6)
+    assert fitting(timing) == RoundSettings(33, 6)
     slow, fast = timing._replace(exchange=8 * STEP), timing._replace(exchange=2 * STEP)
-    assert adapted(RoundSettings(37, 6), slow, worst=slow) == RoundSettings(74, 10)
-    assert adapted(RoundSettings(37, 6), fast, worst=fast) == RoundSettings(19, 4)
-    assert adapted(RoundSettings(37, 6), fast, worst=timing) == RoundSettings(37, 6), "it has not been fast for long"
+    assert adapted(RoundSettings(33, 6), slow, worst=slow) == RoundSettings(66, 10)
+    assert adapted(RoundSettings(33, 6), fast, worst=fast) == RoundSettings(17, 4)
+    assert adapted(RoundSettings(33, 6), fast, worst=timing) == RoundSettings(33, 6), "it has not been fast for long"
 
 
 def test_in_a_bucket_rounds_grow_towards_an_exchange_in_two_seconds_but_stay_short_enough_to_learn():

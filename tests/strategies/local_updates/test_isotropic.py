@@ -9,7 +9,7 @@ from disttrain.compression import Identity
 from disttrain.parameters import lay_out
 from disttrain.strategies import ThinLinkConfig
 from disttrain.strategies.local_updates.defaults import STRIP_WIDTH
-from disttrain.strategies.local_updates.outer import isotropic, make_isotropic_
+from disttrain.strategies.local_updates.outer import isotropic, map_matrices_
 from disttrain.worlds import StackedWorld
 from tests.compression.vectors import SEEDS, gaussian
 
@@ -29,7 +29,7 @@ def test_a_matrix_that_has_not_moved_stays():
 
 def in_strips(matrix, strip_width):
     mean = matrix.reshape(1, -1).clone()
-    make_isotropic_(mean, lay_out([("matrix", matrix)], alignment=1), matrix.device, 2**20, strip_width)
+    map_matrices_(isotropic, mean, lay_out([("matrix", matrix)], alignment=1), matrix.device, 2**20, strip_width)
     return mean.view(matrix.shape)
 
 

@@ -6,6 +6,7 @@ from torch import nn
 
 from disttrain.parameters import Layout, Unit
 from disttrain.strategies import ThinLinkConfig
+from disttrain.strategies.local_updates.refining import refined
 from disttrain.worlds import StackedWorld
 from disttrain.worlds.recorded_world import RecordedWorld
 
@@ -63,13 +64,21 @@ def test_what_signs_leave_out_of_a_long_delta_reaches_the_result():
 
 
 @pytest.mark.parametrize("optimizer", [torch.optim.AdamW, torch.optim.SGD])
-def test_only_adams_workers_make_outer_steps_of_their_own_and_the_anchor_stays(optimizer):
-    strategy, change = begun(optimizer, fragments=2), torch.eye(8, 16).flatten().repeat(2)
-    train(strategy, 0, 16, change)
-    with_momentum = 8 + 4 * 1.5 + 4 * 1.75
-    torch.testing.assert_close(strategy.x[0], change * (with_momentum if optimizer is torch.optim.AdamW else 16))
+def test_only_adams_workers_go_on_refining_their_steps_and_the_anchor_stays(optimizer):
+    strategy, change = begun(optimizer, fragments=2, refines_steps=True), torch.eye(8, 16) * torch.arange(1.0, 17)
+    train(strategy, 0, 18, change.flatten().repeat(2))
+    expected = 16 * refined(change) + 2 * change if optimizer is torch.optim.AdamW else 18 * change
+    torch.testing.assert_close(strategy.x[0], expected.flatten().repeat(2), rtol=1e-3, atol=0)
     assert not strategy.anchor.any()
     assert not strategy.x[1].any()
+
+
+def test_the_rest_of_a_long_delta_is_not_refined_again():
+    strategy = begun(torch.optim.AdamW, refines_steps=True)
+    train(strategy, 0, 40, torch.randn(LAYOUT.d, generator=torch.Generator().manual_seed(0)))
+    tick(strategy, 5)
+    assert strategy.anchor.any()
+    assert torch.equal(strategy.local["refined"], strategy.x)
 
 
 def test_a_worker_that_saved_at_another_tick_than_the_shared_state_keeps_its_model():

@@ -6,7 +6,7 @@ from hypothesis import given, strategies as st
 from torch import nn
 
 from disttrain.compression import Identity
-from disttrain.optim import Muon, MuonConfig
+from disttrain.optim import COSMOSConfig, Muon, MuonConfig
 from disttrain.optim.muon import pull_
 from disttrain.simulation.engine import Engine
 from disttrain.simulation.replicas import Replicas
@@ -120,9 +120,19 @@ def test_signs_are_gathered_unless_two_phases_save_bytes(workers, how):
     assert how in engine.strategy.description
 
 
+def test_cosmos_is_pulled_if_that_is_asked_for_and_its_momenta_come_closer():
+    def under(**settings):
+        return spread(
+            trained(ThinLinkConfig(**settings), optimizer=COSMOSConfig(ns_dtype="float32", rank=8), steps=18), "momentum"
+        )
+
+    assert under(refines_steps=True) == under(momentum_pull=0.8) < 0.7 * under()
+    assert under(refines_steps=True, momentum_pull=0) == under()
+
+
 def test_a_pull_is_refused_for_other_optimizers():
     strategy = ThinLinkConfig(momentum_pull=0.5).build()
-    with pytest.raises(ValueError, match=r"momentum_pull is for disttrain's Muon, not for torch\.optim\.sgd\.SGD"):
+    with pytest.raises(ValueError, match=r"momentum_pull is for disttrain's Muon and COSMOS, not for torch\.optim\.sgd\.SGD"):
         Engine(Replicas(parity.build_model(), 2), strategy, StackedWorld(2), parity.build_optimizer)
 
 
