@@ -7,10 +7,12 @@ import sys
 from pathlib import Path
 
 FOLDER = Path(__file__).resolve().parent
+REPLACED = {"auto_sweep": "second_machine", "outer_steps": "many_sites_loss"}
 
 
 def module_of(name: str) -> str:
     """Returns the module that the script ``name`` has become."""
+    name = REPLACED.get(name, name)
     for room in ("benchmarks", "checks", "papers"):
         if (FOLDER / room / f"{name}.py").exists() or (FOLDER / room / name / "__main__.py").exists():
             return f"simulations.{room}.{name}"

@@ -5,7 +5,7 @@
 
 The sites have speeds 4 : 2 : 1, and the slower two are behind NAT. Each has 20 Mbit/s upwards, 100 downwards, and round trips of
 100 ms to the hub. They run the commands that a user would, and nobody tells them their speeds. The second site loses its link
-once. Training is real, and sleep stretches it to ``--row-time`` for each row on the fastest site. The task is that of `finetune`.
+once. Training is real, and sleep stretches it to ``--row-time`` for each row on the fastest site. They learn to write functions.
 
 The trial's time counts from its first step to its last exchange. The others get as many steps as fit into that time:
 
@@ -36,10 +36,19 @@ from disttrain.quantities import parse_duration
 from disttrain.recording.display import readable_bytes
 from disttrain.strategies.auto.fitting import FRAGMENTS, SHORTEST_ROUND
 from disttrain.strategies.local_updates.defaults import Steps, for_fragments
-from simulations.benchmarks.finetune import CONFIG, functions, write_rows
+from simulations.shared.python_functions import functions, write_rows
 from simulations.shared.tables import markdown
 from simulations.shared.wide_area import DISTTRAIN, Line, Program, WideArea, wait_for
 
+CONFIG = """
+model: {name: huggingface}
+data: {name: answers, sequence_length: 96}
+optimizer: {name: adamw, fused: true}
+schedule: {name: wsd, warmup_ratio: 0.05, decay_ratio: 0.3}
+training: {validate_every: 0}
+checkpoint: {every: 0}
+recording: {report: false}
+"""
 SPEEDS = {"rented": 4, "office": 2, "home": 1}
 LINE = Line(up=20e6, down=100e6, round_trip=0.1)
 ROWS_PER_SITE = 7

@@ -2,7 +2,7 @@
 
     python -m simulations.benchmarks.finetune_speed [--model HuggingFaceTB/SmolLM2-135M-Instruct] [--steps 12]
 
-Both compute in float32 on the CPU, without gradient checkpointing. The rows are those of `finetune.py`.
+Both compute in float32 on the CPU, without gradient checkpointing. The rows are those of `shared/python_functions.py`.
 """
 
 import argparse
@@ -26,7 +26,7 @@ from disttrain.process.rank_info import RankInfo
 from disttrain.process.shutdown import StopRequest, leave
 from disttrain.training.loop import steps
 from disttrain.training.session import Session
-from simulations.benchmarks.finetune import functions, write_rows
+from simulations.shared.python_functions import functions, write_rows
 
 BATCH_SIZE = 4
 WARM_UP = 2

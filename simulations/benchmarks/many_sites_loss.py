@@ -5,7 +5,7 @@
 muon, adamw  A PLM of two layers, 32 wide, trains from scratch for 384 steps, with 128 bytes a site and step.
 all, lora    pythia-14m with 1,024 of its tokens learns Python with AdamW for 192 steps, with 32 tokens a site and step.
 
-Sites are simulated. They run `thin_link` as `auto` does on a good link: 8 fragments, rounds of 8 steps, and the outer step that
+Sites are simulated. They run `thin_link` without `refines_steps`: 8 fragments, rounds of 8 steps, and the outer step that
 the run chooses. That step and all learning rates were tuned on seed 10, the rates in factors of 2: `--seeds 10 --factor 2` tries
 their neighbours. Sixteen sites have the rates of 8 and 32. An outer step helped the baselines only with AdamW from scratch.
 
@@ -23,8 +23,9 @@ from disttrain.config import load_config
 from disttrain.process.start import start_cpu
 from disttrain.simulation.coordinated_world import Closed, CoordinatedWorld
 from disttrain.worlds import StackedWorld, World
-from simulations.benchmarks.link_budget import TUNING_SEED, share_of_gain
 from simulations.shared import small_pythia
+from simulations.shared.gain import share_with_range
+from simulations.shared.learning_rates import TUNING_SEED
 from simulations.shared.places import CONFIGS, ROOT
 from simulations.shared.side_by_side import validation_losses
 from simulations.shared.tables import markdown
@@ -114,8 +115,7 @@ def trainings_of(name: str, sites: int) -> dict[str, Training]:
 
 
 def cells(alone: list[float], ddp: list[float], ours: list[float]) -> list[str]:
-    means, shares = [fmean(each) for each in (alone, ddp, ours)], list(map(share_of_gain, alone, ddp, ours))
-    return [*(f"{each:.3f}" for each in means), f"{share_of_gain(*means):.2f} ({min(shares):.2f} to {max(shares):.2f})"]
+    return [*(f"{fmean(each):.3f}" for each in (alone, ddp, ours)), share_with_range(alone, ddp, ours)]
 
 
 def lines_of(name: str, sites: int, losses: dict[str, list[float]]) -> Iterator[list[str]]:

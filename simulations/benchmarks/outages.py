@@ -2,7 +2,7 @@
 
     python -m simulations.benchmarks.outages [quarter] [lengths] [--seeds 3] [--at-once 2]
 
-The task and the rates are those of `link_budget`, whose results have the losses of one machine alone and of DDP. The sites run
+The task and the rates are those of `second_machine` from scratch, which has the losses without outages. The sites run
 `thin_link` in 8 fragments with `waits=false`, as rows of one process. Either the hub is away, so that no round closes, or the
 second site is cut off, and the first goes on closing rounds.
 
@@ -11,28 +11,27 @@ lengths  One outage of the hub, between 500 steps before and 500 after it. AdamW
 """
 
 import argparse
-import json
-import statistics
 import sys
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
-from dataclasses import replace
 from multiprocessing import get_context
 from typing import Literal, NamedTuple
 
-from disttrain.config import load_config
 from disttrain.process.shutdown import stop_with_parent
 from disttrain.process.start import start_cpu
 from disttrain.random import seed_model
 from disttrain.recording.timeline import Head, Timeline
 from disttrain.simulation.coordinated_world import Closed
 from disttrain.simulation.late_rows import LateRows
-from disttrain.simulation.replicas import measure
-from simulations.benchmarks.link_budget import Training, share_of_gain
-from simulations.shared.places import CONFIGS, RESULTS
+from simulations.benchmarks.second_machine import methods
+from simulations.benchmarks.second_machine.study import SEEDS, Study
+from simulations.benchmarks.second_machine.tasks import CASES, Case
+from simulations.benchmarks.second_machine.training import Training, held_out_loss
+from simulations.shared.gain import share_with_range
 from simulations.shared.tables import markdown
 
-STRATEGY = ("name=thin_link", "period=8", "fragments=8", "waits=false")
+STRATEGY = "name=thin_link period=8 fragments=8 refines_steps=true waits=false"
+ADAMW, MUON, _ = (case for case in CASES if case.task == "scratch")
 LENGTHS, AROUND = (0, 1000, 2000, 4000), 500
 
 
@@ -65,7 +64,7 @@ def timelines_with(outages: Sequence[Outage], sites: int) -> tuple[list[Timeline
 
 def loss_of(training: Training, outages: Sequence[Outage]) -> float:
     start_cpu(threads=1, local_world_size=1)
-    config = load_config(CONFIGS / "quickstart.yaml", training.settings).config
+    config = training.config()
     corpus = config.build_corpus()
     seed_model(training.seed)
     module = config.model.build(corpus.task)
@@ -76,38 +75,32 @@ def loss_of(training: Training, outages: Sequence[Outage]) -> float:
     )
     while min(rows.steps) < training.steps:
         rows.tick()
-    loss = measure(config.training, corpus.validation, objective, rows.replicas.load(rows.finish()))["loss"]
+    loss = held_out_loss(training.case, corpus.validation, objective, rows.replicas.load(rows.finish()))
     print(f"{training.name}, outages {[each.steps for each in outages]}: {loss:.4f}", file=sys.stderr, flush=True)
     return loss
 
 
-def pair(optimizer: str) -> tuple[Training, dict[str, list[float]]]:
-    """Returns two sites at DDP's rate, and the losses of the baselines by seed."""
-    row = next(
-        each for each in json.loads((RESULTS / "link_budget.json").read_text())["shares"] if each["optimizer"] == optimizer
-    )
-    return Training(optimizer, STRATEGY, workers=2, lr=row["rates"][1]), row["losses"]
+def pair(case: Case) -> Training:
+    """Returns two sites in the rounds that ``auto`` takes on a good link, at its best rate."""
+    return Study().tuned(methods.auto(case, methods.WIDE))._replace(strategy=STRATEGY)
 
 
 def quarter(pool: ProcessPoolExecutor, seeds: int) -> str:
     lines = []
-    for optimizer in ("adamw", "muon"):
-        ours, baselines = pair(optimizer)
-        alone, ddp = (statistics.mean(baselines[name][:seeds]) for name in ("alone", "ddp"))
-        runs = [[pool.submit(loss_of, replace(ours, seed=seed), outages) for seed in range(seeds)] for outages in ((), QUARTER)]
-        shares = [share_of_gain(alone, ddp, statistics.mean(run.result() for run in each)) for each in runs]
-        lines.append([optimizer, *(f"{share:.2f}" for share in shares), f"{shares[1] / shares[0]:.2f}"])
-    return markdown(["optimizer", "no outage", "with outages", "ratio"], lines)
+    for case in (ADAMW, MUON):
+        rows = methods.alone(case), methods.ddp(case), methods.auto(case, methods.WIDE)
+        alone, ddp, undisturbed = (Study().losses(each)[:seeds] for each in rows)
+        disturbed = list(pool.map(loss_of, [pair(case)._replace(seed=seed) for seed in SEEDS[:seeds]], [QUARTER] * seeds))
+        lines.append([case.title, *(share_with_range(alone, ddp, each) for each in (undisturbed, disturbed))])
+    return markdown(["task", "no outage", "with outages"], lines)
 
 
 def lengths(pool: ProcessPoolExecutor, seeds: int) -> str:
-    ours = replace(pair("adamw")[0], seed=0)
-    trainings = [replace(ours, steps=2 * AROUND + steps) for steps in LENGTHS]
-    outages = [[Outage("hub", AROUND, steps)] for steps in LENGTHS]
-    together = pool.map(loss_of, trainings, outages)
-    alone = pool.map(loss_of, [replace(each, workers=1) for each in trainings], outages)  # with its own outer steps, too
-    lines = [[f"{steps:,}", f"{two:.3f}", f"{one:.3f}"] for steps, two, one in zip(LENGTHS, together, alone, strict=True)]
-    return markdown(["steps in the outage", "loss of two sites", "of one site in the same time"], lines)
+    trainings = [pair(ADAMW)._replace(seed=SEEDS[0], steps=2 * AROUND + steps) for steps in LENGTHS]
+    losses = pool.map(loss_of, trainings, [[Outage("hub", AROUND, steps)] for steps in LENGTHS])
+    return markdown(
+        ["steps in the outage", *(f"{steps:,}" for steps in LENGTHS)], [["loss", *(f"{each:.3f}" for each in losses)]]
+    )
 
 
 TABLES = {"quarter": quarter, "lengths": lengths}

@@ -3,6 +3,9 @@
 import math
 from collections.abc import Callable
 
+TUNING_SEED = 10
+"""No table uses it."""
+
 
 def beyond_edge(losses: dict[float, float], upwards: bool = True) -> float | None:
     """The next learning rate to try, a factor of 2 beyond the best where that is at an edge; None: the best has neighbours.

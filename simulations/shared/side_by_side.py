@@ -12,62 +12,83 @@ from torch import Tensor, nn
 from disttrain.config import RunConfig
 from disttrain.data import make_order
 from disttrain.random import seed_model
-from disttrain.simulation.gradients import WorkerGradients
+from disttrain.simulation.gradients import Method, WorkerGradients, stacked_batches
 from disttrain.simulation.replicas import Replicas, measure
 from disttrain.strategies import StrategyConfig
 from disttrain.strategies.base import Strategy
 from disttrain.worlds import StackedWorld, World
 
+MakesWorld = Callable[[int], World]
+
+
+class SideBySide:
+    """So many ``workers`` under each strategy. All other settings are the config's."""
+
+    def __init__(
+        self, config: RunConfig, strategies: Sequence[StrategyConfig], workers: int, world: MakesWorld = StackedWorld
+    ) -> None:
+        self._config, self._workers = config, workers
+        training = config.training
+        self.corpus = config.build_corpus()
+        seed_model(training.seed)
+        module = config.model.build(self.corpus.task)
+        self.objective = config.objective.begin(module)
+        rows = workers * len(strategies)
+        self.replicas = Replicas(module, rows)
+        self._optimizer = config.optimizer.build(nn.ModuleList(map(self.replicas.module, range(rows))))
+        self._peaks = [group["lr"] for group in self._optimizer.param_groups]
+        self._gradients = WorkerGradients(self.replicas, self.objective, training.seed, rows, lambda: training.autocast("cpu"))
+        self._order = make_order(config.partition, self.corpus.train, workers, training.seed)
+        by_rows: dict[int, Method | None] = {1: "loop", 2: None}  # for two, the size of the model decides
+        self._gradients.choose(*self._batch(0), method=by_rows.get(rows, "vmap"))
+        self.running = [self._begun(each, number, world(workers)) for number, each in enumerate(strategies)]
+
+    def _begun(self, settings: StrategyConfig, number: int, world: World) -> Strategy:
+        strategy = settings.build()
+        strategy.tell = lambda _: None
+        strategy.total_steps = self._config.training.steps
+        own = self.replicas.x[world.size * number : world.size * (number + 1)]
+        strategy.begin(own, self.replicas.layout, world, self._config.training.seed)
+        strategy.follow(self._optimizer)
+        return strategy
+
+    def _batch(self, step: int) -> tuple[Tensor, Tensor]:
+        samples = self._order.batch(step, self._config.training.batch_size, torch.arange(self._workers))
+        return stacked_batches(self.corpus.train, samples.repeat(len(self.replicas) // self._workers, 1))
+
+    def step(self, step: int) -> None:
+        """Makes a step, of which the first has the number 0."""
+        self._gradients(*self._batch(step))
+        with torch.no_grad():
+            self._share(self.replicas.g)
+            for group, peak in zip(self._optimizer.param_groups, self._peaks, strict=True):
+                group["lr"] = peak * self._config.schedule.multiplier(step, total_updates=self._config.training.steps)
+            self._optimizer.step()
+            for strategy in self.running:
+                strategy.after_step()
+
+    def _share(self, gradients: Tensor) -> None:
+        """Averages the gradients ``[N, d]`` of workers that exchange them, clips all, and lands other exchanges that are due."""
+        for strategy, own in zip(self.running, gradients.chunk(len(self.running)), strict=True):
+            if strategy.gradients_due:
+                own.copy_(own.mean(0))
+        if (clip_norm := self._config.training.clip_norm) is not None:
+            gradients *= (clip_norm / gradients.norm(dim=1)).clamp(max=1)[:, None]
+        for strategy in self.running:
+            strategy.before_step()
+
+    @torch.no_grad()
+    def finish(self) -> list[Tensor]:
+        return [strategy.finish().clone() for strategy in self.running]
+
 
 def validation_losses(
-    config: RunConfig, strategies: Sequence[StrategyConfig], workers: int, world: Callable[[int], World] = StackedWorld
+    config: RunConfig, strategies: Sequence[StrategyConfig], workers: int, world: MakesWorld = StackedWorld
 ) -> list[float]:
-    """Trains workers under each strategy, and returns the validation losses. All other settings are the config's."""
-    training, corpus = config.training, config.data.build(config.training.seed)
-    seed_model(training.seed)
-    module = config.model.build(corpus.task)
-    objective = config.objective.begin(module)
-    replicas = Replicas(module, workers * len(strategies))
-    optimizer = config.optimizer.build(nn.ModuleList(replicas.module(row) for row in range(len(replicas))))
-    peaks = [group["lr"] for group in optimizer.param_groups]
-    gradients = WorkerGradients(replicas, objective, training.seed, len(replicas), lambda: training.autocast("cpu"))
-    order = make_order(config.partition, corpus.train, workers, training.seed)
-    running = [begun(config, strategy, replicas, number, world(workers)) for number, strategy in enumerate(strategies)]
-    for strategy in running:
-        strategy.follow(optimizer)
-    for step in range(training.steps):
-        samples = order.batch(step, training.batch_size, torch.arange(workers))
-        batch = [part.unflatten(0, samples.shape).repeat(len(strategies), 1, 1) for part in corpus.train.batch(samples.flatten())]
-        if step == 0:
-            gradients.choose(*batch, method="vmap" if len(replicas) > 1 else "loop")
-        gradients(*batch)
-        with torch.no_grad():
-            share(running, replicas.g, training.clip_norm)
-            for group, peak in zip(optimizer.param_groups, peaks, strict=True):
-                group["lr"] = peak * config.schedule.multiplier(step, total_updates=training.steps)
-            optimizer.step()
-            for strategy in running:
-                strategy.after_step()
-    with torch.no_grad():
-        results = [strategy.finish().clone() for strategy in running]
-    return [measure(training, corpus.validation, objective, replicas.load(each))["loss"] for each in results]
-
-
-def begun(config: RunConfig, settings: StrategyConfig, replicas: Replicas, number: int, world: World) -> Strategy:
-    """Returns a strategy for its own rows."""
-    strategy = settings.build()
-    strategy.total_steps = config.training.steps
-    own = replicas.x[world.size * number : world.size * (number + 1)]
-    strategy.begin(own, replicas.layout, world, config.training.seed)
-    return strategy
-
-
-def share(running: Sequence[Strategy], gradients: Tensor, clip_norm: float | None) -> None:
-    """Averages the gradients ``[N, d]`` of workers that exchange them, clips all, and lands other exchanges that are due."""
-    for strategy, own in zip(running, gradients.chunk(len(running)), strict=True):
-        if strategy.gradients_due:
-            own.copy_(own.mean(0))
-    if clip_norm is not None:
-        gradients *= (clip_norm / gradients.norm(dim=1)).clamp(max=1)[:, None]
-    for strategy in running:
-        strategy.before_step()
+    """Trains workers under each strategy, and returns the validation losses."""
+    rows = SideBySide(config, strategies, workers, world)
+    for step in range(config.training.steps):
+        rows.step(step)
+    return [
+        measure(config.training, rows.corpus.validation, rows.objective, rows.replicas.load(x))["loss"] for x in rows.finish()
+    ]

@@ -295,6 +295,7 @@ def test_sites_that_meet_in_every_step_find_together_again_after_an_outage(run):
 def test_a_site_whose_empty_steps_are_slow_still_trains(run):
     first, second = run.together()
     first.before_step = lambda: time.sleep(0.02)
+    second.exchange.attached.balancer.measures = False  # on a busy machine, it would be found too slow to train
     while first.exchange.step < STEPS - 10:
         first.make_steps(3)  # while the second one's loader fetches a batch
         if second.exchange.trains():

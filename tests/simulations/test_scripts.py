@@ -37,7 +37,7 @@ def test_the_paths_of_version_0_1_lead_to_scripts():
     assert len(OLD_PATHS) == 39
     for path in OLD_PATHS:
         assert path.resolve() == FOLDER / "_moved.py"
-        assert _moved.module_of(path.stem).endswith(f".{path.stem}")
+        assert _moved.module_of(path.stem).endswith(f".{_moved.REPLACED.get(path.stem, path.stem)}")
 
 
 def test_an_old_command_runs_from_any_folder(tmp_path):

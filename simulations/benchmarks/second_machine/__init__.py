@@ -1,0 +1,1 @@
+"""What a second machine gains over a thin link, beside fair baselines and other methods."""

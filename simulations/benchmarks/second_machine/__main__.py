@@ -1,0 +1,58 @@
+"""What does a second machine gain, if the link carries 0.03 bits or 1 bit for each trained parameter and step?
+
+    python -m simulations.benchmarks.second_machine [TABLE ...] [--cases all-adamw ...] [--folder FOLDER] [--known]
+
+thin    The share of DDP's gain at 0.03 bits: auto, averaging once, Streaming DiLoCo and SparseLoCo.
+wide    The same at 1 bit.
+speeds  How much faster auto reaches a loss than one machine, beside what auto and plan promise.
+rates   The best learning rate of a pair, as a multiple of one machine's.
+sizes   The share at 0.03 bits for three widths.
+real    SmolLM2-135M-Instruct with LoRA, as `disttrain init finetune` trains it.
+
+Workers are simulated, and times follow from bytes. Every method is tuned on one seed, and measured on three others. methods.py
+has the candidates, and docs/explanations/second_machine.md the results.
+
+Prints the tables, and draws second_machine.png. Trainings that second_machine.jsonl has already are not repeated. To measure
+everything yourself, give an empty folder.
+"""
+
+import argparse
+import sys
+from concurrent.futures import ProcessPoolExecutor
+from functools import partial
+from multiprocessing import get_context
+from pathlib import Path
+
+from disttrain.process.shutdown import stop_with_parent
+from simulations.benchmarks.second_machine.picture import draw
+from simulations.benchmarks.second_machine.study import OUTCOMES, NotMeasured, Study
+from simulations.benchmarks.second_machine.tables import TABLES, measure
+
+CASES = {case.name: case for table in TABLES.values() for case in table.cases}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("tables", nargs="*", default=list(TABLES), metavar="TABLE")
+    parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES), help="train only for these lines")
+    parser.add_argument("--folder", type=Path, default=OUTCOMES.parent, help="for the outcomes and the picture")
+    parser.add_argument("--known", action="store_true", help="show only what the folder has")
+    parser.add_argument("--at-once", type=int, default=2, help="trainings, of one thread each")
+    options = parser.parse_args()
+    if unknown := set(options.tables) - TABLES.keys():
+        parser.error(f"there is no table {min(unknown)}: take {', '.join(TABLES)}")
+    path = options.folder / OUTCOMES.name
+    if not options.known:
+        with ProcessPoolExecutor(options.at_once, get_context("spawn"), stop_with_parent) as pool:
+            list(pool.map(partial(measure, path, options.tables), [CASES[name] for name in options.cases]))
+    study = Study(path, trainer=None)
+    for name in options.tables:
+        print(f"{name}:\n\n{TABLES[name].text(study)}\n", flush=True)
+    try:
+        draw(study, path.with_suffix(".png"))
+    except NotMeasured as missing:
+        print(f"no picture was drawn, because this was not trained: {missing}", file=sys.stderr)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,79 @@
+"""The models, data and optimizers. All learn the source of Python's standard library, and see no sample twice."""
+
+from pathlib import Path
+from typing import NamedTuple
+
+from simulations.shared import small_pythia
+from simulations.shared.places import CONFIGS, ROOT
+from simulations.shared.python_functions import functions, write_rows
+
+TEMPLATE = ROOT / "disttrain" / "templates" / "files" / "finetune.yaml"
+FUNCTIONS = ROOT / "runs" / "second_machine" / "functions.jsonl"
+
+
+class Task(NamedTuple):
+    title: str
+    settings: tuple[str, ...]
+    steps: int
+    samples: int
+    """Of a machine in a step."""
+    validation_samples: int
+    adamw_share: float = 1.0
+    """The rate of the parameters that Muon and COSMOS leave to AdamW, as a share of theirs."""
+    config: Path = CONFIGS / "quickstart.yaml"
+
+    def prepare(self) -> None:
+        if self.config == TEMPLATE and not FUNCTIONS.exists():
+            FUNCTIONS.parent.mkdir(parents=True, exist_ok=True)
+            write_rows(FUNCTIONS, dict(functions()).items())
+
+
+def from_scratch(width: int) -> Task:
+    settings = (f"model.width={width}", "model.layers=2", f"model.heads={width // 32}", "data.sequence_length=64")
+    return Task("from scratch", settings, steps=2000, samples=4, validation_samples=1024, adamw_share=0.5)
+
+
+TASKS = {
+    "scratch": from_scratch(64),
+    "scratch128": from_scratch(128),
+    "scratch256": from_scratch(256),
+    "all": Task("fine-tuning", small_pythia.settings(), steps=256, samples=8, validation_samples=768),
+    "lora": Task("LoRA", small_pythia.settings(rank=8), steps=256, samples=8, validation_samples=768),
+    "smollm": Task("SmolLM2", (f'data.paths=["{FUNCTIONS}"]',), steps=48, samples=2, validation_samples=96, config=TEMPLATE),
+}
+OPTIMIZERS = {"adamw": "AdamW", "muon": "Muon", "cosmos": "COSMOS"}
+
+
+class Case(NamedTuple):
+    task: str
+    optimizer: str
+    first_rate: float
+    """Where the search for a learning rate begins."""
+
+    @property
+    def name(self) -> str:
+        return f"{self.task}-{self.optimizer}"
+
+    @property
+    def title(self) -> str:
+        return f"{TASKS[self.task].title}, {OPTIMIZERS[self.optimizer]}"
+
+    def settings(self, lr: float) -> list[str]:
+        task = TASKS[self.task]
+        rest = f"adamw_lr={task.adamw_share * lr}"
+        own = {"adamw": ["fused=true"], "muon": [rest], "cosmos": [rest, "rank=8"]}[self.optimizer]
+        return [*task.settings, *(f"optimizer.{each}" for each in (f"name={self.optimizer}", f"lr={lr}", *own))]
+
+
+CASES = (
+    Case("all", "adamw", 1e-4),
+    Case("all", "muon", 2e-4),
+    Case("all", "cosmos", 2e-4),
+    Case("lora", "adamw", 1e-3),
+    Case("scratch", "adamw", 8e-3),
+    Case("scratch", "muon", 8e-3),
+    Case("scratch", "cosmos", 8e-3),
+)
+PICTURED = CASES[0]
+GROWING = (CASES[4], Case("scratch128", "adamw", 4e-3), Case("scratch256", "adamw", 2e-3))
+REAL = Case("smollm", "adamw", 8e-4)
