@@ -63,6 +63,25 @@ def test_every_strategy_and_optimizer(launched, tmp_path, optimizer):
     check(launched, tmp_path, list(STRATEGIES), optimizer)
 
 
+def with_and_without_refining(folder):
+    """The digests of a run that refines its steps, of its resumption, and of a run that does not."""
+    quiet()
+    digests = []
+    for refines, checkpoint in (True, None), (True, f"{folder}/checkpoint-5"), (False, None):
+        each = trainer(folder, steps=14)
+        disttrain.attach(each, strategy="thin_link", period=6, refines_steps=refines)
+        each.train(resume_from_checkpoint=checkpoint)
+        digests.append(digest(each.model))
+    return digests
+
+
+@pytest.mark.slow
+def test_the_steps_of_its_adamw_are_refined_also_after_a_resume(launched, tmp_path):
+    one, other = launched(2, with_and_without_refining, tmp_path)
+    assert one == other
+    assert one[0] == one[1] != one[2]
+
+
 def stopped_early(folder):
     """The losses of all evaluations, of which the highest counts as best, and the final model's loss and digest."""
     from transformers import EarlyStoppingCallback

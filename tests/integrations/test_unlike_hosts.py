@@ -17,6 +17,7 @@ from disttrain.errors import UserError
 from disttrain.optim import MuonConfig, muon
 from disttrain.process.start import _entered
 from disttrain.selftest.problem import WIDTH, distance, held_out_loss, loss_of, network, samples, weights_of
+from disttrain.strategies.local_updates.thin_link import ThinLink
 from disttrain.worlds.world import CPU
 from tests.fake_cuda import CUDA, MPS, FakeCuda
 from tests.fake_machine import machine
@@ -80,6 +81,18 @@ def test_a_site_whose_weights_have_16_bits_ends_with_the_others(line):
     summaries = together(line, {"model": models[0]}, {"model": models[1], "dtype": torch.bfloat16})
     assert [each["cut_off"] for each in summaries] == [None, None]
     assert torch.equal(weights_of(models[0]).bfloat16(), weights_of(models[1]))
+
+
+@pytest.mark.parametrize("first", [torch.float32, torch.bfloat16])
+def test_beside_weights_of_16_bits_a_site_refines_its_steps_only_if_it_is_the_first(line, monkeypatch, first):
+    refined, refine = set(), ThinLink.refine
+    monkeypatch.setattr(ThinLink, "refine", lambda each, *rest: (refined.add(int(each.world.ids[0])), refine(each, *rest)))
+    dtypes = [first, torch.bfloat16 if first == torch.float32 else torch.float32]
+    models = [network(CPU).to(each) for each in dtypes]
+    together(line, *({"model": model, "dtype": dtype} for model, dtype in zip(models, dtypes, strict=True)))
+    assert refined == ({0} if first == torch.float32 else set())
+    assert torch.equal(*(weights_of(each).bfloat16() for each in models))
+    assert held_out_loss(models[0].float()) < 0.3 * held_out_loss(network(CPU))
 
 
 class OnABase(nn.Module):

@@ -2,6 +2,7 @@
 
 import json
 import os
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
 
@@ -10,10 +11,12 @@ import torch
 import torch.distributed as dist
 from safetensors.torch import load_file
 
+from disttrain.checkpoint import store
 from disttrain.config import ConfigError, load_config
 from disttrain.driver.sharded import building
 from disttrain.launch.worker import work
 from disttrain.process.shutdown import StopRequest
+from disttrain.strategies.local_updates.thin_link import ThinLink
 from disttrain.training.session import Session
 from tests.sockets import bytes_sent
 from tests.training.small_run import CONFIG, PREFERENCE
@@ -106,6 +109,30 @@ def saved_again(config, folder, settings):
 
     with patch.object(Session, "begin", begin_and_save):
         return in_turn(config, folder, [("parts", *settings, "training.resume=auto", "training.stop_after=5")])
+
+
+def as_under_version_10(*arguments):
+    """Then, ``auto`` did not refine steps, and its state did not say so."""
+    shared = ThinLink.shared.fget
+    without = property(lambda strategy: {name: each for name, each in shared(strategy).items() if name != "refines"})
+    with (
+        patch.object(ThinLink, "_refines", torch.tensor([[False]]), create=True),
+        patch.object(ThinLink, "shared", without),
+        patch.object(store, "CHECKPOINT", replace(store.CHECKPOINT, version=10)),
+    ):
+        return in_turn(*arguments)
+
+
+@slow
+def test_a_checkpoint_of_version_10_goes_on_without_refined_steps(launched, config, tmp_path):
+    auto = "strategy={name: auto, link: 1mbit, step_time: 1s}"
+    settings = (SHARDED, auto, "optimizer={name: adamw}", "training.steps=24", "training.shares=equal", "training.pace=equal")
+    old = [("old", *settings), ("halves", *settings, "training.stop_after=14")]
+    new = [("new", *settings), ("halves", *settings, "training.resume=auto")]
+    succeed(launched(3, as_under_version_10, config, tmp_path, old, (1, 2)))
+    succeed(launched(3, in_turn, config, tmp_path, new, (1, 2)))
+    assert distance(tmp_path / "old", tmp_path / "halves") == 0
+    assert distance(tmp_path / "old", tmp_path / "new") > 1e-4
 
 
 @slow

@@ -65,7 +65,7 @@ def test_a_folder_in_which_an_earlier_release_has_written_its_choice_resumes_wit
     assert strategy_of(tmp_path / "run") == strategy_of(tmp_path / "straight")
 
 
-def test_a_script_with_run_resumes_bitwise(launched, tmp_path):
+def test_a_script_with_run_refines_its_steps_and_resumes_bitwise(launched, tmp_path):
     def overrides(name, *more):
         return (f"run.directory={tmp_path / name}", "strategy.name=auto", *THIN, "recording.report=false", *more)
 
@@ -75,6 +75,7 @@ def test_a_script_with_run_resumes_bitwise(launched, tmp_path):
     straight, halves = (json.loads((tmp_path / name / "summary.json").read_text()) for name in ("straight", "halves"))
     assert straight["weights_sha256"] == halves["weights_sha256"]
     assert min(periods(tmp_path / "halves")) >= 8
+    assert "every 4 steps of a round isotropic" in (tmp_path / "halves" / "logs" / "console.log").read_text()
 
 
 def own_loop(world, wrapped, steps):
