@@ -5,9 +5,10 @@
     python -m simulations.benchmarks.uneven_workers weights    # simulated; 2 minutes
 
 speed: the samples per second in a run's last third, over the sum of the workers' own. Nothing but the speeds is set.
-loss: a tiny language model under thin_link in 8 fragments, as auto has it, against equal workers with the same tokens, and
-against the fastest worker alone. That one makes the same steps with its own share, and so takes the same time. With skips,
-as under a Trainer, every worker has that batch, and slower ones train in fewer steps. All have the best rate of a worker alone.
+loss: a tiny language model under thin_link in 8 fragments, without the refines_steps of auto. It is compared with equal workers
+with the same tokens, and with the fastest worker alone. That one makes the same steps with its own share, and so takes the same
+time. With skips, as under a Trainer, every worker has that batch, and slower ones train in fewer steps. All have the best rate
+of a worker alone.
 weights: deltas that count by samples, by their square root, or equally, on a seed that the other tables do not use.
 Settings on the command line go to all runs with several workers.
 """

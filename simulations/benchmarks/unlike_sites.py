@@ -4,7 +4,8 @@
     python -m simulations.benchmarks.unlike_sites sizes      # likewise
     python -m simulations.benchmarks.unlike_sites healthy    # simulated
 
-All train a tiny language model on source code, with AdamW and a warm-up, under thin_link in 8 fragments, as auto has it.
+All train a tiny language model on source code, with AdamW and a warm-up, under thin_link in 8 fragments. Unlike auto,
+they do not set refines_steps.
 broken: the first of 2, 4 or 8 sites has NaN in its weights, or 1,000 times the learning rate, or adds noise to its weights from a
 third of the run on. The table has the others' held-out loss, minus that of a run without this site.
 sizes: sites with 2,000, 200 and 8 sequences, against one process with all of them.
