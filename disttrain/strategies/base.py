@@ -327,7 +327,7 @@ class StrategyConfig(ComponentConfig):
 
     def check_elastic(self) -> None:
         """Raises ValueError unless workers may come and go."""
-        raise ValueError(f"name={self.name} needs the same workers from beginning to end: take thin_link, local_sgd or diloco")
+        raise ValueError(f"name={self.name} needs the same workers from beginning to end: take auto, thin_link or diloco")
 
     def build(self) -> Strategy:
         return type(self).runs(self)

@@ -10,7 +10,7 @@ once. Training is real, and sleep stretches it to ``--row-time`` for each row on
 The trial's time counts from its first step to its last exchange. The others get as many steps as fit into that time:
 
 - the fastest site alone, with the rows that are its share of a step;
-- the same with the trial's outer step, which by itself makes AdamW better;
+- the same with the isotropic outer step of two workers, which by itself makes AdamW better;
 - DDP with perfect shares, and without network or outage. One process with the whole batch has the same gradients.
 
 Prints the share of DDP's gain: (loss alone - loss of the trial) / (loss alone - loss of DDP). Settings of the strategy are for

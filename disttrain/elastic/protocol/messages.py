@@ -21,6 +21,7 @@
     snapshot/R/I                bytes          its piece I; deflated if that is shorter
     figures/R-DIGEST            Figures        in a private run, what its record R leaves out
 
+``compression/owners_mean.py`` adds ``averaging/``, and a federated run the objects of ``consortium/messages.py``.
 In a private run, what a site writes into start/, recipe/ and snapshot/R/ has from/W/ before its last part.
 """
 
