@@ -1,4 +1,4 @@
-"""Runs or imports a script by the path that it had in version 0.1. The other scripts in this folder are links to this file."""
+"""Runs or imports a script by the path that it had in an earlier release. Each such path is a link to this file."""
 
 import importlib
 import os
@@ -7,12 +7,19 @@ import sys
 from pathlib import Path
 
 FOLDER = Path(__file__).resolve().parent
-REPLACED = {"auto_sweep": "second_machine", "outer_steps": "many_sites_loss"}
+REPLACED = {
+    "auto_sweep": "second_machine",
+    "finetune": "second_machine",
+    "link_budget": "second_machine",
+    "outer_steps": "many_sites_loss",
+}
 
 
 def module_of(name: str) -> str:
     """Returns the module that the script ``name`` has become."""
-    name = REPLACED.get(name, name)
+    if name in REPLACED:
+        print(f"note: {REPLACED[name]} has replaced {name}, and has other options: see its --help", file=sys.stderr)
+        name = REPLACED[name]
     for room in ("benchmarks", "checks", "papers"):
         if (FOLDER / room / f"{name}.py").exists() or (FOLDER / room / name / "__main__.py").exists():
             return f"simulations.{room}.{name}"

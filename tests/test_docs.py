@@ -1,13 +1,9 @@
 """Every link between the pages leads to a file, and to a heading in it. What pages take from the code is current."""
 
-import math
 import re
 from pathlib import Path
 
-import pytest
-
 import disttrain
-from disttrain.strategies.auto.speedup import share_of_gain
 from docs import write_commands, write_compatibility
 
 ROOT = Path(__file__).parents[1]
@@ -40,15 +36,6 @@ def test_the_table_of_what_works_with_what_is_current():
     assert "| `ddp` | yes | no | no | no | yes | yes |" in page
     assert "| `thin_link` | yes | yes | yes | yes | yes | no |" in page
     assert write_compatibility.PAGE.read_text() == page, "write it again: make reference"
-
-
-def test_auto_estimates_its_gain_from_the_published_table():
-    page = (ROOT / "docs/explanations/local_updates.md").read_text()
-    rows = re.findall(r"^\| (0\.\d+) \| 2 \| (Muon|COSMOS) \|(?: [\d.]+ \|){3} ([\d.]+) \|", page, re.MULTILINE)
-    assert len(rows) == 4
-    for bits, optimizer, gain in rows:
-        period = 2 ** round(-math.log2(float(bits)))
-        assert share_of_gain(period, optimizer.lower()) == pytest.approx(min(1, float(gain)))
 
 
 def test_the_list_of_releases_has_this_version():

@@ -20,6 +20,7 @@ from disttrain.strategies.auto.speedup import NEARLY, Speedup, speedup_of_gradie
 from disttrain.strategies.base import StrategyConfig
 from disttrain.strategies.every_step import DDPCastConfig, DDPConfig
 from disttrain.strategies.local_updates.thin_link import ThinLinkConfig
+from disttrain.strategies.optimizer_kind import Steps
 
 ALONE = "one machine alone"
 LONGEST_REHEARSAL = 256
@@ -58,6 +59,12 @@ class Situation(NamedTuple):
     def has_adam(self) -> bool:
         """An imported optimizer is taken for one of its kin."""
         return self.optimizer in ("adamw", "import")
+
+    @property
+    def kind_of_steps(self) -> Steps:
+        if self.has_adam:
+            return Steps.NORMALISED
+        return Steps.ISOTROPIC if self.optimizer in ("muon", "cosmos", "soap") else Steps.PROPORTIONAL
 
     @property
     def speed(self) -> float:
@@ -177,6 +184,13 @@ def forecasts(situation: Situation) -> list[Forecast]:
 def forecast_of_auto(situation: Situation) -> Forecast:
     """Returns the forecast of what ``auto`` takes for several workers."""
     return forecast(strategy_for(situation.decision()), situation)
+
+
+def rounds_that_gain(situation: Situation) -> RoundSettings | None:
+    """Returns the rounds of ``auto``, if it makes any and they beat one machine."""
+    if len(situation.workers) == 1 or forecast_of_auto(situation).speedup < NEARLY:
+        return None
+    return situation.decision()
 
 
 def not_worth_adding(situation: Situation) -> dict[int, float]:

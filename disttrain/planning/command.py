@@ -17,7 +17,17 @@ from disttrain.optim.matrices import MatrixOptimizerConfig
 from disttrain.parameters import CACHE_LINE_BYTES, Layout, lay_out
 from disttrain.planning import many_sites
 from disttrain.planning.buckets import through_a_bucket
-from disttrain.planning.choice import ALONE, Forecast, Situation, Worker, forecast, forecast_of_auto, forecasts, not_worth_adding
+from disttrain.planning.choice import (
+    ALONE,
+    Forecast,
+    Situation,
+    Worker,
+    forecast,
+    forecast_of_auto,
+    forecasts,
+    not_worth_adding,
+    rounds_that_gain,
+)
 from disttrain.planning.memory import Memory, of_a_trial, of_an_outline, outline_of
 from disttrain.planning.prediction import Link
 from disttrain.planning.sharding import advice_on_sharding, is_plain_fsdp, to_be_sharded, workers_and_devices
@@ -29,8 +39,10 @@ from disttrain.random import seed_model
 from disttrain.recording.display import Display, readable_bytes
 from disttrain.strategies import AutoConfig, DDPConfig, StrategyConfig
 from disttrain.strategies.auto.fitting import BEARABLE, SECOND
+from disttrain.strategies.auto.learning_rate import RateFactors
 from disttrain.strategies.auto.messages import CURES, budget_text, decision_text, rounded_time
 from disttrain.strategies.auto.speedup import NEARLY
+from disttrain.strategies.local_updates.defaults import has_adapters
 from disttrain.training.settling import check_files
 from disttrain.worlds.world import CPU
 
@@ -130,7 +142,7 @@ def plan(
 
 def _advise(display: Display, strategy: StrategyConfig, situation: Situation, among: Sequence[Forecast]) -> None:
     display.announce({"learns": "an estimate of how many times as fast as one machine a loss is reached"} | advice(situation))
-    display.announce({"or": better_row(situation, among)})
+    display.announce({"or": better_row(situation, among), "rate": learning_rate(situation)})
     display.announce({"more": many_sites.one_more(situation), "hub": many_sites.coordinator(situation)})
     display.announce({"bucket": through_a_bucket(strategy, situation)})
     for number, gain in not_worth_adding(situation).items():
@@ -167,6 +179,14 @@ def advice(situation: Situation) -> dict[str, str]:
         "because": taken.worth.verdict(len(situation.workers)) + f"; {CURES}" * is_the_links_fault,
         "auto": f"would take {decision_text(situation.decision(), situation.load.fragments)}",
     }
+
+
+def learning_rate(situation: Situation) -> str:
+    """Tells nothing unless ``auto`` would make rounds that beat one machine."""
+    if rounds_that_gain(situation) is None:
+        return ""
+    factors = RateFactors.of(situation.speed, situation.kind_of_steps, has_adapters(situation.layout))
+    return "" if factors is None else factors.advice(len(situation.workers))
 
 
 def better_row(situation: Situation, rows: Sequence[Forecast]) -> str:

@@ -2,18 +2,17 @@
 
 from disttrain.compression.averaging import compressor_of_mean
 from disttrain.elastic.protocol.telling import WORTH_A_COORDINATOR
-from disttrain.planning.choice import Situation, forecast_of_auto
+from disttrain.planning.choice import Situation, rounds_that_gain
 from disttrain.recording.display import readable_bytes
-from disttrain.strategies.auto.speedup import NEARLY, OneMore
+from disttrain.strategies.auto.speedup import OneMore
 from disttrain.strategies.local_updates.thin_link import ThinLinkConfig
 
 
 def one_more(situation: Situation) -> str:
     """Tells nothing unless ``auto`` would make rounds that beat one machine."""
-    workers = len(situation.workers)
-    if workers == 1 or (rounds := situation.decision()) is None or forecast_of_auto(situation).speedup < NEARLY:
+    if (rounds := rounds_that_gain(situation)) is None:
         return ""
-    return OneMore.beside(workers, situation.speed, rounds.period, situation.optimizer, situation.steps).verdict
+    return OneMore.beside(len(situation.workers), situation.speed, rounds.period, situation.optimizer, situation.steps).verdict
 
 
 def coordinator(situation: Situation) -> str:

@@ -52,6 +52,12 @@ class SideBySide:
         strategy.follow(self._optimizer)
         return strategy
 
+    def compile(self) -> None:
+        """Makes the steps of a small model faster, after a minute or two for the first of its kind."""
+        self._gradients.method = "loop"
+        for row in range(len(self.replicas)):
+            self.replicas.module(row).compile(dynamic=False)
+
     def _batch(self, step: int) -> tuple[Tensor, Tensor]:
         samples = self._order.batch(step, self._config.training.batch_size, torch.arange(self._workers))
         return stacked_batches(self.corpus.train, samples.repeat(len(self.replicas) // self._workers, 1))

@@ -68,7 +68,7 @@ def test_what_hardly_beats_one_machine_is_not_advised():
 
 
 def test_a_row_that_beats_autos_choice_is_named():
-    short, thin, alone = situation(100, steps=16), situation(0.1), situation(100, speeds=(1,))
+    short, thin, alone = situation(100, steps=8), situation(0.1), situation(100, speeds=(1,))
     assert "thin_link" in advice(short)["auto"]
     assert better_row(short, forecasts(short)).startswith("ddp_cast, which may learn faster")
     assert better_row(thin, forecasts(thin)) == better_row(alone, forecasts(alone)) == ""

@@ -25,7 +25,7 @@ def test_the_estimate_is_near_the_measured_share_of_ddps_gain(sites, measured):
 
 def test_few_workers_gain_by_one_more_and_need_no_coordinator(said):
     words = said(4)
-    assert "one more such worker would make these 4 learn about 21 % faster" in words
+    assert "one more such worker would make these 4 learn about 18 % faster" in words
     assert "not worth" not in words
     assert "coordinate" not in words
 

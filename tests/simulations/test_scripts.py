@@ -1,6 +1,7 @@
 """The scripts behind the docs' figures are seldom run, so a change of the package can break them unnoticed."""
 
 import ast
+import importlib
 import re
 import subprocess
 import sys
@@ -10,7 +11,7 @@ import pytest
 from simulations.shared.places import ROOT
 
 FOLDER = ROOT / "simulations"
-FILES = sorted(FOLDER.glob("*/**/*.py"))
+FILES = sorted(path for path in FOLDER.glob("*/**/*.py") if not path.is_symlink())
 OLD_PATHS = sorted(path for path in FOLDER.glob("*.py") if path.is_symlink())
 
 
@@ -44,6 +45,15 @@ def test_an_old_command_runs_from_any_folder(tmp_path):
     command = [sys.executable, FOLDER / "thin_link_loss.py", "--help"]
     output = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True).stdout
     assert "How far is thin_link behind ddp" in output
+
+
+@pytest.mark.parametrize("name", ["finetune", "link_budget", "auto_sweep", "outer_steps"])
+def test_a_replaced_benchmark_leads_to_its_successor_and_says_so(name, monkeypatch, capsys):
+    from simulations._moved import REPLACED
+
+    monkeypatch.delitem(sys.modules, f"simulations.benchmarks.{name}", raising=False)
+    assert importlib.import_module(f"simulations.benchmarks.{name}").__name__ == f"simulations.benchmarks.{REPLACED[name]}"
+    assert f"{REPLACED[name]} has replaced {name}" in capsys.readouterr().err
 
 
 def test_an_old_import_path_gives_the_same_function():

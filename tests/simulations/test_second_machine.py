@@ -1,10 +1,14 @@
 """The benchmark tunes on its own seed, and keeps every method within its link."""
 
 import math
+from collections import defaultdict
+from itertools import product
+from statistics import fmean
 
 import pytest
 
 from disttrain.quantities import PAYLOAD_SHARE
+from disttrain.strategies.auto import speedup
 from simulations.benchmarks.second_machine import methods, picture, speeds, tables, tasks
 from simulations.benchmarks.second_machine.study import SEEDS, NotMeasured, Study
 from simulations.benchmarks.second_machine.training import Outcome, train
@@ -34,13 +38,13 @@ def test_tuning_sees_no_seed_of_the_tables_and_nothing_is_trained_twice(tmp_path
 
 def test_share_and_speed_are_against_the_best_baselines(tmp_path):
     study = Study(tmp_path / "outcomes", by_a_formula)
-    assert tables.TABLES["thin"].columns["`auto`"](study, CASE) == "0.80 (0.80 to 0.80)"
-    assert speeds.measured(study, methods.ddp(CASE)) == pytest.approx(2)
-    assert speeds.measured(study, methods.auto(CASE, methods.THIN)) == pytest.approx(2**0.8 / 1.1)
+    assert tables.TABLES["shares"].columns["`auto` at 0.03 bits"](study, CASE) == "0.80 (0.80 to 0.80)"
+    assert speeds.measured(study, study.tuned(methods.ddp(CASE))) == pytest.approx(2)
+    assert speeds.measured(study, speeds.auto_at(study, CASE, methods.THIN)) == pytest.approx(2**0.8 / 1.1)
 
 
 def test_sparse_loco_has_as_many_steps_as_fit_beside_its_exchanges():
-    assert [each.steps for each in methods.sparse_loco(CASE, methods.THIN)] == [1232, 1527, 1516]
+    assert [each.steps for each in methods.sparse_loco(CASE, methods.THIN)] == [1527, 1516, 1731]
 
 
 @pytest.fixture
@@ -50,24 +54,62 @@ def tiny(monkeypatch):
 
 
 def test_auto_learns_within_its_link(tiny):
-    outcome = train(*methods.auto(CASE, 0.1))
+    outcome = train(methods.candidate(CASE, "name=auto", budget=0.1))
     assert 0.07 < outcome.bits < 0.1 * PAYLOAD_SHARE
     assert 0.9 * outcome.period < outcome.ending < 3 * outcome.period
     assert outcome.loss < 4
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", methods.RIVALS)
-def test_every_rival_learns_within_its_link(tiny, name):
-    for outcome in map(train, methods.RIVALS[name](CASE, methods.WIDE)):
+@pytest.mark.parametrize("rival", [*methods.RIVALS.values(), lambda case, _: methods.averaging_once(case)])
+def test_every_rival_learns_within_its_link(tiny, rival):
+    for outcome in map(train, rival(CASE, methods.WIDE)):
         assert 0 < outcome.bits < PAYLOAD_SHARE
         assert outcome.loss < math.log(256) - 0.1
 
 
-def test_the_page_has_the_tables_of_the_stored_outcomes():
-    page = (tasks.ROOT / "docs/explanations/second_machine.md").read_text()
-    for name in ("thin", "wide", "rates"):
-        assert tables.TABLES[name].text(Study(trainer=None)) in page
+def test_a_wider_model_takes_the_winner_of_half_its_width_at_half_the_rate(tmp_path):
+    study, (_, narrow, wide) = Study(tmp_path / "outcomes", by_a_formula), tasks.GROWING
+    assert study.tuned(methods.ddp(wide)) == study.tuned(methods.ddp(narrow))._replace(case=wide, lr=5e-4)
+    assert wide.name not in (tmp_path / "outcomes").read_text()
+
+
+@pytest.mark.slow
+def test_a_compiled_model_learns_the_same(tiny):
+    (training,) = methods.recipe(CASE)
+    assert train(training, compiles=True).loss == pytest.approx(train(training).loss, abs=0.01)
+
+
+@pytest.mark.parametrize("name", tables.TABLES)
+def test_the_page_has_the_tables_of_the_stored_outcomes(name):
+    table = tables.TABLES[name]
+    if name == "speeds":  # the promises for other tasks need a download
+        table = table._replace(cases=[case for case in table.cases if case.task == "scratch"])
+    lines, page = table.text(Study(trainer=None)).splitlines(), (tasks.ROOT / "docs/explanations/second_machine.md").read_text()
+    assert len(lines) > 2
+    assert [line for line in lines if line not in page or tables.MISSING in line] == []
+
+
+def test_the_readme_has_the_stored_shares():
+    readme, study = (tasks.ROOT / "README.md").read_text(), Study(trainer=None)
+    for case in tasks.CASES:
+        title, parameters, _, _, *shares = tables.TABLES["shares"].line(study, case)
+        assert " | ".join([title, parameters, *(each.split()[0] for each in shares)]) in readme
+
+
+@pytest.mark.parametrize("optimizer", speedup.SHARES)
+def test_the_estimate_comes_from_the_stored_outcomes_and_is_within_15_percent_of_each(optimizer):
+    study, shares = Study(trainer=None), defaultdict(list)
+    for case, budget in product(tasks.CASES, (methods.WIDE, methods.THIN, methods.THINNEST)):
+        training = speeds.auto_at(study, case, budget)
+        period = study.repeated(training)[0].period
+        estimate = speedup.speedup_of_rounds(2, 1.0, period, 1.03 / (PAYLOAD_SHARE * budget), optimizer, training.steps)
+        assert estimate.is_measured or budget == methods.THINNEST
+        if case.optimizer == optimizer and estimate.is_measured:
+            shares[period].append(speeds.share_of_a_doubling(study, training))
+            assert estimate.speedup == pytest.approx(speeds.measured(study, training), rel=0.15)
+    assert tuple(shares) == speedup.PERIODS
+    assert [fmean(each) for each in shares.values()] == pytest.approx(speedup.SHARES[optimizer], abs=0.006)
 
 
 def test_the_stored_outcomes_make_the_picture(tmp_path):

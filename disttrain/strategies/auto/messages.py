@@ -21,7 +21,8 @@ def budget_text(bits_per_second: float, step_seconds: float, parameters: int) ->
     return f"{f'{bits:.2g}' if bits < 10 else f'{bits:,.0f}'} bits for each parameter and step"
 
 
-def decision_text(rounds: RoundSettings | None, fragments: int) -> str:
+def decision_text(rounds: RoundSettings | None, fragments: int, refines: bool = True) -> str:
+    """Names the settings with which ``thin_link`` does the same. A run of an earlier release does not refine its steps."""
     if rounds is None:
         return "gradients in every step, as ddp does with less memory"
-    return f"thin_link period={rounds.period} fragments={fragments} delay={rounds.delay}"
+    return f"thin_link period={rounds.period} fragments={fragments} delay={rounds.delay}" + " refines_steps=true" * refines

@@ -1,8 +1,8 @@
 """Estimates how much faster several workers learn than the fastest of them alone.
 
-Longer rounds learn less in a step. The measure for that is the *share of DDP's gain*: how much of the loss that ddp without a
-network gains over one machine alone, in the same time, the rounds gain too. The loss falls about evenly with each doubling of
-the speed. So workers that compute R times as fast as one, and keep the share s, learn R^s times as fast.
+Longer rounds learn less in a step. The measure for that is a *share*: how much of the loss that one machine gains by twice the
+steps, two workers gain in the same time. The loss falls about evenly with each doubling of the steps. So workers that compute R
+times as fast as one, and keep the share s, learn R^s times as fast. The figures are from `simulations/benchmarks/second_machine`.
 """
 
 import math
@@ -11,18 +11,18 @@ from typing import NamedTuple
 
 from disttrain.strategies.local_updates.defaults import MANY, MOST_MEASURED
 
-PERIODS = (8, 32, 64)
-SHARES = (1.0, 0.83, 0.6)
-"""The share of DDP's gain at these periods, for two workers with Muon (`simulations/benchmarks/link_budget.py`)."""
-BELOW_MUON: Mapping[str, float] = {"cosmos": 0.14}
-"""What other optimizers lacked at a period of 32. AdamW did better, and counts as Muon, like those that were not measured."""
-MEASURED_STEPS = 2_000
-"""The length of those runs. We assume that rounds in a run four times shorter cost as much as twice as long ones do there."""
+PERIODS = (8, 38, 113)
+SHARES: Mapping[str, tuple[float, ...]] = {"adamw": (0.78, 0.56, -0.26), "muon": (0.91, 0.76, 0.11), "cosmos": (0.72, 0.64, -0.06)}
+"""The shares at these periods, as the mean of the tasks. Other optimizers count as AdamW."""
+MEASURED_STEPS = 256
+"""The length of the shortest runs. We assume that rounds in a run four times shorter cost as much as twice as long ones do."""
+FEWEST_ROUNDS = 6
+"""Runs with fewer rounds do not enter those means: they are much like averaging once, which only fine-tuning bears."""
 MORE_WORKERS = 0.15
-"""The share is lower by this for each doubling beyond two workers (`simulations/benchmarks/thin_link_loss.py`)."""
-MANY_WORKERS = 0.1
-"""And by this much more for each doubling beyond eight (`simulations/benchmarks/many_sites_loss.py`)."""
-LAST_ROUNDS = 2
+"""The share is lower by this for each doubling beyond two workers."""
+MANY_WORKERS = 0.15
+"""And by this much more for each doubling beyond eight. Both fit `simulations/benchmarks/many_sites_loss.py`."""
+LAST_ROUNDS = 1.5
 """About how many exchanges of the whole model workers wait for at the end of a run."""
 NEARLY = 1.05
 """Whatever is not faster than this does not replace something simpler."""
@@ -74,12 +74,12 @@ class OneMore(NamedTuple):
 
 def share_of_gain(period: float, optimizer: str) -> float:
     """Interpolates the table over the logarithm of the period, and continues its last slope."""
-    shares = [share - BELOW_MUON.get(optimizer, 0.0) for share in SHARES]
+    shares = SHARES.get(optimizer, SHARES["adamw"])
     if period <= PERIODS[0]:
-        return min(1.0, shares[0])
+        return shares[0]
     upper = next((place for place, each in enumerate(PERIODS) if period <= each), len(PERIODS) - 1)
     way = math.log(period / PERIODS[upper - 1]) / math.log(PERIODS[upper] / PERIODS[upper - 1])
-    return min(1.0, shares[upper - 1] + way * (shares[upper] - shares[upper - 1]))
+    return shares[upper - 1] + way * (shares[upper] - shares[upper - 1])
 
 
 def speedup_of_gradients(speed: float, computing: float) -> Speedup:
@@ -95,4 +95,5 @@ def speedup_of_rounds(
     learned = speed ** share_of_gain(equivalent, optimizer) / max(1.0, speed / 2) ** MORE_WORKERS
     learned /= max(1.0, speed / MANY) ** MANY_WORKERS
     ending = LAST_ROUNDS * link_steps / steps if steps else 0.0
-    return Speedup(learned / (1 / computing + ending), is_measured=equivalent <= PERIODS[-1] and speed <= MOST_MEASURED)
+    has_usual_rounds = equivalent <= PERIODS[-1] and (not steps or steps >= FEWEST_ROUNDS * period)
+    return Speedup(learned / (1 / computing + ending), is_measured=has_usual_rounds and speed <= MOST_MEASURED)

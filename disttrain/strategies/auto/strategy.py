@@ -298,7 +298,7 @@ class Auto(ThinLink):
     def _chosen(self) -> Chosen:
         rounds = RoundSettings(self.period, self.delay) if self.choice.way == Way.ROUNDS else None
         optimizer = type(self._optimizers[0]).__name__.lower() if self._optimizers else ""
-        return Chosen(rounds, self._timing(self._known.measures), optimizer)
+        return Chosen(rounds, self._timing(self._known.measures), optimizer, self._steps_are, bool(self._refines))
 
     @property
     def worth(self) -> Speedup:

@@ -1,4 +1,4 @@
-"""Tells the user what ``auto`` has chosen, why, and whether that beats one machine."""
+"""Tells the user what ``auto`` has chosen, why, whether that beats one machine, and which learning rate suits it."""
 
 from typing import NamedTuple
 
@@ -6,8 +6,11 @@ from disttrain.log import logger
 from disttrain.strategies.auto import messages
 from disttrain.strategies.auto.estimates import Estimates
 from disttrain.strategies.auto.fitting import SECOND, RoundSettings, Timing, is_thrifty
+from disttrain.strategies.auto.learning_rate import RateFactors
 from disttrain.strategies.auto.speedup import OneMore, Speedup, speedup_of_gradients, speedup_of_rounds
 from disttrain.strategies.base import Strategy
+from disttrain.strategies.local_updates.defaults import has_adapters
+from disttrain.strategies.optimizer_kind import Steps
 from disttrain.worlds.same_start import speaks
 
 
@@ -16,6 +19,8 @@ class Chosen(NamedTuple):
     """None for gradients."""
     timing: Timing
     optimizer: str
+    steps: Steps
+    refines: bool
 
 
 class Teller:
@@ -26,6 +31,7 @@ class Teller:
         self.has_told = False
         self._judged_workers = 0
         self._has_told_of_enough = False
+        self._told_factors: RateFactors | None = None
         self._verdicts: set[tuple[int, bool]] = set()  # each is told once, for near the limit they would take turns
 
     @property
@@ -51,7 +57,7 @@ class Teller:
             found.append(f"a fragment's exchange {messages.rounded_time(measures.exchange)}")
         if is_thrifty(chosen.timing):
             found.append("rounds are longer than the link needs, because a bucket bills every exchange")
-        decision = messages.decision_text(chosen.rounds, chosen.timing.fragments)
+        decision = messages.decision_text(chosen.rounds, chosen.timing.fragments, chosen.refines)
         (strategy.tell or logger.info)(f"step {strategy.counted_steps}: auto {verb} {decision} ({'; '.join(found)})")
         self._tell_worth(chosen)
 
@@ -72,6 +78,7 @@ class Teller:
         if worth.beats_one_machine:
             (self._strategy.tell or logger.info)(worth.verdict(workers))
             self._tell_of_enough_workers(chosen)
+            self._tell_the_rate(chosen)
         else:
             logger.warning(f"{worth.verdict(workers)}; {messages.CURES}")
 
@@ -84,11 +91,18 @@ class Teller:
             self._has_told_of_enough = True
             (self._strategy.tell or logger.info)(further.verdict)
 
+    def _tell_the_rate(self, chosen: Chosen) -> None:
+        measures = self._known.measures
+        factors = RateFactors.of(measures.speed / 1000, chosen.steps, has_adapters(self._strategy.layout))
+        if chosen.rounds is not None and factors is not None and factors != self._told_factors:
+            self._told_factors = factors
+            (self._strategy.tell or logger.info)(factors.advice(measures.workers))
+
     def worth(self, chosen: Chosen) -> Speedup:
-        strategy, measures, (rounds, timing, optimizer) = self._strategy, self._known.measures, chosen
+        strategy, measures, rounds, timing = self._strategy, self._known.measures, chosen.rounds, chosen.timing
         speed = measures.speed / 1000
         if rounds is None:
             return speedup_of_gradients(speed, measures.step / (measures.step + measures.waiting))
         link_steps = timing.fragments * measures.exchange / measures.step
         computing = min(1.0, rounds.period * measures.step / max(1, timing.round)) if strategy.backlog is None else 1.0
-        return speedup_of_rounds(speed, computing, rounds.period, link_steps, optimizer, strategy.total_steps)
+        return speedup_of_rounds(speed, computing, rounds.period, link_steps, chosen.optimizer, strategy.total_steps)

@@ -2,8 +2,8 @@
 
     python -m simulations.benchmarks.second_machine [TABLE ...] [--cases all-adamw ...] [--folder FOLDER] [--known]
 
-thin    The share of DDP's gain at 0.03 bits: auto, averaging once, Streaming DiLoCo and SparseLoCo.
-wide    The same at 1 bit.
+shares  The share of DDP's gain that auto keeps at 0.03 bits and at 1 bit, and that averaging once keeps.
+rivals  The same for Streaming DiLoCo and SparseLoCo.
 speeds  How much faster auto reaches a loss than one machine, beside what auto and plan promise.
 rates   The best learning rate of a pair, as a multiple of one machine's.
 sizes   The share at 0.03 bits for three widths.
@@ -38,13 +38,14 @@ def main() -> None:
     parser.add_argument("--folder", type=Path, default=OUTCOMES.parent, help="for the outcomes and the picture")
     parser.add_argument("--known", action="store_true", help="show only what the folder has")
     parser.add_argument("--at-once", type=int, default=2, help="trainings, of one thread each")
+    parser.add_argument("--compile", action="store_true", help="a quarter faster; needs a C++ compiler")
     options = parser.parse_args()
     if unknown := set(options.tables) - TABLES.keys():
         parser.error(f"there is no table {min(unknown)}: take {', '.join(TABLES)}")
     path = options.folder / OUTCOMES.name
     if not options.known:
         with ProcessPoolExecutor(options.at_once, get_context("spawn"), stop_with_parent) as pool:
-            list(pool.map(partial(measure, path, options.tables), [CASES[name] for name in options.cases]))
+            list(pool.map(partial(measure, path, options.tables, options.compile), [CASES[name] for name in options.cases]))
     study = Study(path, trainer=None)
     for name in options.tables:
         print(f"{name}:\n\n{TABLES[name].text(study)}\n", flush=True)

@@ -8,7 +8,7 @@ from simulations.benchmarks.second_machine.tasks import TASKS, Case
 from simulations.benchmarks.second_machine.training import Training
 
 Method = Callable[[Case], list[Training]]
-THIN, WIDE = 0.03, 1.0
+THINNEST, THIN, WIDE = 0.01, 0.03, 1.0
 PLAIN = "name=local"
 EXACT = "name=thin_link compressor.name=identity delay=0 outer_lr=1 momentum_pull=0"
 SPARSE = "name=thin_link compressor.name=block_top_k compressor.block=4096 compressor.values=2bit delay=0 momentum_pull=0"
@@ -26,6 +26,11 @@ def _plain_factor(case: Case) -> float:
     return 0.5 if case.optimizer == "adamw" and case.task not in ("lora", "smollm") else 1.0
 
 
+def _refined_factor(case: Case) -> float:
+    """Refined steps of a real model's adapters want twice the rate."""
+    return 2.0 if case.task == "smollm" else 1.0
+
+
 def without_a_network(case: Case, machines: int) -> list[Training]:
     """The plain optimizer, and whatever of ours can help a single worker."""
     isotropic = f"{EXACT} period=8 isotropic=true"
@@ -33,15 +38,14 @@ def without_a_network(case: Case, machines: int) -> list[Training]:
     with_momentum = 1.0 if case.optimizer == "adamw" and case.task == "all" else 0.5
     found = [
         candidate(case, PLAIN, _plain_factor(case)),
-        candidate(case, second),
+        candidate(case, second, _refined_factor(case)),
         candidate(case, f"{isotropic} outer_momentum=0.5", with_momentum),
     ]
     return [each._replace(machines=machines, workers=1) for each in found]
 
 
 def alone(case: Case) -> list[Training]:
-    is_lower = case.task == "all" and case.optimizer != "adamw"
-    return [each._replace(lr=each.lr / (1 + is_lower)) for each in without_a_network(case, 1)]
+    return without_a_network(case, 1)
 
 
 def recipe(case: Case) -> list[Training]:
@@ -56,7 +60,7 @@ def ddp(case: Case) -> list[Training]:
 def averaging_once(case: Case) -> list[Training]:
     once = f"{EXACT} period={TASKS[case.task].steps}"
     factor = 0.25 if case.task == "scratch" else 1.0  # at the usual rate, the models end too far apart
-    refined = [candidate(case, f"{once} refines_steps=true", factor)] * (case.optimizer == "adamw")
+    refined = [candidate(case, f"{once} refines_steps=true", factor * _refined_factor(case))] * (case.optimizer == "adamw")
     return [candidate(case, once, factor), *refined]
 
 
@@ -71,7 +75,7 @@ def streaming_diloco(case: Case, budget: float) -> list[Training]:
 def sparse_loco(case: Case, budget: float) -> list[Training]:
     """Its workers wait for every exchange, and so make fewer steps in the same time. The last exchange is free, as for all."""
     found = []
-    for kept, period in ((128, 15), (128, 30), (256, 50)) if budget < WIDE else ((128, 15), (256, 15), (256, 8)):
+    for kept, period in ((128, 30), (256, 50), (256, 100)) if budget < WIDE else ((128, 15), (256, 15), (256, 8)):
         whole = candidate(case, f"{SPARSE} compressor.ratio={kept / 4096} period={period}", _plain_factor(case), budget)
         waiting = SPARSE_BITS[kept] / (PAYLOAD_SHARE * budget)
         found.append(whole._replace(steps=round((whole.steps + waiting) * period / (period + waiting))))
@@ -79,11 +83,8 @@ def sparse_loco(case: Case, budget: float) -> list[Training]:
 
 
 def auto(case: Case, budget: float) -> list[Training]:
-    return [candidate(case, "name=auto", budget=budget)]
+    drifts = case.task.startswith("scratch") and case.optimizer == "adamw" and budget < WIDE
+    return [candidate(case, "name=auto", 0.25 if drifts else 1.0, budget)]
 
 
-RIVALS: dict[str, Callable[..., list[Training]]] = {
-    "averaging once": lambda case, budget: averaging_once(case),
-    "Streaming DiLoCo": streaming_diloco,
-    "SparseLoCo": sparse_loco,
-}
+RIVALS = {"Streaming DiLoCo": streaming_diloco, "SparseLoCo": sparse_loco}

@@ -1,24 +1,35 @@
 """How many times as fast as one machine a method reaches its loss, and what disttrain promises."""
 
-from collections.abc import Sequence
 from statistics import fmean
 
 from disttrain.planning.choice import Situation, Worker, forecast_of_auto
 from disttrain.planning.prediction import Link
+from disttrain.strategies.auto.speedup import Speedup
 from disttrain.strategies.auto.strategy import FIRST_STEPS, Auto
 from simulations.benchmarks.second_machine import methods
 from simulations.benchmarks.second_machine.study import Study
+from simulations.benchmarks.second_machine.tasks import Case
 from simulations.benchmarks.second_machine.training import STEP_SECONDS, Training
+from simulations.shared.gain import share_of_gain
 from simulations.shared.side_by_side import SideBySide
 
 
-def measured(study: Study, candidates: Sequence[Training]) -> float:
-    """One machine also makes twice the steps, and its loss is interpolated over their logarithm. Last exchanges count here."""
-    alone = study.tuned(methods.alone(candidates[0].case))
-    ours = study.repeated(study.tuned(candidates))
-    once, twice = (study.repeated(alone._replace(steps=times * alone.steps)) for times in (1, 2))
-    usual, lower, reached = (fmean(each.loss for each in outcomes) for outcomes in (once, twice, ours))
-    return float(2 ** ((usual - reached) / (usual - lower))) / (1 + fmean(each.ending for each in ours) / alone.steps)
+def share_of_a_doubling(study: Study, training: Training) -> float:
+    """What it gains over one machine, as a share of what that machine gains by twice the steps."""
+    alone = study.tuned(methods.alone(training.case))
+    compared = alone, alone._replace(steps=2 * alone.steps), training
+    return share_of_gain(*(fmean(outcome.loss for outcome in study.repeated(each)) for each in compared))
+
+
+def measured(study: Study, training: Training) -> float:
+    """The loss of one machine is interpolated over the logarithm of its steps. The last exchanges count here."""
+    ending = fmean(each.ending for each in study.repeated(training))
+    return float(2 ** share_of_a_doubling(study, training)) / (1 + ending / training.steps)
+
+
+def auto_at(study: Study, case: Case, budget: float) -> Training:
+    """A link that is thinner than those of the tuning gets the rate of the nearest."""
+    return study.tuned(methods.auto(case, max(budget, methods.THIN)))._replace(budget=budget)
 
 
 def _after_its_choice(training: Training) -> Auto:
@@ -31,11 +42,10 @@ def _after_its_choice(training: Training) -> Auto:
     return strategy
 
 
-def promised_by_auto(training: Training) -> float:
-    return _after_its_choice(training).worth.speedup
-
-
-def promised_by_plan(training: Training) -> float:
-    layout = _after_its_choice(training).layout
-    worker = Worker(STEP_SECONDS, Link(training.budget * layout.numel / STEP_SECONDS, measured=False))
-    return forecast_of_auto(Situation(layout, (worker,) * training.workers, training.case.optimizer, training.steps)).speedup
+def promised(training: Training) -> tuple[Speedup, Speedup]:
+    """Returns what ``auto`` says after its first steps, and what ``plan`` says."""
+    strategy = _after_its_choice(training)
+    worker = Worker(STEP_SECONDS, Link(training.budget * strategy.layout.numel / STEP_SECONDS, measured=False))
+    planned = forecast_of_auto(Situation(strategy.layout, (worker,) * training.workers, training.case.optimizer, training.steps))
+    assert planned.worth is not None
+    return strategy.worth, planned.worth

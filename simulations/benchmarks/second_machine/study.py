@@ -49,6 +49,8 @@ class Study:
 
     def tuned(self, candidates: Sequence[Training]) -> Training:
         """Finds the best rates of the leading candidates. If the winner's has moved, all are compared again, moved alike."""
+        if candidates[0].case.tuned_on:
+            return self._carried_over(candidates)
         least = min(map(self._loss, candidates))
         leading = {self._at_its_best_rate(each): each for each in candidates if self._loss(each) <= least + NOISE}
         best = min(leading, key=self._loss)
@@ -56,6 +58,12 @@ class Study:
         if factor != 1:
             return self.tuned([each._replace(lr=factor * each.lr) for each in candidates])
         return min([best, *self._halfway(best)], key=self._loss)
+
+    def _carried_over(self, candidates: Sequence[Training]) -> Training:
+        """Takes the winner of half the width, at half its rate."""
+        case = candidates[0].case
+        best = self.tuned([each._replace(case=case._replace(task=case.tuned_on, tuned_on="")) for each in candidates])
+        return best._replace(case=case, lr=best.lr / 2)
 
     def _halfway(self, best: Training) -> list[Training]:
         """Where half or twice the rate is about as good, the best one lies between the two."""

@@ -8,9 +8,10 @@ from typing import NamedTuple
 
 from disttrain.process.start import start_cpu
 from simulations.benchmarks.second_machine import methods, speeds
-from simulations.benchmarks.second_machine.methods import RIVALS, THIN, WIDE, Method
+from simulations.benchmarks.second_machine.methods import RIVALS, THIN, THINNEST, WIDE, Method
 from simulations.benchmarks.second_machine.study import NotMeasured, Study
 from simulations.benchmarks.second_machine.tasks import CASES, GROWING, REAL, Case
+from simulations.benchmarks.second_machine.training import Training, train
 from simulations.shared.gain import share_with_range
 from simulations.shared.tables import markdown
 
@@ -63,17 +64,18 @@ def rate_factor(budget: float, study: Study, case: Case) -> str:
 
 
 def speed(budget: float, study: Study, case: Case) -> str:
-    return f"{speeds.measured(study, methods.auto(case, budget)):.2f}"
+    training = speeds.auto_at(study, case, budget)
+    measured, (by_auto, by_plan) = speeds.measured(study, training), speeds.promised(training)
+    guess = "" if by_auto.is_measured else "a guess: "
+    return f"{measured:.2f} ({guess}{by_auto.speedup:.2f}, {by_plan.speedup:.2f})"
 
 
-def promises(budget: float, study: Study, case: Case) -> str:
-    training = study.tuned(methods.auto(case, budget))
-    return f"{speeds.promised_by_auto(training):.2f}, {speeds.promised_by_plan(training):.2f}"
+def at(budget: float) -> str:
+    return f"at {budget:g} bit{'s' * (budget != 1)}"
 
 
-def shares_at(budget: float, rivals: Sequence[str] = tuple(RIVALS)) -> dict[str, Cell]:
-    rows = {"`auto`": methods.auto} | {name: RIVALS[name] for name in rivals}
-    return {name: partial(share, partial(method, budget=budget)) for name, method in rows.items()}
+def shares(name: str, method: Callable[..., list[Training]], *budgets: float) -> dict[str, Cell]:
+    return {f"{name} {at(budget)}": partial(share, partial(method, budget=budget)) for budget in budgets}
 
 
 BASELINES: dict[str, Cell] = {
@@ -81,31 +83,29 @@ BASELINES: dict[str, Cell] = {
     "loss alone": partial(loss, methods.alone),
     "DDP": partial(loss, methods.ddp),
 }
+ONCE: dict[str, Cell] = {"averaging once": partial(share, methods.averaging_once)}
+OTHERS = {head: cell for name, method in RIVALS.items() for head, cell in shares(name, method, THIN, WIDE).items()}
 SPEEDS: dict[str, Cell] = {
-    "DDP": lambda study, case: f"{speeds.measured(study, methods.ddp(case)):.2f}",
-    "`auto` at 0.03 bits": partial(speed, THIN),
-    "promised at 0.03": partial(promises, THIN),
-    "`auto` at 1 bit": partial(speed, WIDE),
-    "promised at 1": partial(promises, WIDE),
+    "DDP": lambda study, case: f"{speeds.measured(study, study.tuned(methods.ddp(case))):.2f}",
+    **{f"`auto` {at(budget)}": partial(speed, budget) for budget in (WIDE, THIN, THINNEST)},
 }
 RATES: dict[str, Cell] = {
     "best rate of one machine": plain_rate,
-    "factor for two at 0.03 bits": partial(rate_factor, THIN),
-    "at 1 bit": partial(rate_factor, WIDE),
+    **{f"factor {at(budget)}": partial(rate_factor, budget) for budget in (THIN, WIDE)},
 }
 TABLES = {
-    "thin": Table(CASES, BASELINES | shares_at(THIN)),
-    "wide": Table(CASES, shares_at(WIDE)),
+    "shares": Table(CASES, BASELINES | shares("`auto`", methods.auto, THIN, WIDE) | ONCE),
+    "rivals": Table([case for case in CASES if case.optimizer == "adamw"], OTHERS),
     "speeds": Table(CASES, SPEEDS),
     "rates": Table(CASES, RATES),
-    "sizes": Table(GROWING, BASELINES | shares_at(THIN, rivals=())),
-    "real": Table([REAL], BASELINES | shares_at(WIDE, rivals=["averaging once"])),
+    "sizes": Table(GROWING, BASELINES | shares("`auto`", methods.auto, THIN)),
+    "real": Table([REAL], BASELINES | shares("`auto`", methods.auto, WIDE) | ONCE),
 }
 
 
-def measure(path: Path, tables: list[str], case: Case) -> None:
-    """Cases share no training, so each can have a process."""
+def measure(path: Path, tables: list[str], compiles: bool, case: Case) -> None:
+    """Cases share few trainings, so each can have a process."""
     start_cpu(threads=1, local_world_size=1)
     for table in (TABLES[name] for name in tables):
         if case in table.cases:
-            table.line(Study(path), case)
+            table.line(Study(path, partial(train, compiles=compiles)), case)

@@ -49,6 +49,8 @@ class Case(NamedTuple):
     optimizer: str
     first_rate: float
     """Where the search for a learning rate begins."""
+    tuned_on: str = ""
+    """The task of half the width, if tuning this one would take too long."""
 
     @property
     def name(self) -> str:
@@ -67,13 +69,13 @@ class Case(NamedTuple):
 
 CASES = (
     Case("all", "adamw", 1e-4),
-    Case("all", "muon", 2e-4),
-    Case("all", "cosmos", 2e-4),
+    Case("all", "muon", 1e-4),
+    Case("all", "cosmos", 1e-4),
     Case("lora", "adamw", 1e-3),
     Case("scratch", "adamw", 8e-3),
     Case("scratch", "muon", 8e-3),
     Case("scratch", "cosmos", 8e-3),
 )
 PICTURED = CASES[0]
-GROWING = (CASES[4], Case("scratch128", "adamw", 4e-3), Case("scratch256", "adamw", 2e-3))
+GROWING = (CASES[4], Case("scratch128", "adamw", 4e-3), Case("scratch256", "adamw", 4e-3, tuned_on="scratch128"))
 REAL = Case("smollm", "adamw", 8e-4)

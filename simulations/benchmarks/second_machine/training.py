@@ -78,18 +78,20 @@ class Outcome(NamedTuple):
     """The common model's loss at even distances, from the start on and without the end."""
 
 
-def train(training: Training) -> Outcome:
+def train(training: Training, compiles: bool = False) -> Outcome:
     try:
-        return _train(training)
+        return _train(training, compiles)
     except RuntimeError as error:
         if "diverged" not in str(error):
             raise
         return Outcome(math.inf)
 
 
-def _train(training: Training) -> Outcome:
+def _train(training: Training, compiles: bool) -> Outcome:
     start, config = time.process_time(), training.config()
     rows = SideBySide(config, [config.strategy], training.workers)
+    if compiles:
+        rows.compile()
     (strategy,) = rows.running
     parameters = strategy.layout.numel
 
@@ -117,6 +119,6 @@ def held_out_loss(case: Case, dataset: Dataset, objective: Objective, module: to
     """The samples are spread over all held-out files."""
     number = min(len(dataset), TASKS[case.task].validation_samples)
     samples = torch.arange(number) * len(dataset) // number
-    with training_mode(module, False):
+    with training_mode(module, False), torch.compiler.set_stance("force_eager"):
         loss = objective.evaluate_all(module, map(dataset.batch, samples.split(VALIDATED_AT_ONCE)))["loss"]
     return round(loss, 4) if math.isfinite(loss) else math.inf

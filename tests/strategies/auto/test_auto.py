@@ -80,7 +80,7 @@ def test_rounds_fit_any_budget_and_choosing_takes_about_a_second(pair, budget):
     assert sent_bits <= budget * period
     assert period == 8 or budget * period < 1.15 * sent_bits
     assert delay <= period // 7 + 2
-    assert f"auto has chosen thin_link period={period} fragments=8 delay={delay}" in run.told[0]
+    assert f"auto has chosen thin_link period={period} fragments=8 delay={delay} refines_steps=true (" in run.told[0]
     assert f"{budget:g} bits for each parameter and step" in run.told[0]
     assert budget < 0.1 or run.seconds < 2, "thinner links carry less than 8 kbit/s here"
     assert run.world.traffic.wire_bytes < PARAMETERS * min(8, 10 * max(budget, 0.03))
@@ -92,6 +92,16 @@ def test_it_says_whether_the_pair_beats_one_machine(pair, caplog):
         assert len(pair(0.005, steps=500).train(FIRST_STEPS).told) == 1
     assert "will probably not beat one machine alone" in caplog.text
     assert "not measured" in caplog.text
+
+
+def test_it_says_once_which_learning_rate_suits_its_rounds(pair):
+    def advice(run):
+        return [each for each in run.train(60).told if "learning rate" in each]
+
+    rule = "the best learning rate for 2 workers is about 2 times that of one machine in fine-tuning, and 0.5 times from scratch"
+    assert advice(pair(0.13)) == [rule]
+    assert advice(pair(0.13, optimizer=lambda module: torch.optim.SGD(module.parameters(), lr=0.01))) == []
+    assert advice(pair(1e6)) == [], "it averages gradients"
 
 
 @pytest.mark.parametrize(("workers", "lines"), [(4, 0), (24, 1)])
@@ -267,9 +277,10 @@ def test_a_run_that_is_resumed_by_one_worker_says_nothing_of_two(pair):
 
 def test_other_workers_get_their_own_verdict_and_the_same_choice_is_not_repeated(pair):
     told = resumed_among(3, pair(1).train(FIRST_STEPS)).train(60).told
-    assert len(told) == 2, told
+    assert len(told) == 3, told
     assert "auto goes on with thin_link period=8" in told[0]
     assert "3 workers learn about" in told[1]
+    assert "learning rate for 3 workers" in told[2]
 
 
 def test_an_elastic_run_claims_no_speed_of_its_link_and_no_gain_before_its_first_exchanges(pair, monkeypatch):
