@@ -12,7 +12,11 @@ from typing import NamedTuple
 from disttrain.strategies.local_updates.defaults import MANY, MOST_MEASURED
 
 PERIODS = (8, 38, 113)
-SHARES: Mapping[str, tuple[float, ...]] = {"adamw": (0.78, 0.56, -0.26), "muon": (0.91, 0.76, 0.11), "cosmos": (0.72, 0.64, -0.06)}
+SHARES: Mapping[str, tuple[float, ...]] = {
+    "adamw": (0.78, 0.56, -0.26),
+    "muon": (0.91, 0.76, 0.11),
+    "cosmos": (0.72, 0.64, -0.06),
+}
 """The shares at these periods, as the mean of the tasks. Other optimizers count as AdamW."""
 MEASURED_STEPS = 256
 """The length of the shortest runs. We assume that rounds in a run four times shorter cost as much as twice as long ones do."""
