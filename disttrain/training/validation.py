@@ -1,5 +1,7 @@
 """Validates the model that the strategy would export now, for disttrain's own loop."""
 
+from collections.abc import Sequence
+
 import torch
 from torch import Tensor
 
@@ -9,17 +11,39 @@ from disttrain.objectives.base import Objective
 from disttrain.recording.sites import figures_text
 from disttrain.training.reading import to_device
 from disttrain.training.session import Session
+from disttrain.worlds.stacked_world import rank_ordered_mean
 
 
 def validate(session: Session, dataset: Dataset, objective: Objective) -> dict[str, float]:
     """Returns the means of the objective's measurements, such as ``validation_loss``, over the first validation batches.
 
-    A worker's samples count by their number of tokens, or of whatever the loss is the mean over. They are divided into passes
-    like a step's.
+    A worker's samples count by their number of tokens, or of whatever the loss is the mean over. If a site is lost with its
+    share, the others measure all samples themselves.
     """
+    whole, members = _batches(session, len(dataset)), session.world.members
+    own = _own_shares(session, whole, members)
+    measured, row = _measure(session, dataset, objective, own or whole)
+    if session.config.training.own_data:
+        totals = of_all_sites(session, row, measured["loss"], sum(map(len, whole)))
+    elif _validates_alone(session):
+        totals = row[0]
+    elif session.world.elastic and session.strategy.lockstep:
+        rows = session.world.gather(row)[0]
+        lacks_a_share = own is not None and len(rows) != len(members)
+        totals = _measure(session, dataset, objective, whole)[1][0] if lacks_a_share else rank_ordered_mean(rows)
+    else:
+        totals = session.strategy.agree(row)[0]
+    means = (totals[:-1] / totals[-1]).tolist()
+    metrics = {f"validation_{name}": mean for name, mean in zip(measured, means, strict=True)}
+    if not session.config.training.own_data:
+        session.account.show_validation(metrics["validation_loss"])
+    return metrics
+
+
+def _measure(session: Session, dataset: Dataset, objective: Objective, batches: list[Tensor]) -> tuple[dict[str, float], Tensor]:
+    """Returns the means, and a row ``[1, k]`` of their sums and the weight. Samples are divided into passes like a step's."""
     training, shares = session.config.training, session.attached.balancer.table.usual(session.step)
-    own = _own_batches(session, len(dataset))
-    size = min(-(-len(own[0]) // training.gradient_accumulation), session.pass_size.most or training.batch_size)
+    size = min(-(-len(batches[0]) // training.gradient_accumulation), session.pass_size.most or training.batch_size)
     if not shares.is_even or training.own_data:
         size = min(size, shares.slot // training.gradient_accumulation)
     weights = []
@@ -29,21 +53,10 @@ def validate(session: Session, dataset: Dataset, objective: Objective) -> dict[s
         weights.append(objective.weight(batch[1]))
         return to_device(session.device, batch)
 
-    parts = (part for indices in own for part in indices.split(size))
+    parts = (part for indices in batches for part in indices.split(size))
     with session.evaluating() as module:
         measured = session.compute.measure(objective, module, session.precision, map(read, parts))
-    row = sum(weights) * torch.tensor([[*measured.values(), 1.0]], dtype=torch.float64, device="cpu")
-    if training.own_data:
-        totals = of_all_sites(session, row, measured["loss"], sum(map(len, own)))
-    elif _validates_alone(session):
-        totals = row[0]
-    else:
-        totals = session.strategy.agree(row)[0]
-    means = (totals[:-1] / totals[-1]).tolist()
-    metrics = {f"validation_{name}": mean for name, mean in zip(measured, means, strict=True)}
-    if not training.own_data:
-        session.account.show_validation(metrics["validation_loss"])
-    return metrics
+    return measured, sum(weights) * torch.tensor([[*measured.values(), 1.0]], dtype=torch.float64, device="cpu")
 
 
 def _validates_alone(session: Session) -> bool:
@@ -51,21 +64,25 @@ def _validates_alone(session: Session) -> bool:
     return session.attached.ticks is not None and not session.completed
 
 
-def _own_batches(session: Session, num_samples: int) -> list[Tensor]:
-    """If all workers hold the same model and data, each takes its share of every batch, as in training, if that is possible."""
-    training, world = session.config.training, session.world
+def _batches(session: Session, num_samples: int) -> list[Tensor]:
+    training = session.config.training
     if training.own_data:
         taken = min(num_samples, training.validation_batches * training.batch_size)
         return list(torch.arange(taken, device="cpu").split(training.batch_size))
-    batch_size = min(training.batch_size, num_samples - num_samples % world.size) or num_samples
+    batch_size = min(training.batch_size, num_samples - num_samples % session.world.size) or num_samples
     batches = min(training.validation_batches, num_samples // batch_size)
-    whole = torch.arange(batches * batch_size, device="cpu").split(batch_size)
-    members, shares = world.members, session.attached.balancer.table.usual(session.step)
+    return list(torch.arange(batches * batch_size, device="cpu").split(batch_size))
+
+
+def _own_shares(session: Session, batches: list[Tensor], members: Sequence[int]) -> list[Tensor] | None:
+    """If all workers hold the same model and data, each takes its share of every batch, as in training, if that is possible."""
+    batch_size, shares = len(batches[0]), session.attached.balancer.table.usual(session.step)
     divides = batch_size % len(members) == 0 if shares.is_even else batch_size >= len(members)
-    if _validates_alone(session) or not (divides and (session.strategy.replicated or session.strategy.one_result)):
-        return list(whole)
+    are_alike = (session.strategy.replicated or session.strategy.one_result) and not session.config.training.own_data
+    if _validates_alone(session) or not (divides and are_alike):
+        return None
     sizes = divide(batch_size, [1 / shares.of(member) for member in members])
-    return [indices.split(sizes)[members.index(world.rank)] for indices in whole]
+    return [indices.split(sizes)[members.index(session.world.rank)] for indices in batches]
 
 
 def of_all_sites(session: Session, row: Tensor, loss: float, samples: int) -> Tensor:

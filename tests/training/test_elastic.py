@@ -1,6 +1,7 @@
 """Workers come and go while a run goes on: all that are there agree after every round, whatever happened in between."""
 
 import json
+import os
 import signal
 import sys
 import time
@@ -18,6 +19,7 @@ from disttrain.process.shutdown import StopRequest
 from disttrain.recording.output import RunFolder
 from disttrain.training.loop import fit
 from disttrain.training.session import Session
+from disttrain.training.validation import validate
 from tests.training.small_run import train
 
 CONFIG = """
@@ -118,6 +120,16 @@ def tokens_at_the_start(config, directory, *overrides):
     return found[0]
 
 
+def second_dies_before_the_last_validation(config, directory, *overrides):
+    def deadly(session, *arguments):
+        if session.world.rank == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return validate(session, *arguments)
+
+    with patch("disttrain.training.loop.validate", deadly):
+        return with_a_diary(config, directory, 0.0, *overrides)
+
+
 def summary_of(folder):
     return json.loads((folder / "summary.json").read_text())
 
@@ -140,6 +152,16 @@ def test_without_a_loss_the_weights_are_those_of_an_ordinary_run(elastic, launch
     assert summary["lost_workers"] == {}
     assert summary["tokens"] == ordinary["tokens"]
     assert summary["validation_loss"] == pytest.approx(ordinary["validation_loss"], rel=1e-9)
+
+
+def test_the_validation_has_all_samples_although_a_site_is_lost_with_its_share(elastic, config, tmp_path):
+    settings = ["training.steps=8", "launch.timeout=6s"]
+    assert elastic(2, with_a_diary, config, tmp_path / "both", 0.0, *settings).results().keys() == {0, 1}
+    run = elastic(2, second_dies_before_the_last_validation, config, tmp_path / "one", *settings)
+    assert run.results().keys() == {0}, run.accounts()
+    both, one = summary_of(tmp_path / "both"), summary_of(tmp_path / "one")
+    assert one["weights_sha256"] == both["weights_sha256"]
+    assert one["validation_loss"] == pytest.approx(both["validation_loss"], rel=1e-5)
 
 
 @pytest.mark.slow
