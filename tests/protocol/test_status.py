@@ -86,6 +86,14 @@ def test_an_end_is_told_from_a_stop(kind, newest, words):
     assert status(written([(kind, 0, "")], [[0]], **newest), QUICK).startswith(f"The run {words}.")
 
 
+def test_a_federated_run_without_sites_waits_and_is_not_called_silent():
+    store = MemoryStore()
+    store.create("run", RunSpec(protocol=PROTOCOL, founders=0, place="p", host="office", config="federated: {}").encode())
+    view = look(store, QUICK)
+    assert view.state == "waiting"
+    assert "federated.clients" in view.says
+
+
 def test_workers_that_wait_are_told_from_workers_that_train():
     run = Run(1, rounds=10**9, least=2).start()
     try:

@@ -37,7 +37,8 @@ class JoinLine:
             return _private_line(text)
         if not text.startswith("run-") or "@" not in text:
             raise UserError(
-                "expected the line that the run printed when it started, run-SECRET@PLACE, or env:NAME or @FILE that holds it"
+                "expected the line that the run printed when it started, run-SECRET@PLACE, or env:NAME or @FILE that holds it. "
+                "A private or federated run has lines that begin with owner- or site-"
             )
         return cls(*_split(text.removeprefix("run-")))
 

@@ -123,11 +123,24 @@ def state_of(reader: Reader) -> RunCondition:
         return "stopped" if is_cut_short or "halt" in kinds else "finished"
     if run_state.is_abandoned:
         return "abandoned"
+    if _gathers_its_sites(run_state) and not reader.is_alive:
+        return "waiting"
     if not reader.is_alive:
         return "unknown" if reader.is_alive is None else "silent"
     if is_cut_short or ("stop" in kinds and not newest.is_near_the_end):
         return "stopping"
     return "waiting" if rules.headcount(newest, run_state.notices, run_state.present) < run_state.spec.least else "training"
+
+
+def _gathers_its_sites(run_state: RunState) -> bool:
+    """A federated run has no founders, and its sites do not beat before the first round."""
+    return not (run_state.spec.founders or run_state.newest.number)
+
+
+def _what_it_waits_for(run_state: RunState) -> str:
+    if _gathers_its_sites(run_state):
+        return "No round has closed yet. The first one needs the owner, and as many sites as federated.clients says."
+    return f"The run waits until {run_state.spec.least} workers are there."
 
 
 def view_of(reader: Reader, state: RunCondition, says: str = "") -> RunView:
@@ -141,7 +154,7 @@ def view_of(reader: Reader, state: RunCondition, says: str = "") -> RunView:
     coordinator, stopper = run_state.coordinator, rules.stopper(run_state.notices)
     return RunView(
         state=state,
-        says=says or SENTENCES.get(state) or f"The run waits until {run_state.spec.least} workers are there.",
+        says=says or SENTENCES.get(state) or _what_it_waits_for(run_state),
         step=newest.step,
         steps=newest.steps or None,
         seconds_left=_seconds_left(recent) if state == "training" else None,
