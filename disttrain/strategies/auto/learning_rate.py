@@ -28,7 +28,8 @@ class RateFactors(NamedTuple):
         return cls(fine_tuning, None if has_adapters else _rounded(min(from_scratch, MOST_FROM_SCRATCH)))
 
     def advice(self, num_workers: int) -> str:
-        cases = "" if self.from_scratch is None else f" in fine-tuning, and {self.from_scratch:g} times from scratch"
+        factor = "the same" if self.from_scratch == 1 else f"{self.from_scratch or 0:g} times"
+        cases = "" if self.from_scratch is None else f" in fine-tuning, and {factor} from scratch"
         return f"the best learning rate for {num_workers} workers is about {self.fine_tuning:g} times that of one machine{cases}"
 
 

@@ -1,7 +1,7 @@
 """Refines the steps of AdamW and its kin: every few steps, a worker makes their sum isotropic. That sends nothing.
 
 Most of such a sum lies in a few directions. Signs would keep little of the others, so the outer step comes too late for them.
-`docs/explanations/local_updates.md` has the measurements.
+`docs/explanations/second_machine.md` has the measurements.
 """
 
 import torch
