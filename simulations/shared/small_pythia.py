@@ -49,9 +49,10 @@ class Model(nn.Module):
 
     def __init__(self, rank: int = 0) -> None:
         from peft import LoraConfig, inject_adapter_in_model
-        from transformers import AutoModelForCausalLM
+        from transformers import AutoModelForCausalLM, logging
 
         super().__init__()
+        logging.disable_progress_bar()
         self.inner = AutoModelForCausalLM.from_pretrained(NAME, dtype=torch.float32, attn_implementation="eager")
         for layer in (self.inner.get_input_embeddings(), self.inner.get_output_embeddings()):
             layer.weight = nn.Parameter(layer.weight.detach()[_encoded()[0]])

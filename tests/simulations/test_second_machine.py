@@ -1,6 +1,7 @@
 """The benchmark tunes on its own seed, and keeps every method within its link."""
 
 import math
+import sys
 from collections import defaultdict
 from itertools import product
 from statistics import fmean
@@ -10,6 +11,7 @@ import pytest
 from disttrain.quantities import PAYLOAD_SHARE
 from disttrain.strategies.auto import speedup
 from simulations.benchmarks.second_machine import methods, picture, speeds, tables, tasks
+from simulations.benchmarks.second_machine.__main__ import main
 from simulations.benchmarks.second_machine.study import SEEDS, NotMeasured, Study
 from simulations.benchmarks.second_machine.training import Outcome, train
 from simulations.shared.learning_rates import TUNING_SEED
@@ -86,8 +88,19 @@ def test_the_page_has_the_tables_of_the_stored_outcomes(name):
     if name == "speeds":  # the promises for other tasks need a download
         table = table._replace(cases=[case for case in table.cases if case.task == "scratch"])
     lines, page = table.text(Study(trainer=None)).splitlines(), (tasks.ROOT / "docs/explanations/second_machine.md").read_text()
-    assert len(lines) > 2
+    assert len(lines) == 2 + len(table.cases)
+    assert lines[0].count("|") == 2 + len(table.columns)
     assert [line for line in lines if line not in page or tables.MISSING in line] == []
+
+
+def test_without_transformers_the_command_names_the_extra_before_it_prints_a_table(monkeypatch, capsys):
+    monkeypatch.setitem(sys.modules, "transformers", None)
+    monkeypatch.setattr(sys, "argv", ["second_machine", "--known"])
+    with pytest.raises(SystemExit, match="2"):
+        main()
+    printed = capsys.readouterr()
+    assert not printed.out
+    assert "pip install '.[hf]'" in printed.err
 
 
 def test_the_readme_has_the_stored_shares():

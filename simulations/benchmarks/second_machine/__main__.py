@@ -13,17 +13,21 @@ Workers are simulated, and times follow from bytes. Every method is tuned on one
 has the candidates, and docs/explanations/second_machine.md the results.
 
 Prints the tables, and draws second_machine.png. Trainings that second_machine.jsonl has already are not repeated. To measure
-everything yourself, give an empty folder.
+everything yourself, give an empty folder. Trainings and the table speeds need the extra hf, and download their models.
 """
 
 import argparse
+import logging
 import sys
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
+from importlib.util import find_spec
 from multiprocessing import get_context
 from pathlib import Path
 
+from disttrain.log import logger
 from disttrain.process.shutdown import stop_with_parent
+from disttrain.process.start import start_cpu
 from simulations.benchmarks.second_machine.picture import draw
 from simulations.benchmarks.second_machine.study import OUTCOMES, NotMeasured, Study
 from simulations.benchmarks.second_machine.tables import TABLES, measure
@@ -42,10 +46,14 @@ def main() -> None:
     options = parser.parse_args()
     if unknown := set(options.tables) - TABLES.keys():
         parser.error(f"there is no table {min(unknown)}: take {', '.join(TABLES)}")
+    if not find_spec("transformers") and (not options.known or "speeds" in options.tables):
+        parser.error("trainings and the table speeds load pretrained models: run pip install '.[hf]' first")
+    logger.setLevel(logging.ERROR)  # auto warns of the thinnest links
     path = options.folder / OUTCOMES.name
     if not options.known:
         with ProcessPoolExecutor(options.at_once, get_context("spawn"), stop_with_parent) as pool:
             list(pool.map(partial(measure, path, options.tables, options.compile), [CASES[name] for name in options.cases]))
+    start_cpu(threads=1, local_world_size=1)
     study = Study(path, trainer=None)
     for name in options.tables:
         print(f"{name}:\n\n{TABLES[name].text(study)}\n", flush=True)

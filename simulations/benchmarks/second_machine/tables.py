@@ -44,7 +44,7 @@ def _if_measured(cell: Cell, study: Study, case: Case) -> str:
 
 
 def parameters(study: Study, case: Case) -> str:
-    return f"{study.outcome(study.tuned(methods.alone(case))).parameters:,}"
+    return f"{study.repeated(study.tuned(methods.alone(case)))[0].parameters:,}"
 
 
 def loss(method: Method, study: Study, case: Case) -> str:
