@@ -24,6 +24,7 @@ from tests.fake_machine import machine
 from tests.integrations.sites import line as line
 
 AUTO = {"strategy": "auto", "link": "100mbit", "step_time": "50ms", "adapts": False}
+UNREFINED = {"strategy": "thin_link", "fragments": 8, "waits": False}
 OTHERS = [{"strategy": "diloco", "period": 4}, {"strategy": "dpsgd"}]
 
 
@@ -147,12 +148,13 @@ def loss_of_adapters(model, inputs):
 @pytest.mark.slow
 @pytest.mark.parametrize("steps", [16, 2000])
 def test_with_tf32_on_one_site_nobody_drifts(line, caplog, monkeypatch, request, steps):
+    """Adapters get the isotropic outer step only where workers do not refine their own."""
     monkeypatch.setattr("disttrain.strategies.local_updates.defaults.FEW_ROUNDS", 1)  # so that a short run is isotropic too
     torch.set_float32_matmul_precision("high")
     request.addfinalizer(lambda: torch.set_float32_matmul_precision("highest"))
     with machine(FakeCuda()) as gpu:
         models = [Adapters().to(CUDA), Adapters()]
-        together(line, *({"model": each} for each in models), steps=steps, loss=loss_of_adapters)
+        together(line, *({"model": each} for each in models), steps=steps, loss=loss_of_adapters, **UNREFINED)
     assert torch.float64 in gpu.dtypes, "no step was isotropic"
     assert "drifted" not in caplog.text
     assert distance(*map(weights_of, models)) < 1e-5
