@@ -5,7 +5,6 @@ leaves a shell behind that waits on a pipe. If the pipe closes without a word, t
 folder only if the launcher really is dead, writes the notice ``abandoned`` into the log, and serves the hub for a last time.
 """
 
-import fcntl
 import os
 import shutil
 import subprocess
@@ -71,6 +70,8 @@ def _clear(objects: Path) -> None:
 
 def _is_free(lock: Path, seconds: float = 1.0) -> bool:
     """Waits until no hub uses a folder. The kernel may close a dying process's pipe before its lock."""
+    import fcntl  # Windows has none
+
     deadline = time.monotonic() + seconds
     with suppress(OSError), lock.open() as file:
         while time.monotonic() < deadline:

@@ -28,8 +28,9 @@ def test_what_a_script_imports_from_the_package_exists(path):
 
 @pytest.mark.slow
 def test_every_script_can_be_imported():
-    """In a process of its own, because some of them register components."""
-    subprocess.run([sys.executable, "-c", "import " + ", ".join(map(module_of, FILES))], cwd=ROOT, check=True)
+    """In a process of its own, because some of them register components. Flower's app runs in an environment of its own."""
+    modules = [module_of(path) for path in FILES if path.name != "flower_app.py"]
+    subprocess.run([sys.executable, "-c", "import " + ", ".join(modules)], cwd=ROOT, check=True)
 
 
 def test_the_paths_of_version_0_1_lead_to_scripts():

@@ -1,10 +1,8 @@
 """Runs a hub: in a thread of this process, or as the command ``disttrain hub``."""
 
 import asyncio
-import fcntl
 import ipaddress
 import os
-import resource
 import signal
 import socket
 import threading
@@ -155,6 +153,8 @@ def _reverse_proxy(url: str) -> HubPlace:
 
 
 def _claim(folder: Path, stack: ExitStack) -> None:
+    import fcntl  # Windows has none
+
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     if not (folder / "hub.lock").exists() and {"runs", "incoming"} & set(os.listdir(folder)):
         raise UserError(f"{folder} holds other files than a hub's: give the hub a folder of its own")
@@ -207,6 +207,8 @@ def _reachable(host: str) -> str:
 
 
 def _allow_open_files(count: int) -> None:
+    import resource  # Windows has none
+
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if 0 <= soft < count:
         with suppress(ValueError, OSError):
