@@ -187,7 +187,8 @@ def test_each_payload_is_uploaded_once_whoever_listens_and_its_bytes_are_counted
     run = elastic(3, with_a_diary, config, tmp_path / "run", 0.0, "model.hidden=[4096]", "training.steps=16")
     assert run.results().keys() == {0, 1, 2}, run.accounts()
     summary = summary_of(tmp_path / "run")
-    assert 4 * 4 * 307_210 < summary["payload_bytes"] < summary["wire_bytes"] < 1.1 * summary["payload_bytes"]
+    assert 4 * 4 * 307_210 < summary["payload_bytes"] < summary["wire_bytes"]
+    assert summary["wire_bytes"] < 1.24 * summary["payload_bytes"], "the kernel repeats some segments, but no payload of the four"
     rounds = [json.loads(line) for line in (tmp_path / "run" / "rounds.jsonl").read_text().splitlines()]
     assert [(each["step"], each["contributors"]) for each in rounds] == [(step, [0, 1, 2]) for step in (4, 8, 12, 16)]
 
