@@ -125,5 +125,5 @@ def test_an_elastic_run_chooses_and_a_newcomer_takes_its_choice_over(elastic, tm
     results = run.results()
     assert sorted(results) == [0, 1, 2], run.accounts()
     assert len({own for own, _ in results.values()}) == 1
-    chosen = dropwhile(lambda period: period is None, periods(tmp_path / "run"))  # the choice waits for a round, which may be late
+    chosen = dropwhile(lambda period: period is None, periods(tmp_path / "run"))  # the first round may be late
     assert min(chosen) >= 8
