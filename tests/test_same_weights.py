@@ -47,6 +47,8 @@ REAL = {
     "thin_link-changes": f"strategy.period=4 {CHANGES}",
     "ddp-shares": "training.shares=[3,1] training.gradient_accumulation=2",
     "auto-rounds": f"{THIN} optimizer.name=adamw training.steps=40",
+    "auto-refined": f"{THIN} optimizer.name=adamw training.steps=256",
+    "auto-pulled": f"{THIN} optimizer.name=cosmos optimizer.ns_dtype=bfloat16 training.steps=256",
     "auto-gradients": "strategy.link=10gbit strategy.step_time=1s optimizer.name=adamw",
     "auto-pace": f"{THIN} training.pace=[5,1] training.steps=40",
     "dpsgd": "optimizer.name=adamw schedule.name=wsd",

@@ -244,6 +244,9 @@ class Attachment(Stepping):
             raise ValueError("the state is of another model or strategy: {0} is {2} in it, and {1} here".format(*found))
         for name, tensor in live.items():
             tensor.copy_(saved[name])
+        for name, tensor in self.strategy.local.items():
+            if name not in live and name in state_dict["strategy"]:  # the shared state has called for it just now
+                tensor.copy_(state_dict["strategy"][name])
         if "parameters" in state_dict:
             with self.live():
                 self.strategy.x.copy_(state_dict["parameters"])

@@ -19,6 +19,7 @@ from disttrain.strategies.auto.fitting import FRAGMENTS, SECOND, RoundSettings
 from disttrain.strategies.auto.speedup import NEARLY, Speedup, speedup_of_gradients, speedup_of_rounds
 from disttrain.strategies.base import StrategyConfig
 from disttrain.strategies.every_step import DDPCastConfig, DDPConfig
+from disttrain.strategies.local_updates.defaults import FEWEST_STEPS_TO_REFINE
 from disttrain.strategies.local_updates.thin_link import ThinLinkConfig
 from disttrain.strategies.optimizer_kind import Steps
 
@@ -158,17 +159,22 @@ def forecast(config: StrategyConfig, situation: Situation) -> Forecast:
     computing, worth = situation.compute_seconds / seconds, None
     if isinstance(config, DDPConfig | DDPCastConfig):
         worth = speedup_of_gradients(situation.speed, computing)
-    elif isinstance(config, ThinLinkConfig) and config == strategy_for(RoundSettings(config.period, config.delay)):
+    elif isinstance(config, ThinLinkConfig) and _is_as_under_auto(config, situation.steps):
         link_steps = config.period * rehearsal.link_seconds(situation.link) / longer / situation.compute_seconds
         worth = speedup_of_rounds(situation.speed, computing, config.period, link_steps, situation.optimizer, situation.steps)
     return Forecast(config, seconds, max(0.0, 1 - compute / seconds), rehearsal.wire_bytes / longer, memory, worth)
 
 
-def strategy_for(rounds: RoundSettings | None) -> StrategyConfig:
-    """Returns the strategy that does what ``auto`` does after this decision."""
+def _is_as_under_auto(config: ThinLinkConfig, steps: int | None) -> bool:
+    return config == strategy_for(RoundSettings(config.period, config.delay), steps)
+
+
+def strategy_for(rounds: RoundSettings | None, steps: int | None = None) -> StrategyConfig:
+    """Returns the strategy that does what ``auto`` does after this decision, in a run of so many steps."""
     if rounds is None:
         return DDPConfig()
-    return ThinLinkConfig(period=rounds.period, fragments=FRAGMENTS, delay=rounds.delay, refines_steps=True)
+    refines = not steps or steps >= FEWEST_STEPS_TO_REFINE
+    return ThinLinkConfig(period=rounds.period, fragments=FRAGMENTS, delay=rounds.delay, refines_steps=refines)
 
 
 def forecasts(situation: Situation) -> list[Forecast]:
@@ -176,14 +182,14 @@ def forecasts(situation: Situation) -> list[Forecast]:
     alone = Forecast(None, situation.batch_seconds, 0.0, 0.0, 0, Speedup(1.0))
     if len(situation.workers) == 1:
         return [alone]
-    thin_link = strategy_for(situation.decision(may_average_gradients=False))
+    thin_link = strategy_for(situation.decision(may_average_gradients=False), situation.steps)
     every_step = () if situation.is_sharded else (DDPConfig(), DDPCastConfig())
     return [alone, *(forecast(config, situation) for config in (*every_step, thin_link))]
 
 
 def forecast_of_auto(situation: Situation) -> Forecast:
     """Returns the forecast of what ``auto`` takes for several workers."""
-    return forecast(strategy_for(situation.decision()), situation)
+    return forecast(strategy_for(situation.decision(), situation.steps), situation)
 
 
 def rounds_that_gain(situation: Situation) -> RoundSettings | None:

@@ -11,6 +11,7 @@ from torch import nn
 import disttrain
 from disttrain.elastic.store import joining
 from disttrain.parameters import sha256_of
+from disttrain.strategies.auto.strategy import Auto
 from tests.store.memory import MemoryObjects, MemoryStore
 
 STEPS = 64
@@ -21,6 +22,7 @@ def line(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     text, shared = joining.new_line(str(tmp_path / "store")).text(), MemoryObjects()
     monkeypatch.setattr(joining, "open_store", lambda _: MemoryStore(shared))
+    monkeypatch.setattr(Auto, "fewest_steps_to_refine", 0)  # these short runs stand for long ones
     return text
 
 

@@ -89,6 +89,13 @@ def test_the_choice_can_be_written_on_the_command_line():
     )
 
 
+@pytest.mark.parametrize(("steps", "refines"), [(255, False), (256, True), (None, True)])
+def test_steps_are_refined_in_the_runs_in_which_auto_refines_them(steps, refines):
+    rounds = forecasts(situation(1, steps=steps))[-1]
+    assert ("refines_steps=true" in str(rounds)) == refines
+    assert rounds.worth is not None
+
+
 def test_uneven_workers_step_at_the_sum_of_their_speeds():
     alone, ddp, *_ = forecasts(situation(1e6, speeds=(3, 1)))
     assert alone.step_seconds / ddp.step_seconds == pytest.approx(4 / 3, rel=1e-3) == ddp.speedup

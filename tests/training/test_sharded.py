@@ -16,6 +16,7 @@ from disttrain.config import ConfigError, load_config
 from disttrain.driver.sharded import building
 from disttrain.launch.worker import work
 from disttrain.process.shutdown import StopRequest
+from disttrain.strategies.auto.strategy import Auto
 from disttrain.strategies.local_updates.thin_link import ThinLink
 from disttrain.training.session import Session
 from tests.sockets import bytes_sent
@@ -123,15 +124,21 @@ def as_under_version_10(*arguments):
         return in_turn(*arguments)
 
 
+def as_in_long_runs(*arguments):
+    with patch.object(Auto, "fewest_steps_to_refine", 0):
+        return in_turn(*arguments)
+
+
 @slow
-def test_a_checkpoint_of_version_10_goes_on_without_refined_steps(launched, config, tmp_path):
+def test_a_checkpoint_of_version_10_goes_on_without_refined_steps_as_a_short_run_does(launched, config, tmp_path):
     auto = "strategy={name: auto, link: 1mbit, step_time: 1s}"
     settings = (SHARDED, auto, "optimizer={name: adamw}", "training.steps=24", "training.shares=equal", "training.pace=equal")
     old = [("old", *settings), ("halves", *settings, "training.stop_after=14")]
     new = [("new", *settings), ("halves", *settings, "training.resume=auto")]
     succeed(launched(3, as_under_version_10, config, tmp_path, old, (1, 2)))
-    succeed(launched(3, in_turn, config, tmp_path, new, (1, 2)))
-    assert distance(tmp_path / "old", tmp_path / "halves") == 0
+    succeed(launched(3, as_in_long_runs, config, tmp_path, new, (1, 2)))
+    succeed(launched(3, in_turn, config, tmp_path, [("short", *settings)], (1, 2)))
+    assert distance(tmp_path / "old", tmp_path / "halves") == distance(tmp_path / "old", tmp_path / "short") == 0
     assert distance(tmp_path / "old", tmp_path / "new") > 1e-4
 
 

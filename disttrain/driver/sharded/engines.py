@@ -32,7 +32,7 @@ def engine_for(config: StrategyConfig) -> LocalUpdates:
     engine = strategy.config.build()
     assert isinstance(engine, LocalUpdates)
     if isinstance(engine, ThinLink) and isinstance(strategy, ThinLink):
-        engine.may_retime = strategy.may_retime
+        engine.may_retime, engine.fewest_steps_to_refine = strategy.may_retime, strategy.fewest_steps_to_refine
     return engine
 
 

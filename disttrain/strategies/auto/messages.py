@@ -22,7 +22,7 @@ def budget_text(bits_per_second: float, step_seconds: float, parameters: int) ->
 
 
 def decision_text(rounds: RoundSettings | None, fragments: int, refines: bool = True) -> str:
-    """Names the settings with which ``thin_link`` does the same. A run of an earlier release does not refine its steps."""
+    """Names the settings with which ``thin_link`` does the same."""
     if rounds is None:
         return "gradients in every step, as ddp does with less memory"
     return f"thin_link period={rounds.period} fragments={fragments} delay={rounds.delay}" + " refines_steps=true" * refines

@@ -38,6 +38,7 @@ from disttrain.strategies.auto.speedup import Speedup
 from disttrain.strategies.auto.telling import Chosen, Teller
 from disttrain.strategies.auto.thrift import Thrift
 from disttrain.strategies.base import Cadence, StrategyConfig, strategies
+from disttrain.strategies.local_updates.defaults import FEWEST_STEPS_TO_REFINE
 from disttrain.strategies.local_updates.fragments import Fragment
 from disttrain.strategies.local_updates.thin_link import ThinLink, ThinLinkConfig
 from disttrain.strategies.rounds import Pending
@@ -77,6 +78,7 @@ class Choice(NamedTuple):
 
 class Auto(ThinLink):
     may_retime = True
+    fewest_steps_to_refine = FEWEST_STEPS_TO_REFINE
 
     def __init__(self, config: "AutoConfig") -> None:
         common = {key: value for key, value in config if key in StrategyConfig.model_fields and key != "name"}

@@ -29,6 +29,8 @@ AMONG_MANY = {Steps.NORMALISED: (2.8, 0.4), Steps.ISOTROPIC: (2.3, 0.3)}
 GROWTH_AMONG_MANY = 0.18
 SHORT_ROUND = 16
 """In longer rounds, the mean of refined deltas gains nothing from the isotropic step."""
+FEWEST_STEPS_TO_REFINE = 256
+"""Refined steps make less way at first, and a shorter run ends before they catch up. This holds for ``auto``."""
 
 
 def for_whole_models(senders: float, pulls: bool) -> OuterStep:

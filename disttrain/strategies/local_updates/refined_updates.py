@@ -17,24 +17,32 @@ class RefinedUpdates(LateUpdates):
 
     in_16_bits = False
     """Whether the run's first worker has such weights. They would round a refined sum away."""
+    fewest_steps_to_refine = 0
+    """A new run that is shorter goes without ``refines_steps``; set it before :meth:`begin`."""
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         super().begin(x, layout, world, seed)
         self._refiner: Refiner | None = None
+        self._has_steps_to_refine = False
         if not hasattr(self, "_refines"):  # a restored state may have overruled the config
-            self._refines = torch.tensor([[self.config.refines_steps]], device=CPU)
+            is_long = not self.total_steps or self.total_steps >= self.fewest_steps_to_refine
+            self._refines = torch.tensor([[self.config.refines_steps and is_long]], device=CPU)
 
     def follow(self, optimizer: Optimizer) -> None:
         if Steps.of(optimizer) is Steps.NORMALISED:
             self.expect_adams_steps()
 
     def expect_adams_steps(self) -> None:
-        is_precise = not (self.in_16_bits or self.weights_have_16_bits or self.x.element_size() == 2)
-        if self.config.refines_steps and is_precise and self._refiner is None:
+        self._has_steps_to_refine = not (self.in_16_bits or self.weights_have_16_bits or self.x.element_size() == 2)
+        self._provide_refiner()
+
+    def _provide_refiner(self) -> None:
+        if self._has_steps_to_refine and self._refiner is None and self._refines:
             self._refiner = Refiner(self.x, self.anchor.device, self.layout.d)
 
     @property
     def refiner(self) -> Refiner | None:
+        self._provide_refiner()  # a restored state may want one
         return self._refiner if self._refines else None
 
     @property
@@ -60,14 +68,14 @@ class RefinedUpdates(LateUpdates):
                 self.refine(fragment, row)
 
     def refine(self, fragment: Fragment, row: int) -> None:
-        assert self._refiner is not None
-        self._refiner.refine(fragment, row)
+        assert self.refiner is not None
+        self.refiner.refine(fragment, row)
 
     # --- other weights -----------------------------------------------------------------------------------------------
 
     def _begin_sums(self, rows: int | slice = slice(None)) -> None:
-        if self._refiner is not None:
-            self._refiner.start[rows].copy_(self.x[rows])
+        if self.refiner is not None:
+            self.refiner.start[rows].copy_(self.x[rows])
 
     def open(self) -> None:
         super().open()

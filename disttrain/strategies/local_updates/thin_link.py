@@ -353,8 +353,9 @@ class ThinLinkConfig(LocalUpdatesConfig):
     """false: in an elastic run, workers train on if an exchange takes longer than the delay, and its mean lands when it arrives.
     The weights then depend on the clock."""
     refines_steps: bool = False
-    """Let workers improve their own steps, as under auto. With AdamW and its kin, they make the sum of every 4 steps isotropic,
-    unless the weights have 16 bits. That needs 4 bytes per parameter, and sends nothing. COSMOS gets the momentum pull."""
+    """Let workers improve their own steps, as auto does in runs of 256 steps or more. With AdamW and its kin, they make the sum
+    of every 4 steps isotropic, unless the weights have 16 bits. That needs 4 bytes per parameter, and sends nothing. COSMOS gets
+    the momentum pull."""
     momentum_pull: Annotated[float, Field(ge=0, le=1)] | None = None
     """For Muon and COSMOS: the share of the way by which each worker moves its momentum towards the mean of all, when an
     exchange lands. It sends nothing more. null: 0.8 with disttrain's Muon, and with COSMOS under refines_steps. Without

@@ -86,6 +86,13 @@ def test_rounds_fit_any_budget_and_choosing_takes_about_a_second(pair, budget):
     assert run.world.traffic.wire_bytes < PARAMETERS * min(8, 10 * max(budget, 0.03))
 
 
+@pytest.mark.parametrize(("steps", "refines"), [(255, False), (256, True), (None, True)])
+def test_a_short_run_does_not_refine_its_steps(pair, steps, refines):
+    run = pair(1, steps=steps).train(FIRST_STEPS)
+    assert ("refines_steps=true" in run.told[0]) == ("isotropic" in run.strategy.description) == refines
+    assert ("refined" in run.strategy.local) == refines
+
+
 def test_it_says_whether_the_pair_beats_one_machine(pair, caplog):
     assert "this should beat one machine alone: 2 workers learn about" in pair(0.13).train(FIRST_STEPS).told[1]
     with caplog.at_level(logging.WARNING, "disttrain"):

@@ -45,6 +45,13 @@ def test_resumed_equals_uninterrupted(launched, tmp_path, given):
     assert "step 14: auto goes on with" in console
 
 
+def test_a_long_run_goes_on_refining_its_steps_after_a_resume(launched, tmp_path):
+    options = (*AUTO, *THIN, "optimizer.name=adamw", "training.steps=256")
+    straight, resumed = interrupted(launched, 2, write_config(tmp_path), tmp_path, *options, stop=13)
+    assert len({own for own, _ in (*straight, *resumed)}) == 1
+    assert (tmp_path / "halves" / "logs" / "console.log").read_text().count("refines_steps=true") == 2
+
+
 @pytest.mark.timed
 def test_a_fast_link_is_measured_and_gets_gradients(launched, tmp_path):
     launched(2, train, write_config(tmp_path), tmp_path / "run", *AUTO, "launch.emulated_step_time=400ms", "training.steps=10")

@@ -21,6 +21,7 @@ from tests.fake_cuda import FakeCuda
 LAYOUT = lay_out([("matrix", torch.empty(6, 10)), ("vector", torch.empty(4))])
 MATRIX = LAYOUT.units[0]
 AUTO = AutoConfig(link=2_000, step_time=0.1)
+AUTO_IN_SHORT_ROUNDS = AutoConfig(link=100_000, step_time=0.1)
 
 
 def begun(config, workers=2, dtype=torch.float64):
@@ -121,9 +122,10 @@ def test_rows_and_processes_agree(workers):
     parity.compare(workers(2, parity.record, build, False, adamw), build, 0.0, False, adamw)
 
 
-def attached_to(config, world, device="cpu"):
-    module = parity.build_model().to(device)
-    attached = attach(module, config.build(), world)
+def attached_to(config, world, device="cpu", steps=None):
+    module, strategy = parity.build_model().to(device), config.build()
+    strategy.total_steps = steps
+    attached = attach(module, strategy, world)
     attached.follow(adamw(module))
     return attached
 
@@ -154,6 +156,21 @@ def test_a_run_of_auto_that_began_without_it_goes_on_without_through_every_resum
     for again, old, new in workers(2, resumed_from_version_4):
         assert torch.equal(again, old)
         assert (new - old).abs().max() > 1e-3
+
+
+def resumed_with_another_length(world, first, then):
+    """Both lengths have enough rounds for the same outer step."""
+    straight, resumed, other = (attached_to(AUTO_IN_SHORT_ROUNDS, world, steps=each) for each in (first, then, then))
+    train(straight, 14)
+    resumed.load_state_dict(straight.state_dict())
+    return train(resumed, 16), train(straight, 16), train(other, 30)
+
+
+@pytest.mark.parametrize(("first", "then"), [(255, 256), (256, 255)])
+def test_a_run_of_auto_keeps_its_choice_if_it_is_resumed_with_another_length(workers, first, then):
+    for resumed, straight, other in workers(2, resumed_with_another_length, first, then):
+        assert torch.equal(resumed, straight)
+        assert (other - straight).abs().max() > 1e-3
 
 
 def test_on_a_gpu_the_state_may_be_in_the_hosts_memory():
