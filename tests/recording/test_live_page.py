@@ -171,6 +171,7 @@ def test_a_run_that_begins_again_is_followed():
 
 
 @pytest.mark.slow
+@pytest.mark.timed
 @needs_chromium
 def test_a_browser_shows_a_lost_site_within_seconds(elastic, tmp_path):
     settings = ("strategy={name: local_sgd, period: 4}", "training.steps=100000", "training.batch_size=6", "checkpoint.every=0")
@@ -190,7 +191,7 @@ def test_a_browser_shows_a_lost_site_within_seconds(elastic, tmp_path):
             wait_until(lambda: len(browser.texts("svg")) == 4, pause=0.1)
             assert browser.texts("h1") == ["The run is training"]
             run.signal(2, signal.SIGSTOP)
-            run.wait_until(lambda: 2 in run.run_state.newest.lost, 20)
+            run.wait_until(lambda: 2 in run.run_state.newest.lost)  # a validation may wait for it before the round does
             shows("trains", "trains", "lost: it fell silent", within=4)
             run.signal(1, signal.SIGKILL)
             run.run_state.post("gone", 1, MARKUP)
