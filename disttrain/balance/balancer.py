@@ -45,6 +45,7 @@ class Balancer:
         has_skipped: whether this worker has skipped the last step.
         outrun_until: it misses the steps up to this one, because an elastic run has made them without it.
         slowest_step_seconds: the time that the slowest worker needs for a common step; 0 until all are measured.
+        fastest_step_seconds: the least time for a step among the workers that skip none; 0 until one is measured.
         measures: whether workers tell each other their efforts.
         totals: each worker's efforts so far, added up.
         asks: whether the loop calls :meth:`trains`.
@@ -65,7 +66,7 @@ class Balancer:
         self.hindrance = ""
         self.epochs: float | None = None
         self.steps_taken = self.most = self.outrun_until = 0
-        self.slowest_step_seconds = 0.0
+        self.slowest_step_seconds = self.fastest_step_seconds = 0.0
         self._is_active = self._sets_pace = self._was_told_to_skip = self._has_own_data = False
         self._earlier_steps = 0  # of a resumed loop that counts from 0 again
         self._evidence = Evidence()
@@ -270,6 +271,8 @@ class Balancer:
         if all(each.steps for each in efforts.values()):
             times = (each.busy / each.steps * self.table.rate(worker, self.step) for worker, each in efforts.items())
             self.slowest_step_seconds = max(times, default=0) / 1e6
+        if leading := [each for worker, each in efforts.items() if each.steps and self.table.rate(worker, self.step) == 1]:
+            self.fastest_step_seconds = min(each.busy / each.steps for each in leading) / 1e6
         self._unable = [
             worker for worker, each in efforts.items() if (not each.may_skip if each.steps else worker in self._unable)
         ]

@@ -56,6 +56,7 @@ class Ticks:
         self._missed = 0  # in a row
         self.jumps = self._has_told_of_the_limit = False
         self._busy_at: int | None = None
+        self._step_due_at = 0.0
         self._step_times: deque[int] = deque(maxlen=TIMED_STEPS)
         self._log.connection.trains_on = True
 
@@ -68,6 +69,7 @@ class Ticks:
 
     def after_step(self) -> None:
         self._time_step()
+        self._keep_the_fastest_workers_time()
         self._strategy.count_step(is_missed=self._balancer.has_missed)
         self._backlog.late += 1
         if not self._tick():
@@ -114,6 +116,14 @@ class Ticks:
             self._step_times.append(self._busy_at - before)
             self._log.step_seconds = statistics.median_low(self._step_times) / 1e6
 
+    def _keep_the_fastest_workers_time(self) -> None:
+        """Reckons when the fastest worker ends this step. Skipped steps cost no time, and would make it miss its own.
+
+        The bounds keep a pause, or a measurement that is out of date, from counting for long.
+        """
+        now, seconds = time.monotonic(), self._balancer.fastest_step_seconds
+        self._step_due_at = min(max(self._step_due_at + seconds, now - self._log.step_seconds), now + self._margin(seconds))
+
     def follow_the_runs_step(self) -> None:
         """Lets a worker miss the steps that the others have made, but for their newest: they may wait there to validate."""
         balancer, newest, last = self._balancer, self._log.run_state.newest, self._status.last_step
@@ -147,11 +157,17 @@ class Ticks:
             return Cause.LIMIT, math.inf
         if balancer.has_missed:
             return None, 0.0
+        until_due = self._step_due_at - round.started_at if balancer.has_skipped else 0.0
+        return None, max(self._time_given_to(round), until_due)
+
+    def _time_given_to(self, round: Round) -> float:
+        """Returns the seconds after a round's start from which this worker trains on without it."""
+        patience, balancer = self._log.connection.patience, self._balancer
         if balancer.keeps_pace or self._lane.is_private:  # so it never outruns the slowest worker, which would miss steps
             slowest = balancer.slowest_step_seconds
-            return None, self._margin(slowest) + self._stalled * slowest if slowest else patience.silence
+            return self._margin(slowest) + self._stalled * slowest if slowest else patience.silence
         is_tiny = 1e9 * self._log.step_seconds < SHORTEST_STEP  # any hiccup would take hundreds of such steps
-        return None, max(patience.beat * is_tiny, (round.due_tick - round.tick) * self._strategy.given_step_seconds)
+        return max(patience.beat * is_tiny, (round.due_tick - round.tick) * self._strategy.given_step_seconds)
 
     def _margin(self, step_seconds: float) -> float:
         cadence = self._strategy.cadence

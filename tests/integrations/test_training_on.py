@@ -18,6 +18,7 @@ from disttrain.elastic.protocol.messages import Record, RunTerms
 from disttrain.elastic.store import joining
 from disttrain.recording.summary import summary_lines
 from disttrain.strategies import AutoConfig, ThinLinkConfig
+from disttrain.worlds.timer import Effort
 from tests.store.memory import Faults, FaultyStore, MemoryObjects, MemoryStore
 from tests.waiting import wait_until
 
@@ -273,6 +274,25 @@ def test_with_an_equal_pace_a_slow_site_misses_no_step(run):
     run.start(first, second)
     run.end()
     assert second.trained[-80:] == list(range(STEPS - 80, STEPS))
+
+
+@pytest.mark.parametrize("has_outage", [False, True], ids=["on time", "outage"])
+def test_a_site_that_skips_nearly_all_steps_does_not_outrun_the_one_that_makes_them(run, has_outage):
+    run.patience = Patience(10, 60, 60)
+    fast, slow = run.together()
+    for site in (fast, slow):
+        balancer = site.exchange.attached.balancer
+        balancer.measures = False  # so the verdict below stays, however busy the machine is
+        balancer.hear({0: Effort(busy=8 * 250_000, steps=8, work=8, may_skip=1)})
+        balancer.table.change_pace(balancer.step + 1, [1000, 3])
+        site.link.down = has_outage
+    fast.before_step = lambda: time.sleep(0.01)
+    run.start(fast, slow)
+    wait_until(lambda: fast.exchange.step > STEPS // 3)
+    fast.link.down = slow.link.down = False
+    run.end()
+    assert len(slow.trained) < STEPS // 4
+    assert len(fast.trained) > 0.9 * STEPS
 
 
 def test_sites_that_meet_in_every_step_find_together_again_after_an_outage(run):
