@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from disttrain.process.rendezvous import prepare_gloo as prepare_gloo
     from disttrain.run import Run as Run
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 __all__ = ["Handle", "Privacy", "Run", "attach", "load_config", "prepare_gloo", "without_broadcast"]
 

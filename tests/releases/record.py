@@ -21,6 +21,7 @@ from tests.releases import instances, runs, surface
 from tests.releases.processes import python, succeed
 from tests.releases.record_hub import record_hub
 from tests.releases.stable import stable_names
+from tests.releases.version_numbers import numbers
 
 HERE = Path(__file__).resolve().parent
 PROGRAMS = {"attach": "attach_loop.py", "trainer": "trainer_run.py", "lightning_trainer": "lightning_run.py"}
@@ -87,6 +88,7 @@ def record_stored(server, folder):
         shutil.rmtree(folder / name / "disttrain_logs", ignore_errors=True)
     record_tokens(server, folder)
     shutil.rmtree(folder / "programs")
+    shutil.rmtree(folder / ".disttrain", ignore_errors=True)
     (folder / "runs.json").write_text(json.dumps({"step": runs.STOP, "runs": stored}, indent=1) + "\n")
 
 
@@ -120,6 +122,7 @@ def main():
         offered = {"config": surface.config(), "commands": surface.commands(), "python": python_names(server)}
         record_stored(server, folder)
         (folder / "surface.json").write_text(surface.dumped(offered), encoding="utf-8")
+        (folder / "versions.json").write_text(json.dumps(numbers(), indent=1) + "\n")
         refuse_traces_of_this_machine(folder)
         files = [file for file in folder.rglob("*") if file.is_file()]
         print(f"{target}: {len(files)} files, {sum(file.stat().st_size for file in files) / 1e6:.2f} MB")

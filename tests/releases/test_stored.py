@@ -22,7 +22,8 @@ from tests.releases.record import elastic
 pytestmark = pytest.mark.multiprocess
 
 STORED = {release: json.loads((HERE / release / "runs.json").read_text()) for release in RELEASES}
-SLOW = {"2eaf9c9": ("text", "sharded_optimizer", "compressed", "co2", "streaming_diloco", "dpsgd", "federated")}
+OF_EVERY_RELEASE = ("text", "sharded_optimizer", "compressed", "co2", "streaming_diloco", "dpsgd", "federated")
+SLOW = {"2eaf9c9": OF_EVERY_RELEASE, "a82bdc7": (*OF_EVERY_RELEASE, "own_script", "thin_link", "elastic", "uneven")}
 """The quick tests resume these runs from an earlier release, and the format of this one in its other runs."""
 RUNS = [
     pytest.param(release, name, marks=[pytest.mark.slow] if name in SLOW.get(release, ()) else [])

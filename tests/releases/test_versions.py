@@ -4,6 +4,7 @@ import json
 
 import pytest
 import torch
+from packaging.version import Version
 
 import disttrain
 from disttrain import versions
@@ -16,10 +17,19 @@ from disttrain.legacy import migrations
 from disttrain.legacy.migrations import STEPS
 from disttrain.worlds import StackedWorld
 from tests.releases.conftest import HERE
+from tests.releases.version_numbers import FORMATS, numbers
 
 LATER = {"format": 99, "release": "7.1.0"}
 REFUSED = rf"written by disttrain 7\.1\.0, and this is {disttrain.__version__}: install 7\.1\.0 or later"
-FORMATS = [each for each in vars(versions).values() if isinstance(each, versions.Format)]
+
+
+def test_a_changed_format_or_protocol_has_a_higher_version_number_than_the_last_release():
+    """Otherwise `pip install -U` upgrades nothing, and the message about a later release names this one."""
+    recorded = [json.loads(file.read_text()) for file in HERE.glob("*/versions.json")]
+    last, now = max(recorded, key=lambda each: Version(each["release"])), numbers()
+    assert Version(now["release"]) >= Version(last["release"])
+    if now["release"] == last["release"]:
+        assert now["formats"] == last["formats"], "raise disttrain.__version__"
 
 
 @pytest.mark.parametrize("kind", FORMATS, ids=lambda kind: kind.name)
