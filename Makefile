@@ -5,7 +5,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK = 1
 # Tests start many processes: without compiled files, each would compile our code anew.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: quickstart test test-slow lint reference bench clean
+.PHONY: quickstart test test-slow test-newest test-oldest lint reference bench clean
 
 # Settings are passed on, as in `make quickstart training.steps=100`. Unlike make's variables, they have a dot in their name.
 SETTINGS = $(foreach each,$(MAKEOVERRIDES),$(if $(findstring .,$(firstword $(subst =, ,$(each)))),$(each)))
@@ -14,13 +14,26 @@ quickstart: .venv/ready
 
 # Most tests wait for processes: three files at a time keep two cores busy. In the files' own order: by numbers of
 # tests, those with few long ones would come last, one after another.
+IN_PARALLEL := --numprocesses 3 --dist loadfile --no-loadscope-reorder
 test: .venv/ready-dev
-	$(BIN)/pytest --numprocesses 3 --dist loadfile --no-loadscope-reorder
+	$(BIN)/pytest $(IN_PARALLEL)
+
+# The quick tests with what a user who installs today gets, and with the oldest versions that pyproject.toml allows.
+test-newest:
+	test -x .venv-newest/bin/python || $(PYTHON) -m venv .venv-newest
+	.venv-newest/bin/pip install --quiet --upgrade --upgrade-strategy eager --editable '.[dev]'
+	.venv-newest/bin/pytest $(IN_PARALLEL)
+
+test-oldest:
+	test -x .venv-oldest/bin/python || $(PYTHON) -m venv .venv-oldest
+	.venv-oldest/bin/python tests/floors.py > .venv-oldest/floors.txt
+	.venv-oldest/bin/pip install --quiet --constraint .venv-oldest/floors.txt --editable '.[dev]'
+	.venv-oldest/bin/pytest $(IN_PARALLEL)
 
 # Also the properties, with all their examples. A file stays in one process, so the pages' fixed ports never meet.
 # Tests that measure time have the machine to themselves afterwards, even if others have failed.
 test-slow: .venv/ready-dev
-	$(BIN)/pytest -m '(slow or hypothesis) and not timed' --all-examples --numprocesses 3 --dist loadfile --no-loadscope-reorder; \
+	$(BIN)/pytest -m '(slow or hypothesis) and not timed' --all-examples $(IN_PARALLEL); \
 	status=$$?; $(BIN)/pytest -m timed && exit $$status
 
 lint: .venv/ready-dev
@@ -47,4 +60,4 @@ bench: .venv/ready
 	touch $@
 
 clean:
-	rm -rf .venv build *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf .venv .venv-newest .venv-oldest build *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
