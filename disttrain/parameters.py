@@ -83,6 +83,7 @@ class ParameterVector:
 
     def __init__(self, parameters: Mapping[str, nn.Parameter], alignment: int | None = None) -> None:
         self.parameters = dict(parameters)
+        self._names = {id(parameter): name for name, parameter in self.parameters.items()}
         named = list(self.parameters.items())
         check_alike(named, dtypes=False)
         dtype = reduce(torch.promote_types, {p.dtype for _, p in named})
@@ -104,14 +105,14 @@ class ParameterVector:
         return place.new_empty(0).set_(place.untyped_storage()[start : start + place.nbytes]).view(place.shape)
 
     @torch.no_grad()
-    def reclaim(self) -> None:
-        """Moves parameters back into the vector, with their values, if they were given other memory since.
+    def reclaim(self, only: Iterable[Tensor] | None = None) -> None:
+        """Moves parameters back into the vector, with their values, if they were given other memory since. By default, all.
 
         ``p.data = …``, ``module.to(memory_format=…)`` and ``nn.utils.vector_to_parameters`` do that. Workers would then exchange
         a stale vector. Raises a UserError if a parameter has changed its shape, dtype or device.
         """
-        for name, parameter in self.parameters.items():
-            home = self._homes[name]
+        for name in self.parameters if only is None else [self._names[id(p)] for p in only if id(p) in self._names]:
+            parameter, home = self.parameters[name], self._homes[name]
             if parameter.data_ptr() == home.data_ptr():
                 continue
             now, before = (f"{_kind(each)} on {each.device}" for each in (parameter, home))
@@ -119,6 +120,10 @@ class ParameterVector:
                 raise UserError(f"parameter {name} was {before} in prepare(), and is {now} now: convert the model before that")
             home.copy_(parameter)
             parameter.data = home
+
+    def is_home(self, parameter: Tensor) -> bool:
+        """Returns whether a parameter has the memory that the vector has given it."""
+        return parameter.data_ptr() == self._homes[self._names[id(parameter)]].data_ptr()
 
     def read(self) -> None:
         """Brings the vector's copies up to date with their parameters."""

@@ -6,7 +6,7 @@ import os
 import socket
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, nullcontext
 from itertools import count
 from pathlib import Path
 from typing import Any, Self, cast
@@ -19,7 +19,6 @@ from torch.utils.data import DataLoader, IterableDataset
 from disttrain.balance.speeds import ONE_SIZE
 from disttrain.config import ConfigError, LoadedConfig, RunConfig, dump, load_config
 from disttrain.config.precision import Precision
-from disttrain.driver.attachment import PassesMissing
 from disttrain.driver.streams import EveryNth
 from disttrain.errors import UserError, users_mistakes
 from disttrain.process.rank_info import SCRIPTS_FOLDER, RankInfo
@@ -152,6 +151,9 @@ class Run(Session):
         whose gradients overflow counts as a step, too. The vocabulary and the chat template of a ``tokenizer`` of transformers
         are compared with the other workers'.
         """
+        if isinstance(optimizer, list | tuple):
+            raise UserError("prepare() takes one optimizer, because checkpoints hold one: disttrain's Muon has an AdamW inside. "
+                            "For several, use disttrain.attach(model, [first, second], ...)")  # fmt: skip
         if optimizer is not None and self._optimizer_origin:
             raise UserError(f"{self._optimizer_origin}: optimizer: prepare() was given one, and only one can be used")
         if self.world.elastic or self.world.size > 1:
@@ -242,27 +244,20 @@ class Run(Session):
         self.attached.merge_average(average)
 
     @contextmanager
-    def accumulate(self) -> Iterator[None]:
+    def accumulate(self) -> Iterator[bool]:
         """Surrounds a pass: forward, backward, ``optimizer.step()``, and everything that belongs to a step.
 
         With ``training.gradient_accumulation: 4``, four passes make a step. In the first three, the block ends at
         ``optimizer.step()``: nothing after it is run. The step uses the mean of the gradients, so do not divide the loss.
+        Code between backward and the step, such as ``clip_grad_norm_``, finds that mean in the last pass, and zeros in the
+        others. ``with run.accumulate() as is_last`` tells them apart.
         If a pass runs out of memory, :meth:`shard` yields the step again in smaller batches.
         """
         attached, batches = self.attached, self._batches
-        attached.completes = attached.passes_made == (attached.passes if batches is None else batches.passes) - 1
-        attached.hold_gradients(attached.passes_made > 0)
-        try:
-            with ExitStack() as pass_:
-                if batches is not None:
-                    pass_.enter_context(batches.one_pass())
-                if not attached.completes:
-                    pass_.enter_context(suppress(PassesMissing))
-                    pass_.enter_context(attached.accumulating())
-                yield
-        finally:
-            attached.hold_gradients(False)
-            attached.completes = attached.passes == 1
+        passes = attached.passes if batches is None else batches.passes
+        is_last = attached.passes_made == passes - 1
+        with nullcontext() if batches is None else batches.one_pass(is_last), attached.one_pass(passes):
+            yield is_last
 
     def trains(self) -> bool:
         """Returns whether this worker trains in the next step. A slower one skips some steps, if its script asks this.

@@ -4,8 +4,8 @@ The steps themselves are in ``stepping.py``.
 """
 
 import copy
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from types import SimpleNamespace
 from typing import Any
 
@@ -17,6 +17,7 @@ from disttrain.driver.buffers import settle_buffers
 from disttrain.driver.copies import merge_average
 from disttrain.driver.ddp_hook import in_ddp
 from disttrain.driver.ddp_join import CatchUpHook
+from disttrain.driver.ddp_switches import check_own_exchanges, own_hook_of
 from disttrain.driver.rates import WARM_UP_STEPS as WARM_UP_STEPS
 from disttrain.driver.stepping import PassesMissing as PassesMissing, StepCounts as StepCounts, Stepping, followed as followed
 from disttrain.driver.trained import in_16_bits, is_quantized, rounding_warning
@@ -57,7 +58,12 @@ class Attachment(Stepping):
         with self.live():
             parameters = self.strategy.evaluation()
         self._tell_of_own_models()
-        return self.holding(parameters)
+        return self._exporting(parameters)
+
+    @contextmanager
+    def _exporting(self, parameters: Tensor) -> Iterator[None]:
+        with self.holding(parameters), nullcontext() if self._weights is None else self._weights.exporting():
+            yield
 
     def _tell_of_own_models(self) -> None:
         strategy, world = self.strategy, self.strategy.world
@@ -91,6 +97,11 @@ class Attachment(Stepping):
             if parameters.data_ptr() != self.strategy.x.data_ptr():
                 self.strategy.x.copy_(parameters)
 
+    def end_with(self, result: Callable[[], Tensor]) -> None:
+        """Like :meth:`take`, after the loop's last step. Weights that the script has loaded since then stay."""
+        self.reclaim(has_ended=True)
+        self.take(result)
+
     def copy_of_the_weights(self) -> Tensor:
         """Returns this process's trained weights in the host's memory, for :meth:`put_back`."""
         with self.live():
@@ -113,9 +124,9 @@ class Attachment(Stepping):
 
         Copies of the weights are merged too: in the optimizer's state, in frozen parameters, and torch's ``AveragedModel``.
         """
-        self.reclaim()
+        self.reclaim(has_ended=True)
         if self._weights is None:
-            self.take(self.strategy.finish)
+            self.end_with(self.strategy.finish)
         else:
             self._weights.merge(self.catch_up)
             self.status.settle()
@@ -146,7 +157,7 @@ class Attachment(Stepping):
             self._ddp.require_backward_grad_sync = False
             # torch's reducer aborts the process if it outlives the process group. The module may still be called.
             self._ddp.reducer = SimpleNamespace(_rebuild_buckets=lambda: False)  # type: ignore[assignment]
-        self._ddp = self._hook = self._weights = None
+        self._ddp = self._hook = self._weights = self._switches = None
         return self.module
 
     def finish(self) -> nn.Module:
@@ -282,16 +293,20 @@ def attach(
     ddp = module if isinstance(module, DistributedDataParallel) else None
     module = module if ddp is None else ddp.module
     ignored = () if ddp is None else ddp.parameters_to_ignore
+    broadcast_buffers = ddp is None or bool(ddp.broadcast_buffers)
+    if ddp is not None:
+        strategy.may_average_gradients &= not own_hook_of(ddp)
     start_alike(module, world, ignored)
     vector = ParameterVector({name: p for name, p in module.named_parameters() if p.requires_grad and name not in ignored})
     if (warning := rounding_warning(vector.parameters.values(), is_quantized(module))) and speaks(world):
         logger.warning(warning)
     if ddp is not None:
-        ddp.broadcast_buffers = False  # otherwise every forward waits for worker 0's
         strategy.find_unused_parameters = bool(ddp.find_unused_parameters or ddp.static_graph)
     strategy.weights_have_16_bits = 2 * sum(p.numel() for p in in_16_bits(vector.parameters.values())) > vector.layout.numel
     strategy.parameters_abroad = {name: p for name, p in module.named_parameters() if p.device != vector.x.device}
     strategy.begin(vector.x, vector.layout, world, seed)
+    if ddp is not None:
+        check_own_exchanges(ddp, strategy)
     if ddp is not None and not strategy.reduces_gradients:
         ddp.static_graph = False  # otherwise the first backward reduces gradients, even if DDP is to be silent
     sparse = any(part.sparse for part in module.modules() if isinstance(part, nn.Embedding | nn.EmbeddingBag))
@@ -299,7 +314,7 @@ def attach(
         raise ValueError("this strategy cannot exchange sparse gradients: build embeddings with sparse=False, or take ddp")
     if ddp is None and strategy.reduces_gradients and isinstance(world, TorchWorld):
         ddp = in_ddp(module, strategy, world)
-    attached = Attachment(module, strategy, vector, ddp)
+    attached = Attachment(module, strategy, vector, ddp, broadcast_buffers)
     attached.scaling.begin(scaler, passes, exchanges_gradients=ddp is not None and strategy.reduces_gradients)
     if uneven:
         attached.allow_uneven_ends()

@@ -35,20 +35,20 @@ class Constraints:
 
     def after_step(self) -> None:
         if self._strategy.merge_lane is not None:
-            self._sums = _block_sums(self._strategy.x)
+            self._sums = block_sums(self._strategy.x)
 
     def written_since_the_step(self) -> bool:
-        return self._sums is not None and not torch.equal(self._sums, _block_sums(self._strategy.x))
+        return self._sums is not None and not torch.equal(self._sums, block_sums(self._strategy.x))
 
     def before_step(self) -> None:
         if self._sums is None:
             return
-        before, now = self._sums, _block_sums(self._strategy.x)
+        before, now = self._sums, block_sums(self._strategy.x)
         self._sums = None
         if self._steps_left.shape != now.shape:  # at first, and when the vector was laid out anew
             self._steps_left = torch.zeros_like(now)
         if before.shape == now.shape:
-            self._steps_left.sub_(1).masked_fill_(now != before, max(LEAST_STEPS, ROUNDS * self._strategy.period))
+            self._steps_left.sub_(1).masked_fill_(now != before, memory_of(self._strategy))
 
     def finish(self) -> Tensor:
         """Returns the strategy's result ``[1, d]``, with the workers' mean in parameters that any of them has written to."""
@@ -66,6 +66,11 @@ class Constraints:
         for unit, mean in means_of(written, lane, held, torch.cat([unit.flat(result) for unit in written], dim=1)):
             unit.flat(result).copy_(mean)
         return result
+
+
+def memory_of(strategy: Strategy) -> int:
+    """Returns the steps for which a write counts."""
+    return max(LEAST_STEPS, ROUNDS * strategy.period)
 
 
 def written_by_anybody(lane: Lane, units: Sequence[Unit], own: Tensor) -> list[Unit]:
@@ -89,7 +94,7 @@ def _sound_mean(lane: World, held: Tensor, common: Tensor) -> Tensor:
         return common.clone()
 
 
-def _block_sums(x: Tensor) -> Tensor:
+def block_sums(x: Tensor) -> Tensor:
     """Sums the bits of ``x [1, d]`` in blocks, as integers that may overflow: int32 ``[⌈d / BLOCK⌉]``."""
     bits = x[0].view(torch.int32)  # the sum would first copy narrower integers; an aligned vector has whole pairs of 16 bits
     width = BLOCK * len(bits) // x.shape[1]

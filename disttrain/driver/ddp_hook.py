@@ -36,6 +36,8 @@ class GradientHook:
     """
 
     called = False
+    exchanges = 0
+    """The backward passes whose gradients were exchanged."""
 
     def __init__(
         self,
@@ -75,6 +77,7 @@ class GradientHook:
                 "torch.compile's python reducer ignores hooks: set torch._dynamo.config.optimize_ddp to True first"
             )
         self.called = True
+        self.exchanges += bucket.is_last()
         on_gpu = self._world.device.type == "cuda"
         self._last_called = time.perf_counter() if bucket.is_last() and not on_gpu else None
         self._idle_since = timed_event(self._world.device) if bucket.is_last() and on_gpu else None
@@ -173,7 +176,7 @@ class GradientHook:
 
 
 def in_ddp(module: nn.Module, strategy: Strategy, world: TorchWorld) -> DistributedDataParallel:
-    """Puts a module into DDP, which leaves buffers alone and does not synchronise the first parameters."""
+    """Puts a module into DDP, which does not synchronise the first parameters."""
     known = signature(DistributedDataParallel).parameters  # the option was renamed in torch 2.13
     sync_buffers = "forward_sync_buffers" if "forward_sync_buffers" in known else "broadcast_buffers"
     device = next(p.device for p in module.parameters() if p.requires_grad)
@@ -183,6 +186,6 @@ def in_ddp(module: nn.Module, strategy: Strategy, world: TorchWorld) -> Distribu
         "init_sync": False,  # start_alike has done it
         "gradient_as_bucket_view": True,
         "find_unused_parameters": strategy.find_unused_parameters,
-        sync_buffers: False,  # otherwise DDP copies worker 0's buffers to all workers in every forward, uncounted
+        sync_buffers: False,  # the driver turns it on if there are buffers to broadcast
     }
     return DistributedDataParallel(module, **options)

@@ -1,19 +1,26 @@
-"""Notices weights that the script has written, so that they do not count as progress: the best ones, or those before a spike.
+"""Notices weights that the script has loaded, so that they do not count as progress: the best ones, or those before a spike.
 
-``load_state_dict`` counts at any time. Other writes, such as ``copy_``, count only between the last step and the end. During
-training they are progress, as clamped weights must be: see ``constraints.py``.
+``load_state_dict`` counts at any time. Other writes, such as ``copy_``, count only before the first step and after the last one.
+Between them they are progress, as clamped weights must be: see ``constraints.py``.
 """
 
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from enum import IntEnum
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from disttrain.driver.state_dicts import StateDicts
 from disttrain.parameters import ParameterVector, checksum
-from disttrain.worlds.world import CPU, MixingRound, World
+from disttrain.worlds.world import MixingRound, World
+from disttrain.wrapping import UncopiedHook
+
+SAMPLED = 16
+"""Entries of each parameter that show whether it was overwritten."""
+UNKNOWN = -1
+"""Stands for the checksum of weights that are gone."""
 
 
 class Written(IntEnum):
@@ -25,9 +32,6 @@ class Written(IntEnum):
 class LoadWatch:
     """Watches the parameters of ``vector`` in ``module``, until :meth:`close`. ``before_load`` runs before they are written.
 
-    It also gives the tensors of ``module.state_dict()`` memory of their own. So they keep their values if the strategy's exported
-    weights were in the module only for a time.
-
     Attributes:
         loaded: whether :meth:`take_load` has found a load since :meth:`forget`.
     """
@@ -37,17 +41,21 @@ class LoadWatch:
         self._before_load = before_load
         self._checksum_before: int | None = None
         self.loaded = False
-        self._device_of_copies: torch.device | None = None
+        self.state_dicts = StateDicts(module, vector)
         self._hooks = ExitStack()
-        self._hooks.callback(module.register_state_dict_post_hook(_Hook(self._give_own_memory)).remove)
+        self._hooks.callback(self.state_dicts.close)
         watched = {id(parameter) for parameter in vector.parameters.values()}
         for part in module.modules():
             if any(id(parameter) in watched for parameter in part.parameters(recurse=False)):
-                self._hooks.callback(part.register_load_state_dict_pre_hook(_Hook(self._note_load)).remove)  # type: ignore[no-untyped-call]
+                self._hooks.callback(part.register_load_state_dict_pre_hook(UncopiedHook(self._note_load)).remove)  # type: ignore[no-untyped-call]
 
     def close(self) -> None:
         self._hooks.close()
         self._before_load = lambda: None  # a cycle of references would keep the vector until garbage is collected
+
+    def count_as_a_load(self) -> None:
+        """Lets :meth:`take_load` report weights that the script has written in place."""
+        self._checksum_before = UNKNOWN
 
     def take_load(self) -> bool:
         """Returns whether a load has changed the weights since the last call. Loading others and then the old ones does not."""
@@ -65,47 +73,66 @@ class LoadWatch:
         self._checksum_before = None
         self.loaded = False
 
-    @contextmanager
-    def copying_to_the_host(self) -> Iterator[None]:
-        before, self._device_of_copies = self._device_of_copies, CPU
-        try:
-            yield
-        finally:
-            self._device_of_copies = before
-
-    def _note_load(self, *_: Any) -> None:
+    def _note_load(self, part: nn.Module, *_: Any) -> None:
+        self._vector.reclaim(part.parameters(recurse=False))  # a state dict may have their memory
         if self._checksum_before is None:
             self._before_load()
             self._checksum_before = self._checksum()
+        if self.state_dicts.were_written:  # as by torch.distributed.checkpoint, whose users call load_state_dict afterwards
+            self.count_as_a_load()
+        self.state_dicts.take_late_writes(tells=False)
+        self.state_dicts.before_a_move()
 
     def _checksum(self) -> int:
         self._vector.reclaim()
         self._vector.read()
         return checksum(self._vector.x)
 
-    def _give_own_memory(self, module: nn.Module, state_dict: dict[str, Any], *_: Any) -> None:
-        live = {parameter.data_ptr() for parameter in self._vector.parameters.values()}
-        kinds = {type(parameter.detach()) for parameter in self._vector.parameters.values()}
-        copies: dict[int, Tensor] = {}  # tied parameters stay tied
-        for name, value in state_dict.items():
-            if type(value) in kinds and value.layout == torch.strided and value.numel() and value.data_ptr() in live:
-                if value.data_ptr() not in copies:
-                    copies[value.data_ptr()] = value.to(self._device_of_copies or value.device, copy=True)
-                state_dict[name] = copies[value.data_ptr()]
+
+class Overwrites:
+    """Tells weights that a script has loaded in place after a step from those that it has clamped, masked or normalised.
+
+    A load changes most entries of some parameter, and is no habit: the script has not done that again and again lately.
+    ``sample`` returns the entries ``[parameters, SAMPLED]`` at :func:`sampled_places`. Only :meth:`is_a_load` waits for a GPU.
+    """
+
+    def __init__(self, sample: Callable[[], Tensor]) -> None:
+        self.sample = sample
+        self._habit: Tensor | float = 0.0
+        self.own: Tensor | None = None
+        """The sample as the optimizer or the strategy has left it."""
+
+    def after_a_move(self) -> None:
+        self.own = self.sample()
+
+    def before_step(self, memory: int) -> None:
+        """A write fades within about ``memory`` steps."""
+        if self.own is not None:
+            self._habit = self._habit * (1 - 1 / memory) + self._overwritten(self.own)
+            self.own = None
+
+    def is_a_load(self) -> bool:
+        return self.own is not None and bool((self._overwritten(self.own) & (self._habit <= 1)).any())
+
+    def _overwritten(self, own: Tensor) -> Tensor:
+        now = self.sample()
+        return ((now != own) & ~now.isnan()).sum(1) > SAMPLED // 2
 
 
-class _Hook:
-    """A module's hook that does nothing in a copy of the module, such as an average of its weights."""
+def sampled_places(sizes: Sequence[int]) -> tuple[list[int], Tensor]:
+    """Returns the numbers of the sampled tensors, and their places. A single entry would not tell a load from a clamp."""
+    numbers = [number for number, size in enumerate(sizes) if size > 1]
+    lengths = torch.tensor([sizes[number] for number in numbers], dtype=torch.int64, device="cpu")
+    return numbers, lengths[:, None] * torch.arange(SAMPLED, device="cpu") // SAMPLED
 
-    def __init__(self, call: Callable[..., None] | None = None) -> None:
-        self._call = call
 
-    def __call__(self, *arguments: Any) -> None:
-        if self._call is not None:
-            self._call(*arguments)
-
-    def __reduce__(self) -> Any:
-        return _Hook, ()
+def keep_writes(own: Tensor, shown: Tensor, now: Tensor) -> None:
+    """Copies into a parameter's ``own`` values what the script has written while other values were ``shown`` in their place."""
+    written = (now != shown) & ~now.isnan()
+    if 2 * int(written.sum()) > now.numel():  # a load, of which some entries may be equal by chance
+        own.copy_(now)
+    else:
+        own[written] = now[written]
 
 
 def written_result(world: World, written: Written, x: Tensor) -> Tensor | None:

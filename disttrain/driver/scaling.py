@@ -66,6 +66,13 @@ class Scaling:
             if parameter.grad is None:
                 parameter.grad = torch.zeros_like(parameter)
 
+    def forget_the_pass(self) -> None:
+        """Lets the script call ``unscale_`` and ``step`` in the next pass of the same step too."""
+        for optimizer in self.optimizers:
+            vars(optimizer).pop("grad_scale", None)  # otherwise a GradScaler multiplies it the next time
+            if self._scaler is not None:
+                self._scaler._per_optimizer_states.pop(id(optimizer), None)
+
     def count_overflows(self, scaler: torch.amp.GradScaler | None) -> None:
         """Makes the optimizer's hooks run also in the steps that ``scaler`` skips."""
         if scaler is not None and scaler.is_enabled():

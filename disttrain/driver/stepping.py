@@ -1,13 +1,13 @@
 """Connects a strategy to a module and its optimizer by torch's own seams. Nothing is wrapped: both stay what the user made.
 
 - DDP's communication hook reduces the gradients while backward runs.
-- The switch behind DDP's ``no_sync()`` keeps DDP silent in steps without such an exchange.
+- The switch behind DDP's ``no_sync()`` keeps DDP silent in steps without such an exchange: see ``ddp_switches.py``.
 - The optimizer's step hooks run everything else before and after each step: clipping, schedule, and the strategy's rounds.
 """
 
 import time
-from collections.abc import Callable, Collection, Mapping
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -19,12 +19,17 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from disttrain.balance.balancer import Balancer
+from disttrain.driver.accumulation import Accumulation
+from disttrain.driver.buffer_broadcast import BufferWatch
 from disttrain.driver.buffers import RunningStatistics
 from disttrain.driver.ddp_hook import GradientHook
+from disttrain.driver.ddp_switches import DDPSwitches, shares_buffers
 from disttrain.driver.forgetting import Forgetting
+from disttrain.driver.optimizer_traffic import OptimizerTraffic
 from disttrain.driver.rates import WARM_UP_STEPS, Rates
 from disttrain.driver.riding_status import RidingStatus
 from disttrain.driver.scaling import Scaling
+from disttrain.driver.several import SeveralOptimizers, members_of
 from disttrain.driver.status import StatusExchange
 from disttrain.driver.ticks import Ticks
 from disttrain.driver.weights import Weights
@@ -37,6 +42,7 @@ from disttrain.strategies.base import Strategy
 from disttrain.strategies.optimizer_kind import OptimizerKind
 from disttrain.worlds.drift import Drift, replicated_state
 from disttrain.worlds.elastic_world import ElasticWorld
+from disttrain.worlds.same_start import speaks
 from disttrain.worlds.torch_world import TorchWorld
 
 MOST_NON_FINITE = 20
@@ -87,6 +93,7 @@ class Stepping:
         strategy: Strategy,
         vector: ParameterVector | None = None,
         ddp: DistributedDataParallel | None = None,
+        broadcast_buffers: bool = True,
     ) -> None:
         self.module = module
         self.strategy = strategy
@@ -100,7 +107,11 @@ class Stepping:
         self._drift: Drift | None = None
         self._statistics = RunningStatistics(module)
         self._ends, self._stepping = ExitStack(), ExitStack()
+        self._ends.callback(self._stepping.close)  # the optimizer's step may have failed
         self.scaling = Scaling(strategy, self._ends)
+        self._buffers = (
+            BufferWatch.of(module, ddp.parameters_to_ignore if ddp else ()) if broadcast_buffers else BufferWatch(dict)
+        )
         if ddp is not None and strategy.reduces_gradients:
             assert vector is not None
             assert isinstance(strategy.world, TorchWorld)
@@ -108,6 +119,7 @@ class Stepping:
             ddp.register_comm_hook(None, self._hook.reduce)
             if strategy.replicated and strategy.world.size > 1:
                 self._drift = Drift(strategy.world, vector.parameters.values())
+        self._switches = None if ddp is None else DDPSwitches(ddp, strategy, self._hook, self._buffers, self._ends)
         self.listen()
 
     @cached_property
@@ -143,14 +155,18 @@ class Stepping:
                 would take that for an optimizer whose gradients cannot be clipped.
             wrappers: optimizers around ``optimizer`` that may keep copies of the weights, as Lookahead does.
         """
-        refuse_closures(optimizer)
-        if isinstance(optimizer, MatrixOptimizer):
-            optimizer.agree(self.strategy.world)
+        members = members_of(optimizer)
+        self._optimizers_traffic = OptimizerTraffic([*members, *wrappers], self.strategy, is_whole=self._weights is not None)
+        for member in members:
+            refuse_closures(member)
+            if isinstance(member, MatrixOptimizer):
+                member.agree(self.strategy.world)
         self._rates = Rates(optimizer, multiplier)
         self.strategy.soundness.optimizer = self.strategy.soundness.optimizer or OptimizerKind.of(optimizer)
         self.strategy.follow(optimizer)
         self.optimizer = optimizer
-        self._forgetting = Forgetting([optimizer, *wrappers])
+        self._forgetting = Forgetting([*members, *wrappers])
+        self._accumulation = Accumulation(optimizer)
         self.scaling.optimizers = [optimizer, *wrappers]
         self._clip_norm = clip_norm
         self._num_first_groups = len(optimizer.param_groups)
@@ -161,11 +177,14 @@ class Stepping:
                 self._hook.follow(optimizer, self._weights.ignored)
         if sees_overflow:  # a GradScaler then calls every step, puts its scale into `grad_scale`, and leaves overflows to us
             optimizer._step_supports_amp_scaling = True  # type: ignore[attr-defined]
-        if hasattr(optimizer, "checks_gradients"):  # we do, and every look waits for a GPU
-            optimizer.checks_gradients = False
-            self._ends.callback(setattr, optimizer, "checks_gradients", True)
-        followed.add(optimizer)
-        self._ends.callback(followed.discard, optimizer)
+        for each in {optimizer, *members}:
+            if hasattr(each, "checks_gradients"):  # we do, and every look waits for a GPU
+                each.checks_gradients = False
+                self._ends.callback(setattr, each, "checks_gradients", True)
+            followed.add(each)
+            self._ends.callback(followed.discard, each)
+        if isinstance(optimizer, SeveralOptimizers):
+            optimizer.listen(self._ends)
         self._ends.callback(optimizer.register_step_pre_hook(self._before_step).remove)
         self._ends.callback(optimizer.register_step_post_hook(self._after_step).remove)
 
@@ -195,15 +214,36 @@ class Stepping:
 
     # --- a step --------------------------------------------------------------------------------------------------------------
 
-    def reclaim(self) -> None:
+    def reclaim(self, has_ended: bool = False) -> None:
         """Notices what the script has done to the parameters: given them other memory, or loaded other weights."""
         if self._weights is not None:
-            self._weights.reclaim()
+            self._weights.reclaim(has_ended)
 
     def listen(self) -> None:
         """Lets DDP exchange gradients in the next backward, or keeps it silent. Call it when the strategy's state was changed."""
-        if self._ddp is not None:
-            self._ddp.require_backward_grad_sync = self.strategy.gradients_due
+        if self._switches is not None:
+            self._switches.listen()
+
+    @contextmanager
+    def one_pass(self, passes: int) -> Iterator[bool]:
+        """Surrounds one of a step's ``passes``, and yields whether it is the last. The others end at ``optimizer.step()``."""
+        self.completes = self.passes_made == passes - 1
+        self.hold_gradients(self.passes_made > 0)
+        try:
+            with ExitStack() as stack:
+                if not self.completes:
+                    stack.enter_context(suppress(PassesMissing))
+                    stack.enter_context(self.accumulating())
+                stack.enter_context(self._accumulation.one_pass(self.passes, self.completes))
+                yield self.completes
+        finally:
+            self.hold_gradients(False)
+            self.completes = self.passes == 1
+
+    def begin_the_step_again(self) -> None:
+        """Forgets the passes so far. The caller drops their gradients."""
+        self.passes_made = 0
+        self._accumulation.end_step()
 
     @torch.no_grad()
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: dict[str, Any]) -> Any:
@@ -216,7 +256,7 @@ class Stepping:
                 loss = closure()
         if not self.completes:
             self.passes_made += 1
-            vars(optimizer).pop("grad_scale", None)  # otherwise a GradScaler multiplies it the next time
+            self.scaling.forget_the_pass()
             passes = f"training.gradient_accumulation={self.passes}"
             raise PassesMissing(f"{passes}: put forward, backward and optimizer.step() into `with run.accumulate():`")
         self._prepare_step()
@@ -251,8 +291,10 @@ class Stepping:
                 parameters.pop().grad = None
         with traffic.during("optimizer", "clip"):
             self.gradient_norm = self._clip(parameters)
-        if self.gradient_norm > 0:  # otherwise there was no backward pass
-            self._check_exchange()
+        if self.gradient_norm > 0 and self._switches is not None:  # otherwise there was no backward pass
+            self._switches.check_the_exchange()
+        if self._keeps_own_buffers() and speaks(self.strategy.world):
+            self._buffers.tell_of_own_values(self.counts.steps)
         if parameters:
             self._count_step(self.gradient_norm < float("inf"))
         with traffic.during("strategy", "before the step"):
@@ -268,7 +310,14 @@ class Stepping:
             for parameter in parameters:  # no optimizer moves a parameter that has no gradient
                 parameter.grad = None
         self._stepping.enter_context(traffic.during("optimizer", type(self.optimizer).__name__))
+        self._stepping.enter_context(self._optimizers_traffic.counting())
         self._start = time.perf_counter() - traffic.exposed_seconds  # workers that share the work wait for each other
+
+    def _keeps_own_buffers(self) -> bool:
+        """Whether this step is one in which torch's DDP would broadcast buffers, and we do not."""
+        strategy, world = self.strategy, self.strategy.world
+        are_shared = self._hook is not None and shares_buffers(strategy)
+        return strategy.lockstep and (world.size > 1 or world.elastic) and not are_shared
 
     def _count_step(self, is_finite: bool) -> None:
         strategy = self.strategy
@@ -381,11 +430,6 @@ class Stepping:
             elif vars(each).get("zero_grad") is _keep_gradients:
                 del vars(each)["zero_grad"]
 
-    def _check_exchange(self) -> None:
-        if self._hook is not None and self.strategy.gradients_due and not self._hook.was_called():
-            raise UserError("optimizer.step() was called with gradients that no other worker has seen: call the model that "
-                            "prepare() returned, not your own, and run the last backward pass outside no_sync()")  # fmt: skip
-
     def _set_rates(self) -> None:
         warm_up = 1.0
         if self.fresh_steps < WARM_UP_STEPS and self.gradient_norm > 0:
@@ -396,8 +440,8 @@ class Stepping:
     def _clip(self, parameters: list[Tensor]) -> float:
         gradients: list[Any] = [p.grad for p in parameters]
         overflow = self.scaling.unscale(gradients)
-        if gradients and self.passes > 1:
-            torch._foreach_div_(gradients, self.passes)
+        self._accumulation.divide(self.passes)
+        self._accumulation.end_step()
         norm = self.norm([g.coalesce().values() if g.is_sparse else g for g in gradients])
         if self._clip_norm is not None:
             nn.utils.clip_grads_with_norm_(parameters, self._clip_norm, norm)

@@ -1,7 +1,7 @@
 """Keeps a strategy's vector in accord with a script that does more to its weights than step them.
 
-The script may load weights (``loading.py``), train more of them (``trained.py``), keep copies of them (``copies.py``), bound them
-(``constraints.py``), or end on one worker before the others (``roll_call.py``).
+The script may load weights (``loading.py``, ``state_dicts.py``), train more of them (``trained.py``), keep copies of them
+(``copies.py``), bound them (``constraints.py``), or end on one worker before the others (``roll_call.py``).
 This file decides what the strategy is told then.
 """
 
@@ -13,10 +13,11 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from disttrain.driver.constraints import Constraints
+from disttrain.driver.constraints import Constraints, block_sums, memory_of
 from disttrain.driver.copies import OptimizerCopies, differing_average, merge_average, merge_common
-from disttrain.driver.loading import LoadWatch, Written, written_result
+from disttrain.driver.loading import LoadWatch, Overwrites, Written, keep_writes, sampled_places, written_result
 from disttrain.driver.roll_call import RollCall
+from disttrain.driver.several import members_of
 from disttrain.driver.trained import Others, add_groups, is_trained, named_parameters
 from disttrain.errors import UserError
 from disttrain.log import logger
@@ -50,6 +51,7 @@ class Weights:
         self._has_a_script = False
         self._constraints = Constraints(strategy)
         self._step = 0
+        self._is_at_the_start = self._has_rounds and not self._world.is_newcomer
         self._watch(vector)
 
     def follow(self, optimizer: Optimizer, wrappers: Collection[Optimizer]) -> None:
@@ -59,7 +61,7 @@ class Weights:
 
     def calls_the_roll(self, also_meets: Callable[[int], bool]) -> bool:
         """Begins a roll call with each exchange, if workers train apart between exchanges. Returns whether they do."""
-        self._has_a_script = self._apart or self._world.elastic
+        self._has_a_script = self._has_rounds or self._world.elastic
         if self._apart and not self._world.elastic:
             self._roll = RollCall(self._world, compares=self._strategy.one_result)
             self._also_meets = also_meets
@@ -70,15 +72,22 @@ class Weights:
         self.vector.release()
 
     @property
+    def _has_rounds(self) -> bool:
+        return self._strategy.lockstep and not self._strategy.replicated
+
+    @property
     def _apart(self) -> bool:
         """Whether workers have different weights during the run, and exchange them."""
-        return self._strategy.lockstep and not self._strategy.replicated and self._world.size > 1
+        return self._has_rounds and self._world.size > 1
 
     def _watch(self, vector: ParameterVector) -> None:
         self.vector = vector
         self._in_vector = {id(parameter) for parameter in vector.parameters.values()}
         self._loads = LoadWatch(self._module, vector, self._before_load)
-        self._copies = OptimizerCopies([] if self._strategy.replicated else self._optimizers, vector)
+        self._overwrites = _overwrites_of(vector)
+        self._first_fingerprint = self._fingerprint() if self._is_at_the_start else None
+        optimizers = [member for each in self._optimizers for member in members_of(each)]
+        self._copies = OptimizerCopies([] if self._strategy.replicated else optimizers, vector)
         self._others = Others(self._optimizers[0], [*vector.parameters.values(), *self.ignored]) if self._optimizers else None
 
     # --- a step --------------------------------------------------------------------------------------------------------------
@@ -86,11 +95,14 @@ class Weights:
     def before_step(self, step: int) -> bool:
         """Calls the roll if that is due, and then the strategy's ``before_step``."""
         self._step = step
+        self._is_at_the_start = False
+        self._loads.state_dicts.before_a_move(is_a_step=True)
         if self._strategy.replicated:
             return self._strategy.before_step()
         due = self._roll is not None and (self._strategy.exchange_due or self._also_meets(step))
         with self.vector.live(), self._copies.following():
             self._constraints.before_step()
+            self._overwrites.before_step(memory_of(self._strategy))
             if self._roll is not None and due and self._roll.go_on(step):
                 self._reunite()
             return self._strategy.before_step()
@@ -98,46 +110,73 @@ class Weights:
     @contextmanager
     def moving(self) -> Iterator[None]:
         """Context in which the strategy may change its vector. The parameters and their copies follow."""
+        self._loads.state_dicts.before_a_move()
         if self._strategy.replicated:
             with self.vector.live() if self._strategy.forward_only else nullcontext():
                 yield
             return
         with self.vector.live(), self._copies.following():
             yield
+        self._take_for_the_strategys()
+
+    def _take_for_the_strategys(self) -> None:
+        """Notes the present weights, from which the script's writes will differ."""
         self._loads.forget()
+        if self._is_at_the_start:
+            self._first_fingerprint = self._fingerprint()
         if self._has_a_script:  # our own loop writes no weights
             self._constraints.after_step()
+        if self._has_a_script or self._world.elastic:  # a site that ends early makes no last exchanges
+            self._overwrites.after_a_move()
 
     @contextmanager
     def holding(self, parameters: Tensor) -> Iterator[None]:
-        """Context in which the module holds other ``parameters [1, d]``. Weights that the script loads inside it stay."""
+        """Context in which the module holds other ``parameters [1, d]``. What the script writes or loads inside it stays."""
+        self._loads.state_dicts.before_a_move()
         self.vector.read()
         own, *rounded = (tensor.to(CPU, copy=True) for tensor in (self.vector.x, *self.vector.rounded))
         with self.vector.live():
             self.vector.x.copy_(parameters)
+        shown = self._fingerprint()
         try:
             with self._copies.equal_to_the_weights():
                 yield
         finally:
             if not self.reclaim():
+                self.vector.read()
+                was_written = not torch.equal(shown, self._fingerprint())
+                for unit in self.vector.layout.units if was_written else ():
+                    keep_writes(unit.flat(own), unit.flat(parameters).to(own), unit.flat(self.vector.x).cpu())
                 self.vector.x.copy_(own)
                 self.vector.write()
-                for tensor, values in zip(self.vector.rounded, rounded, strict=True):
+                for tensor, values in () if was_written else zip(self.vector.rounded, rounded, strict=True):
                     tensor.copy_(values)
+
+    def exporting(self) -> AbstractContextManager[None]:
+        return self._loads.state_dicts.of_temporary_weights()
 
     def renew_copies(self) -> None:
         self._copies.renew()
 
     def saving(self) -> AbstractContextManager[None]:
-        return self._loads.copying_to_the_host()
+        return self._loads.state_dicts.for_a_file()
 
     # --- weights that the script loads ---------------------------------------------------------------------------------------
 
-    def reclaim(self) -> bool:
-        """Notices parameters with other memory, and loaded weights. Returns whether there were the latter."""
+    def reclaim(self, has_ended: bool = False) -> bool:
+        """Notices parameters with other memory, and loaded weights. Returns whether there were the latter.
+
+        ``has_ended`` tells that the last step was the loop's last.
+        """
         self.vector.reclaim()
+        self._loads.state_dicts.take_late_writes()
+        if self._was_loaded_in_place(has_ended):
+            self._loads.count_as_a_load()
         if not self._loads.take_load():
             return False
+        self._overwrites.own = None
+        if self._is_at_the_start:
+            self._first_fingerprint = self._fingerprint()
         has_begun = self._step > 0 or self._world.is_newcomer  # a newcomer has the run's state by now
         if self._world.elastic and has_begun and self._step != self._strategy.total_steps:
             raise UserError(LOADED_IN_THE_MIDDLE)
@@ -146,8 +185,20 @@ class Weights:
             self._roll.origin = checksum(self.vector.x) + self._step
         return True
 
+    def _was_loaded_in_place(self, has_ended: bool) -> bool:
+        if not (has_ended or self._is_at_the_start):
+            return False
+        self.vector.read()
+        if self._is_at_the_start and self._first_fingerprint is not None:
+            return not torch.equal(self._first_fingerprint, self._fingerprint())
+        return self._overwrites.is_a_load()
+
+    def _fingerprint(self) -> Tensor:
+        """Returns bytes that change with the vector. Its sums alone would miss entries that have changed places."""
+        return torch.cat([each.flatten().view(torch.uint8) for each in (block_sums(self.vector.x), self._overwrites.sample())])
+
     def _before_load(self) -> None:
-        if not self._strategy.one_result:  # the parameters themselves may be lent to an exchange
+        if not self._strategy.one_result:  # a user's strategy may have lent the parameters themselves to an exchange
             self._strategy.settle()
 
     def _reunite(self) -> None:
@@ -278,9 +329,15 @@ class Weights:
         for live, values in zip(self.vector.rounded, saved.get("rounded", []), strict=True):
             live.copy_(values)
         self.vector.read()
-        self._loads.forget()
-        if self._roll is None:
-            return
-        self._constraints.after_step()
-        if self._strategy.one_result:  # the saved run may have ended before a repair
+        self._is_at_the_start = False
+        self._take_for_the_strategys()
+        if self._roll is not None and self._strategy.one_result:  # the saved run may have ended before a repair
             self._roll.origin = checksum(self._strategy.evaluation())
+
+
+def _overwrites_of(vector: ParameterVector) -> Overwrites:
+    units, x = vector.layout.units, vector.x
+    numbers, places = sampled_places([unit.numel for unit in units])
+    offsets = torch.tensor([units[number].offset for number in numbers], dtype=torch.int64, device="cpu")
+    index = (places + offsets[:, None]).to(x.device)
+    return Overwrites(lambda: x[0][index])

@@ -2,6 +2,7 @@
 
 import atexit
 import json
+from collections.abc import Sequence
 from dataclasses import replace
 from importlib import import_module
 from typing import Any
@@ -19,6 +20,7 @@ from disttrain.config import load_config
 from disttrain.config.load import Settings, validate
 from disttrain.config.yaml import Origin
 from disttrain.driver.attachment import Attachment, followed
+from disttrain.driver.several import SeveralOptimizers, members_of
 from disttrain.errors import UserError, users_mistakes
 from disttrain.federated import federated_algorithms
 from disttrain.integrations.beginning import Request, begin_alone, begin_among
@@ -47,7 +49,7 @@ SHARDED = "a sharded model needs FSDP2 (torch's fully_shard): otherwise switch D
 
 def attach(
     model: Any,
-    optimizer: Optimizer | OptimizerConfig | None = None,
+    optimizer: Optimizer | Sequence[Optimizer] | OptimizerConfig | None = None,
     strategy: str | StrategyConfig = "ddp",
     *,
     steps: int | None = None,
@@ -77,8 +79,8 @@ def attach(
             strategy exchanges no gradients, or if there is one process. Or a Trainer of transformers, TRL or Lightning, before
             it trains: it then finishes by itself. Any of these may shard its model by FSDP2 (``fully_shard``). The processes of
             a mesh are then one worker. Without ``join``, a Trainer has only one mesh, and so takes the strategy ``ddp``.
-        optimizer: the optimizer whose steps count. For a Trainer of transformers or TRL: an optimizer's config, such as
-            ``MuonConfig()``, or None for the Trainer's own.
+        optimizer: the optimizer whose steps count, or a list of several that the loop steps once each in every step. For a
+            Trainer of transformers or TRL: an optimizer's config, such as ``MuonConfig()``, or None for the Trainer's own.
         strategy: a strategy's name, its config, or a YAML file with a ``strategy`` section.
         steps: the length of the run in optimizer steps, which some strategies use. A Trainer knows it.
         seed: for the strategy's random numbers. For a Trainer of transformers, 0 stands for the Trainer's own seed.
@@ -177,16 +179,18 @@ def begin(
     """Begins a strategy on a model and an optimizer, as the loop's library has wrapped them. A Trainer brings its ``world``."""
     model = _innermost(model)
     module = model.module if isinstance(model, DistributedDataParallel) else model
-    optimizers = _nested_optimizers(optimizer)
-    request = replace(request, scaler=request.scaler or _scaler_of(optimizers[0]))
+    chains = [
+        _nested_optimizers(each) for each in (optimizer if optimizer and isinstance(optimizer, list | tuple) else [optimizer])
+    ]
+    request = replace(request, scaler=request.scaler or _scaler_of(chains[0][0]))
+    optimizers = chains[0] if len(chains) == 1 else _as_one(chains, request)
     optimizer = optimizers[-1]
     has_fsdp2 = bool(sharded_parts(module))
     if not has_fsdp2 and SHARDS & {type(each).__name__ for each in (*model.modules(), *model.parameters())}:
         raise UserError(SHARDED)
     with users_mistakes():
         check_alike([(name, p) for name, p in module.named_parameters() if p.requires_grad], dtypes=False)
-    if optimizer in followed:
-        raise UserError("this optimizer already has a strategy: call finish() on it first")
+    _refuse_a_second_strategy(module, optimizer)
     if site is not None:
         if module is model and not has_fsdp2 and dist.is_initialized() and dist.get_world_size() > 1:
             raise UserError("the processes of a site average their gradients themselves: put the model into torch's DDP")
@@ -203,6 +207,36 @@ def begin(
     return _announced(begin_among(world, model, optimizers, request))
 
 
+def _as_one(chains: list[list[Optimizer]], request: Request) -> list[Optimizer]:
+    """Returns the wrappers of several optimizers, and last one that stands for those that step."""
+    if request.scaler is not None and request.scaler.is_enabled():
+        raise UserError("a GradScaler may skip the step of one optimizer and make another's, which no strategy can follow: "
+                        "compute in bfloat16, or take one optimizer. disttrain's Muon has an AdamW inside")  # fmt: skip
+    return [*(wrapper for chain in chains for wrapper in chain[:-1]), SeveralOptimizers([chain[-1] for chain in chains])]
+
+
+def _refuse_a_second_strategy(module: nn.Module, optimizer: Optimizer) -> None:
+    if any(member in followed for member in members_of(optimizer)):
+        raise UserError("this optimizer already has a strategy: call finish() on it first")
+    own, in_the_model = _held_by(optimizer), set(map(id, module.parameters()))
+    if any(theirs & in_the_model and not theirs & own for theirs in map(_held_by, followed)):
+        raise UserError("this model already has a strategy, with another optimizer: give attach() all of them at once, as in "
+                        "attach(model, [muon, adamw], ...), or call finish() first")  # fmt: skip
+
+
+def _held_by(optimizer: Optimizer) -> set[int]:
+    return {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+
+
+def _tell_of_other_parameters(attached: Attachment) -> None:
+    """A second optimizer that the strategy does not follow would step after each exchange has begun."""
+    held, exchanged = _held_by(attached.optimizer), {unit.name for unit in attached.strategy.layout.units}
+    others = [name for name, p in attached.module.named_parameters() if name in exchanged and id(p) not in held]
+    if others and attached.strategy.lockstep and not attached.strategy.replicated:
+        logger.warning(f"{others[0]} requires gradients, and the optimizer that attach() was given does not have it. If another "
+                       "one steps it, give attach() a list of both. If none does, freeze it, to save its bytes")  # fmt: skip
+
+
 def _announced(account: Account) -> Account:
     """Tells of a strategy that has begun among several workers."""
     world, strategy = account.world, account.attached.strategy
@@ -211,6 +245,7 @@ def _announced(account: Account) -> Account:
         logger.info("%s on %d workers%s", account.name, world.size, f": {strategy.description}" if strategy.description else "")
         if strategy.warning:
             logger.warning("%s", strategy.warning)
+        _tell_of_other_parameters(account.attached)
     return account
 
 

@@ -12,9 +12,11 @@ from torch.optim import Optimizer
 from disttrain.balance.allocation import Row
 from disttrain.balance.settings import PaceSetting, given_pace
 from disttrain.driver.attachment import attach
+from disttrain.driver.several import adopt_dtypes, members_of
 from disttrain.driver.sharded.attachment import ShardedSite
 from disttrain.driver.sharded.crew import Crew
 from disttrain.driver.sharded.engines import engine_for
+from disttrain.driver.sharded.model import start_from_one_model
 from disttrain.driver.sharded.part import ShardedPart
 from disttrain.elastic.names import check_name
 from disttrain.errors import UserError, users_mistakes
@@ -154,8 +156,10 @@ def part_of(module: nn.Module, optimizer: Optimizer, request: Request, crew: Cre
     with users_mistakes():
         part = ShardedPart(module, engine_for(request.strategy), crew)
     check_sharded(module, optimizer, request)
-    if part.crew.is_first and not type(optimizer).__module__.startswith(("torch.optim.", "disttrain.")):
-        logger.warning(f"if {type(optimizer).__name__} keeps copies of the weights, as schedule-free ones do, take another: "
+    start_from_one_model(module, part.crew)
+    foreign = [each for each in members_of(optimizer) if not type(each).__module__.startswith(("torch.optim.", "disttrain."))]
+    if part.crew.is_first and foreign:
+        logger.warning(f"if {type(foreign[0]).__name__} keeps copies of the weights, as schedule-free ones do, take another: "
                        "in a sharded site they do not follow the rounds")  # fmt: skip
     return part
 
@@ -167,9 +171,10 @@ def check_sharded(module: nn.Module, optimizer: Optimizer, request: Request) -> 
     known = {id(parameter) for parameter in module.parameters()}
     if any(id(parameter) not in known for group in optimizer.param_groups for parameter in group["params"]):
         raise UserError("the optimizer has parameters that the sharded model does not have: build it after fully_shard")
-    if isinstance(optimizer, MatrixOptimizer) and any(id(parameter) not in known for parameter in optimizer.state):
-        raise UserError(f"{type(optimizer).__name__} has its state for the whole model: call model = accelerator.prepare(model) "
-                        "first, then build the optimizer, and give it to accelerator.prepare_optimizer()")  # fmt: skip
+    for each in members_of(optimizer):
+        if isinstance(each, MatrixOptimizer) and any(id(parameter) not in known for parameter in each.state):
+            raise UserError(f"{type(each).__name__} has its state for the whole model: call model = accelerator.prepare(model) "
+                            "first, then build the optimizer, and give it to accelerator.prepare_optimizer()")  # fmt: skip
 
 
 def begin_behind_the_first(
@@ -183,6 +188,5 @@ def begin_behind_the_first(
     kind = ShardedSite if briefing["is_elastic"] else FixedSite
     attached = kind.following(module, engine_for(request.strategy), part, briefing)
     attached.follow(optimizers[-1], sees_overflow=False, wrappers=optimizers[:-1])
-    if isinstance(optimizers[-1], MatrixOptimizer):
-        optimizers[-1].adopt(briefing["ns_dtypes"])
+    adopt_dtypes(optimizers[-1], briefing["ns_dtypes"])
     return Account(attached, request.strategy.name)

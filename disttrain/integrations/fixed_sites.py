@@ -13,15 +13,8 @@ from disttrain.driver.sharded.base import Sharded
 from disttrain.driver.sharded.part import ShardedPart
 from disttrain.errors import UserError
 from disttrain.log import logger
-from disttrain.parameters import sha256_of
-from disttrain.process.differences import refuse_differences
 from disttrain.strategies.base import Strategy
 from disttrain.worlds import World
-
-SAME_START = (
-    "Sharded sites do not send each other whole models: set one seed before the model is made, or load the same weights. "
-    "To resume, call exchange.load_state_dict() in every process"
-)
 
 
 class FixedWorker(Sharded):
@@ -34,6 +27,7 @@ class FixedWorker(Sharded):
         """Takes the world of this worker's processes, and gives all processes of the run the first one's buffers."""
         self._inside, self._averages_buffers = inside, averages_buffers
         self._merge_buffers(average=False)
+        self._buffers.begin()
 
     def finish(self) -> nn.Module:
         self.reshard()
@@ -58,19 +52,20 @@ class PlainFSDP(FixedWorker):
     def _widen_if_needed(self, step: int) -> None:
         """Does nothing, because no strategy has to know which parameters are trained."""
 
+    def _keeps_own_buffers(self) -> bool:
+        """Nothing is to be said: torch's FSDP broadcasts no buffers either."""
+        return False
+
 
 class FixedSite(FixedWorker, ShardedSite):
     """One of several sharded workers. Their first processes exchange, and decide for the others."""
 
     def __init__(self, module: nn.Module, engine: Strategy, part: ShardedPart, world: World, seed: int) -> None:
         super().__init__(module, engine, part, world, seed)
-        self._has_begun = self._skips = False
+        self._skips = False
+        self._compares_starts = True
         self._roll = RollCall(world, compares=False) if self._crew.is_first else None
         self._skip_in_all = self._crew.task("skip", self.skip_update)
-        self._hash = self._crew.task("hash", self._hash_of_the_weights)
-
-    def _hash_of_the_weights(self) -> str:
-        return f"hash {sha256_of(dict(self._model.parameters))[:16]}"
 
     # --- a step ------------------------------------------------------------------------------------------------------
 
@@ -79,7 +74,7 @@ class FixedSite(FixedWorker, ShardedSite):
         return not self._skips
 
     def _prepare_step(self) -> None:
-        if self._was_loaded and self._engine.steps:
+        if self._writes.was_loaded and self._engine.steps:
             raise UserError("weights were loaded in the middle of a run of sharded sites, whose rounds would undo that: load "
                             "them before the first step and exchange.load_state_dict(), or after the last step")  # fmt: skip
         if self._skips:  # only the first process's balancer knows
@@ -93,10 +88,6 @@ class FixedSite(FixedWorker, ShardedSite):
         except UserError:
             raise UserError("sharded sites cannot train more parameters later: let all require gradients at the start") from None
 
-    def _open_step(self) -> bool:
-        self._crew.lead(self._open_in_the_first)
-        return True
-
     def _open_in_the_first(self) -> None:
         assert self._roll is not None
         self._refuse_unlike_starts()
@@ -104,14 +95,6 @@ class FixedSite(FixedWorker, ShardedSite):
         if self.strategy.exchange_due or self.status.meets_after(step):
             self._roll.go_on(step)
         self.strategy.before_step()
-
-    def _refuse_unlike_starts(self) -> None:
-        """Runs as late as possible, because a script may load weights or resume after ``attach``."""
-        if not self._has_begun:
-            steps = self._engine.steps  # after some, the sites' weights differ rightly
-            start = {"the steps made": steps, "the first weights": None if steps else self._hash()}
-            refuse_differences(self.strategy.world, "start", start, SAME_START)
-            self._has_begun = True
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
@@ -126,17 +109,8 @@ class FixedSite(FixedWorker, ShardedSite):
         self._crew.lead(in_the_first)
 
     def merge(self) -> None:
-        loaded = self.copy_of_the_weights() if self._was_loaded else None
-        self.catch_up()
-        self._crew.lead(lambda: self.take(self.strategy.finish))
-        if loaded is not None:
-            self.put_back(loaded)
-        self._crew.lead(self._check_the_result)
-
-    def _check_the_result(self) -> None:
-        result = {"the weights that were loaded after the last step": self._hash() if self._was_loaded else None}
-        refuse_differences(self.strategy.world, "result", result, "Load the same in all sites, or call finish() first")
-        if averages_of(self.module):
+        super().merge()
+        if self._crew.is_first and averages_of(self.module):
             logger.warning("this site is sharded, so the sites' averages of the weights are not merged: each keeps its own")
 
     def merge_average(self, average: nn.Module) -> None:

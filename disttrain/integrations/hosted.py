@@ -9,9 +9,9 @@ from typing import Any, Literal
 import torch
 from torch import Tensor, nn
 
+from disttrain.driver.collectives import counting
 from disttrain.errors import UserError
 from disttrain.integrations import worker_files
-from disttrain.integrations.collectives import counting
 from disttrain.integrations.handle import Training
 from disttrain.integrations.records import Records
 from disttrain.integrations.shards import without_steps

@@ -54,6 +54,7 @@ class LightningHooks:
         self._loaded: dict[str, Any] = {}
         self._saving = ""
         self._trains = False
+        self._broadcast_buffers = True
         self._in_last_batch = self._has_saved_the_stop = False
         self._logged_step = 0
         self._undo = ExitStack()
@@ -92,6 +93,7 @@ class LightningHooks:
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         if isinstance(trainer.strategy.model, DistributedDataParallel):
+            self._broadcast_buffers = trainer.strategy.model.broadcast_buffers
             trainer.strategy.model.broadcast_buffers = False  # the sanity check comes before the strategy begins
 
     def on_test_start(self, trainer: Any, pl_module: Any) -> None:
@@ -106,22 +108,24 @@ class LightningHooks:
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         self._close()  # the finders of learning rate and batch size start several times
-        if len(trainer.optimizers) != 1:
-            raise UserError(f"a strategy follows one optimizer, and configure_optimizers() returned {len(trainer.optimizers)}")
+        if isinstance(trainer.strategy.model, DistributedDataParallel):
+            trainer.strategy.model.broadcast_buffers = self._broadcast_buffers
         scaler = getattr(trainer.precision_plugin, "scaler", None)
         steps = trainer.estimated_stepping_batches
         steps = int(steps) if 0 < steps < float("inf") else None
+        if steps is not None and trainer.max_steps > 0:
+            steps = min(steps, -(-trainer.max_steps // len(trainer.optimizers)))
         output = trainer.log_dir if trainer.loggers else None  # a broadcast, so all workers ask
         world = connect(trainer.strategy.model)
-        saved = worker_files.agree(self._saved(trainer), trainer.global_step, world)
+        saved = worker_files.agree(self._saved(trainer), step_of(trainer), world)
         batch_size = self._request.batch_size or batch_size_of(trainer, 1 if self._site is None else trainer.world_size)
         tokenizer = getattr(pl_module, "tokenizer", None) or getattr(trainer.datamodule, "tokenizer", None)
         facts = self._request.tokenizer or tokenizer_facts(tokenizer)
         request = replace(self._request, steps=steps, scaler=scaler, batch_size=batch_size, tokenizer=facts)
         if self._site is not None and isinstance(data := getattr(trainer.train_dataloader, "dataset", None), Sized):
             request = replace(request, samples=request.samples or len(data) or None)
-        account = begin(trainer.strategy.model, trainer.optimizers[0], request, world, self._site)
-        training = HostedTraining(account, lambda: trainer.global_step, self._site)
+        account = begin(trainer.strategy.model, list(trainer.optimizers), request, world, self._site)
+        training = HostedTraining(account, lambda: step_of(trainer), self._site)
         self._training = self.handle.training = training
         self._undo.callback(training.close)
         self._undo.callback(self._validation.close)
@@ -142,7 +146,7 @@ class LightningHooks:
             by_steps = [each for each in trainer.lr_scheduler_configs if each.interval == "step"]
             self._site.schedulers = [each.scheduler for each in by_steps]
             self._site.steps_each = {place: each.frequency for place, each in enumerate(by_steps)}
-            self._site.start(trainer.global_step)
+            self._site.start(step_of(trainer))
             _follow_the_run(self._site, trainer)
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
@@ -286,7 +290,7 @@ class LightningHooks:
         loaded, self._loaded = self._loaded, {}
         if "saved_as" in loaded:
             path = join(dirname(trainer.ckpt_path or ""), loaded["saved_as"])
-            return worker_files.read(_file(path, trainer), trainer.global_step)
+            return worker_files.read(_file(path, trainer), step_of(trainer))
         states = loaded.get("workers", [])  # a checkpoint of version 0.1 holds the states of all workers
         return Saved(states[trainer.global_rank]) if trainer.global_rank < len(states) else Saved()
 
@@ -316,10 +320,15 @@ def _follow_the_run(site: Site, trainer: Any) -> None:
         steps = loop.automatic_optimization.optim_progress.optimizer.step.total
     else:
         steps = loop.manual_optimization.optim_step_progress.total
-    jump = site.take_jump()
+    jump = site.take_jump() * len(trainer.optimizers)
     steps.ready += jump
     steps.completed += jump
     trainer.should_stop |= site.should_stop
+
+
+def step_of(trainer: Any) -> int:
+    """Returns the steps so far. Lightning counts those of each optimizer."""
+    return int(trainer.global_step // max(1, len(trainer.optimizers)))
 
 
 def _callback(package: str, request: Request) -> LightningHooks:

@@ -43,12 +43,12 @@ class LightningValidation:
         self._note_score()
 
     def note_checkpoint(self, path: str) -> None:
-        self._steps_of_files[path] = self._trainer.global_step
+        self._steps_of_files[path] = self._training.step
         self._note_score()
 
     def _note_score(self) -> None:
         if self._keeper is not None and (score := self._trainer.callback_metrics.get(self._keeper.monitor)) is not None:
-            self._scores[self._trainer.global_step] = self._sign * float(score)
+            self._scores[self._training.step] = self._sign * float(score)
 
     @property
     def _sign(self) -> int:

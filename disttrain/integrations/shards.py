@@ -1,13 +1,14 @@
 """The extra care that a Trainer needs if FSDP2 has sharded its model. All processes of a site must make the same calls."""
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from disttrain.driver.attachment import Attachment
+from disttrain.driver.several import members_of
 from disttrain.optim import OptimizerConfig
 from disttrain.parameters import gathered, is_sharded, shard_of, sharded_parts
 from disttrain.wrapping import wrapped
@@ -25,9 +26,13 @@ def built_on_shards(accelerator: Any, config: OptimizerConfig) -> AbstractContex
     return wrapped(accelerator, "prepare", prepare_and_build)
 
 
-def without_steps(attached: Attachment) -> AbstractContextManager[None]:
-    """Returns a context for saving. Torch's distributed checkpoints step an optimizer that has no state, and that would count."""
-    return wrapped(attached.optimizer, "step", lambda *_, **__: None) if sharded_parts(attached.module) else nullcontext()
+@contextmanager
+def without_steps(attached: Attachment) -> Iterator[None]:
+    """Context for saving. Torch's distributed checkpoints step an optimizer that has no state, and that would count."""
+    with ExitStack() as stack:
+        for optimizer in members_of(attached.optimizer) if sharded_parts(attached.module) else ():
+            stack.enter_context(wrapped(optimizer, "step", lambda *_, **__: None))
+        yield
 
 
 @contextmanager

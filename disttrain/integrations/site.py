@@ -362,7 +362,7 @@ class Site:
         assert member is not None
         strategy, others = self.attached.strategy, set(member.log.run_state.present) - {self.worker}
         self.leave()
-        self.attached.take(strategy.evaluation if others or self.was_stopped else strategy.finish)
+        self.attached.end_with(strategy.evaluation if others or self.was_stopped else strategy.finish)
         if others and not self.was_stopped:
             logger.warning("this site has ended at step %d of %d, and the others go on", member.step, self._steps)
         self._keep_the_result()

@@ -13,6 +13,7 @@ MODULES: dict[str, str | None] = {
     "strategies.attach_fsdp": "driver.sharded.in_groups",
     "strategies.attach_hook": "driver.ddp_hook",
     "strategies.attach_zero": "driver.zero",
+    "integrations.collectives": "driver.collectives",
     "strategies.prediction": "planning.prediction",
     "elastic.protocol.status": "recording.watching.text",
     "training.automatic": "training.settling",

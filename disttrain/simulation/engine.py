@@ -12,6 +12,8 @@ import torch
 from torch import Tensor, nn, optim
 from torch.optim import Optimizer
 
+from disttrain.driver.buffer_broadcast import BufferWatch, places_of_buffers
+from disttrain.driver.ddp_switches import shares_buffers
 from disttrain.federated.work import CLIPPING_EPSILON
 from disttrain.simulation.replicas import Replicas
 from disttrain.strategies.base import Strategy
@@ -45,9 +47,21 @@ class Engine:
         self.optimizer = RowOptimizer(replicas, build_optimizer, multiplier)
         self.steps, self.gradient_norms = 0, torch.full((1,), float("nan"))
         self.non_finite = torch.zeros(len(replicas), dtype=torch.int64)
+        read = {name: replicas.buffers[name] for name in places_of_buffers(replicas.template) if name in replicas.buffers}
+        self._buffers = BufferWatch(lambda: read)
         strategy.begin(replicas.x, replicas.layout, world, seed)
         for optimizer in self.optimizer.instances:
             strategy.follow(optimizer)
+
+    @torch.no_grad()
+    def share_buffers(self) -> None:
+        """Runs before the forward passes of a step: see `driver/buffer_broadcast.py`."""
+        if shares_buffers(self.strategy):
+            self._buffers.look()
+            for name in sorted(self._buffers.changed):
+                self.replicas.buffers[name].copy_(self.world.broadcast(self.replicas.buffers[name]))
+        elif self.strategy.lockstep and self.world.size > 1:
+            self._buffers.tell_of_own_values(self.steps)
 
     @torch.no_grad()
     def step(self, gradients: Tensor, skipping: Collection[int] = ()) -> None:

@@ -169,6 +169,7 @@ class Simulation(InProcessRun):
 
     def step(self) -> int:
         """Makes one step of all workers. Raises :class:`Diverged` if a worker's gradients stay non-finite."""
+        self._engine.share_buffers()
         row = self._balancer.row
         if row.is_even and not row.skipping:
             losses, tokens = self._even_losses()

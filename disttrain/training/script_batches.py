@@ -112,7 +112,7 @@ class ScriptBatches:
         self._balancer.most = most * self._usual_passes
 
     @contextmanager
-    def one_pass(self) -> Iterator[None]:
+    def one_pass(self, is_last: bool) -> Iterator[None]:
         """Surrounds the script's pass on the last batch. If memory fails before anything is sent or moved, the step restarts."""
         session, attached = self._session, self._session.attached
         if session.strategy.sharded:  # shards are gathered in every pass, so no worker can repeat one
@@ -123,11 +123,11 @@ class ScriptBatches:
             with self._weighed():
                 yield
         except (RuntimeError, MemoryError) as error:
-            may_have_sent = attached.completes and session.strategy.gradients_due and gradient_marks(self._parameters) != before
+            may_have_sent = is_last and session.strategy.gradients_due and gradient_marks(self._parameters) != before
             is_too_late = may_have_sent or session.step != step or self._taken != step + 1
             if is_too_late or not self._session.pass_size.shrink(error, self._samples, session.world.rank):
                 raise
-            attached.passes_made = 0
+            attached.begin_the_step_again()
             for parameter in self._parameters:
                 parameter.grad = None
             self._look_at_memory()

@@ -297,7 +297,7 @@ class Session:
         if not self.completed:
             if self._checkpoints.has_a_part():
                 self._checkpoints.saving.leave(self.step)
-            self.attached.take(self.strategy.evaluation)
+            self.attached.end_with(self.strategy.evaluation)
         else:
             self._merge_once()
             self.attached.undo_drift()

@@ -2,7 +2,9 @@
 
 import functools
 import gc
+import logging
 import os
+from contextlib import contextmanager
 
 import pytest
 import torch
@@ -104,3 +106,15 @@ def started(directory, *overrides):
     config.parent.mkdir(exist_ok=True)
     config.write_text("training: {steps: 24, batch_size: 8}\nrecording: {report: false}\n")
     return disttrain.Run.from_config(config, overrides)
+
+
+@contextmanager
+def logged():
+    """Yields the list of disttrain's messages inside this context."""
+    said, handler = [], logging.Handler()
+    handler.emit = lambda record: said.append(record.getMessage())
+    logging.getLogger("disttrain").addHandler(handler)
+    try:
+        yield said
+    finally:
+        logging.getLogger("disttrain").removeHandler(handler)

@@ -5,7 +5,7 @@ import torch
 from torch import nn
 from torch.overrides import TorchFunctionMode
 
-from disttrain.driver.constraints import BLOCK, _block_sums
+from disttrain.driver.constraints import BLOCK, block_sums
 from disttrain.parameters import ParameterVector
 
 
@@ -26,9 +26,9 @@ def test_a_write_changes_the_sum_of_its_block_and_no_sum_needs_a_copy(dtype):
     d = 9 * BLOCK + 1
     x = ParameterVector({"weight": nn.Parameter(torch.ones(d, dtype=dtype))}).x
     for place in (0, BLOCK - 1, BLOCK, d - 1):
-        before = _block_sums(x)
+        before = block_sums(x)
         x[0, place] = 2
-        assert (_block_sums(x) != before).nonzero().flatten().tolist() == [place // BLOCK]
+        assert (block_sums(x) != before).nonzero().flatten().tolist() == [place // BLOCK]
     with Sums() as sums:
-        _block_sums(x)
+        block_sums(x)
     assert sums.conversions == {(torch.int32, torch.int32)}

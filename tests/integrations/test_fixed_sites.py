@@ -10,6 +10,7 @@ from torch.distributed.device_mesh import DeviceMesh
 import disttrain
 from disttrain.errors import UserError
 from disttrain.parameters import gathered, is_sharded
+from tests.driver.loops import logged
 from tests.integrations.sites import network
 from tests.integrations.test_sharded_site import AUTO, ISOTROPIC, OPTIMIZERS
 from tests.optim.test_dtensors import Odd, give_gradients, mesh_of
@@ -162,6 +163,55 @@ def test_weights_may_be_loaded_before_the_first_step_and_after_the_last(workers)
     for moved, result in workers(3, with_loaded_weights):
         assert 0 < (moved - 1).abs().max() < 0.5
         assert (result == 2).all()
+
+
+def with_writes_in_place(world):
+    def written(value_of):
+        loop = Loop(UNEQUAL)
+        own = loop.train(range(7))
+        with loop.exchange.exported():
+            common, kept = weights_of(loop.model), loop.model.state_dict()
+        assert torch.equal(torch.cat([gathered(kept[name]).flatten() for name, _ in loop.model.named_parameters()]), common)
+        assert torch.equal(weights_of(loop.model), own)
+        with loop.exchange.exported():
+            loop.model.state_dict()["qkv.weight"].fill_(3.0)
+        assert (gathered(loop.model.qkv.weight) == 3).all()
+        assert (weights_of(loop.model) == own).sum() == len(own) - loop.model.qkv.weight.numel()
+        loop.train(range(7, 10))
+        for each in loop.model.state_dict().values():
+            each.fill_(value_of(loop.site))
+        return loop.result([])
+
+    with logged() as said:
+        return written(lambda site: 2.0), written(float), said
+
+
+def test_writes_in_place_stay_and_are_the_result_if_all_sites_make_the_same(workers):
+    everybody = workers(3, with_writes_in_place)
+    for alike, unlike, _ in everybody:
+        assert (alike == 2).all()
+        assert torch.equal(unlike, everybody[0][1])
+    assert sum("not alike in all sites" in line for line in everybody[0][2]) == 1
+
+
+def with_two_optimizers(world, sites):
+    site, mesh = site_and_mesh(sites)
+    torch.manual_seed(0)
+    model = sharded(Odd(), mesh)
+    first, *others = model.parameters()
+    optimizers = [torch.optim.SGD([first], 0.1), torch.optim.AdamW(others, 0.01)]
+    exchange = disttrain.attach(model, optimizers, "diloco", period=4, pace="equal")
+    for step in range(10):
+        give_gradients(model, 100 * site + step)
+        for optimizer in optimizers:
+            optimizer.step()
+        exchange.load_state_dict(exchange.state_dict())
+    return weights_of(exchange.finish())
+
+
+@slow
+def test_sharded_sites_may_have_several_optimizers(workers):
+    torch.testing.assert_close(workers(3, with_two_optimizers, UNEQUAL), workers(2, with_two_optimizers, None)[:1] * 3)
 
 
 def refusals(world):

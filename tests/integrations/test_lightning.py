@@ -126,6 +126,35 @@ def only_weights(folder):
     return observed(folder, callbacks=[saving])
 
 
+def with_two_optimizers():
+    module = regression()
+    module.automatic_optimization = False
+    loss_of = module.training_step
+
+    def training_step(batch, batch_idx):
+        module.manual_backward(loss_of(batch, batch_idx))
+        for optimizer in module.optimizers():
+            optimizer.step()
+            optimizer.zero_grad()
+
+    module.training_step = training_step
+    module.configure_optimizers = lambda: [torch.optim.AdamW(part.parameters(), 1e-3) for part in (module.net[:2], module.net[2])]
+    return module
+
+
+@situation
+def two_optimizers(folder):
+    trainer, exchange = prepared(folder)
+    straight = fit(trainer, with_two_optimizers())
+    resumed = fit(prepared(folder / "again")[0], with_two_optimizers(), folder / "step=16.ckpt")
+    return exchange.step, sha256_of(straight.net.state_dict()), sha256_of(resumed.net.state_dict())
+
+
+def test_two_optimizers_train_and_resume_as_one(pair):
+    expected = outcome(pair, plain)[0]["result"]
+    assert [tuple(each) for each in outcome(pair, two_optimizers)] == [(24, expected, expected)] * 2
+
+
 @pytest.mark.parametrize("which", [plain, only_weights])
 def test_checkpoints_hold_what_was_validated_and_the_last_one_the_result(pair, which):
     one, other = outcome(pair, which)

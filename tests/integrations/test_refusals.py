@@ -130,10 +130,10 @@ def lightning_trainer(optimizers=1, **hooks):
     )  # fmt: skip
 
 
-def test_several_optimizers_in_lightning():
+def test_optimizers_of_the_same_parameters_in_lightning():
     model, each = lightning_trainer(optimizers=2)
     disttrain.attach(each, strategy="co2")
-    with pytest.raises(UserError, match=r"a strategy follows one optimizer, and configure_optimizers\(\) returned 2"):
+    with pytest.raises(UserError, match="a parameter is in several of the optimizers"):
         each.fit(model, torch.utils.data.DataLoader(tokens()))
 
 

@@ -15,6 +15,7 @@ from torch.utils.data import TensorDataset
 
 from disttrain import Run
 from disttrain.elastic.store.joining import new_line
+from disttrain.parameters import gathered
 from tests.training.test_sharded import SHARDED, distance, records
 
 CONFIG = """
@@ -53,6 +54,33 @@ def script(config, folder, overrides, line=None):
         final = run.mean(F.mse_loss(module(inputs), inputs.sum(1)))
     is_sharded = type(next(run.finish().parameters())).__name__ == "DTensor"
     return final, is_sharded, run.is_main, run.part
+
+
+def begun_apart_and_loaded(config, folder, overrides):
+    """Each process makes a model of its own, and writes other weights into it after the last step."""
+    run = Run.from_config(config, [f"run.directory={folder}", "training.gradient_accumulation=1", *overrides])
+    torch.manual_seed(int(os.environ["RANK"]))
+    module = Blocks()
+    module.register_buffer("offset", torch.randn(3))
+    made = {name: each.clone() for name, each in module.state_dict().items()}
+    model, optimizer = run.prepare(module)
+    begun = {name: gathered(each).clone() for name, each in module.state_dict().items()}
+    for (x,) in run.shard(TensorDataset(torch.ones(40, 5))):
+        model(x).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        run.record(1.0)
+    for each in module.state_dict().values():
+        each.fill_(2.0)
+    run.finish()
+    return made, begun
+
+
+@pytest.mark.parametrize("overrides", [[SHARDED, "strategy={name: thin_link, period: 3}"]], ids=["training.sharding"])
+def test_all_processes_begin_from_the_first_ones_model_and_end_with_what_they_have_loaded(launched, config, tmp_path, overrides):
+    everybody = launched(2, begun_apart_and_loaded, config, tmp_path / "run", overrides)
+    torch.testing.assert_close([begun for _, begun in everybody], [everybody[0][0]] * 2, rtol=0, atol=0)
+    assert all((each == 2).all() for each in load_file(tmp_path / "run/model.safetensors").values())
 
 
 def three_runs(config, folder, overrides):

@@ -9,16 +9,19 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from disttrain.driver.constraints import means_of, written_by_anybody
+from disttrain.driver.constraints import means_of, memory_of, written_by_anybody
 from disttrain.driver.copies import averages_of, merge_common
+from disttrain.driver.loading import Written
 from disttrain.driver.sharded.base import Sharded
 from disttrain.driver.sharded.engines import Engines
 from disttrain.driver.sharded.part import ShardedPart
 from disttrain.driver.sharded.relay import RelayedLane
+from disttrain.driver.sharded.writes import ShardWrites
 from disttrain.driver.weights import LOADED_IN_THE_MIDDLE
 from disttrain.errors import UserError
 from disttrain.log import logger
-from disttrain.parameters import Unit, as_shard, is_sharded, shard_of
+from disttrain.parameters import Unit, as_shard, is_sharded, sha256_of, shard_of
+from disttrain.process.differences import refuse_differences
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.local_updates.engine import LocalUpdates
 from disttrain.strategies.optimizer_kind import OptimizerKind, Steps
@@ -26,6 +29,10 @@ from disttrain.worlds.same_start import make_equal
 from disttrain.worlds.stacked_world import StackedWorld
 from disttrain.worlds.world import World
 
+SAME_START = (
+    "Sharded sites do not send each other whole models: set one seed before the model is made, or load the same weights. "
+    "To resume after attach(), call exchange.load_state_dict() in every process"
+)
 SECONDS_TO_END = 10.0
 """For the last answers between the processes. A thread that gloo wakes while Python ends would abort its process."""
 
@@ -66,9 +73,12 @@ class ShardedSite(Sharded):
         engine.begin(part.x, part.division.layout, world, seed)
         super().__init__(module, engine if part.crew.is_first else _Follower(engine), part.model, part.crew)
         self._engine, self._engines = engine, Engines(engine, part)
-        self._was_loaded = self._has_ended = False
-        self._ends_as_a_script = False
-        self._ends.callback(module.register_load_state_dict_post_hook(lambda *_: setattr(self, "_was_loaded", True)).remove)
+        self._has_ended = self._ends_as_a_script = self._compares_starts = False
+        self._hash = self._crew.task("hash of the weights", lambda: f"hash {sha256_of(dict(self._model.parameters))[:16]}")
+        self._writes = ShardWrites(module, lambda: part.model.shards, self._ends)
+        part.model.after_writing = self._writes.after_a_move
+        self._set_aside = self._crew.task("set aside", self._set_a_load_aside)
+        self._take_back = self._crew.task("take back", self._writes.take_back)
         self._ends.callback(setattr, self, "_has_ended", True)
         self._ends.callback(engine.await_exchanges, SECONDS_TO_END)
         self._set_buffers = self._crew.task("buffers", self._copy_buffers)
@@ -99,16 +109,30 @@ class ShardedSite(Sharded):
     # --- a step ------------------------------------------------------------------------------------------------------
 
     def _prepare_step(self) -> None:
-        was_loaded, self._was_loaded = self._was_loaded, False
+        was_loaded = self._writes.was_loaded
+        self._writes.before_step(memory_of(self._engine))
         if was_loaded and (self.counts.steps or self._engine.world.is_newcomer) and self.counts.steps != self._engine.total_steps:
             raise UserError(LOADED_IN_THE_MIDDLE)
         super()._prepare_step()
 
     def _open_step(self) -> bool:
-        self._crew.lead(self.strategy.before_step)
+        self._crew.lead(self._open_in_the_first)
         return True
 
+    def _open_in_the_first(self) -> None:
+        self._refuse_unlike_starts()
+        self.strategy.before_step()
+
+    def _refuse_unlike_starts(self) -> None:
+        """Runs as late as possible, because a script may load weights or resume after the strategy has begun."""
+        if self._compares_starts:
+            steps = self._engine.steps  # after some, the sites' weights differ rightly
+            start = {"the steps made": steps, "the first weights": None if steps else self._hash()}
+            refuse_differences(self.strategy.world, "start", start, SAME_START)
+            self._compares_starts = False
+
     def _close_step(self) -> None:
+        self._writes.after_a_move()
         self._crew.lead(super()._close_step)
 
     # --- the weights -------------------------------------------------------------------------------------------------
@@ -131,19 +155,27 @@ class ShardedSite(Sharded):
         if result().data_ptr() != self.strategy.x.data_ptr():
             self._engines.take_evaluation()
 
-    def exported(self) -> AbstractContextManager[None]:
-        return nullcontext() if self._has_ended or self._was_loaded else super().exported()
+    def end_with(self, result: Callable[[], Tensor]) -> None:
+        written = self._set_aside()
+        self.take(result)
+        self._take_back(bool(written))
 
-    @contextmanager
-    def _holding_others(self, parameters: Tensor) -> Iterator[None]:
-        own = self.copy_of_the_weights()
-        self.strategy.x.copy_(parameters)
-        self._engines.write()
-        try:
-            yield
-        finally:
-            if not self._was_loaded:
-                self.put_back(own)
+    def _set_a_load_aside(self) -> Written:
+        """Returns how the script has given any process other weights since the last step."""
+        written = Written(int(self._crew.largest(torch.tensor(int(self._writes.written), device="cpu"))))
+        if written:
+            self._writes.set_aside()
+        return written
+
+    def exported(self) -> AbstractContextManager[None]:
+        return nullcontext() if self._has_ended or self._writes.was_loaded else super().exported()
+
+    def _holding_others(self, parameters: Tensor) -> AbstractContextManager[None]:
+        def show() -> None:
+            self.strategy.x.copy_(parameters)
+            self._engines.write()
+
+        return self._writes.showing(show)
 
     def copy_of_the_weights(self) -> Tensor:
         return self._model.copy()
@@ -152,11 +184,16 @@ class ShardedSite(Sharded):
         self._model.put_back(copy)
 
     def allow_uneven_ends(self, also_meets: Callable[[int], bool] = lambda step: False) -> None:
-        self._ends_as_a_script = self._engine.world.elastic
+        world = self._engine.world
+        self._ends_as_a_script = world.elastic
+        self._compares_starts = world.size > 1 and not world.elastic
 
     @torch.no_grad()
     def merge(self) -> None:
         """Makes the last exchanges that a script with a whole model makes. Only such sites notice a script's clamps and masks."""
+        if not self._engine.world.elastic:
+            self._crew.lead(self._merge_among_fixed_sites)
+            return
         if not self._ends_as_a_script:
             super().merge()
             return
@@ -167,6 +204,23 @@ class ShardedSite(Sharded):
         for unit, mean in means_of(written, lane, held, self._joined(written)) if written else ():
             self._model.overwrite(unit.name, mean)
         self.merge_copies(self._engine.world)
+
+    def _merge_among_fixed_sites(self) -> None:
+        """Weights that the script has loaded are the result if all sites have the same. They send each other no whole models."""
+        written = self._set_aside()
+        digest = self._hash() if written else None
+        self.catch_up()
+        self.take(self.strategy.finish)
+        world = self.strategy.world
+        everybody = world.exchange_facts({"written": int(written), "hash": digest})
+        agree = len({each["hash"] for each in everybody}) == 1
+        self._take_back(agree or written == Written.LOADED)
+        if any(each["written"] == Written.LOADED for each in everybody):
+            result = {"the weights that were loaded after the last step": digest}
+            refuse_differences(world, "result", result, "Load the same in all sites, or call finish() first")
+        elif written and not agree:
+            logger.warning("the script has overwritten weights after the last step, and not alike in all sites, so that counts "
+                           "as progress. To keep such weights, write them in all sites, or after finish()")  # fmt: skip
 
     def _joined(self, units: list[Unit]) -> Tensor:
         """Returns whole parameters one after another: ``[1, entries]``."""
@@ -232,7 +286,8 @@ class ShardedSite(Sharded):
         super().load_state_dict(state_dict)
 
     def restore_own(self, saved: dict[str, Any]) -> None:
-        self._was_loaded = False
+        self._writes.was_loaded = False
+        self._writes.after_a_move()
         super().restore_own(saved)
 
     def _optimizers_state(self) -> dict[str, Any]:

@@ -49,6 +49,9 @@ class Sharded(Attachment):
             self._is_spoiled = self._crew.any(not all((shard.abs() < SPOILED_WEIGHT).all() for shard in self._model.shards))
         return norm
 
+    def _keeps_own_buffers(self) -> bool:
+        return self._crew.is_first and (self._crew.size > 1 or super()._keeps_own_buffers())
+
     def _has_spoiled_weights(self) -> bool:
         return self._is_spoiled
 

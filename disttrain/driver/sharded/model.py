@@ -11,7 +11,9 @@ from disttrain.driver.sharded.building import reduce_unused_parameters
 from disttrain.driver.sharded.crew import Crew
 from disttrain.driver.sharded.division import Piece
 from disttrain.parameters import check_alike, gathered, is_sharded, reshard, shard_of
+from disttrain.worlds.same_start import start_alike
 from disttrain.worlds.shards import Cut, Holders
+from disttrain.worlds.torch_world import TorchWorld
 
 MOVED_ENTRIES = 2**24
 """About so many entries of the model move between shards and keepers at a time."""
@@ -22,6 +24,7 @@ class ShardedModel:
 
     def __init__(self, module: nn.Module, crew: Crew) -> None:
         self._module = module
+        self.after_writing: Callable[[], None] = lambda: None
         self.reshard()
         self.parameters = dict(module.named_parameters())
         self.trained: dict[str, Any] = {name: p for name, p in self.parameters.items() if p.requires_grad}
@@ -47,6 +50,7 @@ class ShardedModel:
     def _overwrite(self, name: str, whole: Tensor) -> None:
         self.reshard()
         shard_of(self.trained[name]).copy_(self._cuts[name].parts(whole)[self.holders.rank])
+        self.after_writing()
 
     # --- between shards and keepers ----------------------------------------------------------------------------------
 
@@ -61,6 +65,7 @@ class ShardedModel:
         for cuts, keepers, shards, kept in self._batches(pieces, x):
             for shard, part in zip(shards, self.holders.spread(cuts, keepers, kept, x), strict=True):
                 shard.copy_(part)
+        self.after_writing()
 
     def _batches(self, pieces: Sequence[Piece], x: Tensor) -> Iterator[tuple[list[Cut], list[int], list[Tensor], list[Tensor]]]:
         rank = self.holders.rank
@@ -87,6 +92,14 @@ class ShardedModel:
         shards = self.shards
         for shard, values in zip(shards, copy.split([each.numel() for each in shards]), strict=True):
             shard.copy_(values.view(shard.shape))
+        self.after_writing()
+
+
+def start_from_one_model(module: nn.Module, crew: Crew) -> None:
+    """Gives all processes of a worker the first one's buffers, and those of its parameters that are not sharded."""
+    reshard(module)
+    named = [*module.named_parameters(), *module.named_buffers()]
+    start_alike(module, TorchWorld(crew.group), ignored={name for name, each in named if is_sharded(each) or each.is_meta})
 
 
 def _check(name: str, parameter: Any, ranks: list[int]) -> None:

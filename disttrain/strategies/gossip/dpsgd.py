@@ -6,11 +6,11 @@ optimizer's update at x_i:
     combine while adapt    x_i ← Σ_j W_ij x_j − u_i(x_i)       the exchange of x runs while forward and backward compute u(x)
     adapt, then combine    x_i ← Σ_j W_ij (x_j − u_j(x_j))     workers wait for it
 
-The first is the paper's. It hides the exchange without any staleness and without a copy, because parameters do not change until
-the optimizer's step. In the second, workers are closer to each other, because W also mixes the last updates.
+The first is the paper's. It hides the exchange without any staleness, because parameters do not change until the optimizer's
+step. In the second, workers are closer to each other, because W also mixes the last updates.
 
-Where a step is too short to hide an exchange, the exchange may take D further rounds. The workers then send a copy x' of the
-parameters. All of them add its flow at the same later step, so that the sum is preserved:
+Where a step is too short to hide an exchange, the exchange may take D further rounds. All workers then add the flow of the
+parameters x' that they have sent at the same later step, so that the sum is preserved:
 
     D rounds late          x_i ← x_i + Σ_j W'_ij (x'_j − x'_i) − u_i(x_i),    W' and x' those of D rounds before
 
@@ -73,10 +73,11 @@ class DPSGD(Gossip):
         return True
 
     def combine(self, mixing: Mixing) -> None:
-        """Without a delay the parameters themselves are lent to the exchange: nobody changes them until they are mixed."""
+        """An exchange that outlasts this call gets a copy, because the script may write into the parameters meanwhile."""
         number = self.steps // self.period
-        self._pending.post(number % self._slots, self.start(mixing, self.x.clone() if self.config.delay else self.x))
-        if self.config.order == "adapt_then_combine":
+        waits = self.config.order == "adapt_then_combine"
+        self._pending.post(number % self._slots, self.start(mixing, self.x if waits else self.x.clone()))
+        if waits:
             self._mix(number)
 
     def finish(self) -> Tensor:

@@ -1,7 +1,7 @@
 """``Run`` in the processes of a sharded worker. The first one has the real run, and tells the others what each call comes to."""
 
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from disttrain.data import EpochOrder
 from disttrain.driver.sharded.building import shard
-from disttrain.driver.stepping import PassesMissing
+from disttrain.driver.sharded.model import start_from_one_model
 from disttrain.errors import UserError, users_mistakes
 from disttrain.parameters import is_sharded, sharded_parts
 from disttrain.process.shutdown import leave_world
@@ -79,6 +79,7 @@ class ShardedRun:
             raise UserError("training.sharding=fsdp replaces the module's parameters, and the optimizer holds the old ones: "
                             "choose one by optimizer.name, or call fully_shard before you build it")  # fmt: skip
         self.config.freeze(module)
+        start_from_one_model(module, self._crew)
         if not sharded_parts(module):
             with users_mistakes():
                 shard(module, process.mesh)
@@ -114,17 +115,8 @@ class ShardedRun:
             for samples in order.line(start, start + slot).chunk(training.gradient_accumulation):
                 yield samples.chunk(crew.size)[crew.rank].tolist()
 
-    @contextmanager
-    def accumulate(self) -> Iterator[None]:
-        attached = self._process.attached
-        attached.completes = attached.passes_made == attached.passes - 1
-        attached.hold_gradients(attached.passes_made > 0)
-        try:
-            with suppress(*[PassesMissing] * (not attached.completes)):
-                yield
-        finally:
-            attached.hold_gradients(False)
-            attached.completes = attached.passes == 1
+    def accumulate(self) -> AbstractContextManager[bool]:
+        return self._process.attached.one_pass(self._process.attached.passes)
 
     def trains(self) -> bool:
         return bool(self._on_the_first(lambda run: run.trains()))

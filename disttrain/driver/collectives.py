@@ -1,7 +1,7 @@
-"""Counts the collectives that a trainer calls by itself: for its logs, its evaluations, and its random numbers.
+"""Counts the collectives that other people's code calls: a trainer for its logs and evaluations, or an optimizer in its step.
 
 An evaluation that gathers logits can send more than a whole run of ``thin_link``. Trainers reach ``torch.distributed`` in dozens
-of places, and torch has no hook for that. So its functions are wrapped while the trainer trains.
+of places, and torch has no hook for that. So its functions are wrapped for a time.
 """
 
 import sys
@@ -16,7 +16,13 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed import distributed_c10d
 
-from disttrain.worlds.traffic import Traffic, all_gather_wire_bytes, all_reduce_wire_bytes, broadcast_wire_bytes
+from disttrain.worlds.traffic import (
+    Traffic,
+    all_gather_wire_bytes,
+    all_reduce_wire_bytes,
+    broadcast_wire_bytes,
+    transpose_wire_bytes,
+)
 from disttrain.worlds.world import CPU
 from disttrain.wrapping import wrapped
 
@@ -49,6 +55,38 @@ def _gather(
     return tensor, _bytes(tensor) if _distance(group, dst, group_dst) else 0
 
 
+def _reduce(tensor: Tensor, dst: Any = None, op: Any = None, group: Any = None, *_: Any, **__: Any) -> Sent:
+    return tensor, transpose_wire_bytes(_bytes(tensor), _size(group))  # the mean over the workers
+
+
+def _reduce_scatter(output: Tensor, input_list: list[Tensor], op: Any = None, group: Any = None, *_: Any, **__: Any) -> Sent:
+    """gloo makes an all-reduce, of which it keeps a part."""
+    by_nccl = output.is_cuda and "nccl" in dist.get_backend_config(group)
+    return output, (transpose_wire_bytes if by_nccl else all_reduce_wire_bytes)(sum(map(_bytes, input_list)), _size(group))
+
+
+def _reduce_scatter_single(output: Tensor, input: Tensor, op: Any = None, group: Any = None, *_: Any, **__: Any) -> Sent:
+    return _reduce_scatter(output, [input], op, group)
+
+
+def _all_to_all(output_tensor_list: Any, input_tensor_list: list[Tensor], group: Any = None, *_: Any, **__: Any) -> Sent:
+    own = input_tensor_list[max(0, dist.get_rank(group))]
+    return own, sum(map(_bytes, input_tensor_list)) - _bytes(own)
+
+
+def _all_to_all_single(
+    output: Tensor,
+    input: Tensor,
+    output_split_sizes: Any = None,
+    input_split_sizes: Any = None,
+    group: Any = None,
+    *_: Any,
+    **__: Any,
+) -> Sent:
+    parts = input.split(list(input_split_sizes)) if input_split_sizes else input.tensor_split(_size(group))
+    return input, _all_to_all(None, list(parts), group)[1]
+
+
 def _barrier(*_: Any, **__: Any) -> Sent:
     return torch.empty(0, device=CPU), 0
 
@@ -78,6 +116,12 @@ FORMULAS: dict[str, Callable[..., Sent]] = {
     "all_gather_into_tensor": _all_gather_single,
     "broadcast": _broadcast,
     "gather": _gather,
+    "reduce": _reduce,
+    "reduce_scatter": _reduce_scatter,
+    "reduce_scatter_single": _reduce_scatter_single,
+    "reduce_scatter_tensor": _reduce_scatter_single,
+    "all_to_all": _all_to_all,
+    "all_to_all_single": _all_to_all_single,
     "barrier": _barrier,
 }
 _inside = threading.local()  # some of these functions call each other
@@ -116,7 +160,7 @@ def _count(
         before()
         tensor, wire_bytes = formula(*args, **kwargs)
         traffic.add(_bytes(tensor), wire_bytes)
-        with traffic.waiting(tensor.device, "the trainer's own collective"):
+        with traffic.waiting(tensor.device, "the script's own collective"):
             return collective(*args, **kwargs)
     finally:
         _inside.call = False

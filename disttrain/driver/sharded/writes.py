@@ -1,0 +1,95 @@
+"""Notices what a script writes into this process's shards of a model, as ``driver/loading.py`` does for a whole one."""
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+from weakref import ref
+
+import torch
+from torch import Tensor, nn
+
+from disttrain.driver.loading import SAMPLED, Overwrites, Written, keep_writes, sampled_places
+from disttrain.parameters import is_sharded, reshard
+from disttrain.worlds.world import CPU
+from disttrain.wrapping import UncopiedHook
+
+
+class ShardWrites:
+    """Watches the ``shards`` of a module's trained parameters, until ``undo`` is closed.
+
+    Attributes:
+        was_loaded: whether ``load_state_dict`` was called since the last step.
+    """
+
+    def __init__(self, module: nn.Module, shards: Callable[[], list[Tensor]], undo: ExitStack) -> None:
+        self._module, self._shards = module, shards
+        self.was_loaded = False
+        self._numbers, places = sampled_places([shard.numel() for shard in shards()])
+        self._places = places.to(shards()[0].device)
+        self._overwrites = Overwrites(self._sample)
+        self._aside: list[Tensor] = []
+        hook = UncopiedHook(lambda *_: setattr(self, "was_loaded", True))
+        undo.callback(module.register_load_state_dict_post_hook(hook).remove)  # type: ignore[no-untyped-call]
+
+    def _sample(self) -> Tensor:
+        shards = self._shards()
+        rows = [shards[number].reshape(-1)[places] for number, places in zip(self._numbers, self._places, strict=True)]
+        return torch.stack(rows) if rows else shards[0].new_zeros(0, SAMPLED)
+
+    def before_step(self, memory: int) -> None:
+        self.was_loaded = False
+        self._overwrites.before_step(memory)
+
+    def after_a_move(self) -> None:
+        """Takes the present shards for the optimizer's or the strategy's own."""
+        self._overwrites.after_a_move()
+
+    @property
+    def written(self) -> Written:
+        """How the script has given this process other weights since the last step."""
+        return Written.LOADED if self.was_loaded else Written(self._overwrites.is_a_load())
+
+    def set_aside(self) -> None:
+        self._aside = self._copy()
+
+    def take_back(self, is_wanted: bool = True) -> None:
+        """Gives the shards the values of :meth:`set_aside`."""
+        aside, self._aside = self._aside, []
+        if is_wanted and aside:
+            self._put(aside)
+
+    @contextmanager
+    def showing(self, show: Callable[[], None]) -> Iterator[None]:
+        """Context in which the shards have the values that ``show`` gives them. What the script writes or loads there stays.
+
+        A state dict that it takes there keeps these values.
+        """
+        own, sample = self._copy(), self._overwrites.own
+        show()
+        shown, taken = self._copy(), list[ref[Any]]()
+        note = UncopiedHook(lambda _, state_dict, *__: taken.extend(map(ref, filter(_is_a_view, state_dict.values()))))
+        hook = self._module.register_state_dict_post_hook(note)
+        try:
+            yield
+        finally:
+            hook.remove()
+            for tensor in (each() for each in taken):
+                if tensor is not None:
+                    tensor._local_tensor = tensor._local_tensor.clone()
+            if not self.was_loaded:
+                for values, before, shard in zip(own, shown, self._shards(), strict=True):
+                    keep_writes(values, before, shard.cpu())
+                self._put(own)
+            self._overwrites.own = sample
+
+    def _copy(self) -> list[Tensor]:
+        return [shard.to(CPU, copy=True) for shard in self._shards()]
+
+    def _put(self, values: list[Tensor]) -> None:
+        reshard(self._module)
+        for shard, each in zip(self._shards(), values, strict=True):
+            shard.copy_(each)
+
+
+def _is_a_view(value: Any) -> bool:
+    return is_sharded(value) and not isinstance(value, nn.Parameter)
