@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -130,6 +131,9 @@ def _run_here(loaded: LoadedConfig, make: Callable[[RunFolder, StopRequest], InP
     from disttrain.simulation.in_process import Diverged
 
     loaded.print_notices()
+    if os.environ.get("WORLD_SIZE", "1") != "1":
+        print("disttrain: warning: this command simulates everything in one process, so each of the launcher's processes makes a "
+              "whole run of its own: start only one", file=sys.stderr)  # fmt: skip
     stop_request = StopRequest().listen()
     with claimed_folder(loaded) as folder:
         run = make(folder, stop_request)

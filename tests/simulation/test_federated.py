@@ -370,3 +370,12 @@ def test_validation_uses_every_sample_once_whatever_the_size_of_its_batches(conf
     monkeypatch.setattr("disttrain.simulation.federated.VALIDATION_BATCH", 256)  # of some 360 samples
     assert federate(config, tmp_path / "parts") == 0
     assert summary_of(tmp_path / "parts")["validation_loss"] == pytest.approx(summary_of(tmp_path / "whole")["validation_loss"])
+
+
+@pytest.mark.parametrize(("processes", "warns"), [("1", False), ("2", True)])
+def test_a_launcher_with_several_processes_is_told_that_each_makes_a_whole_run(
+    config, tmp_path, monkeypatch, capsys, processes, warns
+):
+    monkeypatch.setenv("WORLD_SIZE", processes)
+    assert federate(config, tmp_path / "run", "federated.rounds=1", "recording.report=false") == 0
+    assert ("start only one" in capsys.readouterr().err) == warns
