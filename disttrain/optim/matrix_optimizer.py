@@ -2,6 +2,7 @@
 
 One optimizer holds all parameters of a model. A group's ``algorithm`` says how it is stepped: by the optimizer's own algorithm,
 for matrices, or by ``"adamw"``, for the rest. Matrices of one shape are stacked and computed together: ``[k, m, n]``.
+The optimizer's ``defaults``, which schedulers read, are the settings of the matrices.
 
 State is float32 whatever the parameters' dtype (float64 for float64), exists from the start, and each tensor owns its memory.
 Gradients are never written to. If a gradient is not finite, the step changes neither parameters nor state.
@@ -43,6 +44,8 @@ from disttrain.worlds.world import World
 
 STRUCTURE = {"params", "param_names", "role", "algorithm"}
 """What a group has besides its settings."""
+OF_SCHEDULERS = {"initial_lr", "max_lr", "min_lr", "base_momentum", "max_momentum", "swa_lr"}
+"""What torch's schedulers keep in a group. One that begins at a later ``last_epoch`` expects the caller to have put it there."""
 STACK_ENTRIES = 2**22
 """The most entries of parameters that are computed together, unless one parameter has more. A stack needs some 30 bytes for each
 of them. A larger one saves no time: already a single matrix of this size keeps a GPU busy."""
@@ -85,7 +88,7 @@ class MatrixOptimizer(Optimizer):
     def __init__(self, params: ParamsT, **settings: Any) -> None:
         signature(type(self)).bind(params, **settings)
         self.config = self.config_class.model_validate(settings, strict=False)
-        super().__init__(params, {})
+        super().__init__(params, self.config.of_group(self.config.name, {}))
         names = [name for group in self._groups() for name, _ in named(group)]
         for pattern in self.config.split:
             if not any(fnmatchcase(name, pattern) for name in names):
@@ -120,14 +123,17 @@ class MatrixOptimizer(Optimizer):
         """Adds a group, with its state. If a setting or a parameter is refused, the optimizer stays as it was."""
         if self.sharding is not None:
             raise ValueError("add groups before shard(): the work is dealt out already")
+        group = self._completed(param_group)
+        of_matrices_only = self.defaults.keys() - group.keys()
         # torch's wrapper only hides the method from its compiler, and needs over a second to import that.
-        unwrap(Optimizer.add_param_group)(self, self._completed(param_group))
+        unwrap(Optimizer.add_param_group)(self, group)
+        for key in of_matrices_only:  # torch has filled in all defaults, also in a group of AdamW
+            del group[key]
         try:
-            self._begin(self.param_groups[-1])
+            self._begin(group)
         except ValueError:
             self.param_groups.pop()
             raise
-        group = self.param_groups[-1]
         if group.get("ns_dtype") == AUTO:
             self._choice = self._choice or ChosenDtype.on(self._device)
             self._automatic += (len(self.param_groups) - 1,)
@@ -138,7 +144,7 @@ class MatrixOptimizer(Optimizer):
         algorithm = given.get("algorithm", self.config.name if role in self.config.matrix_roles else ADAMW)
         if algorithm not in (self.config.name, ADAMW):
             raise ValueError(f"algorithm={algorithm!r}: a group of {type(self).__name__} has {self.config.name!r} or {ADAMW!r}")
-        own = {key: value for key, value in given.items() if key not in STRUCTURE}
+        own = {key: value for key, value in given.items() if key not in STRUCTURE | OF_SCHEDULERS}
         return {**given, "role": role, "algorithm": algorithm, **self.config.of_group(algorithm, own)}
 
     def _groups(self) -> Iterator[Group]:

@@ -32,7 +32,7 @@ def step_adamw(group: Mapping[str, Any], state: Mapping[Tensor, Mapping[str, Ten
         [],
         [state[p]["step"] for p in stepped],
         amsgrad=False,
-        beta1=group["betas"][0],
+        beta1=_beta1(group),
         beta2=group["betas"][1],
         lr=group["lr"],
         weight_decay=group["weight_decay"],
@@ -43,3 +43,14 @@ def step_adamw(group: Mapping[str, Any], state: Mapping[Tensor, Mapping[str, Ten
     for p, w in zip(own, wide, strict=True):
         if w is not p:
             p.copy_(w)
+
+
+def _beta1(group: Mapping[str, Any]) -> float:
+    """Returns the decay rate of the first moment.
+
+    OneCycleLR and CyclicLR write to one key in all groups, and Muon's is ``momentum``. They also leave ``max_momentum`` there.
+    Without that, a ``momentum`` comes from a loop that warms up Muon's own, and AdamW ignores it as torch's does.
+    """
+    is_cycled = "momentum" in group and "max_momentum" in group
+    beta1: float = group["momentum"] if is_cycled else group["betas"][0]
+    return beta1

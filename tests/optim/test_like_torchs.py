@@ -1,4 +1,4 @@
-"""What torch's own tests ask of every torch optimizer, and other files here do not: copies, hooks, groups, and all schedulers."""
+"""What torch's own tests ask of every torch optimizer, and other files here do not: copies, hooks and groups."""
 
 import copy
 import pickle
@@ -6,45 +6,9 @@ import pickle
 import pytest
 import torch
 from torch import nn
-from torch.optim import lr_scheduler
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from tests.optim.contract import each_optimizer, everything, give_gradients, groups, parameters, same, saved, train
-
-SCHEDULERS = {
-    "constant": lambda o: lr_scheduler.ConstantLR(o, factor=0.4, total_iters=4),
-    "cosine": lambda o: lr_scheduler.CosineAnnealingLR(o, T_max=4),
-    "cyclic": lambda o: lr_scheduler.CyclicLR(o, 1e-4, 1e-2, step_size_up=3, cycle_momentum=False),
-    "exponential": lambda o: lr_scheduler.ExponentialLR(o, gamma=0.9),
-    "linear": lambda o: lr_scheduler.LinearLR(o, start_factor=0.4, total_iters=4),
-    "multi step": lambda o: lr_scheduler.MultiStepLR(o, [2, 4], gamma=0.9),
-    "one cycle": lambda o: lr_scheduler.OneCycleLR(o, 1e-2, total_steps=10, cycle_momentum=False),
-    "plateau": lambda o: lr_scheduler.ReduceLROnPlateau(o, patience=0),
-    "polynomial": lambda o: lr_scheduler.PolynomialLR(o, total_iters=4, power=0.9),
-    "restarts": lambda o: lr_scheduler.CosineAnnealingWarmRestarts(o, T_0=2),
-    "sequence": lambda o: lr_scheduler.SequentialLR(o, [lr_scheduler.LinearLR(o), lr_scheduler.StepLR(o, 1)], [3]),
-    "averaging": lambda o: torch.optim.swa_utils.SWALR(o, swa_lr=1e-3, anneal_epochs=3),
-}
-
-
-def rates(optimizer, params, scheduler):
-    """The learning rates of each step, of all groups."""
-    found = []
-    for step in range(6):
-        give_gradients(params, step)
-        optimizer.step()
-        scheduler.step(*([1.0] if isinstance(scheduler, lr_scheduler.ReduceLROnPlateau) else []))
-        found.append([float(group["lr"]) for group in optimizer.param_groups])
-    return found
-
-
-@each_optimizer
-@pytest.mark.parametrize("schedule", SCHEDULERS.values(), ids=SCHEDULERS)
-def test_a_scheduler_sets_the_rates_that_it_would_set_for_adamw(make, schedule):
-    params, others = parameters(), parameters()
-    ours = make(groups(params))
-    theirs = torch.optim.AdamW([{"params": group["params"], "lr": group["lr"]} for group in make(groups(others)).param_groups])
-    assert rates(ours, params, schedule(ours)) == rates(theirs, others, schedule(theirs))
+from tests.optim.contract import each_optimizer, everything, groups, parameters, same, saved, train
 
 
 @each_optimizer
