@@ -21,6 +21,7 @@ The paper's own text was not available to us: this follows the public code (lliu
 - The first basis needs no full SVD.
 - Quotients of rounding errors are not scaled up: a residual below 1e-5 of the gradient counts as zero, and Adam's denominator is
   at least 1e-5 of its largest entry.
+- A matrix whose gradient is all zeros only decays.
 """
 
 import math

@@ -7,6 +7,9 @@ The optimizer's ``defaults``, which schedulers read, are the settings of the mat
 State is float32 whatever the parameters' dtype (float64 for float64), exists from the start, and each tensor owns its memory.
 Gradients are never written to. If a gradient is not finite, the step changes neither parameters nor state.
 
+A matrix whose gradient is all zeros is idle, like an expert that got no token. Its weights decay and its state fades, as with
+AdamW, but it does not move along its momentum: these optimizers would scale a fading momentum back to a full step.
+
 Parameters may be DTensors: see ``sharded_matrices.py``.
 """
 
@@ -321,7 +324,10 @@ class MatrixOptimizer(Optimizer):
             for value, new in zip(values, state[entry].split(counts), strict=True):
                 if value.data_ptr() != new.data_ptr():
                     value.copy_(new.view(value.shape))
-        return () if moved is None else zip(alike, moved.split(counts), strict=True)
+        if moved is None:
+            return ()
+        is_used = g.any(dim=(-2, -1), keepdim=True)  # it stays a tensor, so that nobody waits for a GPU
+        return zip(alike, (moved * is_used).split(counts), strict=True)
 
     def _move(self, group: Group, block: MatrixBlock, part: Tensor, direction: Tensor, moves: Tensor | float = 1.0) -> None:
         lr = float(group["lr"])

@@ -5,8 +5,8 @@
 The factor s is √max(1, m/n) or 0.2·√max(m, n). With the latter a matrix moves about as far as with AdamW at the same learning
 rate (Moonlight, arXiv 2502.16982).
 
-Differences from torch.optim.Muon: matrices of one shape are computed together, and bfloat16 parameters with ``nesterov=False``
-keep their momentum (PyTorch #194664).
+Differences from torch.optim.Muon: matrices of one shape are computed together, a matrix whose gradient is all zeros only decays,
+and bfloat16 parameters with ``nesterov=False`` keep their momentum (PyTorch #194664).
 
 Newton–Schulz approximates UVᵀ for a matrix UΣVᵀ by matrix products alone. Each iteration maps X to aX + (bA + cA²)X with A = XXᵀ.
 This keeps the singular vectors and maps every singular value σ to the odd polynomial aσ + bσ³ + cσ⁵. After division by the

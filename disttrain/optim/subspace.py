@@ -49,12 +49,18 @@ def cholesky_qr2(p: Tensor) -> Tensor:
     factorization of ill-conditioned matrices", arXiv 1809.11085). What these columns then lack in length is filled up with noise
     from outside the span. So it always works, and the host need not wait for a GPU to ask whether it has.
     """
-    lengths = torch.linalg.vector_norm(p, dim=-2, keepdim=True)
-    q = _cholesky_qr((p / lengths.clamp(min=torch.finfo(p.dtype).tiny)).double(), SHIFT * p.shape[-1])
+    q = _cholesky_qr(_of_length_one(p.double()), SHIFT * p.shape[-1])
     missing = torch.eye(p.shape[-1], dtype=q.dtype, device=q.device) - q.mT @ q
     noise = uniform(torch.arange(p.shape[-1], device=q.device), p.shape[-2]).mT.to(q.dtype).sub_(0.5)
     noise = (noise - q @ (q.mT @ noise)) * (12 / p.shape[-2]) ** 0.5  # columns about as long as those of q
     return _cholesky_qr(q + noise @ (missing @ missing)).to(p.dtype)  # squared, rounding errors vanish
+
+
+def _of_length_one(p: Tensor) -> Tensor:
+    """Scales columns to length 1, unless they are zero. Those of an idle matrix fade until their squares would underflow."""
+    tiny = torch.finfo(p.dtype).tiny
+    p = p / p.abs().amax(-2, keepdim=True).clamp_(min=tiny)
+    return p.div_(torch.linalg.vector_norm(p, dim=-2, keepdim=True).clamp_(min=tiny))
 
 
 def _cholesky_qr(p: Tensor, shift: float = 0.0) -> Tensor:

@@ -180,16 +180,6 @@ def test_low_rank_gradients_are_not_answered_with_rounding_noise(seed):
     assert share_outside_the_row_space(1, seed) < 0.1
 
 
-@pytest.mark.parametrize("shape", [(6, 8), (64, 48)])
-def test_a_gradient_that_vanishes_leaves_the_momentum_to_go_on(shape):
-    run = Run(*shape, torch.float32)
-    zero = torch.zeros(shape)
-    assert not run.step(zero).any()
-    assert run.step(gaussian(*shape)).isfinite().all()
-    for _ in range(3):
-        assert run.step(zero).square().mean().sqrt() == pytest.approx(1.0, rel=1e-5)
-
-
 # --- state -------------------------------------------------------------------------------------------------------------
 
 

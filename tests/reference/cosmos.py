@@ -73,7 +73,7 @@ class ReferenceCosmos:
         self.momentum = self.beta1 * self.momentum + (1 - self.beta1) * G
         self.move_basis(G)
         self.second = self.beta2 * self.second + (1 - self.beta2) * (G @ self.basis) ** 2
-        direction = self.direction(self.smoothed(G))
+        direction = self.direction(self.smoothed(G)) if G.any() else torch.zeros_like(G)  # an idle matrix only decays
         self.update = -self.lr * self.lr_ratio * self.with_rms_one(direction)
         self.weight = (1 - self.lr * self.weight_decay) * self.weight + self.update
 

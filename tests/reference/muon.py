@@ -26,5 +26,5 @@ class ReferenceMuon:
         G, mu = gradient.double(), self.mu
         self.momentum = mu * self.momentum + (1 - mu) * G
         mixed = (1 - mu) * G + mu * self.momentum if self.nesterov else self.momentum
-        orthogonal = newton_schulz(mixed)
+        orthogonal = newton_schulz(mixed) if G.any() else torch.zeros_like(G)  # an idle matrix only decays
         self.weight = (1 - self.lr * self.weight_decay) * self.weight - self.lr * self.scale * orthogonal
