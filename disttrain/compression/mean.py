@@ -10,9 +10,10 @@ exchange, and nothing is ever lost. Where the work rides with the payload, an er
 sends it. So a weight that changes by Δw moves the sum of all means by Δw times that one error. At a weight of zero, it waits.
 """
 
-import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
+from itertools import accumulate
 from typing import Literal
 
 import torch
@@ -26,7 +27,7 @@ from disttrain.compression.feedback import EF14, Exchanged, Feedback, NoFeedback
 from disttrain.compression.power_sgd import PowerSGD
 from disttrain.compression.quantize import Int8
 from disttrain.compression.reducers import SERVER_ERROR, AllReduce, Exchange, Gather, Proposal, TwoPhase, cut, part_of
-from disttrain.compression.sweeps import fill_, fresh_zeros, in_pieces, is_at_least, is_zero
+from disttrain.compression.sweeps import fill_, fresh_zeros, in_pieces, is_at_least, is_zero, piece_entries
 from disttrain.compression.zeros import at_rest
 from disttrain.parameters import Layout, Unit
 from disttrain.worlds.weighing import EQUAL, Weighing, times
@@ -233,11 +234,8 @@ class CompressedMean:
             own = [draw_keys(self.seed, number, int(self.exchanges), self.world.ids) for number in numbers]
             keys = torch.stack(own).to(x.device, non_blocking=True)
         place = None if into is None or len(units) > 1 else units[0].flat(into)[None]
-        proposed = self.feedback.propose(x, old, new)
-        if self.holds_errors and (resting := at_rest(x, units[0].shape)) is not None:
-            errors, proposed = proposed, fresh_zeros(proposed)
-            in_pieces(_hold_back_, errors, resting, proposed)
-        return Proposal(units[0], proposed, old, new, keys, place)
+        hold_back = partial(_without_resting, x, units[0].shape) if self.holds_errors else None
+        return Proposal(units[0], self.feedback.propose(x, old, new), old, new, keys, place, hold_back)
 
     # --- states ------------------------------------------------------------------------------------------------------
 
@@ -316,16 +314,43 @@ def by_shape(units: Sequence[Unit]) -> list[list[int]]:
 
 
 def alike(units: Sequence[Unit], vectors: Sequence[Tensor]) -> list[Group]:
+    """Stacks the vectors that are compressed together. The groups have the order of a message."""
+    shapes = by_shape(units)
+    stackable = _stackable([number for numbers in shapes if len(numbers) > 1 for number in numbers], vectors)
     groups: list[list[int]] = []
-    for numbers in by_shape(units):
-        x = vectors[numbers[0]]
-        groups += [[number] for number in numbers] if x.numel() > ALONE.get(x.device.type, sys.maxsize) else [numbers]
+    for numbers in shapes:
+        count = max(1, len(stackable.intersection(numbers)))
+        groups += [numbers[:count], *([number] for number in numbers[count:])]
     return [([units[n] for n in numbers], stack([vectors[n] for n in numbers])) for numbers in groups]
+
+
+def _stackable(numbers: Sequence[int], vectors: Sequence[Tensor]) -> set[int]:
+    """Chooses which of these vectors may be copied into stacks.
+
+    On a GPU every stack saves launches. But the copies of all vectors and their states live until the exchange ends. So the
+    smallest vectors are stacked, and no more of them than fill one piece.
+    """
+    like = vectors[0]
+    if (most := ALONE.get(like.device.type)) is not None:
+        return {number for number in numbers if vectors[number].numel() <= most}
+    ascending = sorted(numbers, key=lambda number: vectors[number].numel())
+    totals = accumulate(vectors[number].numel() for number in ascending)
+    return {number for number, total in zip(ascending, totals, strict=True) if total <= piece_entries(like)}
 
 
 def stack(parts: Sequence[Tensor]) -> Tensor:
     """``torch.stack``, but a single part is not copied."""
     return parts[0][None] if len(parts) == 1 else torch.stack(list(parts))
+
+
+def _without_resting(changes: Tensor, shape: tuple[int, ...], errors: Tensor) -> Tensor:
+    """Returns the ``errors [c, L, d]``, with zeros where a parameter's ``changes`` show that it is at rest."""
+    resting = at_rest(changes, shape)
+    if resting is None:
+        return errors
+    sent = fresh_zeros(errors)
+    in_pieces(_hold_back_, errors, resting, sent)
+    return sent
 
 
 def _hold_back_(errors: Tensor, resting: Tensor, sent: Tensor) -> None:

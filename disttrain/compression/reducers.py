@@ -6,7 +6,7 @@ compressed by the same kernels.
 """
 
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import ClassVar
@@ -42,6 +42,12 @@ class Proposal:
     """int64 ``[c, L]``, for a compressor that draws."""
     into: Tensor | None = None
     """Zeros ``[c, 1, d]`` to which the mean may be written. It saves memory if the parameter is large."""
+    hold_back: Callable[[Tensor], Tensor] | None = None
+    """Turns ``x`` into a copy without the entries that are to wait."""
+
+    def to_send(self) -> Tensor:
+        """Returns the vectors to encode. They may be a copy, which is made only now, so that not all need memory at once."""
+        return self.x if self.hold_back is None else self.hold_back(self.x)
 
     @property
     def sum_dtype(self) -> torch.dtype:
@@ -84,7 +90,7 @@ class Gather(Exchange):
 
     def run(self, world: World, proposals: Sequence[Proposal], weighing: Weighing = EQUAL) -> Iterator[Exchanged]:
         """Decodes a payload when it is asked for, so that not all vectors need memory at once."""
-        payloads = [self.compressor.encode(each.x, each.keys) for each in proposals]
+        payloads = [self.compressor.encode(each.to_send(), each.keys) for each in proposals]
         message = as_message(payloads)
         payloads = taken_apart(message, payloads)  # now they are views, and need no memory of their own
 
@@ -143,7 +149,7 @@ class TwoPhase(Exchange):
             yield Exchanged(mean.to(each.sum_dtype), is_finite(heard).all(), partial(self._add_own_, own))
 
     def _for_servers(self, each: Proposal, size: int) -> Tensor:
-        parts = cut(each.x, size, _filling(self.compressor))
+        parts = cut(each.to_send(), size, _filling(self.compressor))
         return self.compressor.encode(parts, None if each.keys is None else random.bits(each.keys, size))
 
     def _as_server(self, each: Proposal, heard: Tensor, world: World) -> Tensor:
@@ -184,7 +190,7 @@ class AllReduce(Exchange):
         return all_reduce_wire_bytes(4 * sum(unit.numel for unit in units), num_workers)
 
     def run(self, world: World, proposals: Sequence[Proposal], weighing: Weighing = EQUAL) -> list[Exchanged]:
-        own = [each.x.to(each.sum_dtype, copy=True) for each in proposals]
+        own = [each.to_send().to(each.sum_dtype, copy=True) for each in proposals]
         return [as_sent(mean, each) for mean, each in zip(all_reduced(world, own, weighing), own, strict=True)]
 
 

@@ -24,9 +24,14 @@ INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 ONES_IN_BYTE = np.array([each.bit_count() for each in range(256)], dtype=np.int64)
 
 
+def piece_entries(x: Tensor) -> int:
+    """Returns the entries of a piece on the device of ``x``."""
+    return PIECES.get(x.device.type, OTHER_PIECES)
+
+
 def pieces(x: Tensor, d: int, block: int = 1) -> Iterator[slice]:
     """Cuts ``d`` entries for each row of ``x [..., any]`` between blocks, and between whole bytes of packed integers."""
-    unit, entries = 8 * block, PIECES.get(x.device.type, OTHER_PIECES) // max(1, prod(x.shape[:-1]))
+    unit, entries = 8 * block, piece_entries(x) // max(1, prod(x.shape[:-1]))
     step = max(1, entries // unit) * unit
     for start in range(0, max(1, d), step):  # a vector without entries has one empty piece
         yield slice(start, min(d, start + step))
