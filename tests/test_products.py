@@ -1,10 +1,13 @@
 """What all sites must compute alike, against float64, on a fake GPU that rounds factors as TF32 does."""
 
+from functools import partial
+
 import pytest
 import torch
 
 from disttrain.compression import PowerSGD, ScaledSign
 from disttrain.compression.mean import ALONE, CompressedMean, CompressedMeanConfig
+from disttrain.optim import COSMOS, SOAP
 from disttrain.optim.muon import newton_schulz
 from disttrain.parameters import lay_out
 from disttrain.products import lengths, product
@@ -38,6 +41,31 @@ def test_a_product_keeps_the_bits_that_tf32_drops(gpu, device):
 def test_muon_in_float32_is_not_in_tf32(gpu):
     x = (torch.logspace(0, -2, 16)[:, None] * gaussian(16, 256)).float()
     assert error(newton_schulz(x.cuda(), torch.float32), newton_schulz(x.double(), torch.float64)) < 1e-3
+
+
+@pytest.mark.parametrize(
+    ("make", "rank", "most"),
+    [
+        (partial(COSMOS, rank=16, ns_dtype="float32"), 48, 1e-3),
+        (partial(COSMOS, rank=16, ns_dtype="float32"), 8, 0.1),
+        (partial(SOAP, frequency=2), 48, 1e-3),
+        (partial(SOAP, frequency=2), 8, 0.1),
+    ],
+    ids=["cosmos", "cosmos, low rank", "soap", "soap, low rank"],
+)
+def test_cosmos_and_soap_do_not_scale_up_the_errors_of_tf32(gpu, make, rank, most):
+    """Beyond a gradient's rank, they scale up the errors of float32 too, which are a thousand times smaller."""
+    left, right = (torch.linalg.qr(gaussian(48, rank, seed=seed).double()).Q for seed in (10, 11))
+
+    def trained(device, dtype):
+        weight = torch.nn.Parameter(torch.zeros(48, 48, device=device, dtype=dtype))
+        optimizer = make([weight])
+        for step in range(4):
+            weight.grad = (1e-4 * left @ gaussian(rank, rank, seed=step).double() @ right.T).to(device, dtype)
+            optimizer.step()
+        return weight.detach()
+
+    assert error(trained("cuda", torch.float32), trained("cpu", torch.float64)) < most
 
 
 @pytest.mark.parametrize(("rows", "columns", "most"), [(16, 4096, 1e-7), (THIN + 1, 2 * THIN + 2, 1e-4)])

@@ -21,6 +21,7 @@ The paper's own text was not available to us: this follows the public code (lliu
 - The first basis needs no full SVD.
 - Quotients of rounding errors are not scaled up: a residual below 1e-5 of the gradient counts as zero, and Adam's denominator is
   at least 1e-5 of its largest entry.
+- No product is in TF32, whose errors of 5e-4 would pass both of these limits.
 - A matrix whose gradient is all zeros only decays.
 """
 
@@ -38,6 +39,7 @@ from disttrain.optim.matrix_optimizer import State
 from disttrain.optim.muon import OrthogonalMomentum, newton_schulz
 from disttrain.optim.subspace import initial_basis, orthonormalise
 from disttrain.optim.torch_optimizers import Beta
+from disttrain.products import add_product, product
 
 LEAST_RESIDUAL = 1e-5
 """A residual outside the basis with less than this share of the gradient's norm counts as a rounding error."""
@@ -113,15 +115,17 @@ class COSMOS(OrthogonalMomentum):
         state["basis"], state["gram"], projected = turn_basis(g, state["basis"], state["gram"], step, group)
         momentum, basis = state["momentum"].lerp_(g, 1 - beta1), state["basis"]
         state["second"] = torch.lerp(state["second"], projected.square(), 1 - beta2)
-        # Newton–Schulz needs no division by the bias. This must be a new tensor: the residual is computed in place.
-        biased = torch.lerp(g, momentum, beta1) if group["nesterov"] else momentum.clone()
-        z = torch.bmm(biased, basis)
+        # Newton–Schulz needs no division by the bias.
+        biased = torch.lerp(g, momentum, beta1) if group["nesterov"] else momentum
+        z = product(biased, basis)
         denominator = (state["second"] / (1 - beta2**step)).sqrt()
         denominator = denominator.maximum(LEAST_DENOMINATOR * denominator.amax((-2, -1), keepdim=True))
         bias = 1 - beta1 ** (step + group["nesterov"])
-        direction = torch.bmm(z / bias / (denominator + group["eps"]), basis.mT)
+        direction = product(z / bias / (denominator + group["eps"]), basis.mT)
         if basis.shape[-1] < basis.shape[-2] and group["gamma"] > 0:
-            add_residual_(direction, biased.baddbmm_(z, basis.mT, alpha=-1), _norm(z), group)
+            residual = add_product(biased, z, basis.mT, beta=1, alpha=-1)
+            del biased  # Newton–Schulz needs the memory
+            add_residual_(direction, residual, _norm(z), group)
         return direction.mul_(_over_norm(_size(g), direction))
 
     def scale(self, m: int, n: int, group: dict[str, Any]) -> float:
@@ -137,11 +141,11 @@ def turn_basis(g: Tensor, basis: Tensor, gram: Tensor, step: int, group: dict[st
     if step == 1:
         basis, gram = initial_basis(g, basis.shape[-1]), torch.zeros_like(gram)
     elif (step - 1) % group["refresh_every"] == 0:
-        turned = orthonormalise(beta2 * (basis @ gram) + (1 - beta2) * (g.mT @ (g @ basis)))
-        change = basis.mT @ turned
-        basis, gram = turned, change.mT @ gram @ change
-    projected = g @ basis
-    gram = beta2 * gram + (1 - beta2) * (projected.mT @ projected)
+        turned = orthonormalise(beta2 * product(basis, gram) + (1 - beta2) * product(g.mT, product(g, basis)))
+        change = product(basis.mT, turned)
+        basis, gram = turned, product(product(change.mT, gram), change)
+    projected = product(g, basis)
+    gram = beta2 * gram + (1 - beta2) * product(projected.mT, projected)
     return basis, (gram + gram.mT) / 2, projected
 
 

@@ -12,6 +12,8 @@ This follows the public code (nikhilvyas/SOAP): the first gradient only makes th
 and decay follows the step. There are four differences. That code rotates m' out of the basis and back in every step; here it is
 rotated only when the bases change. State is float32 for parameters of any dtype. Matrices of one shape are computed together.
 A matrix whose gradient is all zeros only decays.
+
+No product is in TF32: where a rotated gradient is about zero, Adam's quotient would scale its errors up to a full step.
 """
 
 import math
@@ -26,6 +28,7 @@ from disttrain.optim.matrices import MatrixOptimizerConfig
 from disttrain.optim.matrix_optimizer import MatrixOptimizer, State
 from disttrain.optim.subspace import orthonormalise
 from disttrain.optim.torch_optimizers import Beta
+from disttrain.products import product
 
 Bases = tuple[Tensor | None, Tensor | None]
 
@@ -92,7 +95,7 @@ class SOAP(MatrixOptimizer):
             moved = quotient * (math.sqrt(1 - beta2**updates) / (1 - beta1**updates))
         for side, rows in (("left", g), ("right", g.mT)):
             if side in state:
-                state[side] = torch.lerp(state[side], rows @ rows.mT, 1 - beta2)
+                state[side] = torch.lerp(state[side], product(rows, rows.mT), 1 - beta2)
                 if not updates:
                     state[f"{side}_basis"] = eigenvectors(state[side])
         if updates and updates % group["frequency"] == 0:
@@ -111,10 +114,10 @@ def turn_(state: State) -> None:
         if side not in state:
             continue
         factor, basis = state[side], state[f"{side}_basis"]
-        order = (basis * (factor @ basis)).sum(-2).argsort(dim=-1, descending=True)  # by the diagonal of QᵀLQ
+        order = (basis * product(factor, basis)).sum(-2).argsort(dim=-1, descending=True)  # by the diagonal of QᵀLQ
         along = order.unsqueeze(-1 if axis == -2 else -2)
         state["second"] = state["second"].gather(axis, along.expand_as(state["second"]))
-        state[f"{side}_basis"] = orthonormalise(factor @ basis.gather(-1, order.unsqueeze(-2).expand_as(basis)))
+        state[f"{side}_basis"] = orthonormalise(product(factor, basis.gather(-1, order.unsqueeze(-2).expand_as(basis))))
     state["momentum"] = into(momentum, _bases(state))
 
 
@@ -125,15 +128,15 @@ def _bases(state: State) -> Bases:
 def into(x: Tensor, bases: Bases) -> Tensor:
     """Returns Q_LᵀXQ_R; None is the identity."""
     left, right = bases
-    x = x if left is None else left.mT @ x
-    return x if right is None else x @ right
+    x = x if left is None else product(left.mT, x)
+    return x if right is None else product(x, right)
 
 
 def out_of(x: Tensor, bases: Bases) -> Tensor:
     """Returns Q_LXQ_Rᵀ, the inverse of :func:`into`."""
     left, right = bases
-    x = x if left is None else left @ x
-    return x if right is None else x @ right.mT
+    x = x if left is None else product(left, x)
+    return x if right is None else product(x, right.mT)
 
 
 def eigenvectors(factor: Tensor) -> Tensor:

@@ -6,6 +6,7 @@ All functions take stacks: any number of leading axes, the matrices in the last 
 import torch
 from torch import Tensor
 
+from disttrain.products import product
 from disttrain.random import uniform
 
 ROUNDS = 4
@@ -15,6 +16,8 @@ SHIFT = 1e-13
 FAST_FLOAT64 = {(6, 0), (7, 0), (8, 0), (9, 0), (10, 0)}
 """Compute capabilities of GPUs with float64 at half the speed of float32: P100, V100, A100, H100, H200, B200. Others, like L4,
 L40S, RTX and B300, have a 32nd or 64th."""
+THIN = 128
+"""Up to so many columns, as adapters and the bases of COSMOS have them, even slow float64 is a small part of a step."""
 
 
 def initial_basis(g: Tensor, rank: int) -> Tensor:
@@ -22,19 +25,19 @@ def initial_basis(g: Tensor, rank: int) -> Tensor:
     start = torch.randn(g.shape[-1], rank, generator=torch.Generator().manual_seed(0), dtype=torch.float64, device="cpu")
     basis = orthonormalise(start.to(g.dtype).to(g.device)).expand(*g.shape[:-2], -1, -1)
     for _ in range(ROUNDS):
-        basis = orthonormalise(g.mT @ (g @ basis))
-    projected = g @ basis
-    vectors: Tensor = torch.linalg.eigh(projected.mT @ projected).eigenvectors  # by ascending singular value
-    return basis @ vectors.flip(-1)
+        basis = orthonormalise(product(g.mT, product(g, basis)))
+    projected = product(g, basis)
+    vectors: Tensor = torch.linalg.eigh(product(projected.mT, projected)).eigenvectors  # by ascending singular value
+    return product(basis, vectors.flip(-1))
 
 
 def orthonormalise(p: Tensor) -> Tensor:
     """Returns an orthonormal basis of the span of the columns of ``p [..., n, r]``, r ≤ n, in the same shape.
 
     It is the Q of a QR decomposition, up to the columns' signs. Householder QR is faster on a CPU. On a GPU it handles the
-    matrices one by one, but needs no float64.
+    matrices one by one, but needs no float64. So a GPU takes it only for many columns, and only if its float64 is slow.
     """
-    if p.is_cuda and torch.cuda.get_device_capability(p.device) in FAST_FLOAT64:
+    if p.is_cuda and (p.shape[-1] <= THIN or torch.cuda.get_device_capability(p.device) in FAST_FLOAT64):
         return cholesky_qr2(p)
     return torch.linalg.qr(p).Q
 

@@ -100,12 +100,12 @@ def test_the_host_does_not_wait_to_learn_that_a_matrix_is_idle(make):
 
 
 def test_a_state_that_fades_to_nothing_on_a_gpu_stays_finite():
+    """The experts' gradients are as small as their states are after several hundred idle steps."""
+    gradients = torch.stack([of_rank(12, 16, 2, seed) * 0.9**seed * 1e-9 for seed in range(100)])
     with FakeCuda():
-        weight = nn.Parameter(torch.zeros(40, 48, device="cuda"))
-        optimizer = COSMOS([weight], rank=32, betas=(0.5, 0.5))  # with the defaults, it takes some 800 steps
-        step_with(optimizer, weight, 1e-9 * of_rank(40, 48, 2))
-        for _ in range(15):
-            step_with(optimizer, weight, torch.zeros(40, 48))
-        moved = step_with(optimizer, weight, gaussian(40, 48)).cpu()
+        weight = nn.Parameter(torch.zeros(gradients.shape, device="cuda"))
+        optimizer = COSMOS([{"params": [weight], "role": "other"}], rank=8, experts=True)
+        for gradient in (gradients, 0 * gradients, gaussian(*gradients.shape)):
+            moved = step_with(optimizer, weight, gradient).cpu()
     assert moved.isfinite().all()
-    assert moved.any()
+    assert moved.flatten(1).any(1).all()

@@ -5,7 +5,7 @@ import torch
 from hypothesis import given, settings, strategies as st
 
 from disttrain.optim import COSMOS, SOAP
-from disttrain.optim.subspace import cholesky_qr2, initial_basis, orthonormalise
+from disttrain.optim.subspace import THIN, cholesky_qr2, initial_basis, orthonormalise
 from tests.fake_cuda import FakeCuda
 from tests.optim.matrices import SEEDS, deviation, gaussian, of_rank, power_law, with_spectrum
 from tests.reference.cosmos import singular_basis, sketched_basis
@@ -156,8 +156,8 @@ def test_on_a_cpu_it_is_householders(seed):
 
 
 @pytest.mark.parametrize(("capability", "fast"), [((8, 0), True), ((8, 9), False), ((10, 0), True), ((10, 3), False)])
-def test_a_gpu_computes_in_float64_only_where_that_is_fast(capability, fast):
-    p = gaussian(2, 30, 12, dtype=torch.float32)
+def test_a_gpu_computes_many_columns_in_float64_only_where_that_is_fast(capability, fast):
+    p = gaussian(2, 2 * THIN, THIN + 1, dtype=torch.float32)
     with FakeCuda(capability) as gpu:
         Q = orthonormalise(p.to("cuda")).cpu()
     assert (torch.float64 in gpu.dtypes) == fast
@@ -165,13 +165,27 @@ def test_a_gpu_computes_in_float64_only_where_that_is_fast(capability, fast):
     assert (projector(Q) - projector(torch.linalg.qr(p.double()).Q)).abs().max() < 5e-6
 
 
-@pytest.mark.parametrize("build", [lambda weight: SOAP([weight], frequency=1), lambda weight: COSMOS([weight], rank=3)])
-def test_steps_on_a_gpu_with_slow_float64_have_none(build):
+@pytest.mark.parametrize("build", [lambda weight: SOAP([weight], frequency=1), lambda weight: COSMOS([weight], rank=THIN + 1)])
+def test_steps_with_wide_bases_on_a_gpu_with_slow_float64_have_none(build):
     with FakeCuda((8, 9)) as gpu:
-        weight = torch.nn.Parameter(gaussian(8, 6, dtype=torch.float32).to("cuda"))
+        weight = torch.nn.Parameter(gaussian(THIN + 2, THIN + 2, dtype=torch.float32).to("cuda"))
         optimizer = build(weight)
         for step in range(4):
-            weight.grad = gaussian(8, 6, seed=step, dtype=torch.float32).to("cuda")
+            weight.grad = gaussian(*weight.shape, seed=step, dtype=torch.float32).to("cuda")
             optimizer.step()
         assert "linalg_qr" in gpu.kernels
     assert torch.float64 not in gpu.dtypes
+
+
+def test_adapters_are_not_decomposed_one_by_one_on_a_gpu_with_slow_float64():
+    with FakeCuda((8, 9)) as gpu:
+        weights = [torch.nn.Parameter(torch.zeros(shape, device="cuda")) for shape in [(4, 200), (200, 4)] * 3]
+        optimizer = COSMOS(weights, rank=4)
+        for step in range(2):
+            gpu.forget()
+            for weight in weights:
+                weight.grad = gaussian(*weight.shape, seed=step, dtype=torch.float32).to("cuda", non_blocking=True)
+            optimizer.step()
+    assert gpu.kernels["linalg_qr"] == 0
+    assert gpu.kernels["linalg_cholesky_ex"] == 2 * 2  # twice for each shape
+    assert len(gpu.waits) == 1, gpu.waits  # whether all gradients are finite
