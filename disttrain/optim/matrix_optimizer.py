@@ -7,9 +7,6 @@ The optimizer's ``defaults``, which schedulers read, are the settings of the mat
 State is float32 whatever the parameters' dtype (float64 for float64), exists from the start, and each tensor owns its memory.
 Gradients are never written to. If a gradient is not finite, the step changes neither parameters nor state.
 
-A matrix whose gradient is all zeros is idle, like an expert that got no token. Its weights decay and its state fades, as with
-AdamW, but it does not move along its momentum: these optimizers would scale a fading momentum back to a full step.
-
 Parameters may be DTensors: see ``sharded_matrices.py``.
 """
 
@@ -70,6 +67,9 @@ class MatrixOptimizer(Optimizer):
     config_class: ClassVar[type[MatrixOptimizerConfig]]
     decay_follows: ClassVar[bool] = False
     """Whether weights decay after the step rather than before."""
+    normalises_steps: ClassVar[bool] = False
+    """Whether a fading momentum is scaled back to a full step. Then a matrix whose gradient is all zeros, like an expert that got
+    no token, does not move along it. Its weights still decay and its state fades, as with AdamW."""
     __signature__: ClassVar[Signature]
     sharding: Sharding | None = None
     checks_gradients: bool = True
@@ -326,8 +326,9 @@ class MatrixOptimizer(Optimizer):
                     value.copy_(new.view(value.shape))
         if moved is None:
             return ()
-        is_used = g.any(dim=(-2, -1), keepdim=True)  # it stays a tensor, so that nobody waits for a GPU
-        return zip(alike, (moved * is_used).split(counts), strict=True)
+        if self.normalises_steps:
+            moved = moved * g.any(dim=(-2, -1), keepdim=True)  # no branch, so that nobody waits for a GPU
+        return zip(alike, moved.split(counts), strict=True)
 
     def _move(self, group: Group, block: MatrixBlock, part: Tensor, direction: Tensor, moves: Tensor | float = 1.0) -> None:
         lr = float(group["lr"])

@@ -109,6 +109,8 @@ def pull_(momentum: Tensor, own: Tensor, mean: Tensor, share: float) -> None:
 class OrthogonalMomentum(MatrixOptimizer):
     """The base of optimizers whose steps are about their orthogonalised momentum, so that :func:`pull_` suits them."""
 
+    normalises_steps = True
+
     def pull_momentum(
         self, deltas: Mapping[Tensor, tuple[Tensor, Tensor]], share: float, first_rows: Mapping[Tensor, int] | None = None
     ) -> None:

@@ -9,9 +9,8 @@ Then L and R are updated with the gradient. Every ``frequency`` updates the colu
 renewed by one power iteration, Q ← orth(LQ).
 
 This follows the public code (nikhilvyas/SOAP): the first gradient only makes the bases, ε is added before the bias correction,
-and decay follows the step. There are four differences. That code rotates m' out of the basis and back in every step; here it is
+and decay follows the step. There are three differences. That code rotates m' out of the basis and back in every step; here it is
 rotated only when the bases change. State is float32 for parameters of any dtype. Matrices of one shape are computed together.
-A matrix whose gradient is all zeros only decays.
 
 No product is in TF32: where a rotated gradient is about zero, Adam's quotient would scale its errors up to a full step.
 """

@@ -63,8 +63,7 @@ class ReferenceSOAP:
         self.exp_avg_sq = self.beta2 * self.exp_avg_sq + (1 - self.beta2) * rotated**2
         alpha = self.lr * math.sqrt(1 - self.beta2**self.t) / (1 - self.beta1**self.t)
         quotient = self.exp_avg / (torch.sqrt(self.exp_avg_sq) + self.eps)
-        if G.any():  # an idle matrix only decays
-            self.weight = self.weight - alpha * (self.basis_left @ quotient @ self.basis_right.T)
+        self.weight = self.weight - alpha * (self.basis_left @ quotient @ self.basis_right.T)
         self.weight = self.weight * (1 - self.lr * self.weight_decay)  # after the step, not before
         self.accumulate(G)
         if self.t % self.frequency == 0:
