@@ -57,8 +57,8 @@ class Format:
         return content
 
 
-CHECKPOINT = Format("checkpoint", 11)
-CONFIG = Format("config", 8)
+CHECKPOINT = Format("checkpoint", 12)
+CONFIG = Format("config", 9)
 """A run's ``config.yaml``, and the copy in its checkpoints."""
 ATTACH_STATE = Format("attach state", 5)
 """The ``state_dict`` of ``attach``, also inside the checkpoints of Trainer and Lightning."""

@@ -81,6 +81,8 @@ class Summary(Config):
     unit: Unit
     source_names: tuple[str, ...]
     has_conversations: bool
+    num_whole_texts: int
+    """The examples that have no prompt, and so are no answers."""
     notes: str
     """Notes on the rows that were dropped or cut."""
     sha256: dict[str, str]
@@ -92,6 +94,10 @@ class Encoded(NamedTuple):
     arrays: Mapping[str, NDArray[np.uint8]]
     """The bytes of each of :data:`FILES`."""
 
+    @property
+    def has_answers(self) -> bool:
+        return self.summary.num_whole_texts < len(self.arrays[ROWS].view(ROW))
+
 
 class Fitting(NamedTuple):
     """How examples are fitted into sequences of ``length`` inputs, which need one token more."""
@@ -99,9 +105,10 @@ class Fitting(NamedTuple):
     length: int
     too_long: Literal["cut", "drop"] = "cut"
 
-    def fitted(self, sequences: list[Scored], place: str, notes: Notes) -> list[Scored] | None:
+    def fitted(self, sequences: list[Scored], example: Example, notes: Notes) -> list[Scored] | None:
         """Returns the beginnings of an example's sequences; None if the example is dropped."""
         limit, setting = self.length + 1, f"data.sequence_length={self.length}"
+        place = example.place
         num_long = sum(len(each.tokens) > limit for each in sequences)
         cut = [Scored(each.tokens[:limit], each.scored[:limit]) for each in sequences]
         if not all(each.scored[1:].any() for each in cut):
@@ -111,7 +118,7 @@ class Fitting(NamedTuple):
             notes.add("row", f"dropped as too long for {setting}", place)
             return None
         if num_long:
-            notes.add("answer", f"cut to fit into {setting}", place, num_long)
+            notes.add("text" if example.is_whole_text else "answer", f"cut to fit into {setting}", place, num_long)
         return cut
 
 
@@ -122,11 +129,11 @@ def write_examples(
     digests = {name: hashlib.sha256() for name in FILES}
     sources: dict[str, tuple[int, str]] = {}
     forms: set[type] = set()
-    num_rows = num_alike = 0
+    num_rows = num_alike = num_whole_texts = 0
     for batch in in_batches(_encodable(examples, encoder, notes), _characters_in, BATCH_CHARACTERS):
         rows, kept = [], list[Scored]()
         for example, whole in zip(batch, encoder.encode(batch), strict=True):
-            if (sequences := fitting.fitted(whole, example.place, notes)) is None:
+            if (sequences := fitting.fitted(whole, example, notes)) is None:
                 continue
             spelling = unicodedata.normalize("NFKC", example.source).casefold()  # Ann and ann are one person
             source, _ = sources.setdefault(spelling, (len(sources), example.source))
@@ -134,6 +141,7 @@ def write_examples(
             rows.append((sizes, round(example.preference * CERTAIN), source, hash_of(example.group)))
             kept += sequences
             forms.add(type(example.prompt))
+            num_whole_texts += example.is_whole_text
             num_alike += len(sequences) == 2 and np.array_equal(sequences[0].tokens, sequences[1].tokens)
         num_rows += len(rows)
         arrays: dict[str, list[Any]] = {
@@ -160,6 +168,7 @@ def write_examples(
         unit=encoder.unit,
         source_names=tuple(name for _, name in sources.values()),
         has_conversations=list in forms,
+        num_whole_texts=num_whole_texts,
         notes=said,
         sha256={name: digest.hexdigest() for name, digest in digests.items()},
     )
@@ -210,6 +219,8 @@ def corpus_of_answers(encoded: Encoded, length: int, validation_ratio: float, or
     )
     out = held_out_hashes(np.array(rows["group"]), validation_ratio)
     things, task = ("pairs of answers", PairTask) if pairs else ("answers", TokenTask)
+    if summary.num_whole_texts:
+        things = "examples" if encoded.has_answers else "whole texts"
     contents = "".join(summary.sha256[name] for name in FILES)
     return Corpus(
         train=both.part(~out),

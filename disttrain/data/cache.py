@@ -22,7 +22,7 @@ from disttrain.disk import sha256_of_file
 from disttrain.log import logger
 from disttrain.versions import Format
 
-EXAMPLES = Format("examples", 2)
+EXAMPLES = Format("examples", 3)
 """Its stamp is part of an entry's name, so each release has its own entries, and none is ever migrated. Raise the
 version whenever the same rows get other tokens or notes: commits between two releases have the same number."""
 SUMMARY = "summary.json"

@@ -1,6 +1,7 @@
 """The values of one row, for a reader that must not lose anything without a word: it is known which columns it has not read."""
 
 import json
+from collections.abc import Sequence
 from typing import Any
 
 from disttrain.data.notes import RowNotes
@@ -44,6 +45,14 @@ class Cells:
         if value is not None and type(value) not in (str, int):
             raise self.wrong(column, needed + (": put it in quotes" if isinstance(value, float | bool) else ""), value)
         return "" if value is None else str(value)
+
+    def join(self, columns: Sequence[str]) -> str:
+        """Returns the texts of those columns that have one, with a blank line between them."""
+        return "\n\n".join(text for text in map(self.text, columns) if text.strip())
+
+    def add(self, column: str, value: Any) -> None:
+        """Adds a column that is made of others."""
+        self.row = self.row._replace(values=self.row.values | {column: value})
 
     def parsed(self, what: str, value: Any) -> Any:
         """Returns a list or object, which a table may hold as a text of JSON."""

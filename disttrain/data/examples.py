@@ -1,8 +1,9 @@
 """Turns rows into examples: a prompt with one answer or two, as text or as the turns of a conversation.
 
-The forms are those of TRL's SFTTrainer and DPOTrainer, OpenAI's, LLaMA-Factory's, Alpaca's and ShareGPT's. Each row tells its own
-form, so files may mix them. A row whose prompt or answer is empty, or whose answer is marked as bad, is dropped and counted.
-A row of no known form is refused with its line. Columns that are not read are named.
+The forms are those of TRL's SFTTrainer and DPOTrainer, OpenAI's, LLaMA-Factory's, Alpaca's, Dolly's and ShareGPT's; ``trees.py``
+assembles OpenAssistant's. Each row tells its own form, so files may mix them. A row whose prompt or answer is empty, or whose
+answer is marked as bad, is dropped and counted. A row of no known form is refused with its line. Columns that are not read are
+named.
 """
 
 import json
@@ -13,8 +14,9 @@ from typing import Any, NamedTuple, TypeAlias
 from disttrain.data.cells import Cells, is_blank, json_or_itself
 from disttrain.data.finding import Document
 from disttrain.data.notes import RowNotes
-from disttrain.data.rows import read_rows
+from disttrain.data.rows import FileRow, read_rows
 from disttrain.data.tool_calls import fit_arguments, tools_in
+from disttrain.data.trees import Trees, holds_messages
 from disttrain.data.turns import Turns, is_learned, is_turn, text_of_parts, turn_of, turns_in
 from disttrain.data.verdicts import is_marked_as_bad, preference_of
 
@@ -23,7 +25,13 @@ Parts: TypeAlias = tuple[Part, ...]
 """A prompt, and its answers."""
 
 CONVERSATIONS = (("messages",), ("conversations",), ("conversation",), ("contents",))
+USUAL = ("prompt", "completion")
 ALPACA = ("instruction", "output")
+DOLLY = ("instruction", "response")
+QUESTION_COLUMNS = {ALPACA: ("instruction", "input"), DOLLY: ("instruction", "input", "context")}
+"""The columns that make the user's turn."""
+NAMED_FORMS = (USUAL, *CONVERSATIONS, ALPACA, DOLLY)
+"""The forms of a row to imitate that say where its answer is."""
 TEXT = ("text",)
 PAIR_COLUMNS = (
     ("chosen", "rejected"),
@@ -31,6 +39,7 @@ PAIR_COLUMNS = (
     ("chosen_messages", "rejected_messages"),
     ("chosen_response", "rejected_response"),
 )
+SEVERAL_COLUMNS = "For a prompt in several columns, list them all: data.prompt=[question,context]"
 SYSTEM_COLUMNS = ("system", "systemInstruction", "system_instruction")
 WRITTEN_TURNS = re.compile(r"""\s*\[\s*\{\s*["'](role|content|from|value)["']\s*:""")
 
@@ -51,33 +60,64 @@ class Example(NamedTuple):
     options: Mapping[str, Any] = {}
     """Arguments of the chat template, such as tools."""
 
+    @property
+    def is_whole_text(self) -> bool:
+        return self.prompt == b""
+
 
 def read_examples(
-    file: Document, columns: tuple[str, ...], notes: RowNotes, as_turns: bool = False, label: str | None = ""
+    file: Document,
+    prompt: Sequence[str],
+    answers: tuple[str, ...],
+    notes: RowNotes,
+    as_turns: bool = False,
+    label: str | None = "",
 ) -> Iterator[Example]:
-    """Yields the examples of a file. ``columns`` names the prompt, and then one answer or two.
+    """Yields the examples of a file. ``prompt`` names one column or several, and ``answers`` one or two.
 
     With ``as_turns``, a prompt and its answers that are texts in columns of their own become a conversation. ``label`` is the
     column that says whether an answer is good, as ``data.label`` names it.
     """
-    row = None
-    for row in read_rows(file.path):
-        cells = Cells(row, notes)
+    columns = (" + ".join(prompt), *answers)
+    for cells, is_of_a_tree in _rows(file, prompt, columns, notes):
         parts = _pair(cells, columns) if len(columns) == 3 else _single(cells, *columns)
         if as_turns and parts and isinstance(parts[0], str) and parts[0] and cells.has(columns[0]):
             parts = _joined(cells, [turn_of("user", parts[0])], *parts[1:])
         if parts is None:
             cells.note("dropped as empty")
         elif _is_to_be_learned(cells, parts, label):
-            yield _example(cells, columns[0], parts, file.source)
+            yield _example(cells, columns[0], parts, file.source, is_of_a_tree)
             cells.note_unread()
+
+
+def _rows(file: Document, prompt: Sequence[str], columns: tuple[str, ...], notes: RowNotes) -> Iterator[tuple[Cells, bool]]:
+    """Yields the rows with their whole prompt in ``columns[0]``, and whether each is an answer out of a tree."""
+    trees = Trees(file.path, notes)
+    unseen = list(prompt) if len(prompt) > 1 else []  # some rows may lack a part of the prompt, but not all
+    row = None
+    for row in read_rows(file.path):
+        cells = Cells(row, notes)
+        if len(prompt) > 1:
+            unseen = [column for column in unseen if not row.has(column)]
+            cells.add(columns[0], cells.join(prompt))
+        if columns == USUAL and holds_messages(row) and not _names_its_answer(cells):
+            yield from ((Cells(answer, notes), True) for answer in trees.answers(row))
+        else:
+            yield cells, False
     if row is None:
         notes.add("file", "without rows", str(file.path))
+    elif unseen:
+        raise ValueError(f"no row of {file.path} has {unseen[0]}: correct data.prompt, which names it ({row.contents})")
+
+
+def _names_its_answer(cells: Cells) -> bool:
+    return any(all(map(cells.is_filled, form)) for form in NAMED_FORMS)
 
 
 def _is_to_be_learned(cells: Cells, parts: Parts, label: str | None) -> bool:
     """Whether labels and weights leave something of each answer. Notes what they take."""
-    if (label or parts[0] != "") and is_marked_as_bad(cells, label):  # the label of a whole text is its class
+    noun = "text" if parts[0] == "" else "answer"
+    if (label or noun == "answer") and is_marked_as_bad(cells, label, noun):  # the label of a whole text is its class
         return False
     answers = [answer for answer in parts[1:] if isinstance(answer, list)]
     if not all(any(map(is_learned, turns)) for turns in answers):
@@ -88,7 +128,7 @@ def _is_to_be_learned(cells: Cells, parts: Parts, label: str | None) -> bool:
     return True
 
 
-def _example(cells: Cells, prompt_column: str, parts: Parts, source: str) -> Example:
+def _example(cells: Cells, prompt_column: str, parts: Parts, source: str, is_of_a_tree: bool) -> Example:
     named, place, preference = cells.get("source"), cells.row.place, preference_of(cells)
     source = source if is_blank(named) else " ".join(str(named).split())
     prompt, *answers = parts
@@ -98,6 +138,8 @@ def _example(cells: Cells, prompt_column: str, parts: Parts, source: str) -> Exa
         written, *texts = (str(part).encode("utf-8", "surrogatepass") for part in parts)
         return Example(place, prompt or str(answers[0]), written, tuple(texts), source, preference)
     asked: Any = prompt or answers[0][:-1]
+    if is_of_a_tree:  # its branches share turns, so all of them are on one side
+        asked = asked[: next((index + 1 for index, turn in enumerate(asked) if turn["role"] == "user"), None)]
     group = json.dumps([(turn["role"], turn.get("content")) for turn in asked])
     tools = tools_in(cells, _request(cells.row.get(prompt_column)) or _request(cells.row.get("input")))
     calls = [call for part in parts if isinstance(part, list) for turn in part for call in turn.get("tool_calls", ())]
@@ -114,8 +156,8 @@ def _single(cells: Cells, prompt: str, answer: str) -> Parts | None:
     form = _form(cells, prompt, answer)
     if form == (prompt, answer):
         return _joined(cells, _part(cells, prompt), _part(cells, answer))
-    if form == ALPACA:
-        return _joined(cells, _instructions(cells), cells.text("output"))
+    if form in QUESTION_COLUMNS:
+        return _joined(cells, _instructions(cells, QUESTION_COLUMNS[form]), cells.text(form[1]))
     if form == TEXT:
         text = cells.text("text")
         return ("", text) if text.strip() else None
@@ -128,20 +170,26 @@ def _single(cells: Cells, prompt: str, answer: str) -> Parts | None:
 
 def _form(cells: Cells, prompt: str, answer: str) -> tuple[str, ...]:
     """Returns the columns to read. Other forms count only if the user has named no column."""
-    is_default = (prompt, answer) == ("prompt", "completion")
-    form = _first_filled(cells, [(prompt, answer), *CONVERSATIONS, ALPACA, TEXT] if is_default else [(prompt, answer)])
-    if form is not None and not (form == TEXT and _hides_an_answer(cells, prompt, answer)):
+    is_default = (prompt, answer) == USUAL
+    form = _first_filled(cells, [*NAMED_FORMS, TEXT] if is_default else [(prompt, answer)])
+    if form is not None and not (form == TEXT and _hides_an_answer(cells)):
         return form
-    others = "; or messages; or instruction, output; or text. data.prompt and data.answer name other columns"
+    others = "; or messages; or instruction, and output or response; or text. data.prompt and data.answer name other columns"
+    others += f". {SEVERAL_COLUMNS}"
     if pair := _first_filled(cells, PAIR_COLUMNS):
         others += f". For a file of preferences, set data.name=preferences, or data.answer={pair[0]}"
-    raise cells.missing((prompt, answer), others if is_default else "")
+    raise cells.missing((prompt, answer), others if is_default else _advice_for_messages(cells.row))
 
 
-def _hides_an_answer(cells: Cells, prompt: str, answer: str) -> bool:
+def _advice_for_messages(row: FileRow) -> str:
+    cure = "data.name=answers reads these, if neither data.prompt nor data.answer is set"
+    return f". This row holds messages with a role, as a tree or one by one: {cure}" if holds_messages(row) else ""
+
+
+def _hides_an_answer(cells: Cells) -> bool:
     """Whether a row with a ``text`` has a prompt whose answer is misnamed."""
-    is_whole = any(all(map(cells.has, form)) for form in ((prompt, answer), *CONVERSATIONS, ALPACA))
-    return not is_whole and (cells.has(prompt) or cells.has(ALPACA[0]))
+    is_whole = any(all(map(cells.has, form)) for form in NAMED_FORMS)
+    return not is_whole and (cells.has(USUAL[0]) or cells.has(ALPACA[0]))
 
 
 def _first_filled(cells: Cells, forms: Sequence[tuple[str, ...]]) -> tuple[str, ...] | None:
@@ -159,7 +207,8 @@ def _pair(cells: Cells, columns: tuple[str, ...]) -> Parts | None:
     """Returns the prompt, the chosen and the rejected answer of a row; None if one is empty."""
     compared = _first_filled(cells, PAIR_COLUMNS if columns[1:] == PAIR_COLUMNS[0] else [columns[1:]])
     if compared is None:
-        raise cells.missing(columns, ". data.prompt, data.chosen and data.rejected name other columns")
+        others = f". data.prompt, data.chosen and data.rejected name other columns. {SEVERAL_COLUMNS}"
+        raise cells.missing(columns, _advice_for_messages(cells.row) or others)
     prompt, chosen, rejected = (_part(cells, column) for column in (columns[0], *compared))
     if not (_has_content(chosen) and _has_content(rejected)):
         return None
@@ -169,7 +218,7 @@ def _pair(cells: Cells, columns: tuple[str, ...]) -> Parts | None:
     if cells.has(columns[0]) and (_has_content(prompt) or isinstance(chosen, str)):
         return _joined(cells, prompt, chosen, rejected)
     if shared <= 0 or (isinstance(chosen, str) and not chosen[:shared].strip()) or columns[0] != "prompt":
-        others = ", unless both answers begin with the prompt. data.prompt names another column"
+        others = f", unless both answers begin with the prompt. data.prompt names another column. {SEVERAL_COLUMNS}"
         raise cells.missing((columns[0], *compared), others)
     if not cells.has(columns[0]):  # said, because a misnamed column can look like this
         cells.note("without a prompt, which is taken to be what both answers begin with")
@@ -188,7 +237,7 @@ def _other_prompt(cells: Cells, chosen: Part, shared: int) -> Turns:
     question = next((cells.row.get(column) for column in ("instruction", "input") if cells.is_filled(column)), None)
     if not isinstance(question, str) or (isinstance(chosen, str) and question.strip() in chosen[: shared + 1]):
         return []
-    return _instructions(cells)
+    return _instructions(cells, QUESTION_COLUMNS[ALPACA])
 
 
 def common_length(one: Sequence[Any], other: Sequence[Any]) -> int:
@@ -225,16 +274,15 @@ def _joined(cells: Cells, prompt: Part, *answers: Part) -> Parts | None:
     return _after_system(cells, asked), *said
 
 
-def _instructions(cells: Cells) -> Turns:
-    """Returns the prompt of a row in Alpaca's form."""
+def _instructions(cells: Cells, columns: Sequence[str]) -> Turns:
+    """Returns the prompt of a row in Alpaca's or Dolly's form, whose question is in ``columns``."""
     history = cells.parsed("history", cells.get("history")) or []
     if not isinstance(history, list) or not all(
         isinstance(pair, list) and list(map(type, pair)) == [str, str] for pair in history
     ):
         raise cells.wrong("history", "a list of pairs of a question and its answer", history)
     turns = [turn_of(role, text) for pair in history for role, text in zip(("user", "assistant"), pair, strict=True)]
-    question = "\n\n".join(text for text in map(cells.text, ("instruction", "input")) if text.strip())
-    return [*turns, turn_of("user", question)]
+    return [*turns, turn_of("user", cells.join(columns))]
 
 
 def _after_system(cells: Cells, turns: Turns) -> Turns:

@@ -17,17 +17,17 @@ class Note:
 class Notes:
     """Counts by what happened. As a text, they are clauses to append to a sentence: "; 2 rows are dropped as empty (…)"."""
 
-    entries: dict[str, Note] = field(default_factory=dict)
+    entries: dict[tuple[str, str], Note] = field(default_factory=dict)
 
     def add(self, noun: str, fate: str, place: str = "", count: int = 1) -> None:
         """Notes that a ``noun``, such as "row", at ``place`` is ``fate``. A place that repeats itself counts once."""
-        note = self.entries.setdefault(fate, Note(noun, 0, place, place))
+        note = self.entries.setdefault((noun, fate), Note(noun, 0, place, place))
         if not note.count or place != note.last:
             note.count += count
             note.last = place
 
     def __str__(self) -> str:
-        return "".join(f"; {_clause(note, fate)}" for fate, note in self.entries.items())
+        return "".join(f"; {_clause(note, fate)}" for (_, fate), note in self.entries.items())
 
 
 @dataclass

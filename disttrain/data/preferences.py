@@ -6,6 +6,7 @@
 import random
 from collections.abc import Iterator, Mapping
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import IO, Any, ClassVar, Literal
 
@@ -33,8 +34,9 @@ SLOW_BYTES = 2**21
 
 class AnswersFileConfig(FilesConfig):
     suffixes: ClassVar = (".jsonl", ".ndjson")
-    prompt: str = "prompt"
-    """The column of the prompt."""
+    prompt: str | list[str] = "prompt"
+    """The column of the prompt. Or several, such as [question, context]: their texts are joined in this order by a blank line,
+    and empty ones are left out."""
     chat_template: str | None = Field(None, min_length=1)
     """The chat template: own, the tokenizer's; a .jinja file; or plain, which writes "User: …" and "Assistant: …" for any base
     model. A prompt and answer that are texts then go through it, too. null: own for conversations, and texts stay as they are."""
@@ -42,10 +44,24 @@ class AnswersFileConfig(FilesConfig):
     """What happens to a row that does not fit into sequence_length. cut: it loses its end, as in TRL, and is dropped only if
     nothing of its answer is left. drop: it is dropped."""
 
+    def check_settings(self) -> None:
+        super().check_settings()
+        names = [column.strip().casefold() for column in self.keys]
+        if isinstance(self.prompt, list) and (not self.prompt or len(set(names)) < len(names)):
+            raise ValueError(f"prompt must list one column or more, each once and none of an answer, got {self.prompt}")
+
     @property
     def keys(self) -> tuple[str, ...]:
-        """The columns of a row: the prompt's, and those of its answers."""
-        raise NotImplementedError(f"{type(self).__name__} must define keys")
+        """The columns of a row: those of the prompt, and those of its answers."""
+        return *self._prompt_columns, *self._answer_columns
+
+    @property
+    def _prompt_columns(self) -> list[str]:
+        return [self.prompt] if isinstance(self.prompt, str) else self.prompt
+
+    @property
+    def _answer_columns(self) -> tuple[str, ...]:
+        raise NotImplementedError(f"{type(self).__name__} must define _answer_columns")
 
     @property
     def _scores_all(self) -> bool:
@@ -64,7 +80,7 @@ class AnswersFileConfig(FilesConfig):
         documents, encoder = self.documents(skipped), self._encoder()
         encoded = self._encoded(documents, encoder)
         origin = f"{len(documents)} files in " * (len(documents) > 1) + ", ".join(self.paths)
-        remarks = self._how(encoder, encoded.summary.has_conversations) + str(skipped)
+        remarks = self._how(encoder, encoded) + str(skipped)
         return corpus_of_answers(encoded, self.sequence_length, self.validation_ratio, origin, remarks)
 
     def export_tokenizer(self, folder: Path) -> list[int]:
@@ -87,7 +103,14 @@ class AnswersFileConfig(FilesConfig):
             files = [(str(each.path), each.source, *map(sha256_of_file, files_of(each.path))) for each in documents]
         except OSError as error:
             raise ValueError(f"cannot read {error.filename}: {error.strerror}") from error
-        settings = [self.keys, self._label, self.sequence_length, self.too_long, self.chat_template is None]
+        settings = [
+            self.prompt,
+            self._answer_columns,
+            self._label,
+            self.sequence_length,
+            self.too_long,
+            self.chat_template is None,
+        ]
         return {"files": files, "encoder": encoder.identity, "settings": settings}
 
     def _write(
@@ -97,21 +120,27 @@ class AnswersFileConfig(FilesConfig):
             logger.info(f"encoding {decimal(size)} of examples; later starts find them in {cache_folder()}")
         notes = RowNotes()
         as_turns = self.chat_template is not None
-        examples = (example for each in documents for example in read_examples(each, self.keys, notes, as_turns, self._label))
+        prompt, answers = self._prompt_columns, self._answer_columns
+        examples = chain.from_iterable(read_examples(each, prompt, answers, notes, as_turns, self._label) for each in documents)
         summary = write_examples(examples, encoder, Fitting(self.sequence_length, self.too_long), notes, files)
         if self._facts(documents, encoder) != facts:
             raise ValueError(f"{', '.join(self.paths)} changed while it was read: start again when it is written")
         return summary
 
-    def _how(self, encoder: ExampleEncoder, has_conversations: bool) -> str:
+    def _how(self, encoder: ExampleEncoder, encoded: Encoded) -> str:
         """Returns clauses for the description, which say how rows became tokens, and which of these are scored."""
+        has_conversations = encoded.summary.has_conversations
         how = "as bytes" if encoder.unit == "byte" else f"encoded by {encoder.name}"
         if has_conversations:
             how += " with its chat template" if self.chat_template in (None, OWN) else f" with the template {self.chat_template}"
         elif encoder.has_template:
             how += " as plain text, without its chat template"
-        answers = "the assistant's answers only" if has_conversations else "the answers only"
-        return f"; {how}; the loss is on {'all tokens' if self._scores_all else answers}"
+        if self._scores_all or not encoded.has_answers:
+            return f"; {how}; the loss is on all tokens"
+        answers = "the assistant's answers" if has_conversations else "the answers"
+        if count := encoded.summary.num_whole_texts:
+            return f"; {how}; the loss is on {answers}, and on all tokens of {count:,} whole text{'s' * (count > 1)}"
+        return f"; {how}; the loss is on {answers} only"
 
 
 @data_sources.register
@@ -135,14 +164,15 @@ class PreferencesConfig(AnswersFileConfig):
             raise ValueError(f"prompt, chosen and rejected must name three columns, got {', '.join(self.keys)}")
 
     @property
-    def keys(self) -> tuple[str, ...]:
-        return self.prompt, self.chosen, self.rejected
+    def _answer_columns(self) -> tuple[str, ...]:
+        return self.chosen, self.rejected
 
 
 @data_sources.register
 class AnswersConfig(AnswersFileConfig):
     """Answers to imitate, for objective.name=next_token, with the tokens of TRL's SFTTrainer. A row has `messages`; or `prompt`
-    and `completion`, as texts or as lists of turns; or Alpaca's `instruction`, `input` and `output`; or a `text`.
+    and `completion`, as texts or as lists of turns; or Alpaca's `instruction`, `input` and `output`; or Dolly's `instruction`,
+    `context` and `response`; or a whole `text`. OpenAssistant's trees and linked messages give an example for each answer.
     """
 
     name: Literal["answers"] = "answers"
@@ -160,8 +190,8 @@ class AnswersConfig(AnswersFileConfig):
         return self.label
 
     @property
-    def keys(self) -> tuple[str, ...]:
-        return self.prompt, self.answer
+    def _answer_columns(self) -> tuple[str, ...]:
+        return (self.answer,)
 
     @property
     def _scores_all(self) -> bool:

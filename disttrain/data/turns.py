@@ -20,7 +20,7 @@ CALLING_ROLES = ("function_call", "tool_call")
 """Roles of the assistant's turns whose text is the JSON of a call."""
 ROLES = {
     **{role: role for role in ("system", "developer", "user", "assistant", *RESULT_ROLES)},
-    "human": "user",
+    **dict.fromkeys(("human", "prompter"), "user"),
     **dict.fromkeys(("gpt", "chatgpt", "bot", "model", *CALLING_ROLES), "assistant"),
     **dict.fromkeys(("function_response", "tool_response", "tool_result"), "tool"),
 }

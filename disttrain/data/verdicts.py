@@ -12,16 +12,16 @@ WEIGHT_KEYS = ("weight", "loss_weight", "loss", "loss_mask", "train", "training"
 """The keys by which trainers mark a turn as not to be learned. They are 0 or false then, but ``masked`` is true."""
 
 
-def is_marked_as_bad(cells: Cells, column: str | None) -> bool:
+def is_marked_as_bad(cells: Cells, column: str | None, noun: str = "answer") -> bool:
     """Whether the label in ``column`` rejects the row's answer. None stands for KTO's usual columns, and "" for none.
 
-    Such a row is noted as dropped.
+    Such a row is noted as dropped, with the ``noun`` for what is rejected.
     """
     if column is None:
         return _has_bad_kto_label(cells)
     if column and not cells.has(column):
         raise ValueError(f"{cells.row.place} has no {column}, which data.label names ({cells.row.contents})")
-    return bool(column) and _says_bad(cells, column)
+    return bool(column) and _says_bad(cells, column, noun)
 
 
 def _has_bad_kto_label(cells: Cells) -> bool:
@@ -36,7 +36,7 @@ def _has_bad_kto_label(cells: Cells) -> bool:
     return False
 
 
-def _says_bad(cells: Cells, column: str) -> bool:
+def _says_bad(cells: Cells, column: str, noun: str = "answer") -> bool:
     value = cells.get(column)
     if is_blank(value):
         cells.note(f"imitated although {column} is empty")
@@ -44,8 +44,15 @@ def _says_bad(cells: Cells, column: str) -> bool:
     if (worth := _worth(value)) not in (-1, 0, 1):
         raise cells.wrong(column, "true or false, 1 or 0, or yes or no", value)
     if worth != 1:
-        cells.note(f"dropped, as {column} marks the answer as bad")
+        cells.note(f"dropped, as {column} marks the {noun} as bad")
     return worth != 1
+
+
+def withdrawal_of(cells: Cells) -> str | None:
+    """Returns why OpenAssistant's marks take a message and all replies to it out of its tree; None if they do not."""
+    if _worth(cells.get("deleted")) == 1:
+        return "deleted is true in the conversation"
+    return "review_result is false in the conversation" if _worth(cells.get("review_result")) == 0 else None
 
 
 def weights_of(cells: Cells, column: str, turn: Mapping[str, Any]) -> dict[str, float]:

@@ -62,6 +62,9 @@ def keep_old_defaults(settings: Settings, config: RunConfig) -> bool:
     has_new_tokens = stored["data"]["name"] in ("answers", "preferences") and stored["data"].get("tokenizer") != "bytes"
     if manifest.format < 6 and has_new_tokens:
         settings.notices.append("examples get the special tokens of their tokenizer from now on, so the loss may jump a little")
+    if manifest.format < 12 and stored["data"]["name"] == "answers" and stored["data"].get("answer") == "completion":
+        settings.notices.append("if rows are messages with a role and a text, as OpenAssistant's are, this run has learned them "
+                                "as whole texts. They are conversations from now on, so start such a run anew")  # fmt: skip
     return bool(kept)
 
 

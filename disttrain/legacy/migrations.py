@@ -129,6 +129,7 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (CHECKPOINT, 8): (9, _unchanged),  # without a backlog, no round was late
     (CHECKPOINT, 9): (10, _unchanged),  # without parts, no worker was sharded
     (CHECKPOINT, 10): (11, _checkpoint_without_refining),
+    (CHECKPOINT, 11): (12, _unchanged),  # only its config is of an older format
     (CONFIG, 1): (2, _unchanged),  # its retired settings are translated like those of any config, in settings.py
     (CONFIG, 2): (3, _config_of_0_2),
     (CONFIG, 3): (4, _config_of_0_3),
@@ -136,6 +137,7 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (CONFIG, 5): (6, _unchanged),  # it lacks strategy.waits
     (CONFIG, 6): (7, _unchanged),  # it lacks training.sharding
     (CONFIG, 7): (8, _unchanged),  # it lacks strategy.refines_steps
+    (CONFIG, 8): (9, _unchanged),  # it lacks wandb's entity, name and tags, and its data.prompt is never a list
     (ATTACH_STATE, 1): (2, _unchanged),
     (ATTACH_STATE, 2): (3, _attach_state_of_0_3),
     (ATTACH_STATE, 3): (4, _unchanged),  # without a backlog, no round was late

@@ -74,6 +74,16 @@ SAME_ANSWERS = {
         lambda q, a, b: {"instruction": "No.", "output": a, "history": [[q, b]]}, {},
         lambda q, a, b: {"prompt": [user(q), assistant(b), user("No.")], "completion": [assistant(a)]},
     ),
+    "Dolly": (
+        lambda q, a, b: {"instruction": q, "context": b, "response": a, "category": "closed_qa", "text": "not this"}, {},
+        lambda q, a, b: turns(f"{q}\n\n{b}", a, b),
+    ),
+    "Dolly without a context": (lambda q, a, b: {"instruction": q, "context": "", "response": a}, {}, turns),
+    "a prompt in several columns": (
+        lambda q, a, b: {"question": q, "hint": None, "Passage": b, "answer": a},
+        {"prompt": ["passage", "hint", "question"], "answer": "answer", "chat_template": "own"},
+        lambda q, a, b: turns(f"{b}\n\n{q}", a, b),
+    ),
     "ShareGPT": (lambda q, a, b: {"conversations": [{"from": "human", "value": q}, {"from": "gpt", "value": a}]}, {}, turns),
     "capitals": (lambda q, a, b: {"Messages": [{"Role": "User", "Content": q}, {"ROLE": "ASSISTANT", "content": a}]}, {}, turns),
     "parts": (lambda q, a, b: {"messages": [user([{"type": "text", "text": q}]), assistant(a) | {"name": None}]}, {}, turns),
@@ -122,6 +132,39 @@ def test_the_columns_of_pairs_can_be_named(build):
         build(lines, PreferencesConfig, prompt="ask")
     with pytest.raises(ValueError, match="must name three columns"):
         build(lines, PreferencesConfig, chosen="rejected")
+
+
+@pytest.mark.parametrize(("config", "answers"), [(AnswersConfig, ["completion"]), (PreferencesConfig, ["chosen", "rejected"])])
+def test_the_advice_of_a_refusal_keeps_all_columns_of_a_prompt(build, config, answers):
+    lines = rows(lambda q, a, b: {"question": q, "context": "A quiz."} | dict(zip(answers, (a, b), strict=False)))
+    del lines[0]["context"]
+    with pytest.raises(ValueError, match=r"list them all: data\.prompt=\[question,context\]"):
+        build(lines, config)
+    joined = [line | {"prompt": line["question"] + "\n\nA quiz." * ("context" in line)} for line in lines]
+    corpus = build(lines, config, prompt=["question", "context"])
+    assert "not read" not in corpus.description
+    assert build(lines, config, prompt=["context", "question"]).fingerprint != corpus.fingerprint
+    with pytest.raises(ValueError, match=r"no row of .* has contxt: correct data\.prompt.*it has question, context"):
+        build(lines, config, prompt=["question", "contxt"])
+    assert corpus.fingerprint == build(joined, config).fingerprint
+
+
+@pytest.mark.parametrize("prompt", [[], ["a", "A"], ["a", "completion"]])
+def test_a_list_of_columns_that_makes_no_prompt_is_refused(prompt):
+    with pytest.raises(ValueError, match="prompt must list one column or more, each once and none of an answer"):
+        AnswersConfig(paths=["rows.jsonl"], prompt=prompt)
+
+
+def test_a_whole_text_is_never_called_an_answer(build):
+    texts = [{"text": f"Job {number} is open.", "role": "engineer", "good": number > 0} for number in range(4)]
+    said = build(texts, tokenizer="bytes", sequence_length=8, label="good").description
+    assert "2 whole texts to train on, 1 to validate on; as bytes; the loss is on all tokens; " in said
+    assert "3 texts are cut" in said
+    assert "answer" not in said.replace(said.partition(":")[0], "")
+    mixed = build([*texts, {"prompt": "a", "completion": "nine letters"}], tokenizer="bytes", sequence_length=8).description
+    assert "examples to train on" in mixed
+    assert "the loss is on the answers, and on all tokens of 4 whole texts; 4 texts are cut" in mixed
+    assert "1 answer is cut" in mixed
 
 
 def test_a_file_of_pairs_that_is_taken_for_conversations_names_the_cure(build):
@@ -205,7 +248,7 @@ def test_the_run_says_which_template_and_which_loss(build, chat):
 @pytest.mark.parametrize(
     ("line", "message"),
     [
-        ({"question": "a", "answer": "b"}, r"line 4 has no prompt: .* name other columns \(it has question, answer\)"),
+        ({"question": "a", "answer": "b"}, r"line 4 has no prompt: .* name other columns.* \(it has question, answer\)"),
         (openais_pair("a", "b", "c"), "line 4 has no prompt: .* data.name=preferences, or data.answer=preferred_output"),
         ({"messages": [user([{"type": "image_url", "value": "a.png"}]), assistant("b")]}, "line 4: a content .* images"),
         ({"prompt": "a", "response": "b", "text": "ab"}, "line 4 has no completion"),
