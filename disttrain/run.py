@@ -27,6 +27,7 @@ from disttrain.process.start import end_earlier_entry
 from disttrain.random import Stream, key
 from disttrain.recording.commands import directory_override
 from disttrain.recording.output import write_atomically
+from disttrain.recording.trackers import close_trackers_on_errors
 from disttrain.training.assembly import expect_samples
 from disttrain.training.function import refuse_other_function, tokenizer_facts
 from disttrain.training.loop import strategy_lines
@@ -84,6 +85,7 @@ class Run(Session):
         """
         has_shards = False  # until the config is read, whose mistakes are reported too
         leave_on_errors(lambda: has_shards)
+        close_trackers_on_errors()
         loaded = load_config(path, overrides)
         has_shards = loaded.config.has_shards
         if SCRIPTS_FOLDER in os.environ and loaded.config.run.directory is None:  # started by `disttrain train SCRIPT`

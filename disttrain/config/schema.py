@@ -126,6 +126,12 @@ class CheckpointConfig(Config):
 class WandbConfig(Config):
     project: Text
     """The project in Weights & Biases."""
+    entity: Text | None = None
+    """The team or user that owns the project. null: $WANDB_ENTITY, or the default of your account."""
+    name: Text | None = None
+    """The name under which wandb shows the run. null: the name of the run's folder."""
+    tags: tuple[Annotated[str, Field(min_length=1, max_length=64)], ...] = ()
+    """Tags of the run, such as [baseline, lora], of at most 64 characters each. Without any, $WANDB_TAGS counts."""
     mode: Literal["online", "offline"] = "offline"
     """offline: write files that `wandb sync` can upload later."""
 

@@ -22,6 +22,7 @@ from disttrain.process.shutdown import (
     stop_with_parent,
 )
 from disttrain.recording.output import RunFolder
+from disttrain.recording.trackers import close_trackers
 
 
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
@@ -74,7 +75,11 @@ def work(arguments: Sequence[str], stop_request: StopRequest, place: RankInfo | 
         else:
             code = train(Session(loaded.config, info, stop_request, settle))  # its module must not outlive the process group
     except BaseException as error:
-        return report_failure(error, info, folder, has_shards=has_shards)
+        try:
+            return report_failure(error, info, folder, has_shards=has_shards)
+        finally:
+            close_trackers()  # only now, because an upload may take long
+    close_trackers(has_failed=False)
     leave_world()
     return WorkerOutcome(code)
 

@@ -75,6 +75,7 @@ NAMES = [
     ("objectives", "objectives.base", "ClassificationConfig>Classification NextTokenConfig>NextToken ObjectiveConfig>Objective"),
     ("optim", "optim.base", "Role"),
     ("optim", "legacy.api_components", "Decay NO_DECAY ParameterGroup WSDCConfig"),
+    ("recording.recorder", "recording.trackers", "Wandb TensorBoard Tracker TRACKERS"),
     ("recording.report", "recording.report.page", "write_report"),
     ("recording.report", "legacy.api_components", "RunRecord"),
     ("strategies", "legacy.api_strategies", "DDP Compressed GradientCompression compress_gradients"),

@@ -1,11 +1,8 @@
 """Sends a run's numbers to file, screen and trackers, and writes the summary and the pictures at the end."""
 
-import math
-import secrets
 import shlex
 from collections.abc import Callable, Mapping
-from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from disttrain.recording.commands import resuming_options
 from disttrain.recording.display import Display
@@ -13,6 +10,7 @@ from disttrain.recording.output import RunFolder, read_metrics, step_folder, to_
 from disttrain.recording.own_metrics import free_names
 from disttrain.recording.report import draw_pictures
 from disttrain.recording.summary import summary_lines
+from disttrain.recording.trackers import Trackers
 
 
 class Recorder:
@@ -27,24 +25,21 @@ class Recorder:
         self._folder, self._display, self._reported = folder, display, set[str]()
         self._draws = config["recording"]["report"]
         self.last: dict[str, Any] = {}
-        self._trackers: dict[str, Tracker] = {}
-        for name in filter(config["recording"].get, TRACKERS):
-            self._guard(name, self._open_tracker, name, config, step)
+        self._trackers = Trackers(config, folder.path, step, self._report)
         self._guard(folder.metrics.name, self._continue_from, step)
 
-    def _open_tracker(self, name: str, config: dict[str, Any], step: int) -> None:
-        self._trackers[name] = TRACKERS[name](config, self._folder.path, step)
-
     def _guard(self, what: str, action: Callable[..., None], *arguments: Any) -> None:
-        """Reports the first error of ``what``. A tracker then gets no more records; the file does."""
         try:
             action(*arguments)
-        except Exception as error:  # not installed, not logged in, no network, no space …
-            self._trackers.pop(what, None)
-            if what not in self._reported:
-                reason = f"{type(error).__name__}: {error}".splitlines()[0]
-                self._display.say(f"warning: {what} is incomplete ({reason})")
+        except Exception as error:  # no space, no permission …
+            self._report(what, error)
+
+    def _report(self, what: str, error: Exception) -> None:
+        """Warns of the first error of ``what``."""
+        if what not in self._reported:
             self._reported.add(what)
+            reason = f"{type(error).__name__}: {error}".splitlines()[0]
+            self._display.say(f"warning: {what} is incomplete ({reason})")
 
     def _continue_from(self, step: int) -> None:
         path = self._folder.metrics
@@ -68,8 +63,7 @@ class Recorder:
         self.last = record
         self._guard(self._folder.metrics.name, self._append, record)
         self._display.step(record, seconds_left)
-        for name, tracker in list(self._trackers.items()):
-            self._guard(name, tracker.log, record)
+        self._trackers.log(record)
 
     def _renamed(self, metrics: Mapping[str, Any], record: Mapping[str, Any]) -> dict[str, Any]:
         keys = free_names(metrics, record)
@@ -84,12 +78,13 @@ class Recorder:
             file.write(to_json(record) + "\n")
 
     def finish(self, summary: dict[str, Any], unit: str | None) -> None:
-        self._display.close()
-        write_atomically(self._folder.summary, to_json(summary | {"unit": unit}, indent=2) + "\n")
+        try:
+            self._display.close()
+            write_atomically(self._folder.summary, to_json(summary | {"unit": unit}, indent=2) + "\n")
+        finally:
+            self._trackers.finish(summary)
         if self._draws:
             self._guard(self._folder.report.name, draw_pictures, self._folder)
-        for name, tracker in list(self._trackers.items()):
-            self._guard(name, tracker.finish, summary)
         for line in summary_lines(summary, unit):
             self._display.say(line)
         self._display.say(f"run folder       {self._folder.path}")
@@ -108,60 +103,3 @@ class Recorder:
                 "and with a new line, from `disttrain new-run`" if is_script else "repeat your options, such as --hub or --listen"
             )
             self._display.say(f"                 {more}")
-
-
-class Wandb:
-    """Sends records to a wandb run, whose id is kept in the run folder, so that a resumed run continues it.
-
-    In offline mode, ``wandb sync DIRECTORY/wandb/offline-run-*`` uploads it later.
-    """
-
-    def __init__(self, config: dict[str, Any], directory: Path, step: int) -> None:
-        import wandb
-
-        id_file = directory / "wandb_id"
-        if not id_file.exists():
-            id_file.write_text(secrets.token_hex(4))
-        self._run = wandb.init(
-            **config["recording"]["wandb"],
-            name=directory.name,
-            id=id_file.read_text(),
-            resume="allow",
-            reinit="create_new",  # otherwise wandb returns a run that the script has opened, and finish() would end it
-            dir=str(directory),
-            config=config,
-            settings=wandb.Settings(silent=True, disable_git=True, disable_code=True),
-        )
-
-    def log(self, record: dict[str, Any]) -> None:
-        """Sends a record now. With a step and without ``commit``, wandb would keep it until the next one."""
-        self._run.log({key: value for key, value in record.items() if key != "step"}, step=record["step"], commit=True)
-
-    def finish(self, summary: dict[str, Any]) -> None:
-        self._run.summary.update(summary)
-        self._run.finish()
-
-
-class TensorBoard:
-    """Writes event files into the run folder's ``tensorboard``. ``tensorboard --logdir runs`` shows all runs."""
-
-    def __init__(self, config: dict[str, Any], directory: Path, step: int) -> None:
-        from torch.utils.tensorboard import SummaryWriter  # the class is torch's, but it needs the extra `tensorboard`
-
-        # Steps that an earlier start made after its last checkpoint are no longer shown.
-        self._writer = SummaryWriter(str(directory / "tensorboard"), purge_step=step + 1 if step else None)
-        lines = [f"    {section}: {values}" for section, values in config.items()]  # indented: Markdown shows them unchanged
-        self._writer.add_text("config", "\n".join(lines), global_step=step)
-
-    def log(self, record: dict[str, Any]) -> None:
-        for key, value in record.items():
-            if key != "step" and isinstance(value, int | float) and math.isfinite(value):
-                self._writer.add_scalar(key, value, global_step=record["step"])
-        self._writer.flush()  # so that TensorBoard shows it at once
-
-    def finish(self, summary: dict[str, Any]) -> None:
-        self._writer.close()
-
-
-Tracker: TypeAlias = Wandb | TensorBoard
-TRACKERS: dict[str, type[Tracker]] = {"wandb": Wandb, "tensorboard": TensorBoard}
