@@ -65,6 +65,13 @@ def offline_run(directory):
     )
 
 
+def broken_config(folder):
+    """A small run that raises after its first steps, in the process that records."""
+    config, objective = write_broken_config(folder), folder / "broken_objective.py"
+    objective.write_text(objective.read_text().replace('["RANK"] == "1"', '.get("RANK", "0") == "0"'))
+    return config
+
+
 def raising(*arguments, **options):
     raise ConnectionError("the dog ate the network\nand more")
 
@@ -132,10 +139,7 @@ def test_a_tag_that_wandb_would_refuse_is_refused_with_the_config(tmp_path):
 def test_two_workers_leave_a_whole_offline_run(wandb, monkeypatch, tmp_path, launcher, fails):
     if launcher == "mpirun" and not MPIRUN[0].exists():
         pytest.skip("needs MPICH's mpiexec: pip install mpich")
-    config = write_config(tmp_path)
-    if fails:
-        config, objective = write_broken_config(tmp_path), tmp_path / "broken_objective.py"
-        objective.write_text(objective.read_text().replace('== "1"', '== "0"'))
+    config = broken_config(tmp_path) if fails else write_config(tmp_path)
     command = MPIRUN if launcher == "mpirun" else [sys.executable, "-m", "disttrain", "train", "--workers", "2"]
     code, output, error = finished([*command, config, SETTINGS, "training.steps=60", f"run.directory={tmp_path / 'run'}"])
     assert code == fails, error
@@ -148,8 +152,8 @@ def test_two_workers_leave_a_whole_offline_run(wandb, monkeypatch, tmp_path, lau
 
 @pytest.mark.slow
 def test_a_simulation_that_fails_keeps_its_records_and_is_shown_as_failed(wandb, tmp_path):
-    options = [SETTINGS, "optimizer={name: sgd, lr: 1e30}", "--workers=2", f"run.directory={tmp_path / 'run'}"]
-    code, _, error = finished([sys.executable, "-m", "disttrain", "simulate", write_config(tmp_path), *options])
+    options = [SETTINGS, "--workers=2", f"run.directory={tmp_path / 'run'}"]
+    code, _, error = finished([sys.executable, "-m", "disttrain", "simulate", broken_config(tmp_path), *options])
     assert code == 1, error
     run = offline_run(tmp_path / "run")
     assert run.exit_codes == [1]
