@@ -32,4 +32,7 @@ def is_recomputed(block: nn.Module) -> bool:
 
 def _forward(block: nn.Module, *arguments: Any, **keywords: Any) -> Any:
     forward = partial(type(block).forward, block, **keywords)
-    return checkpoint(forward, *arguments, use_reentrant=False) if torch.is_grad_enabled() else forward(*arguments)
+    result = checkpoint(forward, *arguments, use_reentrant=False) if torch.is_grad_enabled() else forward(*arguments)
+    if not torch.compiler.is_compiling():
+        torch.clear_autocast_cache()  # type: ignore[attr-defined]  # or it would keep a 16-bit copy of every block
+    return result

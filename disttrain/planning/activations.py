@@ -5,7 +5,7 @@ about as many numbers as go into its matrices and come out of them. Attention is
 all pairs of tokens. ``simulations/checks/check_memory.py`` compares the result with measurements.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 import torch
@@ -57,6 +57,21 @@ def estimate(module: nn.Module, tokens: int, autocast: bool, device: torch.devic
     return round(lasting + max(logits, one_block + passing))
 
 
+def copied_bytes(module: nn.Module, blocks: Iterable[nn.Module]) -> int:
+    """Returns the bytes of autocast's copies of matrices, if of the ``blocks`` only one has them at a time."""
+    names = {part: name for name, part in module.named_modules()}
+    copies = {name: _copy_bytes(each) for name, each in _matrices(module)}
+    if is_language_model(module):  # the output layer has the shape of the table of tokens, and often is that table
+        table = _embedding_of(module).weight
+        copies[""] = _copy_bytes(Matrix(table.shape[1], table.shape[0], table.element_size()))
+    inside = [sum(size for name, size in copies.items() if towers.is_inside(name, [names[each]])) for each in blocks]
+    return sum(copies.values()) - sum(inside) + max(inside, default=0)
+
+
+def _copy_bytes(matrix: Matrix) -> int:
+    return 2 * matrix.inputs * matrix.outputs * (matrix.weight_bytes == 4)
+
+
 def _embedding_of(module: Any) -> nn.Embedding:
     """Returns the table of the tokens: the first one, unless the model names it. peft keeps a trained copy after the original."""
     if not hasattr(module, "get_input_embeddings"):
@@ -86,7 +101,7 @@ def _matrices(module: nn.Module) -> Iterator[tuple[str, Matrix]]:
 
 
 def _kept_bytes(name: str, matrix: Matrix, tokens: int, entry_bytes: int, autocast: bool) -> float:
-    copy = 2 * matrix.inputs * matrix.outputs * (autocast and matrix.weight_bytes == 4)
+    copy = _copy_bytes(matrix) * autocast
     if ".lora_A." in name:  # on a base in 16 bits, it keeps a copy of its input, in place of the one that the base would keep
         return copy + tokens * matrix.inputs * (entry_bytes == 2) * (1 if autocast else 3)
     if ".lora_B." in name:

@@ -9,6 +9,7 @@ from torch import nn
 from disttrain.config import RunConfig
 from disttrain.data.base import PairTask, Task, TokenTask
 from disttrain.driver.footprint import divided, gathered_bytes, kept_bytes
+from disttrain.driver.sharded.building import blocks_of
 from disttrain.errors import UserError, users_mistakes
 from disttrain.models import HuggingFaceConfig, four_bits, recomputation
 from disttrain.parameters import train_only
@@ -41,6 +42,10 @@ class Memory(NamedTuple):
     """The bytes that each process would hold whole if the model were sharded."""
     kept: int = 0
     """The bytes that a strategy would need more then."""
+    copies: int = 0
+    """The bytes of the activations that are autocast's copies of weights. Fewer samples do not lower them."""
+    sharded_copies: int = 0
+    """The same in each process, if the model were sharded."""
 
     @property
     def total(self) -> int:
@@ -59,7 +64,10 @@ class Memory(NamedTuple):
         }
         parts["gathered"] = Part(self.gathered, "counted: two blocks and all outside the blocks, with gradients")
         (size, origin), rows = self.parts["activations"], divided(self.rows, devices)
-        parts["activations"] = Part(size and size * rows // self.rows, origin + f"; {rows} of them here" * (rows < self.rows))
+        if self.sharded_copies:
+            parts["16-bit copies"] = Part(self.sharded_copies, "counted: autocast's, of one block and all outside the blocks")
+        size = size and max(0, size - self.copies) * rows // self.rows
+        parts["activations"] = Part(size, origin + f"; {rows} of them here" * (rows < self.rows))
         cures = [cure for cure in self.cures if rows > 1 or "gradient_accumulation" not in cure]
         return self._replace(parts=parts, cures=cures, rows=rows)
 
@@ -144,7 +152,15 @@ def _memory(
         "activations": _activations_of(config, module, task, rows, device, kept),
     }
     parts = {name: part for name, part in parts.items() if part.size or name not in ("base", "reference")}
-    return Memory(parts, device, _cures(config, module, rows, frozen), rows, gathered_bytes(module), kept_bytes(module))
+    memory = Memory(parts, device, _cures(config, module, rows, frozen), rows, gathered_bytes(module), kept_bytes(module))
+    if not _has_autocast(config, device):
+        return memory
+    copies = activations.copied_bytes(module, filter(recomputation.is_recomputed, module.modules()))
+    return memory._replace(copies=copies, sharded_copies=activations.copied_bytes(module, blocks_of(module)))
+
+
+def _has_autocast(config: RunConfig, device: torch.device) -> bool:
+    return config.training.precision not in (("fp32",) if device.type == "cuda" else ("fp32", "auto"))
 
 
 def _activations_of(config: RunConfig, module: nn.Module, task: Task, rows: int, device: torch.device, kept: int | None) -> Part:
@@ -153,7 +169,7 @@ def _activations_of(config: RunConfig, module: nn.Module, task: Task, rows: int,
     if not isinstance(task, TokenTask) or not activations.is_language_model(module):
         return Part(None, "not known for this model: leave out --step-time to measure them") if kept is None else measured
     by_token = getattr(getattr(config.objective, "loss", None), "by_token", False)
-    autocast = config.training.precision not in (("fp32",) if device.type == "cuda" else ("fp32", "auto"))
+    autocast = _has_autocast(config, device)
     size = activations.estimate(module, rows * task.units_per_sample, autocast, device, logit_copies=1 + by_token)
     kind = ("pair" if isinstance(task, PairTask) else "row") + "s" * (rows > 1)
     again = ", with gradient checkpointing" * any(map(recomputation.is_recomputed, module.modules()))

@@ -88,3 +88,55 @@ def test_a_scripts_own_collectives_stay_and_are_said_not_to_be_counted(workers):
     (calls, words), _ = workers(2, with_a_gather_of_its_own)
     assert calls >= 5
     assert "are not counted" in words
+
+
+class Routed(nn.Module):
+    """Has experts inside the root's own parameters, and one that is a block."""
+
+    def __init__(self):
+        super().__init__()
+        self.experts = nn.ModuleDict({name: nn.Linear(5, 2, bias=False) for name in "abc"})
+        self.blocks = nn.ModuleList([nn.Linear(5, 2, bias=False)])
+
+    def forward(self, x, names):
+        return sum((self.experts[name] if name in self.experts else self.blocks[0])(x).sum() for name in names)
+
+
+def experts_with_gradients(world, door):
+    """Returns each step's gradients by expert. A pass names the experts that each of two processes uses."""
+    from torch.distributed.fsdp import fully_shard
+
+    model, found = Routed(), []
+    if door == "inner=fsdp":
+        config = RunConfig(strategy=LocalSGDConfig(period=4, group_size=2, inner="fsdp"), optimizer=SGDConfig())
+        end = assemble(config, config.strategy.build(), world, model, None).detach
+    else:
+        for part in (*model.blocks, model):
+            fully_shard(part, mesh=mesh_of(2))
+        end = disttrain.attach(model, torch.optim.SGD(model.parameters()), "ddp").finish
+
+    def step(*passes, syncs=True, set_to_none=True):
+        for number, names in enumerate(passes, 1):
+            model.set_requires_gradient_sync(syncs or number == len(passes))
+            loss = model(torch.ones(1, 5), names[world.rank])
+            if number == 1:
+                model.reshard()
+                model.zero_grad(set_to_none)  # between forward and backward, as many loops do
+            loss.backward()
+        named = zip("abcd", model.parameters(), strict=True)
+        found.append({name: each.grad.to_local().unique().item() for name, each in named if each.grad is not None})
+
+    step(("ad", "bd"))
+    step(("a", "a"))
+    step(("b", "a"), ("c", "c"))
+    step(("b", "a"), ("a", "a"), syncs=False)
+    step(("a", "a"), set_to_none=False)
+    end()
+    return found
+
+
+@pytest.mark.skipif(torch.__version__ < "2.13", reason="FSDP cannot reduce unused parameters")
+@pytest.mark.parametrize("door", ["plain", pytest.param("inner=fsdp", marks=slow)])
+def test_a_parameter_that_no_process_has_used_gets_no_gradient(workers, door):
+    expected = [{"a": 0.5, "b": 0.5, "d": 1}, {"a": 1}, {"a": 0.5, "b": 0.5, "c": 1}, {"a": 1.5, "b": 0.5}, {"a": 1, "b": 0}]
+    assert workers(2, experts_with_gradients, door) == [expected] * 2

@@ -7,9 +7,12 @@ import pytest
 import torch
 from torch import nn
 
+from disttrain.config import load_config
+from disttrain.data.base import TokenTask
 from disttrain.driver.footprint import gathered_bytes, memory_line
 from disttrain.errors import UserError
 from disttrain.planning.command import load_subject, plan
+from disttrain.planning.memory import of_an_outline, outline_of
 from disttrain.strategies.base import Strategy
 
 CONFIG = Path(__file__).parents[2] / "configs" / "quickstart.yaml"
@@ -58,3 +61,17 @@ def test_sharded_workers_are_advised_rounds_on_any_link(capsys):
     said = " ".join(capsys.readouterr().out.split())
     assert "take strategy.name=thin_link" in said
     assert "ddp" not in said
+
+
+def test_copies_in_16_bits_are_counted_for_one_block_and_not_divided_with_the_samples():
+    def on_each_of_eight(layers, precision):
+        settings = ["model.name=gpt", "model.width=1024", f"model.layers={layers}", "data.sequence_length=4"]
+        config = load_config(CONFIG, [*settings, "training.batch_size=1", f"training.precision={precision}"]).config
+        task, gpu = TokenTask(256, 4), torch.device("cuda")
+        return of_an_outline(config, outline_of(config, lambda: task, gpu), lambda: task, 1, gpu).sharded(8).parts
+
+    for layers in (2, 32):
+        parts = on_each_of_eight(layers, "bf16")
+        assert parts["16-bit copies"].size == 2 * (12 * 1024**2 + 256 * 1024)
+        assert parts["activations"].size < 30e6  # the copies of 32 blocks would have 805 MB
+    assert "16-bit copies" not in on_each_of_eight(2, "fp32")

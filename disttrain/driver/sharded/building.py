@@ -10,9 +10,9 @@ from typing import Any
 from torch import Tensor, nn
 from torch.distributed import ProcessGroup
 
+from disttrain.driver.sharded.autocast import free_autocast_copies
 from disttrain.driver.sharded.paging import Paging
 from disttrain.log import logger
-from disttrain.parameters import sharded_parts
 
 LARGE = 100_000_000
 """The parameters from which it matters whether a model is whole during a pass."""
@@ -50,13 +50,7 @@ def shard(
     gc.collect()  # so that all processes have the same tensors left
     make_whole(None)
     fully_shard(module, mesh=mesh, ignored_params=set(ignored))
-
-
-def reduce_unused_parameters(module: nn.Module) -> None:
-    """Lets processes use different parameters of a block, such as experts. Otherwise their reductions would not match."""
-    for part in sharded_parts(module):
-        if hasattr(part, "set_reduce_scatter_unused_params"):  # older versions of torch lack it
-            part.set_reduce_scatter_unused_params(True, recurse=False)
+    free_autocast_copies(module)
 
 
 def _refuse_what_has_no_rows(named: Iterable[tuple[str, nn.Parameter]]) -> None:

@@ -17,6 +17,7 @@ from torch.distributed.fsdp import FSDPModule
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.sharded import building
 from disttrain.driver.sharded.counting import count_exchanges
+from disttrain.driver.sharded.unused import reduce_unused_parameters
 from disttrain.parameters import check_alike, gathered, lay_out, reshard, shard_of
 from disttrain.products import lengths
 from disttrain.strategies.groups import Groups
@@ -141,7 +142,7 @@ def shard(module: nn.Module, lane: TorchWorld, rounded: bool) -> None:
         whole.data = whole.data.to(lane.device)
     mesh = DeviceMesh.from_group(lane.group, lane.device.type)
     building.shard(module, mesh, ignored=frozen)
-    building.reduce_unused_parameters(module)
+    reduce_unused_parameters(module)
     count_exchanges(module, mesh, lane.traffic, rounded)
 
 

@@ -7,9 +7,10 @@ import torch
 from torch import Tensor, nn
 
 from disttrain.batching import in_batches
-from disttrain.driver.sharded.building import reduce_unused_parameters
+from disttrain.driver.sharded.autocast import free_autocast_copies
 from disttrain.driver.sharded.crew import Crew
 from disttrain.driver.sharded.division import Piece
+from disttrain.driver.sharded.unused import reduce_unused_parameters
 from disttrain.parameters import check_alike, gathered, is_sharded, reshard, shard_of
 from disttrain.worlds.same_start import start_alike
 from disttrain.worlds.shards import Cut, Holders
@@ -33,6 +34,7 @@ class ShardedModel:
         for name, parameter in self.trained.items():
             _check(name, parameter, crew.ranks)
         reduce_unused_parameters(module)
+        free_autocast_copies(module)
         first = next(iter(self.trained.values()))
         self.holders, self.like = Holders(first.device_mesh, 0), shard_of(first).new_empty(0)
         self._cuts = {name: self.holders.cut(p.shape, p.placements[0].dim) for name, p in self.trained.items()}

@@ -1,0 +1,132 @@
+"""Keeps autocast's 16-bit copies of gathered matrices from outliving their layer.
+
+FSDP frees a block's float32 parameters after its forward pass. Autocast's copies of them would stay, in its cache and in
+autograd's graph, and add up to the whole model in every process. So autograd keeps only the place of such a copy. Backward casts
+the parameter again, which FSDP has gathered once more by then. Results do not change.
+
+FSDP's own MixedPrecisionPolicy does not serve here. It must be chosen before a script enters its autocast, and it gives bfloat16
+to all that autocast leaves in float32, such as norms and routers.
+"""
+
+import threading
+from contextlib import ExitStack
+from functools import partial
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary, WeakSet
+
+import torch
+from torch import Tensor, nn
+from torch.autograd.graph import saved_tensors_hooks
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from disttrain.parameters import sharded_parts
+
+HALVES = (torch.bfloat16, torch.float16)
+CHANGED_IN_PLACE = "one of the variables needed for gradient computation has been modified by an inplace operation"
+"""Torch's own words. It leaves this check to whoever has hooks for saved tensors."""
+_HOOKED = WeakSet[nn.Module]()
+_RUNNING = threading.local()
+"""Has the ``layer`` that this thread is in, and the ``contexts`` that end with it."""
+
+
+def free_autocast_copies(module: nn.Module) -> None:
+    """Takes effect in the sharded blocks of ``module``, under any autocast. What is outside them is whole anyway."""
+    blocks = (part for part in sharded_parts(module) if part is not module)
+    innermost = {layer: block for block in blocks for layer in block.modules()}
+    for layer, block in innermost.items():
+        if _has_matrices(layer) and sharded_parts(layer) in ([], [layer]) and layer not in _HOOKED:
+            _HOOKED.add(layer)
+            layer.register_forward_pre_hook(partial(_enter, block))
+            layer.register_forward_hook(_leave, prepend=True, always_call=True)  # before FSDP's own
+
+
+def _has_matrices(layer: nn.Module) -> bool:
+    lists = (each for each in layer.children() if isinstance(each, nn.ParameterList | nn.ParameterDict))
+    return any(p.ndim > 1 for owner in (layer, *lists) for p in owner.parameters(recurse=False))
+
+
+def _is_casting(layer: nn.Module) -> bool:
+    """The compiler decides for itself what a graph keeps."""
+    if torch.compiler.is_compiling():
+        return False
+    return any(p.dtype == torch.float32 and torch.is_autocast_enabled(p.device.type) for p in layer.parameters())
+
+
+def _enter(block: Any, layer: nn.Module, _: Any) -> None:
+    if _is_casting(layer) and _autograd_keeps_tensors():
+        copies = _Copies(block)
+        _RUNNING.layer, _RUNNING.contexts = layer, ExitStack()
+        _RUNNING.contexts.enter_context(copies)
+        _RUNNING.contexts.enter_context(saved_tensors_hooks(copies.pack, lambda packed: packed.unpack()))
+
+
+def _leave(layer: nn.Module, *_: Any) -> None:
+    if _is_casting(layer):
+        torch.clear_autocast_cache()  # type: ignore[attr-defined]
+        if getattr(_RUNNING, "layer", None) is layer:
+            _RUNNING.layer = None
+            _RUNNING.contexts.close()
+
+
+def _autograd_keeps_tensors() -> bool:
+    """False if hooks take them already: those of gradient checkpointing, of offloading, or of a layer around this one."""
+    autograd: Any = torch._C._autograd
+    has_hooks = autograd._top_saved_tensors_default_hooks(True) is not None
+    return torch.is_grad_enabled() and not has_hooks and autograd._saved_tensors_hooks_is_enabled()
+
+
+class _Kept(NamedTuple):
+    tensor: Tensor
+    version: int
+
+    def unpack(self) -> Tensor:
+        if self.tensor._version != self.version:
+            raise RuntimeError(f"{CHANGED_IN_PLACE}: {self.tensor.dtype} {list(self.tensor.shape)}")
+        return self.tensor
+
+
+class _Recast(NamedTuple):
+    """A view of the copy of ``source``, which is a parameter of ``block`` or a view of one."""
+
+    block: Any
+    source: Tensor
+    dtype: torch.dtype
+    view: tuple[Any, ...]
+
+    def unpack(self) -> Tensor:
+        if not self.source.untyped_storage().nbytes():  # a loss has taken values from inside the block, past FSDP's hooks
+            self.block.unshard()
+        return self.source.detach().to(self.dtype).as_strided(*self.view)
+
+
+class _Copies(TorchDispatchMode):
+    """Notes the parameter behind each 16-bit copy. Autograd's graph would not tell that for a frozen one."""
+
+    supports_higher_order_operators = True
+
+    def __init__(self, block: Any) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._block = block
+        self._sources = WeakKeyDictionary[torch.UntypedStorage, Tensor]()
+
+    @classmethod
+    def ignore_compile_internals(cls) -> bool:
+        return True  # otherwise a compiled function inside the layer would run uncompiled
+
+    def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = function(*args, **kwargs or {})
+        if function is torch.ops.aten._to_copy.default and _is_copy_of_a_parameter(result, args[0]):
+            self._sources[result.untyped_storage()] = args[0]
+        return result
+
+    def pack(self, tensor: Tensor) -> _Kept | _Recast:
+        may_be_a_copy = tensor.layout == torch.strided and tensor.dtype in HALVES and not tensor._version
+        if may_be_a_copy and (source := self._sources.get(tensor.untyped_storage())) is not None:
+            return _Recast(self._block, source, tensor.dtype, (tensor.shape, tensor.stride(), tensor.storage_offset()))
+        return _Kept(tensor.detach(), tensor._version)
+
+
+def _is_copy_of_a_parameter(copy: Tensor, source: Tensor) -> bool:
+    is_parameter = isinstance(source if source._base is None else source._base, nn.Parameter)
+    is_cast = source.dtype == torch.float32 and copy.dtype in HALVES and copy.device == source.device
+    return is_parameter and is_cast and copy.stride() == torch.empty_like(source, device="meta").stride()

@@ -1,0 +1,120 @@
+"""Lets the processes of a sharded module use different parameters of a block, such as experts.
+
+FSDP's reductions match only if each process sends zeros for what it has not used. A parameter that nobody has used would then get
+a gradient of zero, and momentum and weight decay would move it on. So a backward pass that reduces ends with one byte for each
+parameter, which says whether any process has used it. The others keep ``grad=None``, as under FSDP or DDP alone.
+"""
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+from weakref import WeakSet, ref
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from disttrain.parameters import is_sharded, reshard, shard_of, sharded_parts
+from disttrain.worlds.shards import COUNTED
+from disttrain.worlds.traffic import all_reduce_wire_bytes
+
+_HOOKED = WeakSet[nn.Module]()
+
+
+def reduce_unused_parameters(module: nn.Module) -> None:
+    """Does nothing for a single process, and with a torch that cannot send the zeros."""
+    reshard(module)
+    trained: Any = next((each for each in module.parameters() if each.requires_grad and is_sharded(each)), None)
+    parts = [part for part in sharded_parts(module) if hasattr(part, "set_reduce_scatter_unused_params")]
+    if trained is None or trained.device_mesh.size() == 1 or module in _HOOKED:
+        return
+    _HOOKED.add(module)
+    uses = _Uses(trained.device_mesh)
+    for part in parts:
+        part.set_reduce_scatter_unused_params(True, recurse=False)
+        part.register_forward_pre_hook(torch.compiler.disable(partial(uses.before_forward, list(_parameters_of(part)))))
+
+
+class _Parameter:
+    """A sharded parameter. During a pass, FSDP puts the gathered one in its place, and autograd knows only that."""
+
+    def __init__(self, owner: nn.Module, name: str) -> None:
+        self._owner, self._name = owner, name
+        self.sharded = getattr(owner, name)
+        self.is_used = False
+        self._gathered: Tensor | None = None
+        self._gradient: Any = None
+
+    def watch(self, after_reduction: Callable[["_Parameter"], None]) -> None:
+        """Call it while the parameter is gathered."""
+        gathered = getattr(self._owner, self._name)
+        if gathered is not self._gathered and gathered.requires_grad and self.sharded.requires_grad:
+            gathered.register_post_accumulate_grad_hook(_weakly(self, lambda each: setattr(each, "is_used", True)))
+            if self._gathered is None:
+                self.sharded.register_post_accumulate_grad_hook(_weakly(self, after_reduction))
+            self._gathered = gathered
+
+    def note_gradient(self) -> None:
+        """Remembers the gradient of earlier passes, to which FSDP adds in place."""
+        self._gradient = None if self.sharded.grad is None else ref(self.sharded.grad)
+
+    def end_pass(self, is_used_anywhere: bool) -> None:
+        is_from_earlier = self._gradient is not None and self._gradient() is self.sharded.grad
+        if not is_used_anywhere and not is_from_earlier:
+            self.sharded.grad = None
+        self.is_used = False
+        self.note_gradient()
+
+
+def _weakly(parameter: _Parameter, act: Callable[[_Parameter], None]) -> Callable[[Tensor], None]:
+    """Returns a hook that does not keep the model alive. Python's collector cannot see a cycle through a tensor's hooks."""
+    weak = ref(parameter)
+    return lambda _: None if (alive := weak()) is None else act(alive)
+
+
+def _parameters_of(part: nn.Module) -> Iterator[_Parameter]:
+    """Yields once each parameter that FSDP gathers for ``part`` itself."""
+    inner = {each for child in sharded_parts(part)[1:] for each in child.parameters()}
+    for name, parameter in part.named_parameters():
+        if is_sharded(parameter) and parameter not in inner:
+            owner, _, own_name = name.rpartition(".")
+            yield _Parameter(part.get_submodule(owner), own_name)
+
+
+class _Uses:
+    """Collects the parameters that FSDP reduces in a backward pass. All processes have the same, in the same order."""
+
+    def __init__(self, mesh: Any) -> None:
+        self._group, self._device = mesh.get_group(), mesh.device_type
+        self._reduced: list[_Parameter] = []
+
+    def before_forward(self, parameters: list[_Parameter], *_: Any) -> None:
+        for parameter in parameters:
+            parameter.watch(self._after_reduction)
+            if not self._reduced:  # otherwise backward is computing the block again
+                parameter.note_gradient()
+
+    def _after_reduction(self, parameter: _Parameter) -> None:
+        self._reduced.append(parameter)
+        try:
+            torch.autograd.Variable._execution_engine.queue_callback(self._end_pass)
+        except RuntimeError:  # FSDP's finalize_backward() reduces outside a backward pass
+            self._end_pass()
+
+    def _end_pass(self) -> None:
+        reduced = list(dict.fromkeys(self._reduced))  # a block may be called twice
+        self._reduced.clear()
+        if reduced:
+            for parameter, is_used in zip(reduced, self._used_anywhere(reduced), strict=True):
+                parameter.end_pass(is_used)
+
+    def _used_anywhere(self, parameters: list[_Parameter]) -> list[bool]:
+        """A process that has used all parameters knows the answer, and does not wait for its GPU."""
+        flags = torch.ones(len(parameters), dtype=torch.uint8, device=self._device)
+        unused = {place: each.sharded.grad for place, each in enumerate(parameters) if not each.is_used}
+        for place, gradient in unused.items():
+            flags[place] = gradient is not None and shard_of(gradient).any()  # a fused kernel may write it past autograd
+        if self._group in COUNTED:
+            COUNTED[self._group].add(flags.nbytes, all_reduce_wire_bytes(flags.nbytes, self._group.size()))
+        dist.all_reduce(flags, dist.ReduceOp.MAX, group=self._group)
+        return flags.bool().tolist() if unused else [True] * len(parameters)
