@@ -150,7 +150,7 @@ class FakeCuda(TorchDispatchMode):
         self.free_bytes, self.counts_memory = free_bytes, counts_memory
         self.peak_bytes = 0
         self._measures = False
-        self._held: dict[int, int] = {}  # bytes, by storage
+        self._held = weakref.WeakSet[torch.UntypedStorage]()
         self.capability, self.dtypes = capability, set[torch.dtype]()
         self.kernels, self.waits = Counter[str](), list[str]()
         self._patches = ExitStack()
@@ -200,17 +200,18 @@ class FakeCuda(TorchDispatchMode):
     @property
     def allocated_bytes(self) -> int:
         gc.collect()
-        return sum(self._held.values())
+        return self._held_bytes()
+
+    def _held_bytes(self) -> int:
+        return sum(storage.nbytes() for storage in list(self._held))  # FSDP frees a storage by resizing it
 
     def hold(self, tensor: CudaTensor) -> None:
         """Counts a tensor's memory until the last view of it is gone."""
         storage = tensor.host.untyped_storage()
-        if storage._cdata not in self._held:
-            self._held[storage._cdata] = storage.nbytes()
-            weakref.finalize(storage, self._held.pop, storage._cdata)
-            if self._measures and sum(self._held.values()) > self.peak_bytes:
-                gc.collect()
-                self.peak_bytes = max(self.peak_bytes, sum(self._held.values()))
+        if storage not in self._held:
+            self._held.add(storage)
+            if self._measures and self._held_bytes() > self.peak_bytes:
+                self.peak_bytes = max(self.peak_bytes, self.allocated_bytes)
 
     def wait(self, what: str) -> None:
         """Notes that the host waits for the GPU here; while a lane's thread does, training goes on."""

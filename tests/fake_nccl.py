@@ -4,22 +4,30 @@ with gpus_with_nccl() as gpu:
     ...
 return gpu.messages  # those of all processes of a group must be equal
 
-As with real GPUs, a tensor on the CPU raises a RuntimeError in a group that has only nccl.
+As with real GPUs, a tensor on the CPU raises a RuntimeError in a group that has only nccl. Groups are made as in
+torch's ``distributed_c10d.py``, of the version that is asked for:
+
+- nccl connects when a group is made if it has a ``device_id``, and from 2.15 on always. It then refuses two processes on one GPU.
+- If the default group is bound to a GPU, a new nccl group splits its communicator, and so does each process outside a new group.
+  Before 2.16, that also holds outside a gloo group. The split waits for all processes, here for ``patience`` at most.
 """
 
 import os
 import threading
 from contextlib import ExitStack, contextmanager
+from datetime import timedelta
 from itertools import chain
 from typing import NamedTuple
 from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
-from torch.distributed.distributed_c10d import _resolve_process_group
+from torch.distributed.distributed_c10d import _get_default_store, _resolve_process_group
+from torch.torch_version import TorchVersion
 from torch.utils._pytree import tree_leaves
 
-from tests.fake_cuda import CudaTensor, FakeCuda
+from disttrain.wrapping import replaced
+from tests.fake_cuda import CUDA, CudaTensor, FakeCuda
 from tests.fake_machine import machine
 
 BACKENDS = {"gloo": "cpu:gloo,cuda:gloo", "nccl": "cuda:nccl"}
@@ -36,12 +44,34 @@ class Message(NamedTuple):
 
 
 class GpuWithNccl(FakeCuda):
-    """``messages`` has the collectives that nccl would carry, in the order in which this process has started them."""
+    """``messages`` has the collectives that nccl would carry, in the order in which this process has started them.
 
-    def __init__(self):
-        super().__init__()
-        self.messages, self.backends = [], {}
-        self.uuid = f"of process {os.getpid()}"
+    ``connected`` has the ``device_id`` of each group for which nccl has connected at once; None if torch had to guess it.
+    """
+
+    def __init__(self, uuid, patience, **options):
+        super().__init__(**options)
+        self.messages, self.backends, self.connected = [], {}, []
+        self.uuid, self._patience, self._splits = uuid or f"of process {os.getpid()}", patience, 0
+
+    def connect(self, group, device_id):
+        if len(set(self._meet(f"group {group.group_name}", dist.get_process_group_ranks(group)))) < group.size():
+            raise RuntimeError("NCCL error: invalid usage. Duplicate GPU detected")
+        self.connected.append(device_id)
+
+    def split(self):
+        self._splits += 1
+        self._meet(f"split {self._splits}", range(dist.get_world_size()))
+
+    def _meet(self, topic, ranks):
+        """Returns the GPUs of these processes, once all have come."""
+        store, keys = _get_default_store(), [f"fake nccl/{topic}/{rank}" for rank in ranks]
+        store.set(f"fake nccl/{topic}/{dist.get_rank()}", self.uuid)
+        try:
+            store.wait(keys, self._patience)
+        except dist.DistError as error:
+            raise RuntimeError(f"nccl would wait for ever in {topic}") from error
+        return [store.get(key) for key in keys]
 
     def call(self, function, args, kwargs):
         if function.namespace in ("c10d", "_c10d_functional"):
@@ -68,27 +98,44 @@ class GpuWithNccl(FakeCuda):
 
 
 @contextmanager
-def gpus_with_nccl():
-    """Gives this process a GPU of its own, and a torch that has nccl."""
-
-    gpu, init_process_group, new_group = GpuWithNccl(), dist.init_process_group, dist.new_group
+def gpus_with_nccl(version=torch.__version__, uuid=None, patience=timedelta(seconds=60), **options):
+    """Gives this process a GPU, which is its own unless ``uuid`` names it, and a torch that has nccl."""
+    gpu, version = GpuWithNccl(uuid, patience, **options), TorchVersion(version)
+    init_process_group, new_group = dist.init_process_group, dist.new_group
 
     def backends_of(group=None):
         return gpu.backends[(group or dist.group.WORLD).group_name]
 
-    def init_with_gloo(backend, **options):
-        init_process_group("gloo", **options)
-        gpu.backends[dist.group.WORLD.group_name] = BACKENDS.get(backend, backend)
+    def register(group, backends, device_id):
+        gpu.backends[group.group_name] = backends
+        if "nccl" in backends and (device_id or version >= "2.15"):
+            gpu.connect(group, device_id)
+            group.bound_device_id = device_id or CUDA
 
-    def new_with_gloo(ranks=None, timeout=None, backend=None, **options):
-        group = new_group(ranks, timeout, "gloo", **options)
+    def init_with_gloo(backend, device_id=None, **options):
+        init_process_group("gloo", **options)
+        register(dist.group.WORLD, BACKENDS.get(backend, backend), device_id)
+
+    def new_with_gloo(ranks=None, timeout=None, backend=None, use_local_synchronization=False, device_id=None, **options):
+        backends, bound = BACKENDS.get(backend, backend) or backends_of(), dist.group.WORLD.bound_device_id
+        if ranks is None or dist.get_rank() in ranks:
+            splits = "nccl" in backends
+        else:
+            splits = not use_local_synchronization and ("nccl" in backends or version < "2.16")
+        if bound and splits:
+            gpu.split()
+        with replaced(dist.group.WORLD, "bound_device_id", None):  # gloo has no split
+            group = new_group(ranks, timeout, "gloo", use_local_synchronization=use_local_synchronization, **options)
         if isinstance(group, dist.ProcessGroup):
-            gpu.backends[group.group_name] = BACKENDS.get(backend, backend) or backends_of()
+            register(group, backends, device_id or bound)
         return group
 
     fakes = {
+        "torch.__version__": version,
         "torch.distributed.init_process_group": init_with_gloo,
         "torch.distributed.new_group": new_with_gloo,
+        "torch.distributed.device_mesh.new_group": new_with_gloo,
+        "torch.distributed.device_mesh.get_backend": lambda group=None: "nccl" if "nccl" in backends_of(group) else "gloo",
         "torch.distributed.get_backend_config": backends_of,
         "torch.distributed.is_nccl_available": lambda: True,
         "torch.distributed.fsdp._fully_shard._fsdp_init._move_states_to_device": _move,

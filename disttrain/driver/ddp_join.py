@@ -14,6 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
 from disttrain.errors import UserError
+from disttrain.worlds.process_groups import new_group
 
 
 class CatchUpHook(JoinHook):
@@ -35,7 +36,7 @@ class CatchUpHook(JoinHook):
                 "warmup_steps=0 and group_size=1, or give all workers the same number of batches and remove join()"
             )
         if self._alone is None:
-            self._alone = dist.new_group([dist.get_rank()], backend="gloo", use_local_synchronization=True)
+            self._alone = new_group([dist.get_rank()], None)
         self._leave()
         self._ddp.process_group = self._alone  # Join reads it right after this call
         self._next_forward = self._ddp.register_forward_pre_hook(self._before_forward)

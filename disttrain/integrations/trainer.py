@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from accelerate.utils.operations import recursively_apply
-from torch.distributed.distributed_c10d import _set_pg_timeout
 from torch.utils.data import IterableDataset
 from transformers import TrainerCallback
 
@@ -139,7 +139,8 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
         trainer = self._trainer
         output = Path(trainer._get_output_dir(self._trial))
         if args.device.type == "cpu" and args.world_size > 1 and args.ddp_timeout != DEFAULT_TIMEOUT_SECONDS:
-            _set_pg_timeout(timedelta(seconds=args.ddp_timeout))  # transformers passes it on for GPUs only
+            set_timeout = getattr(dist, "set_timeout", None) or dist.distributed_c10d._set_pg_timeout  # its earlier name
+            set_timeout(timedelta(seconds=args.ddp_timeout))  # transformers passes it on for GPUs only
         world = connect(trainer.model_wrapped)
         resumed = Path(self._checkpoint or output / f"checkpoint-{state.global_step}")
         saved = worker_files.read(self._file(resumed), state.global_step) if state.global_step else Saved()

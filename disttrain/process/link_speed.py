@@ -23,6 +23,7 @@ from disttrain.process.rank_info import RankInfo
 from disttrain.process.shutdown import leave_world
 from disttrain.process.start import start_world
 from disttrain.worlds import TorchWorld
+from disttrain.worlds.process_groups import new_group
 from disttrain.worlds.world import World
 
 MOST_PAIRS = 66
@@ -95,7 +96,7 @@ def pairs(size: int) -> list[tuple[int, int]]:
 def _measure_on(interface: str | None, pairs: Sequence[tuple[int, int]]) -> list[tuple[int, int, float, float]]:
     """Measures the pairs of which this rank is the first: first rank, second rank, latency, bytes per second."""
     with gloo_on(interface):
-        group = dist.new_group(timeout=TIMEOUT, backend="gloo")
+        group = new_group(None, TIMEOUT)
     found, rank = [], dist.get_rank()
     for first, second in pairs:
         dist.barrier(group)  # one pair at a time

@@ -21,7 +21,7 @@ from disttrain.process.network import gloo_on, listen_on, loopback
 from disttrain.process.rank_info import RankInfo
 from disttrain.process.rendezvous import at_the_launcher, connect_hosts, prepare_gloo
 from disttrain.worlds import ElasticWorld, TorchWorld
-from disttrain.worlds.torch_world import BOTH
+from disttrain.worlds.process_groups import BOTH
 from disttrain.worlds.world import CPU, World
 
 
@@ -48,17 +48,25 @@ def own_gpu(info: RankInfo) -> torch.device | None:
     return torch.device("cuda", info.local_rank % count) if count else None
 
 
+def _identity(gpu: torch.device | None) -> str | None:
+    return None if gpu is None else str(torch.cuda.get_device_properties(gpu).uuid)
+
+
+def _has_one_each(identities: list[Any]) -> bool:
+    """Whether every worker has a GPU to itself."""
+    return len({each for each in identities if isinstance(each, str)}) == len(identities)
+
+
 def choose_device(wanted: str, world: World, info: RankInfo) -> torch.device:
     """The device of this worker: a GPU if every worker that starts the run has one to itself, else the CPU. These decide alike.
 
     One that joins an elastic run takes its GPU, whatever the others have.
     """
     gpu = None if wanted == "cpu" else own_gpu(info)
-    identity = None if gpu is None else str(torch.cuda.get_device_properties(gpu).uuid)
-    own: dict[str, Any] = {"host": socket.gethostname(), "gpu": identity}
+    own: dict[str, Any] = {"host": socket.gethostname(), "gpu": _identity(gpu)}
     everybody = [own] if world.elastic and world.is_newcomer else world.exchange_facts(own)
     gpus, hosts = [each["gpu"] for each in everybody], Counter(each["host"] for each in everybody)
-    if gpu is not None and None not in gpus and len(set(gpus)) == len(gpus):
+    if gpu is not None and _has_one_each(gpus):
         torch.cuda.set_device(gpu)
         return gpu
     if wanted != "cpu" and (any(gpus) or wanted == "cuda"):
@@ -97,8 +105,7 @@ def start_world(info: RankInfo, backend: str, may_use_gpus: bool, interface: str
     if backend == "nccl" and not sees_gpus:
         raise UserError("launch.backend=nccl needs a GPU for every worker, and this one has none: use gloo or auto")
     listen_on(interface, info.one_host)
-    # nccl connects with the first message from a GPU. Before, the workers agree over gloo whether there are enough.
-    by_nccl = sees_gpus and backend != "gloo"
+    gpu = own_gpu(info) if sees_gpus and backend != "gloo" else None
     if info.launcher == "none":
         store: Any = dist.HashStore()  # type: ignore[attr-defined]
     else:
@@ -106,9 +113,14 @@ def start_world(info: RankInfo, backend: str, may_use_gpus: bool, interface: str
         store = rendezvous.store
         if not info.one_host:
             connect_hosts(rendezvous)
-        by_nccl = all(each["nccl"] for each in rendezvous.gather({"nccl": by_nccl}))  # a host may have torch's build for CPUs
+        if not _has_one_each([each["nccl"] for each in rendezvous.gather({"nccl": _identity(gpu)})]):
+            gpu = None  # nccl would fail before choose_device() could say why
     os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")  # several groups then never wait for each other's kernels
-    dist.init_process_group(BOTH if by_nccl else "gloo", timeout=timeout, store=store, rank=info.rank, world_size=info.world_size)
+    # From 2.15 on, torch connects nccl at once, on a GPU that it guesses unless it is told. Before, telling it would make a
+    # script's own gloo subgroups hang.
+    bound = gpu if torch.__version__ >= "2.15" else None
+    backends = BOTH if gpu else "gloo"
+    dist.init_process_group(backends, timeout=timeout, store=store, rank=info.rank, world_size=info.world_size, device_id=bound)
     return TorchWorld(timeout=timeout)
 
 

@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.distributed import ProcessGroup
 from torch.distributed.constants import default_pg_nccl_timeout
 
+from disttrain.worlds.process_groups import new_group
 from disttrain.worlds.rules import LaneError
 from disttrain.worlds.side_stream import PinnedCopy, SideStream
 from disttrain.worlds.stacked_world import AbsentLane
@@ -25,8 +26,6 @@ from disttrain.worlds.world import CPU, InFlight, Lane, LaneThread, World, membe
 
 _all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor  # its name before torch 2.13
 DESCRIPTION_BYTES = 256
-BOTH = "cpu:gloo,cuda:nccl"
-"""The backends of a process group that sends from GPUs and from the hosts' memory."""
 
 
 class TorchWorld(World):
@@ -57,7 +56,7 @@ class TorchWorld(World):
         self._calls, self._pinned = 0, PinnedCopy()
         self._for_cpu = self.group
         if "cpu:" not in dist.get_backend_config(self.group):  # nccl alone, as many scripts set it up, sends nothing from a CPU
-            self._for_cpu = self._new_group(dist.get_process_group_ranks(self.group), "gloo")
+            self._for_cpu = new_group(dist.get_process_group_ranks(self.group), self.timeout)
 
     @property
     def has_nccl(self) -> bool:
@@ -99,27 +98,11 @@ class TorchWorld(World):
         """Creates a process group (3 threads, in gloo) for the members ``ranks`` of this world; None: all."""
         ranks_inside = members_of(ranks, self.size)
         self._check_order(f"lane {name!r} of {ranks_inside}", self.ids)
+        if self.rank not in ranks_inside:
+            return AbsentLane(len(ranks_inside))
         everybody = dist.get_process_group_ranks(self.group)
         members = [everybody[rank] for rank in ranks_inside]
-        group = self._new_group(members, BOTH if in_step and self.has_nccl and self.device.type == "cuda" else "gloo")
-        return AbsentLane(len(members)) if group is None else TorchLane(self, name, group)
-
-    def _new_group(self, members: list[int], backend: str) -> ProcessGroup | None:
-        """Connects ``members``, by their ranks in the whole run. Every worker of this world must call it; others get None."""
-        among_members = self.size < dist.get_world_size()
-        is_member = dist.get_rank() in members
-        if not is_member and among_members:  # with local synchronization, torch wants members only
-            return None
-        group: ProcessGroup = dist.new_group(
-            members, timeout=self.timeout, backend=backend, use_local_synchronization=among_members
-        )
-        if not is_member:
-            return None
-        # new_group returns once this worker is connected. If it went on and ended soon, the others could not connect. And nccl
-        # needs all members in a group's first message.
-        for device in (CPU, self.device) if backend == BOTH else (CPU,):
-            dist.all_reduce(torch.zeros(1, device=device), group=group)
-        return group
+        return TorchLane(self, name, new_group(members, self.timeout, self.device if in_step and self.has_nccl else CPU))
 
     def _group(self, x: Tensor) -> ProcessGroup | None:
         return self.group if x.is_cuda else self._for_cpu
@@ -209,7 +192,8 @@ class TorchWorld(World):
 def timeout_of(group: Any) -> timedelta | None:
     """The timeout that a process group was given, which torch does not pass on to further groups; None if it is unknown."""
     backends = [group._get_backend(device) for device in group._device_types]
-    timeouts = {each.name(): each.options._timeout for each in backends if each.name() in ("gloo", "nccl")}
+    named = {each.name().removesuffix("2"): each for each in backends}  # from torch 2.15 on, nccl calls itself nccl2
+    timeouts = {name: each.options._timeout for name, each in named.items() if name in ("gloo", "nccl")}
     if timeouts.get("nccl") == default_pg_nccl_timeout:  # nobody has chosen it, and gloo's default suits a slow link better
         timeouts.pop("nccl", None)
     return max(timeouts.values(), default=None)

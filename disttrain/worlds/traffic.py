@@ -32,6 +32,7 @@ class Traffic:
     collectives: int = 0
     trace: Trace | None = field(default=None, compare=False, repr=False)
     _stalls: list[tuple[torch.cuda.Event, torch.cuda.Event]] = field(default_factory=list, compare=False, repr=False)
+    _counted_until: torch.cuda.Event | None = field(default=None, compare=False, repr=False)
     _waits: dict[object, float] = field(default_factory=dict, compare=False, repr=False)
     causes: dict[str, float] = field(default_factory=dict, compare=False, repr=False)
     """The parts of ``exposed_seconds`` whose cause is not the network."""
@@ -101,11 +102,18 @@ class Traffic:
             self._stalls.append((start, end))
 
     def count_stalls(self) -> None:
-        """Adds the stalls that the GPU has passed by now to ``exposed_seconds``; the host does not wait for the others."""
+        """Adds the stalls that the GPU has passed by now to ``exposed_seconds``; the host does not wait for the others.
+
+        Time in which several streams stand still counts once.
+        """
         with _COUNTING:
-            passed = [pair for pair in self._stalls if pair[1].query()]
-            self._stalls = [pair for pair in self._stalls if pair not in passed]
-            self.exposed_seconds += sum(start.elapsed_time(end) for start, end in passed) / 1000
+            stalls, self._stalls = self._stalls, []
+            for start, end in stalls:
+                if not end.query():
+                    self._stalls.append((start, end))
+                elif (milliseconds := min(each.elapsed_time(end) for each in (start, self._counted_until or start))) > 0:
+                    self.exposed_seconds += milliseconds / 1000
+                    self._counted_until = end
 
     def forget_waiting(self, seconds: float) -> None:
         """Sets the time of all waiting so far, including that which a GPU has yet to pass."""

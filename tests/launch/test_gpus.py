@@ -4,12 +4,12 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-import torch.distributed as dist
 
 from disttrain.errors import UserError
 from disttrain.process import start
 from disttrain.process.rank_info import RankInfo
 from disttrain.process.start import choose_device, start_world
+from tests.fake_nccl import gpus_with_nccl
 
 CPU = torch.device("cpu")
 
@@ -77,15 +77,19 @@ def test_without_any_gpu_nothing_is_said(monkeypatch, capsys):
     assert not capsys.readouterr().out
 
 
-@pytest.mark.parametrize(("backend", "may_use_gpus", "chosen"), [
-    ("auto", True, "cpu:gloo,cuda:nccl"), ("nccl", True, "cpu:gloo,cuda:nccl"), ("gloo", True, "gloo"), ("auto", False, "gloo"),
+def started(version, uuid, backend, wanted):
+    with gpus_with_nccl(version, uuid) as gpu:
+        info = RankInfo.from_environment()
+        world = start_world(info, backend, wanted != "cpu", None, 60.0)
+        return world.has_nccl, choose_device(wanted, world, info).type, gpu.connected
+
+
+@pytest.mark.parametrize(("version", "uuid", "backend", "wanted", "expected"), [
+    ("2.15.0", None, "auto", "auto", (True, "cuda", gpus(0))),
+    ("2.15.0", "shared", "auto", "auto", (False, "cpu", [])),
+    pytest.param("2.14.1", None, "nccl", "auto", (True, "cuda", []), marks=pytest.mark.slow),
+    pytest.param("2.15.0", None, "gloo", "auto", (False, "cuda", []), marks=pytest.mark.slow),
+    pytest.param("2.15.0", None, "auto", "cpu", (False, "cpu", []), marks=pytest.mark.slow),
 ])  # fmt: skip
-def test_nccl_is_there_where_gpus_may_be_used(monkeypatch, backend, may_use_gpus, chosen):
-    backends = []
-    monkeypatch.setattr(dist, "init_process_group", lambda backend, **others: backends.append(backend))
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    monkeypatch.setattr(start, "has_nccl", lambda: True)
-    monkeypatch.setattr(start, "listen_on", lambda *_: None)
-    monkeypatch.setattr(start, "TorchWorld", lambda **others: None)
-    start_world(RankInfo(0, 2, 0, 2), backend, may_use_gpus, None, 60.0)
-    assert backends == [chosen]
+def test_nccl_connects_only_once_every_worker_has_a_gpu_of_its_own(launched, version, uuid, backend, wanted, expected):
+    assert launched(2, started, version, uuid, backend, wanted) == [expected] * 2

@@ -7,9 +7,10 @@ import torch
 import torch.distributed as dist
 
 from disttrain.worlds import TorchWorld, torch_world
+from disttrain.worlds.traffic import Traffic
 from disttrain.worlds.world import MixingRound
 from tests.fake_cuda import CudaTensor, FakeCuda
-from tests.fake_machine import DEFAULT, STREAMS, current
+from tests.fake_machine import DEFAULT, STREAMS, Event, current
 
 GPU = torch.device("cuda", 0)
 
@@ -120,21 +121,6 @@ def test_gloo_sends_from_gpus_through_the_hosts_memory(workers, debug):
     ]
 
 
-@pytest.mark.parametrize(("backend", "devices"), [("cpu:gloo,cuda:nccl", ["cpu", "cuda"]), ("gloo", ["cpu"])])
-def test_all_members_take_part_in_a_groups_first_message_on_each_device(monkeypatch, backend, devices):
-    """nccl connects in it, and waits for ever for a member that has nothing to send."""
-    sent = []
-    monkeypatch.setattr(dist, "get_world_size", lambda: 2)
-    monkeypatch.setattr(dist, "get_rank", lambda: 1)
-    monkeypatch.setattr(dist, "new_group", lambda members, **_: "the group")
-    monkeypatch.setattr(dist, "all_reduce", lambda x, group: sent.append((x.device.type, group)))
-    world = TorchWorld.__new__(TorchWorld)
-    world.size, world.device, world.timeout = 2, GPU, None
-    with FakeCuda():
-        world._new_group([0, 1], backend)
-    assert sent == [(device, "the group") for device in devices]
-
-
 def on_nccl_alone(world):
     """A process group as many scripts make it: it sends nothing from a CPU."""
     simulate_streams(at_once=True)
@@ -153,12 +139,14 @@ def test_facts_and_checks_of_the_order_do_not_need_nccl(workers):
     assert workers(2, on_nccl_alone) == [([[0.5, 0.5]], True, False)] * 2
 
 
-def test_what_every_step_needs_travels_by_nccl_and_the_rest_by_gloo(monkeypatch):
-    made = []
-    monkeypatch.setattr(dist, "get_backend_config", lambda group: "cpu:gloo,cuda:nccl")
-    monkeypatch.setattr(dist, "get_process_group_ranks", lambda group: [0, 1])
-    monkeypatch.setattr(TorchWorld, "_new_group", lambda self, members, backend: made.append(backend))
-    world = TorchWorld.__new__(TorchWorld)
-    world.size, world.group, world.device, world.debug, world.ids = 2, None, GPU, False, None
-    world.lane("gradients", in_step=True), world.lane("deltas")
-    assert made == ["cpu:gloo,cuda:nccl", "gloo"]
+def test_time_in_which_two_streams_stand_still_counts_once():
+    def at(seconds):
+        event = Event(enable_timing=True)
+        event.time = seconds
+        return event
+
+    traffic = Traffic()
+    for start, end in ((0, 4), (1, 6), (2, 3), (8, 9)):
+        traffic.stall(at(start), at(end))
+        traffic.count_stalls()
+    assert traffic.exposed_seconds == 7

@@ -1,6 +1,5 @@
 """Counts what the processes of a sharded module send each other in a step: FSDP's collectives, and an optimizer's."""
 
-import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -40,7 +39,10 @@ def has_own_collectives(module: nn.Module) -> bool:
 
 
 class _Counted:
-    """One of FSDP's two collectives: counts its bytes, and its seconds, because it blocks."""
+    """One of FSDP's two collectives: counts its bytes and its seconds.
+
+    On a GPU, these are the seconds of FSDP's stream. They include those that FSDP hides behind another block's computation.
+    """
 
     def __init__(self, traffic: Traffic, collective: Callable[..., Any], wire_bytes: Callable[[int, int], int]) -> None:
         self._traffic, self._collective, self._wire_bytes = traffic, collective, wire_bytes
@@ -49,11 +51,9 @@ class _Counted:
         return torch.empty(*size, dtype=dtype, device=device)
 
     def __call__(self, output_tensor: Tensor, input_tensor: Tensor, **options: Any) -> Any:
-        start = time.perf_counter()
         self._traffic.add(input_tensor.nbytes, self._wire_bytes(input_tensor.nbytes, options["group"].size()))
-        result = self._collective(output_tensor, input_tensor, **options)
-        self._traffic.expose(time.perf_counter() - start)
-        return result
+        with self._traffic.waiting(input_tensor.device):
+            return self._collective(output_tensor, input_tensor, **options)
 
 
 class _Rounded(_Counted):

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from disttrain.driver.packing import pack, unpack
 from disttrain.errors import UserError
+from disttrain.worlds.process_groups import new_group
 from disttrain.wrapping import replaced
 
 WAIT_FOR_THE_FIRST = timedelta(days=1)
@@ -27,7 +28,7 @@ class Crew:
     """
 
     def __init__(self, group: dist.ProcessGroup | None = None) -> None:
-        self.group = group or dist.new_group(timeout=WAIT_FOR_THE_FIRST, backend="gloo")
+        self.group = group or new_group(None, WAIT_FOR_THE_FIRST)
         self.ranks = dist.get_process_group_ranks(self.group)
         self.rank, self.size = dist.get_rank(self.group), len(self.ranks)
         self.is_first, self.others = self.rank == 0, range(1, self.size)

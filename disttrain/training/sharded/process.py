@@ -23,7 +23,7 @@ from disttrain.optim import MatrixOptimizer
 from disttrain.parameters import sha256_of, training_mode
 from disttrain.process.memory import has_room_for_heaps
 from disttrain.process.rank_info import RankInfo
-from disttrain.process.sharding import divide
+from disttrain.process.sharding import divide, new_mesh
 from disttrain.process.shutdown import StopRequest
 from disttrain.process.start import (
     be_deterministic,
@@ -68,7 +68,8 @@ class WorkerProcess:
         self.device = everybody.device = choose_device(launch.device, everybody, own)
         are_one = bool(info.meeting_point) or config.strategy.build().replicated
         groups = divide(everybody, [0] * len(hosts) if are_one else hosts, WAIT_FOR_THE_FIRST)
-        self.mesh, self.crew, self._firsts = groups.mesh, Crew(groups.orders), groups.firsts
+        self.crew, self._firsts = Crew(groups.orders), groups.firsts
+        self.mesh = new_mesh(everybody, self.crew.ranks)
         self._spans_hosts = len({hosts[rank] for rank in self.crew.ranks}) > 1
         self.info = info if info.meeting_point else replace(info, rank=groups.worker, world_size=groups.num_workers)
         self.optimizer: Optimizer | None = None

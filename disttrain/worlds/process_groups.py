@@ -1,0 +1,53 @@
+"""Makes every process group of ours, in a way that does not depend on how a script has made its own.
+
+Only a group's members take part. torch's default wants all processes, and if the default group is bound to a GPU, it sends the
+others into a split of nccl's communicator. Before torch 2.16 it does so even for a gloo group, whose members never come.
+"""
+
+import hashlib
+from collections import Counter
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+import torch.distributed as dist
+from torch.distributed import ProcessGroup, distributed_c10d
+
+from disttrain.worlds.world import CPU
+from disttrain.wrapping import replaced
+
+BOTH = "cpu:gloo,cuda:nccl"
+"""The backends of a process group that sends from GPUs and from the hosts' memory."""
+_MADE = WeakKeyDictionary[Any, Counter[str]]()
+"""For a default group: how many groups of the same ranks this process has made."""
+
+
+def new_group(ranks: Sequence[int] | None, timeout: timedelta | None, device: torch.device = CPU) -> ProcessGroup:
+    """Connects processes by gloo, and by nccl too if ``device`` is a GPU. Exactly those of ``ranks`` must call it; None: all."""
+    members = sorted(range(dist.get_world_size()) if ranks is None else ranks)
+    name, gpu = _next_name(members), device if device.type == "cuda" else None
+    with (
+        replaced(dist.group.WORLD, "bound_device_id", None),  # or nccl's members would wait in the split for the others
+        replaced(distributed_c10d, "_process_group_name", lambda *_, **__: name),
+    ):
+        group: ProcessGroup = dist.new_group(
+            members, timeout, BOTH if gpu else "gloo", use_local_synchronization=True, device_id=gpu
+        )
+    # new_group returns once this process is connected. If it went on and ended soon, the others could not connect. And nccl
+    # needs all members in a group's first message.
+    for each in (CPU, gpu) if gpu else (CPU,):
+        dist.all_reduce(torch.zeros(1, device=each), group=group)
+    return group
+
+
+def _next_name(members: list[int]) -> str:
+    """Returns the name under which the members find each other.
+
+    torch's own names count all groups that a process has made. Members that differ in that number would wait for ever. And in
+    torch 2.16, so would the script's next group, once only some processes have counted ours.
+    """
+    made, ranks = _MADE.setdefault(dist.group.WORLD, Counter()), hashlib.sha256(str(members).encode()).hexdigest()[:16]
+    made[ranks] += 1
+    return f"disttrain_{ranks}_{made[ranks]}"
