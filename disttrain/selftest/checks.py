@@ -19,6 +19,7 @@ from disttrain.process.shutdown import StopRequest
 from disttrain.process.start import start_world
 from disttrain.selftest import problem
 from disttrain.selftest.problem import STEPS, Mismatch, held_out_loss, make_step, network, same_loss
+from disttrain.selftest.sharded import check_sharded
 from disttrain.strategies import strategies
 from disttrain.strategies.local_updates.outer import THIN, isotropic
 from disttrain.worlds import TorchWorld
@@ -39,6 +40,8 @@ class Check(NamedTuple):
     packages: tuple[str, ...] = ()
     needs_nccl: bool = False
     """Without it, workers may share a GPU."""
+    shards: bool = False
+    """If so, it needs nccl on GPUs, and has no more workers than there are GPUs."""
 
 
 def _connect(backend: str = "gloo") -> TorchWorld:
@@ -176,4 +179,5 @@ CHECKS = {
     "config": Check(config),
     "strategies": Check(partial(every_strategy, "gloo"), workers=2),
     "nccl": Check(partial(every_strategy, "nccl"), workers=2, needs_nccl=True),
+    "fsdp": Check(check_sharded, workers=2, shards=True),
 }

@@ -81,6 +81,10 @@ def _result(name: str, check: Check, device: str) -> Result:
         return Result(name, "left out", 0.0, f"it needs {missing[0]}: {install_hint('hf')}")
     if check.needs_nccl and (device != "cuda" or num_gpus() < check.workers or not has_nccl()):
         return Result(name, "left out", 0.0, f"it needs {check.workers} GPUs, and nccl")
+    if check.shards and device == "cuda":
+        if not has_nccl():
+            return Result(name, "left out", 0.0, "it needs nccl")
+        check = check._replace(workers=min(check.workers, num_gpus()))
     start = time.perf_counter()
     with tempfile.TemporaryDirectory(prefix="disttrain-") as temporary:
         folder = Path(temporary)

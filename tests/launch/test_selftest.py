@@ -15,6 +15,7 @@ from disttrain.selftest import problem, running
 from disttrain.selftest.checks import CHECKS, Check
 from tests.fake_cuda import CUDA, FakeCuda
 from tests.fake_machine import machine
+from tests.fake_nccl import gpus_with_nccl
 
 A100, T4 = (8, 0), (7, 5)
 
@@ -47,6 +48,27 @@ def test_a_check_passes_on_a_fake_gpu(launched, tmp_path, name, capability, dtyp
     said, dtypes = launched(CHECKS[name].workers, on_a_fake_gpu, name, capability, tmp_path)[0]
     assert "on the CPU" in said
     assert dtype in dtypes
+
+
+def sharded_on_fake_gpus(frees_copies):
+    if not frees_copies:
+        import_module("disttrain.driver.sharded.autocast")._is_casting = lambda layer: False
+    with gpus_with_nccl(counts_memory=True) as gpu:
+        try:
+            return CHECKS["fsdp"].run(CUDA), gpu.connected
+        except problem.Mismatch as mismatch:
+            return str(mismatch), gpu.connected
+
+
+@pytest.mark.slow
+@pytest.mark.new_processes
+@pytest.mark.parametrize(("processes", "frees_copies", "words"), [
+    (2, True, "2 processes in bf16: loss"), (1, True, "1 process in bf16: loss"), (2, False, "a forward pass keeps 2."),
+])  # fmt: skip
+def test_the_sharded_check_binds_its_gpu_and_notices_a_copy_of_the_model(launched, processes, frees_copies, words):
+    said, connected = launched(processes, sharded_on_fake_gpus, frees_copies)[0]
+    assert said.startswith(words)
+    assert connected == [CUDA]
 
 
 def test_a_wrong_loss_fails():
