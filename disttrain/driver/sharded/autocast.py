@@ -115,7 +115,7 @@ class _Copies(TorchDispatchMode):
 
     def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = function(*args, **kwargs or {})
-        if function is torch.ops.aten._to_copy.default and _is_copy_of_a_parameter(result, args[0]):
+        if function is torch.ops.aten._to_copy.default and _is_copy_of_a_parameter(result, args[0], kwargs or {}):
             self._sources[result.untyped_storage()] = args[0]
         return result
 
@@ -126,7 +126,8 @@ class _Copies(TorchDispatchMode):
         return _Kept(tensor.detach(), tensor._version)
 
 
-def _is_copy_of_a_parameter(copy: Tensor, source: Tensor) -> bool:
+def _is_copy_of_a_parameter(copy: Tensor, source: Tensor, options: dict[str, Any]) -> bool:
+    """Whether ``source.to(copy.dtype)`` would make the same copy again, with the same strides."""
     is_parameter = isinstance(source if source._base is None else source._base, nn.Parameter)
     is_cast = source.dtype == torch.float32 and copy.dtype in HALVES and copy.device == source.device
-    return is_parameter and is_cast and copy.stride() == torch.empty_like(source, device="meta").stride()
+    return is_parameter and is_cast and options.get("memory_format") in (None, torch.preserve_format)
