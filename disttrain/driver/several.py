@@ -75,7 +75,9 @@ class SeveralOptimizers(Optimizer):
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the state of one optimizer that has all groups."""
-        numbers, state, groups = count(), {}, []
+        numbers = count()
+        state: dict[int, Any] = {}
+        groups: list[dict[str, Any]] = []
         for saved in (member.state_dict() for member in self.members):
             new = {old: next(numbers) for group in saved["param_groups"] for old in group["params"]}
             state |= {new[old]: each for old, each in saved["state"].items() if old in new}

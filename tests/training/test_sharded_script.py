@@ -76,10 +76,17 @@ def begun_apart_and_loaded(config, folder, overrides):
     return made, begun
 
 
-@pytest.mark.parametrize("overrides", [[SHARDED, "strategy={name: thin_link, period: 3}"]], ids=["training.sharding"])
-def test_all_processes_begin_from_the_first_ones_model_and_end_with_what_they_have_loaded(launched, config, tmp_path, overrides):
-    everybody = launched(2, begun_apart_and_loaded, config, tmp_path / "run", overrides)
-    torch.testing.assert_close([begun for _, begun in everybody], [everybody[0][0]] * 2, rtol=0, atol=0)
+@pytest.mark.parametrize(
+    ("size", "overrides"),
+    [
+        (2, [SHARDED, "strategy={name: thin_link, period: 3}"]),
+        (4, ["strategy={name: diloco, period: 3, group_size: 2, inner: fsdp}"]),
+    ],
+    ids=["training.sharding", "strategy.inner"],
+)
+def test_all_begin_from_the_first_ones_model_and_end_with_what_they_have_loaded(launched, config, tmp_path, size, overrides):
+    everybody = launched(size, begun_apart_and_loaded, config, tmp_path / "run", overrides)
+    torch.testing.assert_close([begun for _, begun in everybody], [everybody[0][0]] * size, rtol=0, atol=0)
     assert all((each == 2).all() for each in load_file(tmp_path / "run/model.safetensors").values())
 
 

@@ -16,7 +16,7 @@ from disttrain.driver.sharded.base import Sharded
 from disttrain.driver.sharded.engines import Engines
 from disttrain.driver.sharded.part import ShardedPart
 from disttrain.driver.sharded.relay import RelayedLane
-from disttrain.driver.sharded.writes import ShardWrites
+from disttrain.driver.sharded.writes import NOT_ALIKE, SAME_START, ShardWrites
 from disttrain.driver.weights import LOADED_IN_THE_MIDDLE
 from disttrain.errors import UserError
 from disttrain.log import logger
@@ -29,10 +29,6 @@ from disttrain.worlds.same_start import make_equal
 from disttrain.worlds.stacked_world import StackedWorld
 from disttrain.worlds.world import World
 
-SAME_START = (
-    "Sharded sites do not send each other whole models: set one seed before the model is made, or load the same weights. "
-    "To resume after attach(), call exchange.load_state_dict() in every process"
-)
 SECONDS_TO_END = 10.0
 """For the last answers between the processes. A thread that gloo wakes while Python ends would abort its process."""
 
@@ -219,8 +215,7 @@ class ShardedSite(Sharded):
             result = {"the weights that were loaded after the last step": digest}
             refuse_differences(world, "result", result, "Load the same in all sites, or call finish() first")
         elif written and not agree:
-            logger.warning("the script has overwritten weights after the last step, and not alike in all sites, so that counts "
-                           "as progress. To keep such weights, write them in all sites, or after finish()")  # fmt: skip
+            logger.warning(NOT_ALIKE)
 
     def _joined(self, units: list[Unit]) -> Tensor:
         """Returns whole parameters one after another: ``[1, entries]``."""
@@ -286,8 +281,7 @@ class ShardedSite(Sharded):
         super().load_state_dict(state_dict)
 
     def restore_own(self, saved: dict[str, Any]) -> None:
-        self._writes.was_loaded = False
-        self._writes.after_a_move()
+        self._writes.begin_anew()
         super().restore_own(saved)
 
     def _optimizers_state(self) -> dict[str, Any]:

@@ -6,24 +6,29 @@ the groups, and nothing that needs whole matrices in a round can work. Frozen pa
 """
 
 import copy
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
 
 from disttrain.driver.attachment import Attachment
+from disttrain.driver.constraints import memory_of
 from disttrain.driver.sharded import building
 from disttrain.driver.sharded.counting import count_exchanges
 from disttrain.driver.sharded.unused import reduce_unused_parameters
-from disttrain.parameters import check_alike, gathered, lay_out, reshard, shard_of
+from disttrain.driver.sharded.writes import NOT_ALIKE, ShardWrites
+from disttrain.errors import UserError
+from disttrain.log import logger
+from disttrain.parameters import check_alike, checksum, gathered, lay_out, reshard, shard_of
 from disttrain.products import lengths
 from disttrain.strategies.groups import Groups
 from disttrain.strategies.local_updates.engine import LocalUpdates
 from disttrain.strategies.local_updates.part import Part
-from disttrain.worlds.same_start import start_alike
+from disttrain.worlds.same_start import speaks, start_alike
 from disttrain.worlds.torch_world import TorchWorld
 
 
@@ -52,6 +57,11 @@ class ShardedAttachment(Attachment):
         self.x = shard_of(self._sharded[0]).new_zeros(1, self.layout.d)
         self._views = [view for _, view in self.layout.named(self.x[0])]
         self._pull()
+        self._writes = ShardWrites(module, lambda: list(map(shard_of, self._sharded)), self._ends)
+        self._has_a_script = False
+
+    def allow_uneven_ends(self, also_meets: Callable[[int], bool] = lambda step: False) -> None:
+        self._has_a_script = True
 
     @contextmanager
     def accumulating(self) -> Iterator[None]:
@@ -72,17 +82,50 @@ class ShardedAttachment(Attachment):
         if self.x._version != before:
             for view, parameter in zip(self._views, self._sharded, strict=True):
                 shard_of(parameter).copy_(view)
+            self._writes.after_a_move()
 
-    @contextmanager
-    def _holding_others(self, parameters: Tensor) -> Iterator[None]:
-        with self.live():
-            kept = self.x.clone()
-            self.x.copy_(parameters)
-        try:
-            yield
-        finally:
+    def _holding_others(self, parameters: Tensor) -> AbstractContextManager[None]:
+        def show() -> None:
             with self.live():
-                self.x.copy_(kept)
+                self.x.copy_(parameters)
+
+        return self._writes.showing(show)
+
+    # --- weights that a script writes --------------------------------------------------------------------------------
+
+    def _open_step(self) -> bool:
+        self._writes.before_step(memory_of(self.strategy))
+        if self._has_a_script and self.counts.steps == 1 and not self._groups_are_alike():
+            raise UserError("the groups have different weights before the first step, and strategy.inner=fsdp sends no whole "
+                            "models: load the same on all workers, or load them before prepare()")  # fmt: skip
+        return super()._open_step()
+
+    def _close_step(self) -> None:
+        self._writes.after_a_move()
+        super()._close_step()
+
+    def end_with(self, result: Callable[[], Tensor]) -> None:
+        """Weights that the script has loaded after the last step are the result if all groups have the same."""
+        world = self.strategy.world
+        was_written = self._has_a_script and bool(world.gather(torch.tensor([[self._writes.written]], device="cpu")).any())
+        if are_the_result := was_written and self._groups_are_alike():
+            self._writes.set_aside()
+        elif was_written and speaks(world):
+            logger.warning(NOT_ALIKE)
+        self.take(result)
+        self._writes.take_back(are_the_result)
+
+    def restore_own(self, saved: dict[str, Any]) -> None:
+        self._writes.begin_anew()
+        super().restore_own(saved)
+
+    def _groups_are_alike(self) -> bool:
+        """Brings ``x`` up to date, and compares it with that of the workers at the same place. All workers must call it."""
+        with self.live():
+            sums = self.strategy.world.gather(torch.tensor([[checksum(self.x)]], device="cpu")).view(-1, self._lane.size)
+        return bool((sums == sums[0]).all())
+
+    # --- the whole model ---------------------------------------------------------------------------------------------
 
     def norm(self, gradients: list[Tensor]) -> Tensor:
         """Returns the Euclidean norm of the whole model's gradients. Every member must call it."""

@@ -43,7 +43,8 @@ class _Parameter:
         self.sharded = getattr(owner, name)
         self.is_used = False
         self._gathered: Tensor | None = None
-        self._gradient: Any = None
+        self._before_forward: Any = None
+        self._after_backward: Any = None
 
     def watch(self, after_reduction: Callable[["_Parameter"], None]) -> None:
         """Call it while the parameter is gathered."""
@@ -56,14 +57,18 @@ class _Parameter:
 
     def note_gradient(self) -> None:
         """Remembers the gradient of earlier passes, to which FSDP adds in place."""
-        self._gradient = None if self.sharded.grad is None else ref(self.sharded.grad)
+        self._before_forward = self._present_gradient()
+
+    def _present_gradient(self) -> Any:
+        return None if self.sharded.grad is None else ref(self.sharded.grad)
 
     def end_pass(self, is_used_anywhere: bool) -> None:
-        is_from_earlier = self._gradient is not None and self._gradient() is self.sharded.grad
+        earlier = (self._before_forward, self._after_backward)  # they differ if accumulation has hidden the gradient meanwhile
+        is_from_earlier = any(each is not None and each() is self.sharded.grad for each in earlier)
         if not is_used_anywhere and not is_from_earlier:
             self.sharded.grad = None
         self.is_used = False
-        self.note_gradient()
+        self._after_backward = self._present_gradient()
 
 
 def _weakly(parameter: _Parameter, act: Callable[[_Parameter], None]) -> Callable[[Tensor], None]:

@@ -13,6 +13,15 @@ from disttrain.parameters import is_sharded, reshard
 from disttrain.worlds.world import CPU
 from disttrain.wrapping import UncopiedHook
 
+SAME_START = (
+    "Sharded sites do not send each other whole models: set one seed before the model is made, or load the same weights. "
+    "To resume after attach(), call exchange.load_state_dict() in every process"
+)
+NOT_ALIKE = (
+    "the script has overwritten weights after the last step, and not alike in all sites, so that counts as progress. "
+    "To keep such weights, write them in all sites, or after finish()"
+)
+
 
 class ShardWrites:
     """Watches the ``shards`` of a module's trained parameters, until ``undo`` is closed.
@@ -43,6 +52,11 @@ class ShardWrites:
     def after_a_move(self) -> None:
         """Takes the present shards for the optimizer's or the strategy's own."""
         self._overwrites.after_a_move()
+
+    def begin_anew(self) -> None:
+        """Forgets what was loaded, because it belongs to a state that is restored."""
+        self.was_loaded = False
+        self.after_a_move()
 
     @property
     def written(self) -> Written:

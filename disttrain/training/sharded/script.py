@@ -21,6 +21,8 @@ from disttrain.random import Stream, generator, seed_model
 from disttrain.training.sharded.process import WorkerProcess
 from disttrain.worlds.rules import tensors_in
 
+SCHEDULED = ("lr", "betas", "momentum")
+
 
 class ShardedRun:
     """Has the methods of ``Run``, which all processes must call alike. ``begin`` makes the first one's run.
@@ -155,15 +157,16 @@ class ShardedRun:
         self._hand_on_what_is_kept()
 
     def _hand_on_what_is_kept(self) -> None:
-        """Also hands on the optimizer's rates, which a scheduler has set."""
+        """Also hands on the optimizer's settings that a scheduler has set."""
         optimizer, run = self._process.optimizer, self._run
         groups = [] if optimizer is None else optimizer.param_groups
-        states, rates = self._crew.agreed(run and (run.kept.capture(), [group.get("lr") for group in groups]))
+        own = [{key: group[key] for key in SCHEDULED if key in group} for group in groups]
+        states, settings = self._crew.agreed(run and (run.kept.capture(), own))
         if not self._crew.is_first:
             for name, each in self._kept.items():
                 each.load_state_dict(states[name])
-            for group, rate in zip(groups, rates, strict=True):
-                group.update({} if rate is None else {"lr": rate})
+            for group, firsts in zip(groups, settings, strict=True):
+                group.update(firsts)
 
     def stop(self, reason: str = "run.stop() was called") -> None:
         self._wish = reason
