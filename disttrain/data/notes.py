@@ -17,17 +17,19 @@ class Note:
 class Notes:
     """Counts by what happened. As a text, they are clauses to append to a sentence: "; 2 rows are dropped as empty (…)"."""
 
-    entries: dict[tuple[str, str], Note] = field(default_factory=dict)
+    entries: dict[str, Note] = field(default_factory=dict)
+    """By their fates, which an unfinished preparation stores. Where a second noun has the same fate, its key begins with it."""
 
     def add(self, noun: str, fate: str, place: str = "", count: int = 1) -> None:
         """Notes that a ``noun``, such as "row", at ``place`` is ``fate``. A place that repeats itself counts once."""
-        note = self.entries.setdefault((noun, fate), Note(noun, 0, place, place))
+        key = fate if fate not in self.entries or self.entries[fate].noun == noun else f"{noun}: {fate}"
+        note = self.entries.setdefault(key, Note(noun, 0, place, place))
         if not note.count or place != note.last:
             note.count += count
             note.last = place
 
     def __str__(self) -> str:
-        return "".join(f"; {_clause(note, fate)}" for (_, fate), note in self.entries.items())
+        return "".join("; " + _clause(note, key.removeprefix(f"{note.noun}: ")) for key, note in self.entries.items())
 
 
 @dataclass
