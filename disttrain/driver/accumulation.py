@@ -13,8 +13,16 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from disttrain.parameters import is_sharded
+from disttrain.log import logger
+from disttrain.parameters import is_sharded, shard_of
 from disttrain.wrapping import replaced, wrapped
+
+CHECKED_PASSES = 8
+"""The first passes in which the zeros are checked, which waits for a GPU."""
+ADDED_IN_VAIN = (
+    "the script adds something to the gradients in a pass that is not the step's last, where that has no effect. Add such a term "
+    "to the loss, or add it only in the last pass: `with run.accumulate() as is_last`"
+)
 
 
 class Accumulation:
@@ -23,6 +31,7 @@ class Accumulation:
     def __init__(self, optimizer: Optimizer) -> None:
         self._optimizer = optimizer
         self._hidden: list[tuple[Tensor, Tensor]] = []
+        self._checks_left = CHECKED_PASSES
         self._divisor = 1  # by which the gradients are divided now
         self._thread: int | None = None  # the one whose next backward is the script's
 
@@ -76,6 +85,12 @@ class Accumulation:
             parameter.grad = zeros[kind][: gradient.numel()].view(gradient.shape)
 
     def _show(self) -> None:
+        if self._hidden and self._checks_left:
+            self._checks_left -= 1
+            shown = (parameter.grad for parameter, _ in self._hidden)
+            if any(each is not None and not each.is_sparse and shard_of(each).nan_to_num().any() for each in shown):
+                self._checks_left = 0
+                logger.warning(ADDED_IN_VAIN)
         for parameter, gradient in self._hidden:
             parameter.grad = gradient
         self._hidden = []

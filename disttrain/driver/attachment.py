@@ -52,9 +52,13 @@ class Attachment(Stepping):
 
     # --- evaluating and ending -----------------------------------------------------------------------------------------------
 
+    @property
+    def has_all_steps(self) -> bool:
+        return self.counts.steps == self.strategy.total_steps
+
     def exported(self) -> AbstractContextManager[None]:
         """Context in which the module holds the weights that the strategy would export now. It waits for no other worker."""
-        self.reclaim()
+        self.reclaim(has_ended=self.has_all_steps)
         with self.live():
             parameters = self.strategy.evaluation()
         self._tell_of_own_models()
@@ -68,7 +72,7 @@ class Attachment(Stepping):
     def _tell_of_own_models(self) -> None:
         strategy, world = self.strategy, self.strategy.world
         are_apart = (world.size > 1 or world.elastic) and not (strategy.replicated or strategy.one_result)
-        is_under_way = self._weights is not None and self.counts.steps != strategy.total_steps
+        is_under_way = self._weights is not None and not self.has_all_steps
         if are_apart and is_under_way and not self._has_told_of_own_models and speaks(world):
             self._has_told_of_own_models = True
             result = (
@@ -312,9 +316,10 @@ def attach(
     sparse = any(part.sparse for part in module.modules() if isinstance(part, nn.Embedding | nn.EmbeddingBag))
     if strategy.gradients is not None and sparse:
         raise ValueError("this strategy cannot exchange sparse gradients: build embeddings with sparse=False, or take ddp")
+    is_our_ddp = ddp is None
     if ddp is None and strategy.reduces_gradients and isinstance(world, TorchWorld):
         ddp = in_ddp(module, strategy, world)
-    attached = Attachment(module, strategy, vector, ddp, broadcast_buffers)
+    attached = Attachment(module, strategy, vector, ddp, broadcast_buffers, is_our_ddp)
     attached.scaling.begin(scaler, passes, exchanges_gradients=ddp is not None and strategy.reduces_gradients)
     if uneven:
         attached.allow_uneven_ends()

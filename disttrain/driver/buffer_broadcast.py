@@ -1,8 +1,8 @@
 """Keeps the buffers that training reads equal on all workers, as torch's DDP does: a codebook, a queue, a router's bias.
 
 DDP broadcasts all of worker 0's buffers in the first forward pass after each exchange of gradients. We do so at the same point,
-but leave out two kinds, which changes no weight: buffers that no worker has changed, and the running statistics of norms, which
-training only writes. ``buffers.py`` merges those at the end.
+but leave out two kinds: buffers that no worker has changed, and the running statistics of norms for as long as training only
+writes them. ``buffers.py`` merges those at the end.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -35,6 +35,19 @@ def places_of_buffers(module: nn.Module, ignored: Collection[str] = ()) -> dict[
     return {name: place for name, place in places.items() if name not in ignored}
 
 
+class _Statistics:
+    """The running statistics of a norm. Training reads them, and the workers' differ, if a script freezes the norm on the way."""
+
+    def __init__(self, name: str, norm: nn.Module) -> None:
+        self._name, self._norm = name, norm
+        self._count = _version(norm._buffers.get("num_batches_tracked"))
+
+    def read_ones(self) -> dict[str, Tensor | None]:
+        own = self._norm._buffers
+        are_read = not self._norm.training and _version(own.get("num_batches_tracked")) != self._count
+        return {f"{self._name}.{key}".lstrip("."): each if are_read else None for key, each in own.items()}
+
+
 class BufferWatch:
     """Finds out which ``buffers`` this worker changes. Once changed, a buffer stays so."""
 
@@ -47,7 +60,15 @@ class BufferWatch:
     @classmethod
     def of(cls, module: nn.Module, ignored: Collection[str] = ()) -> "BufferWatch":
         places = places_of_buffers(module, ignored)
-        return cls(lambda: {name: layer._buffers.get(key) for name, (layer, key) in places.items()})
+        norms = [
+            _Statistics(name, layer) for name, layer in module.named_modules() if getattr(layer, "track_running_stats", False)
+        ]
+
+        def buffers() -> dict[str, Tensor | None]:
+            statistics = {name: each for norm in norms for name, each in norm.read_ones().items() if name not in ignored}
+            return {name: layer._buffers.get(key) for name, (layer, key) in places.items()} | statistics
+
+        return cls(buffers)
 
     def begin(self) -> None:
         """Takes the present values for the first ones."""

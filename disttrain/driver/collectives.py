@@ -87,6 +87,14 @@ def _all_to_all_single(
     return input, _all_to_all(None, list(parts), group)[1]
 
 
+def _send(tensor: Tensor, *_: Any, **__: Any) -> Sent:
+    return tensor, _bytes(tensor)
+
+
+def _batch_isend_irecv(p2p_op_list: list[Any]) -> Sent:
+    return p2p_op_list[0].tensor, sum(_bytes(each.tensor) for each in p2p_op_list if each.op.__name__ == "isend")
+
+
 def _barrier(*_: Any, **__: Any) -> Sent:
     return torch.empty(0, device=CPU), 0
 
@@ -122,6 +130,8 @@ FORMULAS: dict[str, Callable[..., Sent]] = {
     "reduce_scatter_tensor": _reduce_scatter_single,
     "all_to_all": _all_to_all,
     "all_to_all_single": _all_to_all_single,
+    "send": _send,
+    "batch_isend_irecv": _batch_isend_irecv,
     "barrier": _barrier,
 }
 _inside = threading.local()  # some of these functions call each other

@@ -8,6 +8,7 @@ from contextlib import ExitStack
 from typing import Any
 
 import torch
+from torch.compiler import disable as uncompiled
 from torch.nn.parallel import DistributedDataParallel
 
 from disttrain.driver.buffer_broadcast import BufferBroadcast, BufferWatch
@@ -25,19 +26,27 @@ CALL_THE_MODULE = (
 
 
 class DDPSwitches:
-    """Serves ``ddp`` until ``undo`` is closed. ``hook`` exchanges its gradients, and ``watch`` has the buffers to broadcast."""
+    """Serves ``ddp`` until ``undo`` is closed. ``hook`` exchanges its gradients, and ``watch`` has the buffers to broadcast.
+
+    Attributes:
+        may_repeat_passes: whether a single worker may make a forward pass again, as our loops do if memory runs out. Buffers are
+            then broadcast only after an exchange of gradients, and not after every forward pass that prepares one.
+    """
+
+    may_repeat_passes = False
 
     def __init__(
         self, ddp: DistributedDataParallel, strategy: Strategy, hook: GradientHook | None, watch: BufferWatch, undo: ExitStack
     ) -> None:
         self._ddp, self._strategy, self._hook = ddp, strategy, hook
         self._exchanges = -1  # the hook's count at the last broadcast
+        self._follows_a_pass = False
         self._broadcast = BufferBroadcast(ddp, strategy.world, watch)
         ddp.broadcast_buffers = hook is not None and bool(watch.buffers())
-        vars(ddp)["_sync_module_buffers"] = UncopiedHook(self._broadcast_buffers)  # a worker in join() calls it too
+        vars(ddp)["_sync_module_buffers"] = UncopiedHook(uncompiled(self._broadcast_buffers))  # join() calls it too
         undo.callback(vars(ddp).pop, "_sync_module_buffers", None)
         undo.callback(setattr, ddp, "broadcast_buffers", False)
-        undo.callback(ddp.register_forward_pre_hook(UncopiedHook(self._before_forward)).remove)
+        undo.callback(ddp.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward))).remove)
 
     def listen(self) -> None:
         """Lets DDP exchange gradients in the next backward, or keeps it silent."""
@@ -55,11 +64,13 @@ class DDPSwitches:
                             "prepare() returned, not your own, and run the last backward pass outside no_sync()")  # fmt: skip
 
     def _before_forward(self, *_: Any) -> None:
-        """An evaluation broadcasts nothing, because a single worker may make it."""
+        """A pass without gradients broadcasts nothing, because a single worker may make it."""
         if not self._strategy.gradients_due:
             self._ddp.require_backward_grad_sync = False
-        is_due = self._hook is not None and self._hook.exchanges != self._exchanges and shares_buffers(self._strategy)
-        self._ddp.require_forward_param_sync = is_due and torch.is_grad_enabled()
+        self._ddp.require_forward_param_sync = False
+        if self._hook is not None and shares_buffers(self._strategy) and torch.is_grad_enabled():
+            self._ddp.require_forward_param_sync = self._follows_a_pass or self._hook.exchanges != self._exchanges
+            self._follows_a_pass = self._ddp.require_backward_grad_sync and not self.may_repeat_passes
 
     def _broadcast_buffers(self, source: int) -> None:
         assert self._hook is not None

@@ -13,7 +13,9 @@ import torch
 from torch import Tensor, nn
 
 from disttrain.driver.state_dicts import StateDicts
+from disttrain.log import logger
 from disttrain.parameters import ParameterVector, checksum
+from disttrain.worlds.same_start import speaks
 from disttrain.worlds.world import MixingRound, World
 from disttrain.wrapping import UncopiedHook
 
@@ -126,15 +128,6 @@ def sampled_places(sizes: Sequence[int]) -> tuple[list[int], Tensor]:
     return numbers, lengths[:, None] * torch.arange(SAMPLED, device="cpu") // SAMPLED
 
 
-def keep_writes(own: Tensor, shown: Tensor, now: Tensor) -> None:
-    """Copies into a parameter's ``own`` values what the script has written while other values were ``shown`` in their place."""
-    written = (now != shown) & ~now.isnan()
-    if 2 * int(written.sum()) > now.numel():  # a load, of which some entries may be equal by chance
-        own.copy_(now)
-    else:
-        own[written] = now[written]
-
-
 def written_result(world: World, written: Written, x: Tensor) -> Tensor | None:
     """Returns the weights ``[1, d]`` that the script wants as the result, or None if it wants the strategy's. All must call it.
 
@@ -150,6 +143,9 @@ def written_result(world: World, written: Written, x: Tensor) -> Tensor | None:
         return x
     if not loaders:
         return None
+    if len(loaders) < world.size and speaks(world):
+        logger.warning(f"worker {loaders[0]} has loaded or overwritten its weights after the last step, but not all have. "
+                       "Such weights are the result, and not the merged ones; to keep those, call finish() first")  # fmt: skip
     if len({sums[rank] for rank in loaders}) > 1:
         share = world.size / len(loaders) * (world.rank in loaders)
         return world.mean(x.to(torch.promote_types(x.dtype, torch.float32)) * share).to(x.dtype)

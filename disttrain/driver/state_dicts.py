@@ -22,9 +22,18 @@ KEPT = (
     "follow training: call state_dict() again for newer weights"
 )
 WRITTEN_LATE = (
-    "the script has written into {name} of a state_dict() from an earlier step, so the model has got that tensor, as in torch. "
-    "To keep weights apart from the model, clone them; to change the present ones, call state_dict() again"
+    "the script has written into {name} of a state_dict() from an earlier step, so the model has got those entries, which "
+    "may be computed from that step's weights. Call state_dict() again for the present ones, and clone those that you keep"
 )
+
+
+def keep_writes(own: Tensor, shown: Tensor, now: Tensor) -> None:
+    """Copies into a parameter's ``own`` values what the script has written into others, which were ``shown`` and are ``now``."""
+    written = (now != shown) & ~now.isnan()
+    if 2 * int(written.sum()) > now.numel():  # a load, of which some entries may be equal by chance
+        own.copy_(now)
+    else:
+        own[written] = now[written]
 
 
 class _Entry:
@@ -35,6 +44,7 @@ class _Entry:
         self._tensor = ref(tensor)
         self._twin = tensor.detach()
         self._version = tensor._version
+        self._before: Tensor | None = None  # its values when it got memory of its own
 
     @property
     def is_held(self) -> bool:
@@ -47,12 +57,16 @@ class _Entry:
     def separate(self) -> None:
         if (tensor := self._tensor()) is not None:
             tensor.data = tensor.clone()
+            self._before = tensor.to(CPU, copy=True)
             self._twin = tensor.detach()
             self._version = tensor._version
 
     def reunite(self) -> None:
-        """Gives the parameter the tensor's values, and the tensor the parameter's memory from now on."""
-        self.parameter.data.copy_(self._twin)
+        """Gives the parameter the entries that were written, and the tensor the parameter's memory from now on."""
+        assert self._before is not None
+        values = self.parameter.data.to(CPU, copy=True)
+        keep_writes(values, self._before, self._twin.cpu())
+        self.parameter.data.copy_(values)
         if (tensor := self._tensor()) is not None:
             tensor.data = self.parameter.data
 

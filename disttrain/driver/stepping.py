@@ -94,6 +94,7 @@ class Stepping:
         vector: ParameterVector | None = None,
         ddp: DistributedDataParallel | None = None,
         broadcast_buffers: bool = True,
+        is_our_ddp: bool = False,
     ) -> None:
         self.module = module
         self.strategy = strategy
@@ -120,6 +121,8 @@ class Stepping:
             if strategy.replicated and strategy.world.size > 1:
                 self._drift = Drift(strategy.world, vector.parameters.values())
         self._switches = None if ddp is None else DDPSwitches(ddp, strategy, self._hook, self._buffers, self._ends)
+        if self._switches is not None:
+            self._switches.may_repeat_passes = is_our_ddp
         self.listen()
 
     @cached_property

@@ -15,9 +15,10 @@ from torch.optim import Optimizer
 
 from disttrain.driver.constraints import Constraints, block_sums, memory_of
 from disttrain.driver.copies import OptimizerCopies, differing_average, merge_average, merge_common
-from disttrain.driver.loading import LoadWatch, Overwrites, Written, keep_writes, sampled_places, written_result
+from disttrain.driver.loading import LoadWatch, Overwrites, Written, sampled_places, written_result
 from disttrain.driver.roll_call import RollCall
 from disttrain.driver.several import members_of
+from disttrain.driver.state_dicts import keep_writes
 from disttrain.driver.trained import Others, add_groups, is_trained, named_parameters
 from disttrain.errors import UserError
 from disttrain.log import logger
@@ -191,7 +192,9 @@ class Weights:
         self.vector.read()
         if self._is_at_the_start and self._first_fingerprint is not None:
             return not torch.equal(self._first_fingerprint, self._fingerprint())
-        return self._overwrites.is_a_load()
+        groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
+        is_evaluating = any(group.get("train_mode") is False for group in groups)  # a schedule-free optimizer's eval() writes
+        return not is_evaluating and self._overwrites.is_a_load()
 
     def _fingerprint(self) -> Tensor:
         """Returns bytes that change with the vector. Its sums alone would miss entries that have changed places."""

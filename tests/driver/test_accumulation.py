@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from tests.driver.loops import batch, flat, small_model, started
+from tests.driver.loops import batch, flat, logged, small_model, started
 
 PASSES, STEPS, MOST = 3, 4, 0.05
 PLAIN = f"training.steps={STEPS} training.batch_size=12 training.gradient_accumulation={PASSES} training.clip_norm=null"
@@ -62,3 +62,23 @@ def test_clipping_sees_the_mean_of_all_passes(launched, tmp_path, size, how):
         torch.testing.assert_close(found, weights)
         assert [norm for is_last, norm in seen if is_last] == pytest.approx(norms, rel=1e-4)
         assert {norm for is_last, norm in seen if not is_last} == {0}
+
+
+def with_a_term_added_by_hand(directory):
+    run = started(directory, *PLAIN.split(), f"run.directory={directory}/run")
+    model, optimizer = run.prepare(small_model())
+    with logged() as said:
+        for number in range(STEPS * PASSES):
+            with run.accumulate():
+                loss_of(model, number, 0).backward()
+                next(model.parameters()).grad.add_(1.0)
+                optimizer.step()
+                optimizer.zero_grad()
+                run.record(loss=1.0)
+    run.finish()
+    return said
+
+
+def test_a_script_that_adds_to_the_gradients_of_an_earlier_pass_is_told_once(launched, tmp_path):
+    [said] = launched(1, with_a_term_added_by_hand, tmp_path)
+    assert sum("Add such a term to the loss" in line for line in said) == 1

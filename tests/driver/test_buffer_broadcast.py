@@ -11,7 +11,7 @@ from disttrain.simulation.engine import Engine
 from disttrain.simulation.replicas import Replicas
 from disttrain.strategies import DDPConfig
 from disttrain.worlds import StackedWorld
-from tests.driver.loops import SETTINGS, adamw, all_equal, batch, flat, logged, results_of, small_model, started, train
+from tests.driver.loops import SETTINGS, adamw, all_equal, batch, flat, logged, loss, results_of, small_model, started, train
 
 results = results_of(2)
 
@@ -66,6 +66,39 @@ def test_a_strategy_with_rounds_says_once_that_it_cannot_broadcast_unless_nothin
     assert "training changes the buffer centre" in line
     assert not results(trained, "co2", "in place", 100)[0][2]
     assert not results(trained, "co2", "in place", 0, 0, False)[0][2]
+
+
+def with_two_views(name, is_compiled=False):
+    """Each step has two forward passes before its backward pass."""
+    model = DistributedDataParallel(Centred())
+    optimizer = adamw(model.parameters())
+    exchange = name and disttrain.attach(model, optimizer, name)
+    called = torch.compile(model, backend="eager") if is_compiled else model
+    train(called, optimizer, range(4), lambda model, step: loss(model, step) + loss(model, step + 100))
+    return flat(exchange.finish() if exchange else model)
+
+
+@pytest.mark.parametrize("is_compiled", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_each_of_several_forward_passes_begins_with_a_broadcast(results, is_compiled):
+    assert all_equal(results(with_two_views, "ddp", is_compiled) + results(with_two_views, None))
+
+
+def with_a_norm_that_is_frozen(name):
+    torch.manual_seed(0)
+    model = DistributedDataParallel(nn.Sequential(nn.BatchNorm1d(8), small_model()))
+    optimizer = adamw(model.parameters())
+    with logged() as said:
+        exchange = name and disttrain.attach(model, optimizer, name)
+        train(model, optimizer, range(3))
+        assert not any("buffer" in line for line in said)
+        model.module[0].eval()
+        train(model, optimizer, range(3, 9))
+    return flat(exchange.finish() if exchange else model), [line for line in said if "buffer" in line]
+
+
+def test_running_statistics_count_once_their_norm_is_frozen(results):
+    assert all_equal(weights for name in (None, "ddp") for weights, _ in results(with_a_norm_that_is_frozen, name))
+    assert len(results(with_a_norm_that_is_frozen, "co2")[0][1]) == 1
 
 
 def evaluated_by_one_worker():

@@ -1,5 +1,7 @@
 """What a script's DDP or optimizer would send by itself is counted, or refused with the cure."""
 
+from functools import partial
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -26,6 +28,18 @@ class Averaging(torch.optim.SGD):
             dist.all_to_all_single(torch.empty_like(whole), whole)
             dist.reduce_scatter(part, list(whole.chunk(2)))
             dist.all_gather(list(whole.chunk(2)), part / 2)
+            swap = [dist.P2POp(dist.irecv, part, 1 - dist.get_rank()), dist.P2POp(dist.isend, part + 0, 1 - dist.get_rank())]
+            for work in dist.batch_isend_irecv(swap):
+                work.wait()
+
+
+class Unseen(torch.optim.SGD):
+    """Holds torch's function itself, as after ``from torch.distributed import all_reduce``."""
+
+    all_reduce = staticmethod(dist.all_reduce)
+
+    def step(self):
+        self.all_reduce(torch.zeros(1))
 
 
 def with_an_optimizer(kind, name):
@@ -33,9 +47,8 @@ def with_an_optimizer(kind, name):
 
     torch.manual_seed(0)
     model = DistributedDataParallel(nn.Sequential(nn.Linear(8, 16384, bias=False), nn.Linear(16384, 4, bias=False)))
-    optimizer = (
-        ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW) if kind == "zero" else Averaging(model.parameters())
-    )
+    kinds = {"zero": partial(ZeroRedundancyOptimizer, optimizer_class=torch.optim.AdamW), "own": Averaging, "unseen": Unseen}
+    optimizer = kinds[kind](model.parameters())
     with logged() as said:
         try:
             exchange = name and disttrain.attach(model, optimizer, name)
@@ -64,6 +77,10 @@ def test_another_optimizer_that_sends_is_counted_and_named(results):
     _, ratio, said = results(with_an_optimizer, "own", "co2")[0]
     assert ratio == pytest.approx(1, rel=0.03)
     assert sum("Averaging exchanges tensors in its step" in line for line in said) == 1
+
+
+def test_an_optimizer_whose_bytes_cannot_be_counted_is_named(results):
+    assert sum("these bytes cannot be counted" in line for line in results(with_an_optimizer, "unseen", "ddp")[0][2]) == 1
 
 
 def with_a_hook(name):

@@ -136,6 +136,42 @@ def test_a_kept_state_dict_keeps_its_weights_and_a_write_into_it_reaches_the_mod
         assert sum("has written into module.0.weight" in line or "has written into 0.weight" in line for line in said) == 1
 
 
+def masked_through_a_kept_state_dict():
+    model, optimizer, exchange = begun("thin_link")
+    state = model.module.state_dict()
+    train(model, optimizer, range(6))
+    trained = model.module[0].weight.detach().clone()
+    state["0.weight"][:4] *= 0
+    exchange.state_dict()
+    trained[:4] = 0
+    found = model.module[0].weight.detach().clone()
+    exchange.finish()
+    return found, trained
+
+
+def test_a_partial_write_into_a_kept_state_dict_leaves_the_other_entries_alone(results):
+    assert all(map(all_equal, results(masked_through_a_kept_state_dict)))
+
+
+def evaluated_after_a_last_load():
+    model = DistributedDataParallel(small_model())
+    optimizer = adamw(model.parameters())
+    exchange = disttrain.attach(model, optimizer, "co2", period=4, steps=10)
+    train(model, optimizer, range(10))
+    with logged() as said:
+        if dist.get_rank() == 0:
+            write(model.state_dict())
+        with exchange.exported():
+            shown = flat(model)
+        return shown, flat(exchange.finish()), said
+
+
+def test_weights_that_one_worker_writes_after_the_last_step_are_exported_and_said_to_be_the_result(results):
+    shown, result, said = results(evaluated_after_a_last_load)[0]
+    assert all_equal([shown, result, flat(other_model())])
+    assert sum("worker 0 has loaded or overwritten its weights" in line for line in said) == 1
+
+
 def written_while_exported():
     model, optimizer, exchange = begun("thin_link")
     train(model, optimizer, range(6))

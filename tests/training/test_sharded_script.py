@@ -72,6 +72,10 @@ def begun_apart_and_loaded(config, folder, overrides):
         run.record(1.0)
     for each in module.state_dict().values():
         each.fill_(2.0)
+    if "inner" in overrides[-1]:
+        module.load_state_dict(module.state_dict())
+    with run.evaluating():
+        assert all((gathered(each) == 2).all() for each in module.parameters())
     run.finish()
     return made, begun
 

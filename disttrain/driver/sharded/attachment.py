@@ -164,7 +164,9 @@ class ShardedSite(Sharded):
         return written
 
     def exported(self) -> AbstractContextManager[None]:
-        return nullcontext() if self._has_ended or self._writes.was_loaded else super().exported()
+        if self._has_ended or self._writes.was_loaded or self._crew.any(self.has_all_steps and bool(self._writes.written)):
+            return nullcontext()
+        return super().exported()
 
     def _holding_others(self, parameters: Tensor) -> AbstractContextManager[None]:
         def show() -> None:

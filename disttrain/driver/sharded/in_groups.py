@@ -7,7 +7,7 @@ the groups, and nothing that needs whole matrices in a round can work. Frozen pa
 
 import copy
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -92,6 +92,12 @@ class ShardedAttachment(Attachment):
         return self._writes.showing(show)
 
     # --- weights that a script writes --------------------------------------------------------------------------------
+
+    def exported(self) -> AbstractContextManager[None]:
+        is_loaded = self._writes.was_loaded
+        if self._has_a_script and self.has_all_steps:
+            is_loaded = bool(self._lane.gather(torch.tensor([[self._writes.written]], device="cpu")).any())
+        return nullcontext() if is_loaded else super().exported()
 
     def _open_step(self) -> bool:
         self._writes.before_step(memory_of(self.strategy))

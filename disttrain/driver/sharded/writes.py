@@ -8,7 +8,8 @@ from weakref import ref
 import torch
 from torch import Tensor, nn
 
-from disttrain.driver.loading import SAMPLED, Overwrites, Written, keep_writes, sampled_places
+from disttrain.driver.loading import SAMPLED, Overwrites, Written, sampled_places
+from disttrain.driver.state_dicts import keep_writes
 from disttrain.parameters import is_sharded, reshard
 from disttrain.worlds.world import CPU
 from disttrain.wrapping import UncopiedHook
