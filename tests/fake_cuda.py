@@ -55,6 +55,7 @@ NAMES = {(9, 0): "NVIDIA H100", (7, 5): "Tesla T4"}
 INDEXING = {"index", "index_put", "index_put_", "_index_put_impl_"}
 FACTORS = {"mm": (0, 1), "bmm": (0, 1), "addmm": (1, 2), "addmm_": (1, 2), "baddbmm": (1, 2), "baddbmm_": (1, 2)}
 """The products that cuBLAS computes in TF32, and the places of their factors."""
+_GUARDS: dict[int, tuple[Any, ...]] = {}  # C++ has only their addresses, so they are kept alive here
 
 
 def in_tf32(x: Tensor) -> Tensor:
@@ -156,6 +157,7 @@ class FakeCuda(TorchDispatchMode):
         self._patches = ExitStack()
 
     def __enter__(self) -> FakeCuda:
+        self._patches.enter_context(_device_guard(self.device))  # first: if it fails, no patch stays behind for other tests
         self._patches.enter_context(patch("torch.cuda._lazy_init", lambda: None))
         self._patches.enter_context(patch("torch.cuda.get_device_capability", lambda device=None: self.capability))
         name = NAMES.get(self.capability, "a GPU")
@@ -169,7 +171,6 @@ class FakeCuda(TorchDispatchMode):
         lifted = torch._C._only_lift_cpu_tensors()
         torch._C._set_only_lift_cpu_tensors(True)  # torch.tensor(…, device="cuda") makes a CPU tensor, and copies it in our sight
         self._patches.callback(torch._C._set_only_lift_cpu_tensors, lifted)
-        self._patches.enter_context(_device_guard(self.device))
         super().__enter__()
         return self
 
@@ -290,24 +291,31 @@ def _device_guard(device: torch.device) -> Iterator[None]:
 
     Torch has a guard for CUDA that does nothing. It puts that into its table of guards, where CUDA's is the second, if the one
     there finds no GPU. So we put one there that finds none: an object of C++ whose every method returns 0.
+    Torch 2.9 cannot be asked for that guard. There, and for MPS, ours stays in the table.
     """
     library = ctypes.CDLL(str(Path(torch.__file__).with_name("lib") / "libc10.so"))
     guards = (ctypes.c_void_p * 14).in_dll(library, "_ZN3c104impl26device_guard_impl_registryE")
     before, before_for_mps = guards[1], guards[13]
-    zero = ctypes.CFUNCTYPE(ctypes.c_int8, ctypes.c_void_p)(lambda _: 0)
-    methods = (ctypes.c_void_p * 64)(*[ctypes.cast(zero, ctypes.c_void_p).value] * 64)
-    finds_none = ctypes.c_void_p(ctypes.addressof(methods))
-    guards[1] = before or ctypes.addressof(finds_none)
-    torch._C._ensureCUDADeviceGuardSet()
-    mps = ctypes.CFUNCTYPE(ctypes.c_int64, ctypes.c_void_p)(lambda _: 13)  # both its type and mps:0, as C++ lays them out
-    methods_for_mps = (ctypes.c_void_p * 64)(*[ctypes.cast(mps, ctypes.c_void_p).value] * 64)
-    finds_mps = ctypes.c_void_p(ctypes.addressof(methods_for_mps))
+    if hasattr(torch._C, "_ensureCUDADeviceGuardSet"):
+        guards[1] = before or _guard_that_answers(0)
+        torch._C._ensureCUDADeviceGuardSet()
+    else:
+        guards[1] = _guard_that_answers(1)
     if device == MPS:
-        guards[13] = ctypes.addressof(finds_mps)
+        guards[13] = _guard_that_answers(13)
     try:
         yield
     finally:
         guards[1], guards[13] = before, before_for_mps
+
+
+def _guard_that_answers(number: int) -> int:
+    """The address of a guard whose every method returns ``number``: a type of device, and its first device, as C++ has them."""
+    if number not in _GUARDS:
+        method = ctypes.CFUNCTYPE(ctypes.c_int64, ctypes.c_void_p)(lambda _: number)
+        methods = (ctypes.c_void_p * 64)(*[ctypes.cast(method, ctypes.c_void_p).value] * 64)
+        _GUARDS[number] = ctypes.c_void_p(ctypes.addressof(methods)), methods, method
+    return ctypes.addressof(_GUARDS[number][0])
 
 
 def _place() -> tuple[str, str]:
