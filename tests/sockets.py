@@ -32,6 +32,11 @@ def bytes_sent_by(connection):
 
 def listening(pids):
     """The addresses on which these processes accept TCP connections."""
+    return {address for address, _ in listening_ports(pids)}
+
+
+def listening_ports(pids):
+    """The pairs of address and port on which these processes accept TCP connections."""
     sockets, found = set(), set()
     for place in [place for pid in pids for place in Path(f"/proc/{pid}/fd").iterdir()]:
         with suppress(FileNotFoundError):  # it has been closed meanwhile
@@ -40,7 +45,8 @@ def listening(pids):
         for line in Path(table).read_text().splitlines()[1:]:
             _, address, _, state, *_, inode = line.split()[:10]
             if state == "0A" and f"socket:[{inode}]" in sockets:
-                found.add(_parse(address.partition(":")[0]))
+                host, _, port = address.partition(":")
+                found.add((_parse(host), int(port, 16)))
     return found
 
 

@@ -5,10 +5,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-import psutil
 import pytest
 
 from disttrain.elastic.store.joining import JoinLine
+from tests.sockets import listening
 from tests.waiting import wait_until
 
 SCRIPT = """
@@ -53,7 +53,7 @@ def test_a_site_joins_late_and_the_coordinator_is_killed_and_started_again(study
     run_state = study.follow(store)
     wait_until(lambda: len(run_state.newest.contributors) == 2 or south.poll() is not None)
     for site in (north, south):
-        assert psutil.CONN_LISTEN not in {each.status for each in psutil.Process(site.pid).net_connections()}
+        assert not listening([site.pid])
     coordinator.kill()
     Path("hurry").touch()
     coordinator = start("-m", "disttrain", "coordinate", owner)

@@ -1,10 +1,10 @@
 """Scripts in a private run. Sites, coordinator and hub are threads."""
 
 import math
+import os
 import threading
 from concurrent.futures import Future
 
-import psutil
 import pytest
 import torch
 
@@ -24,6 +24,7 @@ from disttrain.recording.watching import page
 from disttrain.recording.watching.watch import look
 from tests.integrations.sites import STEPS, Site, adamw, network
 from tests.integrations.test_broken_sites import LEARNED, STRATEGIES, noise
+from tests.sockets import listening_ports
 from tests.waiting import wait_until
 
 NAMES = ("north", "south", "west")
@@ -80,7 +81,7 @@ def assert_one_good_model(sites):
 
 
 def ports():
-    return {each.laddr for each in psutil.Process().net_connections() if each.status == psutil.CONN_LISTEN}
+    return listening_ports([os.getpid()])
 
 
 @three
