@@ -18,7 +18,7 @@ from tests.integrations.test_fixed_sites import TWO_BY_TWO, sharded, site_and_me
 from tests.integrations.test_sharded_site import a_line
 from tests.optim.test_dtensors import mesh_of
 from tests.sockets import bytes_sent
-from tests.training.test_sharded_script import Experts
+from tests.training.test_sharded_script import Experts, needs_unused_parameters
 
 slow = pytest.mark.slow
 
@@ -41,6 +41,7 @@ def gradients_of_experts(world, folder, door):
     return gradients
 
 
+@needs_unused_parameters
 @pytest.mark.parametrize("door", ["plain", *(pytest.param(each, marks=slow) for each in ("join", "sites", "inner=fsdp"))])
 def test_processes_may_use_different_experts(workers, tmp_path, monkeypatch, door):
     monkeypatch.chdir(tmp_path)

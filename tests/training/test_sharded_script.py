@@ -166,6 +166,11 @@ def test_it_ends_with_the_model_of_a_whole_site_beside_it(launched, config, tmp_
     assert (load_file(tmp_path / "sharded" / "model.safetensors")["head.weight"].abs().max() <= 0.1) == clamps
 
 
+needs_unused_parameters = pytest.mark.skipif(
+    torch.__version__ < "2.13", reason="FSDP reduces parameters that only some processes have used from torch 2.13 on"
+)
+
+
 class Experts(nn.Module):
     """Takes another expert in each process."""
 
@@ -197,6 +202,7 @@ def with_experts(config, folder, strategy):
     return moves
 
 
+@needs_unused_parameters
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["strategy.name=ddp", "strategy.name=auto"])
 def test_processes_may_use_different_experts_and_evaluate_at_any_step(launched, config, tmp_path, strategy):
