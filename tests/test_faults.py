@@ -87,7 +87,7 @@ def all_gather_of_a_list(world, x):
 
 def all_to_all(world, x):
     received = torch.empty_like(x)
-    dist.all_to_all_single(received, x)
+    dist.all_to_all_single(received[0], x[0])  # the first axis is divided among the workers
     return received
 
 
