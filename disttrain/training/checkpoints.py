@@ -63,6 +63,7 @@ class Checkpoints:
             # A guard will put this site back on the common model. But the leader would wait for any other worker's part.
             if self._world.elastic and self._store.leads and step < self._stopping.at:
                 return False
+            self.saving.finish()  # the last sound checkpoint may still be on its way to the disk
             sound = f"the checkpoint of step {steps[0]} is kept" if (steps := self._store.steps()) else "there is no checkpoint"
             raise RuntimeError(f"diverged: after {step} steps the weights are not finite any more; {sound}")
         is_stuck = strategy.replicated and attached.counts.consecutive_skips >= STUCK_STEPS

@@ -2,12 +2,14 @@
 
 import json
 import os
+import time
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import torch
 
-from disttrain.checkpoint.store import CheckpointStore
+from disttrain.checkpoint.store import CheckpointStore, seal
 from disttrain.config import ConfigError, load_config
 from disttrain.driver.member import Diverged
 from disttrain.errors import UserError
@@ -109,8 +111,18 @@ def blows_up(config, folder, *overrides):
         return type(error), str(error)
 
 
-def test_a_run_whose_weights_are_lost_says_so_and_keeps_its_last_sound_checkpoint(launched, tmp_path):
-    ((_, message),) = launched(1, blows_up, write_config(tmp_path), tmp_path / "run")
+def blows_up_on_a_slow_disk(config, folder):
+    def seal_slowly(path):
+        time.sleep(0.5)
+        return seal(path)
+
+    with patch("disttrain.checkpoint.store.seal", seal_slowly):
+        return blows_up(config, folder)
+
+
+@pytest.mark.parametrize("run", [blows_up, blows_up_on_a_slow_disk])
+def test_a_run_whose_weights_are_lost_says_so_and_keeps_its_last_sound_checkpoint(launched, tmp_path, run):
+    ((_, message),) = launched(1, run, write_config(tmp_path), tmp_path / "run")
     assert message == "diverged: after 10 steps the weights are not finite any more; the checkpoint of step 5 is kept"
 
 
