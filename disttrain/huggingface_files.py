@@ -213,9 +213,13 @@ def _means_unknown(client: Any, error: Exception) -> bool:
     """Whether there is no such repository. A stranger is told so by status 401, which the client reads over HTTPS only."""
     if isinstance(error, client.errors.RepositoryNotFoundError | client.errors.HFValidationError):
         return True
-    return (
-        isinstance(error, client.errors.HfHubHTTPError) and error.response.status_code == 401 and "credentials" not in str(error)
-    )
+    return _status(client, error) == 401 and "credentials" not in str(error)
+
+
+def _status(client: Any, error: BaseException) -> int | None:
+    """The HTTP status of an error, if there was an answer. Before 1.0, the client raises HTTP errors without one, too."""
+    response = error.response if isinstance(error, client.errors.HfHubHTTPError) else None
+    return None if response is None else response.status_code
 
 
 def _obstacle(client: Any, error: BaseException) -> str:
@@ -224,8 +228,7 @@ def _obstacle(client: Any, error: BaseException) -> str:
         error = error.__cause__
     if isinstance(error, client.errors.OfflineModeIsEnabled):
         return f"HF_HUB_OFFLINE forbids downloads: unset it, {or_folder}"
-    if isinstance(error, client.errors.HfHubHTTPError):
-        status = error.response.status_code
+    if status := _status(client, error):
         cure = "check your token with `hf auth whoami`" if status in (401, 403) else "try again later"
         return f"{endpoint} answers with HTTP status {status}: {cure}, {or_folder}"
     if type(error) in (OSError, PermissionError):

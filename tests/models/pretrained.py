@@ -172,10 +172,17 @@ def hub(tmp_path, monkeypatch):
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
         monkeypatch.setattr(constants, name.replace("HF_ENDPOINT", "ENDPOINT"), value)
-    monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", server.endpoint + "/{repo_id}/resolve/{revision}/{filename}")
+    template = server.endpoint + "/{repo_id}/resolve/{revision}/{filename}"
+    downloads = pytest.importorskip("huggingface_hub.file_download")  # before 1.0, it keeps a copy of the template
+    monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
+    monkeypatch.setattr(downloads, "HUGGINGFACE_CO_URL_TEMPLATE", template, raising=False)
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
     monkeypatch.setattr("disttrain.huggingface_files._unanswered", set())
     monkeypatch.delenv("HF_HUB_OFFLINE", raising=False)
     monkeypatch.setenv("NO_PROXY", "127.0.0.1")
+    # Before 1.0, the client keeps its connection for all tests, and decides once whether that is offline.
+    forget_connection = getattr(pytest.importorskip("huggingface_hub.utils"), "reset_sessions", lambda: None)
+    forget_connection()
     yield server
     server.close()
+    forget_connection()

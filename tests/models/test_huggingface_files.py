@@ -55,6 +55,20 @@ def test_a_cache_without_the_weights_does_not_pass_for_a_model(hub):
         model_files("a/b")
 
 
+def test_a_network_that_fails_between_the_list_of_files_and_a_file_is_named(hub, monkeypatch):
+    from huggingface_hub import HfApi
+
+    def answer_and_close(*arguments, ask=HfApi.model_info, **options):
+        answer = ask(*arguments, **options)
+        hub.close()
+        return answer
+
+    hub.push("a/b", FILES)
+    monkeypatch.setattr(HfApi, "model_info", answer_and_close)
+    with pytest.raises(UserError, match="cannot be reached"):
+        model_files("a/b")
+
+
 def test_what_another_program_has_cached_serves_without_a_network(hub):
     from huggingface_hub import hf_hub_download
 
