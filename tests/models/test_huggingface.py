@@ -64,7 +64,8 @@ def test_the_state_dict_is_that_of_transformers(directory):
 
 
 def test_weights_that_are_there_are_loaded_in_fp32_and_others_drawn(directory):
-    saved = load_file(directory / "model.safetensors")
+    mapped = load_file(directory / "model.safetensors")
+    saved = {name: weight.clone() for name, weight in mapped.items()}  # an older safetensors writes into the mapped file
     save_file({name: weight.bfloat16() for name, weight in saved.items()}, directory / "model.safetensors", {"format": "pt"})
     loaded = HuggingFaceConfig(path=str(directory)).build(TokenTask(50, 16)).state_dict()
     (directory / "model.safetensors").unlink()
