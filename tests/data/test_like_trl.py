@@ -156,7 +156,7 @@ def test_the_assistants_turns_in_published_templates_are_those_that_trl_marks(tm
     tokenizer = save_tokenizer(tmp_path, bos=True, template=own, more_special=sorted({*re.findall(r"<\|\w+\|>", own)}))
     turns = [user("One?"), assistant("Yellow."), user("Two?"), assistant("Eight.")]
     ((found,),) = ExampleEncoder(str(tmp_path)).encode([Example("", "", [], (turns,), "")])
-    options = {"chat_template": with_fixed_date(marked), "return_assistant_tokens_mask": True}
+    options = {"chat_template": with_fixed_date(marked), "return_assistant_tokens_mask": True, "return_dict": True}
     expected = tokenizer.apply_chat_template(turns, **options)
     assert found.tokens.tolist() == expected["input_ids"]
     assert found.scored.tolist() == list(map(bool, expected["assistant_masks"]))

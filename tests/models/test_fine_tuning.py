@@ -60,6 +60,7 @@ def assert_generates_as_trained(run, atol=1e-5):
     theirs, tokenizer = (auto.from_pretrained(run / "transformers") for auto in (AutoModelForCausalLM, AutoTokenizer))
     question = [{"role": "user", "content": "3 + 1?"}]
     prompt = tokenizer.apply_chat_template(question, add_generation_prompt=True, return_tensors="pt", return_dict=True)
+    prompt.pop("token_type_ids", None)  # transformers 4 adds them for a tokenizer of no particular model, as the tests have
     answer = theirs.generate(**prompt, max_new_tokens=4, do_sample=False, output_logits=True, return_dict_in_generate=True)
     ours = load_config(run / "config.yaml").config.model.build(TokenTask(1, 1))
     before = ours(answer.sequences)
@@ -196,11 +197,12 @@ def test_simulate_merge_and_plan_work_with_lora(base, tmp_path, capsys):
 
 def with_a_hub_of_its_own(endpoints, cache, *arguments):
     """Trains as a worker whose host sees its own state of the hub."""
-    from huggingface_hub import constants
+    from huggingface_hub import constants, file_download
 
     rank = RankInfo.from_environment().rank
     constants.ENDPOINT = endpoints[rank]
     constants.HUGGINGFACE_CO_URL_TEMPLATE = endpoints[rank] + "/{repo_id}/resolve/{revision}/{filename}"
+    file_download.HUGGINGFACE_CO_URL_TEMPLATE = constants.HUGGINGFACE_CO_URL_TEMPLATE  # its own copy, before 1.0
     constants.HF_HUB_CACHE = constants.HF_ASSETS_CACHE = str(cache / str(rank))
     return train(*arguments)
 
