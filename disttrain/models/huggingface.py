@@ -370,7 +370,11 @@ def _described(settings: dict[str, Any]) -> Any:
     _check_known(model_type)
     describe = _transformers().AutoConfig.for_model
     with blamed_on("config"):
-        known, description = describe(model_type).to_dict(), describe(**settings)
+        known = describe(model_type).to_dict()
+    # transformers 4 checks no types, so its error would not name a setting that has a text in place of a number.
+    texts = [name for name, value in settings.items() if isinstance(value, str) and type(known.get(name)) in (int, float)]
+    with blamed_on(f"config.{texts[0]}" if texts else "config"):
+        description = describe(**settings)
     stored = description.to_dict()
     for setting in settings:
         if setting in stored and setting not in known:
