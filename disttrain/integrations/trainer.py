@@ -87,7 +87,12 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
         vars(trainer.model).pop("_is_accelerate_prepared", None)  # an earlier evaluate() would keep it out of DDP
         try:
             self._seed_apart()
-            with without_broadcast(trainer.accelerator), building, wrapped(trainer, "get_train_dataloader", self._get_loader):
+            with (
+                without_broadcast(trainer.accelerator),
+                building,
+                wrapped(trainer, "get_train_dataloader", self._get_loader),
+                wrapped(trainer, "_load_optimizer_and_scheduler", self._load_optimizer),
+            ):
                 return loop(*args, **kwargs)
         finally:
             self._close()
@@ -107,6 +112,13 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
             self._trainer.args.data_seed = seed_of(self._data_seed, site.worker)
             self._trainer.accelerator.dataloader_config.data_seed = self._trainer.args.data_seed
             site.reseed()
+
+    def _load_optimizer(self, load: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Lets workers on CPUs resume. transformers 4 would load onto their device, cpu:0, which ``torch.load`` refuses."""
+        settings = self._trainer.args
+        on_cpu = settings.device.type == "cpu"
+        with replaced(type(settings), "device", torch.device("cpu")) if on_cpu else nullcontext():
+            load(*args, **kwargs)
 
     def _get_loader(self, get_loader: Callable[[], Any]) -> Any:
         if self._site is None:
