@@ -201,6 +201,11 @@ class RowOptimizer:
         self._parameters = {name: nn.Parameter(rows) for name, rows in self._replicas.layout.named(self._replicas.x)}
         for group in optimizer.param_groups:
             group["params"] = [self._parameters[names[id(p)]] for p in group["params"] if p.requires_grad]
+        for parameter in [p for p in optimizer.state if p.requires_grad]:  # Adagrad of torch 2.9 makes its state only when built
+            stacked, state = self._parameters[names[id(parameter)]], optimizer.state.pop(parameter)
+            optimizer.state[stacked] = {
+                entry: value if entry == "step" else value.expand_as(stacked).clone() for entry, value in state.items()
+            }
         return optimizer
 
     def _build_single(self) -> list[Optimizer]:
