@@ -41,8 +41,10 @@ def wandb(monkeypatch):
 
 def offline_run(directory):
     """What the file of an offline run holds. It is a log of LevelDB: chunks with a header of 7 bytes, in blocks of 32 KiB."""
+    import wandb
     from wandb.proto.wandb_internal_pb2 import Record
 
+    wandb.teardown()  # an older wandb closes the file only after finish() has returned
     (file,) = directory.glob("wandb/offline-run-*/*.wandb")
     content, place, begun, records = file.read_bytes(), 7, b"", []
     while place + 7 <= len(content):
