@@ -158,5 +158,9 @@ def test_the_assistants_turns_in_published_templates_are_those_that_trl_marks(tm
     ((found,),) = ExampleEncoder(str(tmp_path)).encode([Example("", "", [], (turns,), "")])
     options = {"chat_template": with_fixed_date(marked), "return_assistant_tokens_mask": True, "return_dict": True}
     expected = tokenizer.apply_chat_template(turns, **options)
+    for asked in (turns[:1], turns[:3]):  # before 1.20, TRL marks a part of the generation prompt, which a model never writes
+        start, end = (len(tokenizer.apply_chat_template(asked, add_generation_prompt=adds, **options)["input_ids"])
+                      for adds in (False, True))  # fmt: skip
+        expected["assistant_masks"][start:end] = [0] * (end - start)
     assert found.tokens.tolist() == expected["input_ids"]
     assert found.scored.tolist() == list(map(bool, expected["assistant_masks"]))
