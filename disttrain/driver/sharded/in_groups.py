@@ -189,7 +189,8 @@ def shard(module: nn.Module, lane: TorchWorld, rounded: bool) -> None:
     frozen = {p for p in module.parameters() if not p.requires_grad}
     for whole in (*frozen, *module.buffers()):
         whole.data = whole.data.to(lane.device)
-    mesh = DeviceMesh.from_group(lane.group, lane.device.type)
+    # Torch 2.9 takes meshes of the same ranks and names for equal, and its cache would hand back an earlier run's lost group.
+    mesh = DeviceMesh.from_group(lane.group, lane.device.type, mesh_dim_names=(lane.group.group_name,))
     building.shard(module, mesh, ignored=frozen)
     reduce_unused_parameters(module)
     count_exchanges(module, mesh, lane.traffic, rounded)
