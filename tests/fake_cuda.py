@@ -32,6 +32,7 @@ from unittest.mock import patch
 
 import torch
 from torch import Tensor
+from torch._decomp import decomposition_table
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_flatten, tree_map_only, tree_unflatten
 
@@ -51,6 +52,8 @@ NO_KERNEL = {
     "empty_strided", "expand", "new_empty", "new_empty_strided", "permute", "resize_", "select", "slice", "split",
     "split_with_sizes", "squeeze", "t", "transpose", "unbind", "unfold", "unsqueeze", "view"
 }  # fmt: skip
+ONLY_IN_CUDA = {"_fused_rms_norm_backward"}
+"""A build of torch for CUDA chooses these, and has no kernel of them for the CPU."""
 NAMES = {(9, 0): "NVIDIA H100", (7, 5): "Tesla T4"}
 INDEXING = {"index", "index_put", "index_put_", "_index_put_impl_"}
 FACTORS = {"mm": (0, 1), "bmm": (0, 1), "addmm": (1, 2), "addmm_": (1, 2), "baddbmm": (1, 2), "baddbmm_": (1, 2)}
@@ -248,7 +251,7 @@ class FakeCuda(TorchDispatchMode):
             host_kwargs["device"] = torch.device("cpu")
         if name in FACTORS and self._has_tf32 and host_args[FACTORS[name][0]].dtype == torch.float32:
             host_args = [in_tf32(each) if place in FACTORS[name] else each for place, each in enumerate(host_args)]
-        result = function(*host_args, **host_kwargs)
+        result = (decomposition_table[function] if name in ONLY_IN_CUDA else function)(*host_args, **host_kwargs)
         if not lands_here or name == "_local_scalar_dense" or (name == "copy_" and not isinstance(args[0], CudaTensor)):
             return result
         known = {id(each.host): each for each in ours}  # what is changed in place stays the same tensor

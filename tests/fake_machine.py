@@ -55,7 +55,10 @@ class Engine(threading.local):
 class Stream:
     """Knows the work that comes before whatever is started on it next."""
 
+    device_index, device_type = 0, 1  # cuda:0
+
     def __init__(self, device=None, priority=0):
+        self.stream_id = id(self)
         self.work = set()
 
     def record_event(self):

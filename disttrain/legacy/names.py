@@ -105,6 +105,7 @@ NAMES = [
     ("launch.elastic", "launch.crew", "Crew"),
     ("launch.elastic", "launch.joining", "join"),
     ("worlds", "worlds.rules", "LaneError"),
+    ("worlds.torch_world", "worlds.process_groups", "BOTH"),
     ("worlds.meeting_point", "legacy.api_meeting", "MeetingPoint"),
     ("worlds.membership", "legacy.api_meeting", "Membership"),
     ("worlds", "worlds.world", "InFlight Lane Traffic"),

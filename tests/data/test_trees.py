@@ -1,6 +1,8 @@
 """Conversations that are stored message by message give each answer once, after the messages above it, or are refused by name."""
 
 import csv
+import json
+from pathlib import Path
 
 import pytest
 
@@ -59,6 +61,16 @@ def test_each_answer_is_scored_once_and_no_question(build, chat_tokenizer, form)
     assert decoded(corpus, chat_tokenizer) == decoded(build(lines_of(written_out)), chat_tokenizer)
     assert {len(corpus.train), len(corpus.validation)} == {4, 8}  # no tree is on both sides
     assert "dropped" not in corpus.description
+
+
+def test_the_pages_messages_are_one_example(build, chat_tokenizer):
+    page = (Path(__file__).parents[2] / "docs/how-to/bring_your_own_data.md").read_text()
+    shown = "\n".join(line for line in page.splitlines() if line.startswith('{"message_id"'))
+    towns = ("Hull", "Leith")
+    texts = [shown.replace("Hull", town).replace('"q"', f'"q{town}"').replace('"a"', f'"a{town}"') for town in towns]
+    found = build([json.loads(line) for text in texts for line in text.splitlines()])
+    expected = build([{"prompt": [user(f"High water in {town}?")], "completion": "At noon."} for town in towns])
+    assert decoded(found, chat_tokenizer) == decoded(expected, chat_tokenizer)
 
 
 def test_a_thread_gives_each_of_its_answers(build, chat_tokenizer):

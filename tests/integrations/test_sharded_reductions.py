@@ -136,7 +136,7 @@ def experts_with_gradients(world, door):
     return found
 
 
-@pytest.mark.skipif(torch.__version__ < "2.13", reason="FSDP cannot reduce unused parameters")
+@needs_unused_parameters
 @pytest.mark.parametrize("door", ["plain", pytest.param("inner=fsdp", marks=slow)])
 def test_a_parameter_that_no_process_has_used_gets_no_gradient(workers, door):
     expected = [{"a": 0.5, "b": 0.5, "d": 1}, {"a": 1}, {"a": 0.5, "b": 0.5, "c": 1}, {"a": 1.5, "b": 0.5}, {"a": 1, "b": 0}]

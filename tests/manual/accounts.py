@@ -17,6 +17,7 @@ ELSEWHERE = {
     ),
     ("use_your_model_in_transformers.md", "from_pretrained"): "test_exporting.py::test_the_example_of_the_page_runs",
     ("bring_your_own_data.md", '"tool_calls"'): "data/test_tool_calls.py::test_the_pages_row_is_learned",
+    ("bring_your_own_data.md", '"parent_id"'): "data/test_trees.py::test_the_pages_messages_are_one_example",
     ("federated.md", "SignOfMean"): "simulation/test_federated.py::test_an_algorithm_of_the_users_own",
     # These do the same in their own words.
     ("use_your_gpu.md", "doctor --gpu"): "launch/test_selftest.py::test_all_checks_run_as_processes_on_the_cpu",
