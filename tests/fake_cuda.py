@@ -33,6 +33,7 @@ from unittest.mock import patch
 import torch
 from torch import Tensor
 from torch._decomp import decomposition_table
+from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_flatten, tree_map_only, tree_unflatten
 
@@ -171,6 +172,8 @@ class FakeCuda(TorchDispatchMode):
         overwrites = torch.__future__.get_overwrite_module_params_on_conversion()
         torch.__future__.set_overwrite_module_params_on_conversion(True)  # else module.to() would put our data into its tensors
         self._patches.callback(torch.__future__.set_overwrite_module_params_on_conversion, overwrites)
+        if torch.version.cuda:  # such a build may ask the driver which fused attention it has
+            self._patches.enter_context(sdpa_kernel(SDPBackend.MATH))
         lifted = torch._C._only_lift_cpu_tensors()
         torch._C._set_only_lift_cpu_tensors(True)  # torch.tensor(…, device="cuda") makes a CPU tensor, and copies it in our sight
         self._patches.callback(torch._C._set_only_lift_cpu_tensors, lifted)
