@@ -121,7 +121,14 @@ def test_wandb_is_finished_although_the_summary_cannot_be_written(wandb, tmp_pat
 
 def test_an_upload_that_hangs_does_not_keep_a_failed_run_from_ending(wandb, monkeypatch, tmp_path):
     network, has_ended = threading.Event(), threading.Event()
-    monkeypatch.setattr("wandb.sdk.wandb_run.Run.finish", lambda run, exit_code: (network.wait(20), has_ended.set()))
+    finish = wandb.sdk.wandb_run.Run.finish
+
+    def finish_late(run, exit_code):
+        network.wait(20)
+        finish(run, exit_code)
+        has_ended.set()
+
+    monkeypatch.setattr("wandb.sdk.wandb_run.Run.finish", finish_late)
     monkeypatch.setattr("disttrain.recording.trackers.CLOSING_SECONDS", 0.05)
     Recorder(RunFolder(tmp_path), Display(100, True), WANDB)
     close_trackers()
