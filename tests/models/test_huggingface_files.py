@@ -55,6 +55,7 @@ def test_a_cache_without_the_weights_does_not_pass_for_a_model(hub):
         model_files("a/b")
 
 
+@pytest.mark.slow  # the client tries again for 20 seconds
 def test_a_network_that_fails_between_the_list_of_files_and_a_file_is_named(hub, monkeypatch):
     from huggingface_hub import HfApi
 
