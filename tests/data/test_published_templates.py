@@ -78,11 +78,12 @@ def test_a_call_is_scored_as_the_template_writes_it_or_the_run_says_that_it_is_m
     text, scored = learned
     assert text == whole
     assert ("stripped of the list of tools" in said) == ("Tells it" not in whole)
+    options = {"chat_template": template, "return_dict": True}  # transformers 4 returns a list by default
     if re.search(r"\{%-?\s*generation", template):
-        marked = tokenizer.apply_chat_template(turns, TOOLS, chat_template=template, return_assistant_tokens_mask=True)
+        marked = tokenizer.apply_chat_template(turns, TOOLS, **options, return_assistant_tokens_mask=True)
         expected = [token for token, mark in zip(marked["input_ids"], marked["assistant_masks"], strict=True) if mark]
     else:
-        asked = tokenizer.apply_chat_template(turns[:1], TOOLS, chat_template=template, add_generation_prompt=True)["input_ids"]
+        asked = tokenizer.apply_chat_template(turns[:1], TOOLS, **options, add_generation_prompt=True)["input_ids"]
         expected = tokenizer(whole, add_special_tokens=False)["input_ids"]
         expected = expected[next((n for n, token in enumerate(asked) if token != expected[n]), len(asked)) :]
     assert scored == tokenizer.decode(expected)
