@@ -1,5 +1,5 @@
 # FedAMD: 100 clients of two classes each, ten in a round. Anchors refresh their gradient at the server, and miners take local
-# steps that these gradients correct. A few seconds.
+# steps that these gradients correct.
 model: {name: mlp, hidden: [64]}
 data: {name: digits}
 partition: {name: shards, per_worker: 2}
