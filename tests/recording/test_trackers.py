@@ -70,7 +70,8 @@ def offline_run(directory):
 def broken_config(folder):
     """A small run that raises after its first steps, in the process that records."""
     config, objective = write_broken_config(folder), folder / "broken_objective.py"
-    objective.write_text(objective.read_text().replace('["RANK"] == "1"', '.get("RANK", "0") == "0"'))
+    when = 'self.calls > 5 and os.environ.get("RANK", "0") == "0"'  # from then on, since a simulation tries a step again
+    objective.write_text(objective.read_text().replace('self.calls == 3 and os.environ["RANK"] == "1"', when))
     return config
 
 
