@@ -15,6 +15,7 @@ from contextlib import ExitStack, closing, suppress
 
 import pytest
 
+from disttrain.elastic.protocol.messages import PROTOCOL
 from disttrain.elastic.protocol.run_state import RunState
 from disttrain.elastic.store.joining import JoinLine, OwnHub, new_line, open_store
 from disttrain.recording.watching.text import status
@@ -157,6 +158,13 @@ def test_its_workers_train_through_todays_hub(release, hub, old_code, copy_of):
 def test_its_worker_and_todays_refuse_to_share_a_run_and_name_the_cure(release, hub, old_code, tmp_path, later):
     line = new_line(hub.address)
     first, second = (old_code, ROOT) if later == "today's" else (ROOT, old_code)
+    versions = HERE / release / "versions.json"
+    if versions.exists() and json.loads(versions.read_text())["formats"]["protocol"] == PROTOCOL:  # only the sites can tell
+        roles = ((first, "first"), (second, "later"))
+        with pytest.raises(AssertionError, match="Install the same version on every host"):
+            run_together(tmp_path, *((code, [str(SITE), "attach", line.text(), "200", role]) for code, role in roles))
+        assert {0, 1} not in contributors(line)
+        return
     run_together(tmp_path, (first, [str(SITE), "attach", line.text(), "16", "alone"]))
     rounds = contributors(line)
     with pytest.raises(AssertionError, match="install the same version of disttrain on all hosts"):
