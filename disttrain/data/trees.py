@@ -47,7 +47,7 @@ class Thread(NamedTuple):
 
 
 class Link(NamedTuple):
-    """What the other rows of a file need of a row that is a message."""
+    """A row that is a message, as far as the other rows of its file need it."""
 
     place: str
     parent: str | None
