@@ -9,7 +9,8 @@ from disttrain.compression.averaging import Averager
 from disttrain.compression.owners_mean import OwnersMean
 from disttrain.compression.recipes import can_average
 from disttrain.compression.robust import MeanConfig
-from disttrain.elastic.private.owning import admitting
+from disttrain.elastic.private.owning import admitting, declare_over
+from disttrain.elastic.private.store import PrivateStore
 from disttrain.elastic.protocol.connection import Cancelled, Connection, Patience, as_user_errors
 from disttrain.elastic.protocol.coordinator import Coordinator
 from disttrain.elastic.protocol.looks import Looks
@@ -18,6 +19,7 @@ from disttrain.elastic.protocol.private_coordinator import PrivateCoordinator
 from disttrain.elastic.protocol.run_state import RunState, name_of_spec
 from disttrain.elastic.store.base import Store
 from disttrain.elastic.store.joining import JoinLine, open_store
+from disttrain.elastic.store.lines import OwnerLine
 from disttrain.errors import UserError
 from disttrain.log import logger
 from disttrain.process.start import start_cpu
@@ -32,8 +34,13 @@ def coordinate(line: JoinLine, patience: Patience | None = None, mean: MeanConfi
     patience = patience or Patience()
     start_cpu(None, 1)
     with open_store(line) as store, as_user_errors(), admitting(store) if store.is_private else nullcontext():
-        while not _serve_an_attempt(store, patience, mean):
-            logger.info(BEGINS_AGAIN)
+        try:
+            while not _serve_an_attempt(store, patience, mean):
+                logger.info(BEGINS_AGAIN)
+        except Cancelled as error:
+            if isinstance(store, PrivateStore):
+                raise UserError(f"{error}. If the hub has lost the run, `disttrain continue-run` lets it go on") from None
+            raise
 
 
 def _serve_an_attempt(store: Store, patience: Patience, given: MeanConfig | None) -> bool:
@@ -61,6 +68,8 @@ def _serve_an_attempt(store: Store, patience: Patience, given: MeanConfig | None
         return False
     finally:
         run_state.stop_following()
+    if run_state.is_over and isinstance(store, PrivateStore) and isinstance(store.line, OwnerLine):
+        declare_over(store.line)
     ending = "the run is over" if run_state.is_over else "no site trains in the run any more"
     logger.info(f"step {run_state.newest.step}: {ending}; this coordinator has closed {coordinator.rounds:,} of its rounds")
     return True
@@ -72,7 +81,10 @@ def _await_the_run(store: Store, patience: Patience) -> None:
     if briefly.get(name := name_of_spec(briefly.first_free("attempt/", 0))) is None:
         logger.info("waiting for the run's first site")
         connection = Connection(store, patience)
-        connection.await_object(name, looks=Looks(connection.clock.monotonic(), patience.silence, shortest=patience.beat))
+        looks = Looks(connection.clock.monotonic(), patience.silence, shortest=patience.beat)
+        while connection.look(name, looks) is None:
+            if store.is_private:  # its owner may begin a new log meanwhile
+                name = name_of_spec(connection.first_free("attempt/", 0))
 
 
 def _averager_for(recipe: Recipe, mean: MeanConfig) -> Averager:

@@ -62,7 +62,7 @@ CONFIG = Format("config", 9)
 """A run's ``config.yaml``, and the copy in its checkpoints."""
 ATTACH_STATE = Format("attach state", 5)
 """The ``state_dict`` of ``attach``, also inside the checkpoints of Trainer and Lightning."""
-FEDERATED_STATE = Format("federated state", 1)
+FEDERATED_STATE = Format("federated state", 2)
 """The state of a federated run's owner or site, and the ``federated.json`` in its folder."""
 TOKENS = Format("tokens", 2)
 """The manifest of a folder of prepared tokens."""
@@ -72,7 +72,9 @@ PRIVACY_BUDGET = Format("privacy budget", 1)
 """The steps that a site has made under differential privacy."""
 TIMELINE = Format("timeline", 1)
 """A worker's steps and ticks in an elastic run."""
-MEMBERS = Format("members", 1)
+MEMBERS = Format("members", 2)
 """The list of a private run's members, at its hub."""
+OWNERS_COPY = Format("owner's copy", 1)
+"""The file in which a private run's owner keeps that list, and the run's terms."""
 SITE_KEY = Format("site key", 1)
 """The file with a site's own secret for a private run."""

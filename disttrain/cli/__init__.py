@@ -15,7 +15,7 @@ from disttrain.cli.inviting import invite, revoke
 from disttrain.cli.preparing import doctor, init, prepare, show
 from disttrain.cli.results import evaluate, export, merge, report
 from disttrain.cli.steering import stop
-from disttrain.cli.stores import hub, list_runs, new_run, remove_run
+from disttrain.cli.stores import continue_run, hub, list_runs, new_run, remove_run
 from disttrain.cli.watching import status
 from disttrain.cli.workers import emulate, join, train
 from disttrain.launch.claimed import exit_code_of
@@ -25,7 +25,7 @@ app.default_parameter = Parameter(negative=())
 app.command(data := App("data", help="Make files of tokens."))
 app.command(config := App("config", help="Look at a config."))
 for _command in (
-    init, train, join, hub, new_run, invite, revoke, list_runs, remove_run, coordinate, status, stop,
+    init, train, join, hub, new_run, continue_run, invite, revoke, list_runs, remove_run, coordinate, status, stop,
     emulate, plan, simulate, federated, merge, evaluate, export, report, doctor
 ):  # fmt: skip
     app.command(_command)

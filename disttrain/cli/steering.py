@@ -18,8 +18,13 @@ def stop(line: Annotated[str, Parameter(name="LINE")], /) -> int:
     """
     from disttrain.elastic.protocol.stopping import stop
     from disttrain.elastic.store.joining import open_store
-    from disttrain.elastic.store.lines import parse_steering
+    from disttrain.elastic.store.lines import OwnerLine, parse_steering
 
-    outcome = stop(open_store(parse_steering(line)))
+    parsed = parse_steering(line)
+    outcome = stop(open_store(parsed))
+    if outcome.is_over and isinstance(parsed, OwnerLine):
+        from disttrain.elastic.private.owning import declare_over
+
+        declare_over(parsed)
     print(outcome.text)
     return DONE if outcome.is_over else FAILED

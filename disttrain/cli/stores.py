@@ -1,5 +1,6 @@
-"""The commands for the store of an elastic run: ``hub``, ``new-run``, ``list-runs`` and ``remove-run``."""
+"""The commands for the store of an elastic run: ``hub``, ``new-run``, ``continue-run``, ``list-runs`` and ``remove-run``."""
 
+import sys
 from pathlib import Path
 from typing import Annotated
 
@@ -67,6 +68,26 @@ def new_run(hub: Annotated[str, Parameter(name="HUB")], /, *, min_workers: Worke
         with as_user_errors(), open_store(line) as store:
             store.create("terms", RunTerms(least=min_workers).encode())
     print(line.text())
+
+
+def continue_run(owner: Annotated[str, Parameter(name="OWNER")], address: Address, /) -> None:
+    """Let a private run of scripts go on from its sites' checkpoints, and print its line OWNER for that hub.
+
+    Give it after the hub was lost or put back from a backup, after all sites have ended, or to take the run to another hub. Sites
+    keep their invitations and keys. A federated run needs only its own command.
+
+    Args:
+        owner: The line that begins with owner-, or env:NAME or @FILE that holds it.
+        address: The address that `disttrain hub` prints, or env:NAME or @FILE that holds it.
+    """
+    from disttrain.elastic.private.continuing import continue_scripts, words_for_sites
+    from disttrain.elastic.store.lines import parse_owner, parse_private_hub
+
+    before = parse_owner(owner)
+    line = continue_scripts(before, parse_private_hub(address))
+    print(line.text())
+    print("disttrain: start `disttrain coordinate` with this line and its earlier options. Resume first the site that has the "
+          f"newest checkpoint, and then the others. {words_for_sites(before, line)}", file=sys.stderr)  # fmt: skip
 
 
 def list_runs(address: Address, /) -> None:

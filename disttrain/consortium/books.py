@@ -15,15 +15,19 @@ from disttrain.federated.rounds import Counts
 from disttrain.log import logger
 from disttrain.parameters import sha256_of
 from disttrain.recording.display import Display
-from disttrain.recording.output import RunFolder
+from disttrain.recording.output import RunFolder, read_metrics
 from disttrain.recording.recorder import Recorder
-from disttrain.recording.summary import summary_of
-from disttrain.recording.weights import export_weights
+from disttrain.recording.summary import MEASURED, summary_of
 
 KEYS = {"evaluations": "gradient_evaluations", "scored": "samples_scored"} | {
     name: name for name in ("bytes_up", "bytes_down", "clients_used", "clients_lost", "clients_refused", "void_rounds")
 }
 """The keys of a record, by the fields of :class:`Counts`."""
+
+
+def rounds_in(folder: RunFolder) -> list[dict[str, Any]]:
+    """Returns the lines of a folder's ``rounds.jsonl``."""
+    return list(read_metrics(folder.rounds)) if folder.rounds.is_file() else []
 
 
 class Books:
@@ -67,9 +71,13 @@ class Books:
         """Adds a line to ``rounds.jsonl``. It replaces an earlier line of that round."""
         line = {"round": number, "step": number, "contributors": contributors, **more}
         if names != self._names:
-            line["names"] = self._names = names
+            line["names"] = names
+        self._recorder.guard(self._folder.rounds.name, self._append, line, names)
+
+    def _append(self, line: Mapping[str, Any], names: Mapping[int, str]) -> None:
         with self._folder.rounds.open("a") as file:
             file.write(json.dumps(line) + "\n")
+        self._names = names
 
     def warn_if_few(self, record: Record) -> None:
         """Says once that a mean does not hide its sites' updates."""
@@ -80,11 +88,9 @@ class Books:
             )
             logger.warning(f"round {record.number} has only {what}; the owner's federated.min_completion sets the least number")
 
-    def export(self, module: nn.Module) -> None:
-        export_weights(module, self._folder.weights)
-
     def finish(self, step: int, module: nn.Module, totals: Counts, more: Mapping[str, Any]) -> None:
-        summary = summary_of(step >= self._section.rounds, step, self.last, module, torch.device("cpu")) | {
+        last = {key: each for key, each in self.last.items() if self.last["step"] == step or not key.startswith(MEASURED)}
+        summary = summary_of(step >= self._section.rounds, step, last, module, torch.device("cpu")) | {
             "mode": "federated",
             "algorithm": self._section.algorithm.name,
             "exposed_seconds": None,

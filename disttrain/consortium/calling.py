@@ -11,16 +11,17 @@ from disttrain.elastic.protocol import rules
 from disttrain.elastic.protocol.arrivals import Arrivals, Signs
 from disttrain.elastic.protocol.connection import LOOKS
 from disttrain.elastic.protocol.guards import Payload
-from disttrain.elastic.protocol.messages import Contribution, Notice, Record
+from disttrain.elastic.protocol.messages import Contribution, Record
+from disttrain.elastic.protocol.notices import Notices
 from disttrain.elastic.protocol.run_state import RunState
 from disttrain.elastic.protocol.venue import Terms, Venue
 from disttrain.log import logger
 
 
-def present(previous: Record, notices: Sequence[Notice]) -> list[int]:
+def present(previous: Record, notices: Notices) -> list[int]:
     """Returns the members, and the workers that have become ready since, unless they have ended or were replaced."""
     ended = {each.worker for each in notices if each.kind in ("gone", "done")} | {each.replaces for each in notices}
-    ready = (each.worker for each in notices[previous.notices :] if each.kind == "ready" and each.worker is not None)
+    ready = (each.worker for each in notices.since(previous.notices).values() if each.kind == "ready" and each.worker is not None)
     return [worker for worker in dict.fromkeys([*previous.members, *ready]) if worker not in ended]
 
 

@@ -1,9 +1,12 @@
 """A site's place in the log: it beats, hears the owner's calls, and keeps the server's vectors up to date."""
 
+from contextlib import suppress
+
 import torch
 
 from disttrain.consortium.messages import Call, Offer, digest_of, download, folder_of
 from disttrain.elastic.protocol import rules
+from disttrain.elastic.protocol.connection import Forgotten
 from disttrain.elastic.protocol.messages import Record, SnapshotHead
 from disttrain.elastic.protocol.pieces import Streams
 from disttrain.elastic.protocol.run_state import RunState
@@ -46,9 +49,11 @@ class Follower:
     def _follow_calls(self, number: int) -> None:
         connection = self._connection
         while True:
-            self.call = Call.decode(connection.await_object(f"call/{number}"))
-            connection.wake()
-            is_old = self.call.round < self._run_state.newest.number
+            is_old = True
+            with suppress(Forgotten):
+                self.call = Call.decode(connection.await_object(f"call/{number}"))
+                connection.wake()
+                is_old = self.call.round < self._run_state.newest.number
             number = max(number + 1, connection.first_free("call/", number + 1) - 1 if is_old else 0)
 
     def _beat(self) -> None:
@@ -77,7 +82,9 @@ class Follower:
     def catch_up(self) -> None:
         """Applies the rounds that have closed. Whole vectors need only the newest one."""
         while self.rounds < (newest := self._run_state.newest).number and not self.has_ended:
-            if self.rounds + 1 == newest.number or not compresses(self._downlink.compressor):
+            if newest.number == self._run_state.spec.start:  # the rounds so far are in another log
+                has_applied = False
+            elif self.rounds + 1 == newest.number or not compresses(self._downlink.compressor):
                 has_applied = self._apply(newest)
             else:
                 has_applied = self.rounds + 1 >= newest.kept_from and self._apply(self._run_state.record(self.rounds + 1))
@@ -96,9 +103,14 @@ class Follower:
     def load_snapshot(self) -> None:
         """Changes nothing if the run ends meanwhile."""
         folder, x = f"snapshot/{self._run_state.post('load', self._worker)}/", self.held["x"]
-        while (data := self._connection.get(f"{folder}head", self._connection.patience.beat)) is None:
+        clock, patience = self._connection.clock, self._connection.patience
+        tell_at = clock.monotonic() + patience.silence
+        while (data := self._connection.get(f"{folder}head", patience.beat)) is None:
             if self.has_ended:
                 return
+            if clock.monotonic() > tell_at:
+                tell_at = clock.monotonic() + patience.stuck
+                logger.info("this site waits for the run's model, which the owner's process sends")
         rounds = SnapshotHead.decode(data).after_round
         if (payload := self._download(f"{folder}{rounds}/", len(self.held) * x.nbytes)) is not None:
             self.held = dict(zip(self.held, payload.view(x.dtype).view(len(self.held), -1), strict=True))

@@ -74,11 +74,15 @@ class Call(WireMessage):
     sites: tuple[SiteName, ...]
     """A site's place here is its number as a client: first the founders by name, then the others as they came."""
     counted: dict[int, int] = Field(default_factory=dict)
-    """The last round in which each client has counted, if clients keep a state."""
+    """The last round in which each client has counted."""
+    authors: dict[int, int] = Field(default_factory=dict)
+    """The worker that each of them was then, as far as that is known."""
     held: str
     """The digest of the vectors that sites must hold now."""
     is_last: bool = False
     """Whether it only asks for validations."""
+    lone_rounds: NonNegativeInt = 0
+    """In the last call, the rounds that one site has made alone."""
 
     @property
     def step(self) -> int:

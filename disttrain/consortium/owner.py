@@ -3,48 +3,58 @@
 import math
 import secrets
 import socket
-from collections import Counter
+import statistics
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from functools import partial
+from typing import Any, NoReturn
 
 import torch
+from torch import Tensor, nn
 
 from disttrain.config import RunConfig
-from disttrain.consortium.books import Books
+from disttrain.consortium.books import Books, rounds_in
 from disttrain.consortium.calling import Calling, OpenRound, present
+from disttrain.consortium.kept_model import KeptModel
 from disttrain.consortium.messages import Call, Model, Offer, digest_of, folder_of, upload
 from disttrain.consortium.replies import Answer, ReplyFormat
+from disttrain.consortium.roll import Roll
 from disttrain.consortium.server import Server
+from disttrain.consortium.standing import standing
 from disttrain.consortium.states import States, Version
 from disttrain.data.base import ClassificationTask
 from disttrain.elastic.protocol import figures, rules
 from disttrain.elastic.protocol.cleaning import clean_up
+from disttrain.elastic.protocol.connection import Connection
 from disttrain.elastic.protocol.messages import Contribution, Mean, Record, Refusal, SnapshotHead
 from disttrain.elastic.protocol.run_state import RunState
 from disttrain.elastic.protocol.telling import Teller
 from disttrain.elastic.protocol.venue import Routes, Venue
-from disttrain.elastic.store.base import Refused
 from disttrain.errors import UserError, users_mistakes
+from disttrain.federated.divergence import cure
 from disttrain.federated.links import compresses
 from disttrain.log import logger
 from disttrain.parameters import FlatParameters
 from disttrain.recording.output import RunFolder
+from disttrain.simulation.in_process import Diverged
 from disttrain.simulation.own_data import first_model
 
+FEWEST_KEPT = 2
+"""The hub keeps the means of so many rounds. A site may still fetch the one before the newest."""
+CALLS_KEPT = 64
 NO_QUORUM = "in a round without a quorum of sound updates"
 
 
 class Owner:
-    """Begins the run, or continues it from the log and its folder."""
+    """Begins the run, or continues it from its folder, in a log that `standing.py` has found fit."""
 
     def __init__(self, config: RunConfig, folder: RunFolder, run_state: RunState) -> None:
         assert config.federated is not None
         self._config, self._section, self._folder = config, config.federated, folder
         self._run_state, self._connection = run_state, run_state.connection
         self._routes, self._states = Routes(self._connection), States(folder.checkpoints)
-        self._teller = Teller(run_state, None)
-        self._sites: list[str] = []
+        self._teller, self._roll = Teller(run_state, None), Roll(run_state)
+        self._kept_model = KeptModel(folder.weights, self._module_at)
+        self._authors: dict[int, int] = {}  # the worker that each client was when it last counted
         self._late: set[int] = set()  # the workers that have missed their last deadline
         self._served: set[int] = set()  # the notices that have asked for a snapshot
         run_state.is_far_behind = lambda: False
@@ -53,54 +63,50 @@ class Owner:
         """Returns whether all rounds were made. Raises ``Cancelled`` if the connection is given up."""
         run_state = self._run_state
         self._number = run_state.post("coordinates", text=socket.gethostname())
-        if (offer := self._meet()) is None:
+        self._calls = self._connection.first_free("call/", 0)
+        record = run_state.newest
+        version = standing(self._states, run_state.spec, record)
+        facts = {} if version is None else self._states.facts(version)
+        if (offer := self._meet(facts)) is None:
             logger.info("the run was stopped before its first round")
             run_state.post("halt")
             return False
-        record = run_state.newest
-        self._set_up(offer, record)
+        self._set_up(offer, version)
         try:
+            if version is not None and not self._calls:
+                self._roll.await_return(facts.get("present", self._roll.names), self._serve_snapshots)
             while record.stop_at is None:
                 record = self._close_the_round_after(record)
         finally:
             self._books.display.close()
+            self._kept_model.write()
         if not run_state.is_over:
             run_state.post("done")
         self._finish()
         return record.finished
 
-    @property
-    def _is_to_stop(self) -> bool:
-        return self._run_state.is_over or rules.stopper(self._run_state.notices) is not None
-
     # --- before the first round --------------------------------------------------------------------------------------
 
-    def _meet(self) -> Offer | None:
-        """Waits for the founders, unless an earlier process has. Returns the task of most of them."""
-        connection, wanted = self._connection, self._section.clients
-        self._calls = connection.first_free("call/", 0)
-        if self._calls:
-            self._sites = list(Call.decode(connection.await_object(f"call/{self._calls - 1}")).sites)
-            return Model.decode(connection.await_object("model")).offer
-        while len(offers := self._offers()) < wanted:
-            logger.info(f"waiting for {wanted} sites; so far: {', '.join(offers) or 'none'}")
-            connection.wait_for(lambda: self._is_to_stop or self._offers() != offers)
-            if self._is_to_stop:
-                return None
-        self._sites = sorted(list(offers)[:wanted])
-        return Counter(offers.values()).most_common(1)[0][0]
+    def _meet(self, facts: Mapping[str, Any]) -> Offer | None:
+        """Waits for the founders, unless an earlier process has. Returns the task of most of them; None at a stop."""
+        connection, roll = self._connection, self._roll
+        if not facts:
+            return roll.meet(self._section.clients)
+        roll.names = facts.get("sites") or self._names_in_the_records()
+        if self._calls:  # the open round may have admitted further sites
+            roll.names = max(roll.names, list(Call.decode(connection.await_object(f"call/{self._calls - 1}")).sites), key=len)
+        if "offer" in facts:
+            return Offer.decode(facts["offer"].encode())
+        first_log = Connection(connection.store, connection.patience)  # version 0.2 has kept the task only there
+        return Model.decode(data).offer if (data := first_log.get("model")) else roll.meet(1)
 
-    def _offers(self) -> dict[str, Offer]:
-        notices, offers = self._run_state.notices, {}
-        there = present(self._run_state.newest, notices)
-        for each in notices:
-            if each.kind == "ready" and each.worker in there:
-                with suppress(Refused):
-                    offers[self._name(each.worker)] = Offer.decode(each.text.encode())
-        return offers
+    def _names_in_the_records(self) -> list[str]:
+        if not (named := [line["names"] for line in rounds_in(self._folder) if isinstance(line.get("names"), dict)]):
+            raise UserError(f"{self._folder.rounds} lacks the sites' names, and the run needs them: restore it")
+        return list(named[-1].values())
 
-    def _set_up(self, offer: Offer, newest: Record) -> None:
-        task = offer.as_task()
+    def _set_up(self, offer: Offer, version: Version | None) -> None:
+        self._offer, task = offer, offer.as_task()
         self._units = task.units_per_sample
         with users_mistakes():
             self._module = first_model(self._config, task)
@@ -108,30 +114,37 @@ class Owner:
         self._connection.create("model", Model.of(self._module, task).encode())
         self._server = server = Server(self._config, self._flat.x[0].clone())
         self._format = ReplyFormat(self._section, server.x)
-        if newest.coordinator is not None:
-            server.load(*self._states.load(Version(newest.number, newest.coordinator)))
+        if version is None:
+            self._save(Version(0, self._number), self._roll.names, log="")
+        else:
+            vectors, facts = self._states.load(version)
+            with users_mistakes(f"the state in {self._states.folder} is not of this model: "):
+                server.load(vectors, facts)
+            self._authors = {int(client): worker for client, worker in facts.get("authors", {}).items()}
             logger.info(f"continuing after round {server.round}")
+        if not self._folder.weights.exists():
+            self._kept_model.note(server.x.clone())
+            self._kept_model.write()
         unit = self._config.objective.unit("sample" if isinstance(task, ClassificationTask) else "token")
         self._books = Books(self._config, self._folder, server.round, self._units, unit)
         self._books.display.announce({
-            "sites": ", ".join(self._sites),
+            "sites": ", ".join(self._roll.names),
             "model": f"{self._config.model.description}, {len(server.x):,} trainable parameters",
             "algorithm": f"{self._section.algorithm.name}, with {self._section.mean} and a quorum of {self._section.quorum}",
         })  # fmt: skip
 
+    def _module_at(self, x: Tensor) -> nn.Module:
+        self._flat.x[0].copy_(x)
+        return self._module
+
     # --- sites -------------------------------------------------------------------------------------------------------
-
-    def _name(self, worker: int) -> str:
-        return self._run_state.seats[worker].name
-
-    def _client(self, worker: int) -> int:
-        return self._sites.index(self._name(worker))
 
     def _draw(self, is_last: bool, workers: Sequence[int]) -> list[int]:
         """Admits new sites, unless the server keeps a mean over a fixed number of clients' states."""
+        roll = self._roll
         if not self._section.algorithm.client_vectors:
-            self._sites += sorted({self._name(worker) for worker in workers} - {*self._sites})
-        by_client = {self._client(worker): worker for worker in workers if self._name(worker) in self._sites}
+            roll.admit(workers)
+        by_client = {roll.client_of(worker): worker for worker in workers if roll.name_of(worker) in roll.names}
         return [by_client[client] for client in (by_client if is_last else self._server.cohort(list(by_client)))]
 
     def _call(self, is_last: bool, asked: Sequence[int]) -> None:
@@ -139,19 +152,23 @@ class Owner:
         call = Call(
             round=server.round + 1,
             asked=tuple(asked),
-            sites=tuple(self._sites),
-            counted=server.counted if self._section.algorithm.client_vectors else {},
+            sites=tuple(self._roll.names),
+            counted=server.counted,
+            authors=self._authors,
             held=digest_of(server.held),
             is_last=is_last,
+            lone_rounds=server.lone_rounds * is_last,
         )
         while not self._connection.create(f"call/{self._calls}", call.encode()):  # a call that is made twice does no harm
             self._calls += 1
+        if self._calls >= CALLS_KEPT:
+            self._connection.spawn(self._connection.forget, f"call/{self._calls - CALLS_KEPT}")
         self._calls += 1
 
     def _serve_snapshots(self) -> None:
         """Uploads one for each worker whose last notice asks for it, and deletes those that have been loaded."""
-        notices = self._run_state.notices
-        last = {each.worker: number for number, each in enumerate(notices)}
+        notices = self._run_state.notices.since(0)
+        last = {each.worker: number for number, each in notices.items()}
         wanted = {number for number in last.values() if notices[number].kind == "load"}
         for number in wanted - self._served:
             self._connection.spawn(self._upload_snapshot, number, self._server.round, torch.stack([*self._server.held.values()]))
@@ -159,7 +176,7 @@ class Owner:
             self._connection.spawn(self._connection.delete, f"snapshot/{number}/")
         self._served = wanted
 
-    def _upload_snapshot(self, notice: int, round: int, held: torch.Tensor) -> None:
+    def _upload_snapshot(self, notice: int, round: int, held: Tensor) -> None:
         upload(self._routes.means, f"snapshot/{notice}/{round}/", held)
         self._connection.create(f"snapshot/{notice}/head", SnapshotHead(after_round=round, size=held.nbytes).encode())
 
@@ -167,7 +184,7 @@ class Owner:
 
     def _close_the_round_after(self, previous: Record) -> Record:
         server = self._server
-        is_last = server.round >= self._section.rounds or self._is_to_stop
+        is_last = server.round >= self._section.rounds or self._roll.is_to_stop
         round = OpenRound(self._run_state, Venue.of_round(previous.number + 1, self._routes), previous, self._calling(is_last))
         arrived = round.run()
         heads = {worker: head for worker, (head, _) in arrived.items()}
@@ -175,11 +192,21 @@ class Owner:
         self._note_figures(heads, answers)
         self._books.log(server.round, server.loss, server.totals, server.validation())
         if is_last:
+            loss = statistics.median_low([each["loss"] for each in server.present_figures] or [server.loss])
+            if server.losses.is_far_too_high(loss):
+                self._end_as_diverged(loss)
             upload(self._routes.up, f"result/{server.round}/", server.x)
             ending = {"stop_at": server.round, "finished": server.round >= self._section.rounds}
             return self._commit(previous, self._record(previous, round, heads, {}, None).model_copy(update=ending))
         reasons = self._step(answers, round.asked)
+        if server.losses.has_diverged:
+            self._end_as_diverged(server.loss)
         return self._commit(previous, self._record(previous, round, heads, reasons, self._publish(round.venue)))
+
+    def _end_as_diverged(self, loss: float) -> NoReturn:
+        words = self._server.losses.words(loss, self._server.round)
+        self._run_state.post("halt", text=words)
+        raise Diverged(f"{words}. {cure(self._folder.weights)}")
 
     def _calling(self, is_last: bool) -> Calling:
         return Calling(
@@ -197,14 +224,19 @@ class Owner:
             figure, answer = head.progress.validation, answers[worker]
             if answer and figure and 0 < figure.samples < 2**53 and figure.loss is not None and math.isfinite(figure.loss):
                 own = {"step": figure.step, "loss": figure.loss, "samples": figure.samples, "accuracy": answer.accuracy}
-                self._server.figures[self._client(worker)] = own
+                self._server.figures[self._roll.client_of(worker)] = own
+        if self._server.round == 0:
+            self._server.losses.first = max((each["loss"] for each in self._server.present_figures), default=None)
 
     def _step(self, answers: Mapping[int, Answer | None], asked: Sequence[int]) -> dict[int, str]:
         """Returns the workers whose replies do not count, with the reason."""
-        server, cohort = self._server, list(dict.fromkeys(map(self._client, asked)))
-        refused = server.take({self._client(worker): each for worker, each in answers.items()}, cohort)
-        self._books.note_round(server.round, list(server.used), dict(enumerate(self._sites)), asked=cohort)
-        return {w: refused.get(self._client(w), NO_QUORUM) for w in answers if self._client(w) not in server.used}
+        server, cohort = self._server, list(dict.fromkeys(map(self._roll.client_of, asked)))
+        refused = server.take({self._roll.client_of(worker): each for worker, each in answers.items()}, cohort)
+        self._authors |= {client: worker for worker in answers if (client := self._roll.client_of(worker)) in server.used}
+        if server.sound is not None:
+            self._kept_model.note(server.sound)
+        self._books.note_round(server.round, list(server.used), dict(enumerate(self._roll.names)), asked=cohort)
+        return {w: refused.get(self._roll.client_of(w), NO_QUORUM) for w in answers if self._roll.client_of(w) not in server.used}
 
     def _publish(self, venue: Venue) -> Mean | None:
         server = self._server
@@ -227,9 +259,6 @@ class Owner:
         server, notices, number = self._server, self._run_state.notices, round.venue.number
         absent = {worker: reason for worker, reason in self._absent(round).items() if worker not in heads}
         members = tuple(worker for worker in present(previous, notices) if worker not in absent)
-        lost = previous.lost | absent
-        lost |= {worker: each.text for worker, each in rules.news(previous, notices).items() if each.kind == "gone"}
-        kept = rules.kept_rounds(len(server.held) * server.x.nbytes, server.downlink.payload_bytes(server.held))
         return Record(
             number=number,
             author=None,
@@ -241,31 +270,50 @@ class Owner:
             refused=tuple(Refusal(worker=worker, step=server.round, reason=reason) for worker, reason in sorted(reasons.items())),
             members=members,
             notices=len(notices),
-            lost={worker: reason for worker, reason in lost.items() if worker not in members},
-            kept_from=max(previous.kept_from, number + 1 - kept * (rules.LOADING_FACTOR if self._served else 1)),
+            lost=rules.lately_lost(previous, notices, absent, members),
+            kept_from=max(previous.kept_from, number + 1 - self._kept_rounds),
             tokens=server.totals.evaluations * self._units,
             steps=self._section.rounds,
         )
 
+    @property
+    def _kept_rounds(self) -> int:
+        """Whole vectors are never replayed. Compressed changes are, as long as they weigh less than a snapshot."""
+        server = self._server
+        if not compresses(self._section.down):
+            return FEWEST_KEPT
+        worth = len(server.held) * server.x.nbytes // max(1, server.downlink.payload_bytes(server.held))
+        return min(max(worth, FEWEST_KEPT), rules.MOST_KEPT) * (rules.LOADING_FACTOR if self._served else 1)
+
+    def _save(self, version: Version, present: Sequence[str], log: str) -> None:
+        """Stores all that the run needs to go on without its hub. ``log`` is the one that has this round."""
+        vectors, facts = self._server.saved()
+        more = {"sites": self._roll.names, "present": present, "authors": self._authors, "offer": self._offer.encode().decode()}
+        self._states.save(version, vectors, facts | more | {"log": log})
+
     def _commit(self, previous: Record, full: Record) -> Record:
         """Stores the server's state, and then the record that makes it stand."""
         connection, version = self._connection, Version(full.number, self._number)
-        self._states.save(version, *self._server.saved())
+        self._save(version, [self._roll.name_of(worker) for worker in full.members], self._run_state.spec.place)
         record = figures.set_apart(connection, full)
         if not connection.create(f"record/{record.number}", record.encode()) and self._run_state.record(record.number) != record:
             raise UserError(f"another process of the owner has closed round {record.number}: let only one run")
         self._run_state.note(record)
         self._states.keep_only(version, record.number)
-        connection.spawn(clean_up, connection, previous, record)
+        connection.spawn(clean_up, self._run_state, previous, record)
         self._teller.tell_of_others(previous, full)
         self._books.warn_if_few(record)
+        self._kept_model.write_if_due()
         return record
 
     def _finish(self) -> None:
         server = self._server
-        self._flat.x[0].copy_(server.x)
-        self._books.export(self._module)
-        more = {"clients": len(self._sites), "sites": dict(enumerate(self._sites))}
-        self._books.finish(
-            server.round, self._module, server.totals, more | {"site_validation": dict(sorted(server.figures.items()))}
-        )
+        self._kept_model.write_the_result(server.x)
+        more = {
+            "clients": len(self._roll.names),
+            "sites": dict(enumerate(self._roll.names)),
+            "site_validation": dict(sorted(server.figures.items())),
+            "validating_sites": len(server.present_figures),
+            "lone_rounds": server.lone_rounds,
+        }
+        self._books.finish(server.round, self._module, server.totals, more)

@@ -1,7 +1,9 @@
 """The owner's mathematics: the simulator's Federation, with an engine that hands it the sites' replies."""
 
 import math
+import statistics
 from collections.abc import Mapping, Sequence
+from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -13,6 +15,7 @@ from disttrain.config import RunConfig
 from disttrain.consortium.replies import Answer
 from disttrain.elastic.protocol import guards
 from disttrain.elastic.protocol.messages import Contribution, Progress, Record, Usual
+from disttrain.federated.divergence import LossWatch
 from disttrain.federated.rounds import Block, BlockResult, Counts, ObedientFederation, joined, reduce
 from disttrain.federated.work import Clients, Vectors
 from disttrain.simulation.federated import MOST_FAILURES, local_lr
@@ -39,6 +42,8 @@ class Server(ObedientFederation):
     Attributes:
         counted: the last round in which each client has counted, from 1.
         figures: each client's latest validation.
+        lone_rounds: the rounds that one client has made alone, although more were to take part.
+        sound: the model with which the last round began, unless that round's losses were too high.
     """
 
     def __init__(self, config: RunConfig, x: Tensor) -> None:
@@ -49,6 +54,9 @@ class Server(ObedientFederation):
         super().__init__(section, section.algorithm, self._delivered, x, sizes, config.training.seed, partial(local_lr, config))
         self.counted: dict[int, int] = {}
         self.figures: dict[int, dict[str, Any]] = {}
+        self.lone_rounds = 0
+        self.losses = LossWatch()
+        self.sound: Tensor | None = None
         self._usual: dict[int, Usual] = {}
         self._failures = 0
 
@@ -79,7 +87,10 @@ class Server(ObedientFederation):
         self.used = sound if len(answers) >= self.awaited and len(sound) >= self.config.quorum else []
         self.lost = [client for client in asked if client not in self.used]
         self._delivered.answers, self.change = whole, None
+        before = self.x.clone()
         self.step()
+        self.sound = before if self.losses.note(self._median_loss(whole)) else None
+        self.lone_rounds += len(self.used) == 1 < self.config.cohort_size
         self.totals += Counts(clients_refused=len(reasons))
         self.counted |= dict.fromkeys(self.used, self.round)
         self._failures = 0 if self.used else self._failures + 1
@@ -87,6 +98,11 @@ class Server(ObedientFederation):
             raise Diverged(f"too few of the sites' updates are sound, up to round {self.round}: mend those sites and give the "
                            "same command again, or begin a run with a smaller federated.lr")  # fmt: skip
         return reasons
+
+    def _median_loss(self, answers: Mapping[int, Answer]) -> float:
+        """Takes the median, so that no single site can end the run by its figure."""
+        losses = [float(answers[client].ledger.loss_sums / answers[client].ledger.losses) for client in self.used]
+        return statistics.median_low([each for each in losses if math.isfinite(each)] or [math.nan])
 
     def _judge(self, answers: Mapping[int, Answer]) -> dict[int, str]:
         """Lets the guards judge each vector of the replies, with a history of its own."""
@@ -102,11 +118,15 @@ class Server(ObedientFederation):
                 reasons |= {each.worker: each.reason for each in refused}
         return reasons
 
+    @property
+    def present_figures(self) -> list[dict[str, Any]]:
+        """The validations of the present model. An absent site's last one says nothing about it."""
+        return [each for _, each in sorted(self.figures.items()) if each["step"] == self.round]
+
     def validation(self) -> dict[str, float]:
-        """Returns the means of the sites' latest figures by their samples, if some are of the present model."""
-        if not any(each["step"] == self.round for each in self.figures.values()):
+        """Returns the means of the present figures by their samples."""
+        if not (figures := self.present_figures):
             return {}
-        figures = [each for _, each in sorted(self.figures.items())]
         total = sum(each["samples"] for each in figures)
         means = {name: sum(each["samples"] * each[name] for each in figures) / total for name in ("loss", "accuracy")}
         return {f"validation_{name}": mean for name, mean in means.items() if math.isfinite(mean)}
@@ -119,11 +139,15 @@ class Server(ObedientFederation):
             "counted": self.counted,
             "figures": self.figures,
             "usual": self._usual,
+            "lone_rounds": self.lone_rounds,
+            "losses": asdict(self.losses),
         }
 
     def load(self, vectors: Vectors, facts: Mapping[str, Any]) -> None:
         self.restore(vectors, {}, facts["counts"])
         self.loss = facts["loss"]
+        self.lone_rounds = facts.get("lone_rounds", 0)
+        self.losses = LossWatch(**facts.get("losses", {}))
         self.counted = {int(client): each for client, each in facts["counted"].items()}
         self.figures = {int(client): each for client, each in facts["figures"].items()}
         self._usual = {int(fragment): Usual(*each) for fragment, each in facts["usual"].items()}

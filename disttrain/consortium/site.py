@@ -9,8 +9,9 @@ import torch
 
 from disttrain.config import RunConfig
 from disttrain.consortium.alone import train_alone
-from disttrain.consortium.books import Books
+from disttrain.consortium.books import Books, rounds_in
 from disttrain.consortium.following import Follower
+from disttrain.consortium.kept_model import KeptModel
 from disttrain.consortium.messages import Call, Model, digest_of, upload
 from disttrain.consortium.replies import Answer, ReplyFormat
 from disttrain.consortium.states import States, Version
@@ -28,18 +29,23 @@ from disttrain.recording.output import RunFolder
 from disttrain.simulation.federated import local_lr
 from disttrain.simulation.own_data import OwnDataProblem, first_model
 
+STOPPED_EARLY = "the run was stopped without a result"
+
 
 class _TooLate(Exception):
     """The round has closed while this site computed."""
 
 
 class Site:
-    """Loads its data and the model before it enters the run, so that nobody waits for a mistake."""
+    """Loads its data and the model before it enters the run, so that nobody waits for a mistake.
 
-    def __init__(self, config: RunConfig, folder: RunFolder, run_state: RunState, name: str, device: torch.device) -> None:
+    It may go through several logs, if the hub loses one. Only the owner's calls say which of its states stands. ``rounds`` are
+    those that the run has made so far.
+    """
+
+    def __init__(self, config: RunConfig, folder: RunFolder, name: str, device: torch.device, rounds: int) -> None:
         assert config.federated is not None
         self._config, self._section, self._name = config, config.federated, name
-        self._run_state, self._connection = run_state, run_state.connection
         with users_mistakes():
             self._corpus = corpus = config.build_corpus()
             config.objective.check(corpus.task)
@@ -48,28 +54,35 @@ class Site:
             objective = config.objective.begin(module.to(device))
             self._problem = OwnDataProblem(module, objective, {0: corpus}, config.training.seed, self._section.batch_size)
         self._engine = SerialEngine(self._section.build(), self._problem)
-        self._format, self._streams = ReplyFormat(self._section, self._problem.start), Streams(self._connection)
-        self._states = States(folder.checkpoints)
-        self._state: Vectors = first_states(self._section, self._engine.clients, self._problem.start, self._problem.sizes)
-        self._version: Version | None = None
-        self._books = Books(config, folder, run_state.newest.number, corpus.task.units_per_sample, objective.unit(corpus.unit))
+        self._format = ReplyFormat(self._section, self._problem.start)
+        self._states, self._kept_model = States(folder.checkpoints), KeptModel(folder.weights, self._problem.module_at)
+        self._first_state = first_states(self._section, self._engine.clients, self._problem.start, self._problem.sizes)
+        self._furthest = int(lines[-1]["step"]) if (lines := rounds_in(folder)) else 0  # the last round that it has seen
+        self._books = Books(
+            config, folder, max(rounds, self._furthest), corpus.task.units_per_sample, objective.unit(corpus.unit)
+        )
         model = f"{config.model.description}, {len(self._problem.start):,} trainable parameters, on {device}"
         self._books.display.announce({"site": name, "data": corpus.description, "model": model})
         self._totals, self._loss = self._books.last_totals, math.nan
         self._measured: tuple[int, dict[str, float]] | None = None
-        self._asked_in = self._noted = 0
-        self._has_compared = False
 
-    def run(self, worker: int, also_alone: bool = False) -> bool:
+    def run(self, run_state: RunState, worker: int, also_alone: bool = False) -> bool:
         """Returns whether the run has made all its rounds. Raises ``Cancelled`` if the connection is given up."""
+        self._run_state, self._connection = run_state, run_state.connection
+        self._streams = Streams(self._connection)
+        self._asked_in, self._noted = 0, run_state.spec.start
+        self._has_compared = False
         self._worker, downlink = worker, Downlink(self._section.algorithm, self._section.down)
         self._follower = follower = Follower(self._run_state, worker, downlink, self._problem.start, self._model.offer)
         follower.start()
-        if follower.call is None:
+        if follower.call is None and not run_state.spec.start:
             logger.info(f"the run begins when {self._section.clients} sites are there")
         try:
             while not follower.has_ended:
                 self._take_a_turn()
+        except Cancelled:
+            self._kept_model.write()  # the owner's folder may have been lost with the hub
+            raise
         finally:
             self._books.display.close()
         return self._finish(also_alone)
@@ -79,12 +92,13 @@ class Site:
         if (call := follower.call) is not None:
             self._compare(call)
         follower.catch_up()
-        self._obey_the_records()
+        self._note_the_records()
         follower.be_a_member()
         if call is not None and call.round == follower.rounds + 1 and call.round > self._asked_in:
             if call.held != digest_of(follower.held):  # such as initial weights that this host has drawn differently
                 follower.load_snapshot()
                 return
+            self._note_the_model(call)
             self._serve(call)
 
         def has_news() -> bool:
@@ -107,21 +121,41 @@ class Site:
         self._has_compared = True
         self._books.start_clock()
 
-    # --- the client's state ------------------------------------------------------------------------------------------
+    # --- what it keeps -----------------------------------------------------------------------------------------------
 
-    def _obey_the_records(self) -> None:
-        """Takes the newest stored state that a record names, also one of an earlier process."""
+    def _note_the_model(self, call: Call) -> None:
+        """Takes the model that a call has confirmed. A call of this worker is from a living owner, and not from a backup."""
+        rounds, path = self._follower.rounds, self._kept_model.path
+        if rounds < self._furthest and self._worker in call.asked:
+            kept = (
+                f"; its model of then is in {path.rename(path.with_name('earlier_model.safetensors'))}" if path.exists() else ""
+            )
+            logger.warning(f"the owner goes on after round {rounds}, although this site has seen round {self._furthest}{kept}")
+            self._furthest = rounds
+        if 0 < rounds >= self._furthest:
+            self._furthest = rounds
+            self._kept_model.note(self._follower.held["x"])
+
+    def _state_for(self, call: Call, client: int) -> Vectors:
+        """Returns the state of the last round in which this site has counted, and deletes those that have not counted."""
+        last, author = call.counted.get(client), call.authors.get(client)
+        version = next((each for each in self._states.versions() if each.round == last and author in (None, each.author)), None)
+        if version is None and last and self._section.algorithm.client_vectors:
+            raise UserError(
+                f"{self._section.algorithm.name} needs this site's state after round {last}, which is not in "
+                f"{self._states.folder}: name the folder that has it as run.directory. If it is lost, the owner can revoke this "
+                "site, or begin a new run whose training.initial_weights are this one's model"
+            )
+        self._states.keep_only(version, call.round - 1)
+        if version is None and last and self._first_state:
+            logger.warning(f"{self._states.folder} lacks this site's state after round {last}, so that state begins anew")
+        return self._first_state if version is None else self._states.load(version)[0]
+
+    def _note_the_records(self) -> None:
         closed = self._follower.rounds
-        for version in (each for each in self._states.versions() if each.round <= closed):
-            if version == self._version:
-                break
-            if version.author in self._record(version.round).contributors:
-                self._state, self._version = self._states.load(version)[0], version
-                break
-        self._states.keep_only(self._version, closed)
         if self._noted < self._asked_in <= closed:
             self._note_the_verdict(self._asked_in)
-        if self._noted < closed:
+        if self._noted < closed >= self._furthest:
             self._noted = closed
             own = {worker for worker, seat in enumerate(self._run_state.seats) if seat.name == self._name}
             self._books.note_round(closed, [0] if own & {*self._record(closed).contributors} else [], {0: self._name})
@@ -141,11 +175,6 @@ class Site:
             reason = figures.restored(self._connection, record).refusal_of(self._worker) or "late"
             logger.warning(f"round {number}: this site's update is {reason}, and is left out")
 
-    def _check_the_state(self, call: Call, client: int) -> None:
-        if (last := call.counted.get(client, 0)) > (self._version.round if self._version else 0):
-            raise UserError(f"{self._section.algorithm.name} needs this site's state after round {last}, which is not in "
-                            f"{self._states.folder}: name the folder that has it as run.directory")  # fmt: skip
-
     # --- a round -----------------------------------------------------------------------------------------------------
 
     def _serve(self, call: Call) -> None:
@@ -156,7 +185,7 @@ class Site:
             self._asked_in = call.round
         self._problem.on_pass = lambda: self._before_a_pass(call.round if is_asked else math.inf)
         with suppress(_TooLate):
-            is_due = call.is_last or (rounds and every and rounds % every == 0)
+            is_due = call.is_last or not rounds or (every and rounds % every == 0)  # the first shows whether the run diverges
             self._log(rounds, self._validate(rounds, self._follower.held["x"]) if is_due else {})
             if is_asked:
                 answer = self._answer(call)
@@ -182,9 +211,9 @@ class Site:
         clients, self._problem.corpora = torch.tensor([client]), {client: self._corpus}
         if call.is_last:
             return Answer({}, Work.of_block(self._problem, plan, clients).ledger)
-        self._check_the_state(call, client)
+        before = self._state_for(call, client)
         message = {name: self._follower.held[name] for name in self._sent}
-        block = Block(clients, message, self._state, replace(plan, lr=local_lr(self._config, number)))
+        block = Block(clients, message, before, replace(plan, lr=local_lr(self._config, number)))
         reply, state, ledger = self._engine.compute(block)
         if state:
             self._states.save(Version(call.round, self._worker), state, {})
@@ -223,15 +252,17 @@ class Site:
         self._connection.wait_for(lambda: run_state.is_over, self._connection.patience.poll)  # `stop` looks for that first
         run_state.post_briefly("done", self._worker)
         if result is None:
-            logger.info("the run was stopped without a result")
+            reason = next((each.text for each in run_state.notices if each.kind == "halt"), "")
+            logger.info(f"the run has {reason}; ask its owner for the last sound model" if reason else STOPPED_EARLY)
             return False
         rounds, x = result
         measured = self._validate(rounds, x)
         self._log(rounds, measured)
         figure: dict[str, Any] = {"step": rounds, "loss": measured["validation_loss"], "samples": len(self._corpus.validation)}
-        self._books.export(self._problem.module_at(x))
+        self._kept_model.write_the_result(x)
         if also_alone and rounds:
             figure["alone"] = train_alone(self._config, self._problem, self._corpus, rounds)
-        more = {"sites": {0: self._name}, "site_validation": {0: figure}, **measured}
+        more: dict[str, Any] = {"sites": {0: self._name}, "site_validation": {0: figure}, **measured}
+        more["lone_rounds"] = self._follower.call.lone_rounds if self._follower.call else 0
         self._books.finish(rounds, self._problem.module_at(x), self._totals, more)
         return rounds >= self._section.rounds

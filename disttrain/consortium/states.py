@@ -1,12 +1,13 @@
 """The states that survive a restart: the server's, or one client's.
 
-A process stores its next state before it lets anybody act on it. The round's record then says whether that state stands. So a
-crash at any moment leaves the right one.
+A process stores its next state before it lets anybody act on it. The round's record then says whether the server's stands, and
+the next call whether a client's does. So a crash at any moment leaves the right one.
 """
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -45,18 +46,25 @@ class States:
         sync_folder(self.folder)
 
     def load(self, version: Version) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        path = self._path(version)
-        damaged = UserError(f"{path} is missing or damaged, and the run needs it: restore it")
-        try:
-            with safe_open(path, "pt") as file:
-                vectors = {name: file.get_tensor(name).clone() for name in file.keys()}  # noqa: SIM118 - it is no dict
-                stored = dict(json.loads(file.metadata()["facts"]))
-        except (OSError, SafetensorError, ValueError, KeyError, TypeError):
-            raise damaged from None
-        facts = FEDERATED_STATE.upgraded(stored, path)
-        if facts.get("digest") != digest_of(vectors):
-            raise damaged
+        facts = self.facts(version)
+        with self._opened(version) as file:
+            vectors = {name: file.get_tensor(name).clone() for name in file.keys()}  # noqa: SIM118 - it is no dict
+            if facts["digest"] != digest_of(vectors):
+                raise ValueError
         return vectors, facts
+
+    def facts(self, version: Version) -> dict[str, Any]:
+        with self._opened(version) as file:
+            stored = dict(json.loads(file.metadata()["facts"]))
+        return FEDERATED_STATE.upgraded(stored, self._path(version))
+
+    @contextmanager
+    def _opened(self, version: Version) -> Iterator[Any]:
+        try:
+            with safe_open(path := self._path(version), "pt") as file:
+                yield file
+        except (OSError, SafetensorError, ValueError, KeyError, TypeError):
+            raise UserError(f"{path} is missing or damaged, and the run needs it: restore it") from None
 
     def keep_only(self, kept: Version | None, up_to: int) -> None:
         """Deletes the other versions of rounds that have closed."""

@@ -64,7 +64,8 @@ class Crew:
         if not {DONE, STOPPED} & set(codes.values()):
             return None if running or len(codes) < len(self.numbers) else self.end()
         self._first_end = self._first_end or time.monotonic()
-        are_frozen = set(running) <= self._run_state.newest.lost.keys() and time.monotonic() > self._first_end + GRACE_SECONDS
+        lost = self._run_state.lost_by(self._run_state.newest)
+        are_frozen = set(running) <= lost.keys() and time.monotonic() > self._first_end + GRACE_SECONDS
         if len(codes) < len(self.numbers) and not are_frozen:
             return None
         return Ending(STOPPED) if STOPPED in codes.values() else Ending(DONE)

@@ -45,11 +45,11 @@ class ElasticOptions(NamedTuple):
     name: str | None = None
 
 
-def open_run_state(line: JoinLine, timeout_seconds: float, spec: RunSpec | None = None) -> RunState:
+def open_run_state(line: JoinLine, timeout_seconds: float, spec: RunSpec | None = None, only_reads: bool = False) -> RunState:
     """Opens a launcher's view of a run. It leaves it to the workers to speak of outages."""
     from disttrain.elastic.store.joining import open_store
 
-    run_state = RunState.open(open_store(line), Patience.from_timeout(timeout_seconds), spec)
+    run_state = RunState.open(open_store(line), Patience.from_timeout(timeout_seconds), spec, only_reads=only_reads)
     run_state.connection.speaks = False
     return run_state
 

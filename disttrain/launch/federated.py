@@ -1,95 +1,122 @@
 """``disttrain federated --hub`` and ``disttrain join`` of its sites. Given again, each finds its folder and continues."""
 
-import json
 import secrets
 import shlex
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
-from pathlib import Path
-from typing import Any
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import replace
 
 import torch
 
 from disttrain.config import LoadedConfig, RunConfig, dump, load_config
-from disttrain.consortium import terms
+from disttrain.consortium import standing, terms
 from disttrain.consortium.owner import Owner
 from disttrain.consortium.site import Site
+from disttrain.consortium.states import States
 from disttrain.disk import write_atomically
-from disttrain.elastic.names import FOLDER, Claim
-from disttrain.elastic.private.owning import admitting
+from disttrain.elastic.private.continuing import begin_a_new_log, words_for_sites
+from disttrain.elastic.private.owning import admitting, declare_over, new_run, open_as_owner
+from disttrain.elastic.private.store import PrivateStore
 from disttrain.elastic.protocol import entering, rules
-from disttrain.elastic.protocol.connection import Cancelled, Patience, as_user_errors
+from disttrain.elastic.protocol.connection import Cancelled, Forgotten, Patience, as_user_errors
+from disttrain.elastic.protocol.messages import PROTOCOL
 from disttrain.elastic.protocol.run_state import RunState, new_spec
-from disttrain.elastic.store.joining import JoinLine, new_private_line, open_store
-from disttrain.elastic.store.lines import parse_hub
+from disttrain.elastic.store.hub_requests import HAS_REVOKED
+from disttrain.elastic.store.joining import JoinLine, open_store
+from disttrain.elastic.store.lines import HubAddress, OwnerLine, parse_private_hub
 from disttrain.errors import UserError
+from disttrain.launch import federated_folders as folders
+from disttrain.log import logger
 from disttrain.process.shutdown import DONE, FAILED, STOPPED, StopRequest
 from disttrain.process.start import be_deterministic, num_gpus, start_cpu
-from disttrain.recording.output import RunFolder, read_object, unused_directory
+from disttrain.recording.output import RunFolder
 from disttrain.simulation.in_process import Diverged
-from disttrain.versions import FEDERATED_STATE
 
-IDENTITY = "federated.json"
-"""Says whose folder this is. It has no secret, since people pass run folders on."""
 SECONDS_BETWEEN_LOOKS = 0.2
 """A signal's handler cannot wake a thread."""
+NEW_LOG = "the owner has begun a new log"
+TO_CONTINUE = "The same command continues it"
+FOR_THE_OWNER = f"{TO_CONTINUE}, also on a hub that is new or has another address"
+FOR_A_SITE = f"{TO_CONTINUE}. If the run has moved to another hub, the owner has the new ending of your line"
+
+
+class _EnterAgain(Exception):
+    """The log that this process has followed is lost, or has ended. The run goes on."""
+
+
+# --- the owner ---------------------------------------------------------------------------------------------------------------
 
 
 def own(loaded: LoadedConfig, hub: str) -> int:
     """Is the owner of a new run on a hub, or of the unfinished one in its folder; returns the exit code."""
     terms.check(loaded)
     loaded.print_notices()
-    config, folder, line = _owners_run(loaded.config, hub)
+    address = parse_private_hub(hub)
+    config, folder, before = _owners_run(loaded.config, address)
+    line = replace(before, place=address.place)
     start_cpu(config.launch.threads, 1)
-    store, patience = open_store(line), Patience.from_timeout(config.launch.timeout)
-    spec = new_spec(0, config=terms.for_sites(config))
-    with store, _locked(folder), closing(RunState.open(store, patience, spec)) as run_state, admitting(store):
-        if changed := terms.differences(config, run_state.spec.config):
-            raise UserError(f"{folder.path} has an unfinished run with other settings ({'; '.join(changed)}): restore them to "
-                            "continue it, or begin another with a new run.directory")  # fmt: skip
+    with folders.locked(folder):
+        _find_a_log(config, folder, before, address)
+        folders.keep_line(line)
         write_atomically(folder.config, dump(config))
+        stop = StopRequest("leaving the run; the sites wait").listen()
         print(f"OWNER={shlex.quote(line.text())}", flush=True)
         print('disttrain: keep that line secret. Invite each site with: disttrain invite "$OWNER" NAME', file=sys.stderr)
-        code = _until_the_end(run_state, Owner(config, folder, run_state).run, "the sites wait")
+        while True:
+            try:
+                return _own_a_log(config, folder, line, stop)
+            except _EnterAgain as error:
+                logger.warning(str(error))
+                _find_a_log(config, folder, line, address)
+
+
+def _owners_run(config: RunConfig, address: HubAddress) -> tuple[RunConfig, RunFolder, OwnerLine]:
+    if (folder := folders.earlier(config, str(config.run.name), {"is_over": False})) is not None:
+        print(f"disttrain: continuing the run in {folder.path}; for a new one, name another run.directory", file=sys.stderr)
+        earlier = load_config(folder.config).config if folder.config.is_file() else None
+        return config.pinned(earlier), folder, folders.kept_line(folder)
+    config = config.pinned()
+    config.model.check()
+    line = new_run(address, 1)
+    folders.keep_line(line)
+    return config, folders.new(config, str(config.run.name), {"run": line.run, "is_over": False}), line
+
+
+def _find_a_log(config: RunConfig, folder: RunFolder, before: OwnerLine, address: HubAddress) -> None:
+    """Makes sure that the hub at ``address`` has a log that leads to the owner's state. ``before`` is its line so far."""
+    line, states = replace(before, place=address.place), States(folder.checkpoints)
+    with open_as_owner(line) as store:
+        found = standing.examine(store, states)
+    published = found.config or (terms.for_sites(load_config(folder.config).config) if folder.config.is_file() else "")
+    if changed := terms.differences(config, published):
+        raise UserError(f"{folder.path} has an unfinished run with other settings ({'; '.join(changed)}): restore them to "
+                        "continue it, or begin another with a new run.directory")  # fmt: skip
+    if found.fault:
+        start = max((standing.rounds_of(states.facts(each)) for each in states.versions()), default=0)
+        begin_a_new_log(line, address, new_spec(0, config=terms.for_sites(config), start=start))
+        logger.info(f"{found.fault}, so it goes on from {folder.path}, which has round {start}. {words_for_sites(before, line)}")
+    elif before.place != line.place:
+        logger.info(f"the run's hub has another address now. {words_for_sites(before, line)}")
+
+
+def _own_a_log(config: RunConfig, folder: RunFolder, line: OwnerLine, stop: StopRequest) -> int:
+    patience, spec = Patience.from_timeout(config.launch.timeout), new_spec(0, config=terms.for_sites(config))
+    with (
+        open_as_owner(line) as store,
+        _heeding_losses(store),
+        admitting(store),
+        closing(RunState.open(store, patience, spec)) as run_state,
+    ):
+        code = _until_the_end(run_state, Owner(config, folder, run_state).run, stop, FOR_THE_OWNER)
         if run_state.is_over and not run_state.connection.given_up:
-            _note(folder, _identity(folder) | {"is_over": True})
+            folders.note_the_end(folder)
+            declare_over(line)
         return code
 
 
-def _owners_run(config: RunConfig, hub: str) -> tuple[RunConfig, RunFolder, JoinLine]:
-    target = parse_hub(hub)
-    identity = {"hub": str(getattr(target, "place", target)), "is_over": False}
-    if (folder := _earlier_folder(config, str(config.run.name), identity)) is not None:
-        print(f"disttrain: continuing the run in {folder.path}; for a new one, name another run.directory", file=sys.stderr)
-        earlier = load_config(folder.config).config if folder.config.is_file() else None
-        return config.pinned(earlier), folder, _kept_line(folder)
-    config = config.pinned()
-    config.model.check()
-    line = new_private_line(hub)
-    _keep(line)
-    return config, _new_folder(config, str(config.run.name), identity | {"run": line.run}), line
-
-
-def _file_of_the_line(run: object) -> Path:
-    return Path(FOLDER, "owner", str(run))
-
-
-def _keep(line: JoinLine) -> None:
-    path = _file_of_the_line(line.run)
-    try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        Path(FOLDER, ".gitignore").write_text("*\n")
-        write_atomically(path, line.text() + "\n", permissions=0o600)
-    except OSError as error:
-        raise UserError(f"the owner's line cannot be kept in {path.parent}: {error.strerror}; work in another folder") from None
-
-
-def _kept_line(folder: RunFolder) -> JoinLine:
-    if not (path := _file_of_the_line(_identity(folder).get("run"))).is_file():
-        raise UserError(f"the run in {folder.path} needs its line OWNER: work in the folder where it began, or write that line "
-                        f"into {path}")  # fmt: skip
-    return JoinLine.parse(f"@{path}")
+# --- a site ------------------------------------------------------------------------------------------------------------------
 
 
 def take_part(line: JoinLine, run_state: RunState, overrides: Sequence[str], also_alone: bool) -> int:
@@ -97,24 +124,71 @@ def take_part(line: JoinLine, run_state: RunState, overrides: Sequence[str], als
     name = run_state.connection.store.site_name
     if name is None:
         raise UserError("a site joins a federated run by a line of its own, which `disttrain invite OWNER NAME` prints")
+    if run_state.spec.protocol != PROTOCOL and not run_state.is_over:
+        raise UserError("an earlier version of disttrain has begun this run: join again when its owner has continued it with "
+                        "this version")  # fmt: skip
     config = terms.at_a_site(run_state.spec.config, overrides)
     config.check_data()
-    device = _start_device(config)
-    run_state.set_patience(Patience.from_timeout(config.launch.timeout))
-    run_state.connection.speaks = True
+    device, patience = _start_device(config), Patience.from_timeout(config.launch.timeout)
     identity, stem = {"run": line.run, "site": name}, f"{config.run.name}-{name}"
-    folder = _earlier_folder(config, stem, identity) or _new_folder(config, stem, identity)
-    with _locked(folder), as_user_errors():
-        site = Site(config, folder, run_state, name, device)
+    folder = folders.earlier(config, stem, identity) or folders.new(config, stem, identity)
+    with folders.locked(folder):
+        site = Site(config, folder, name, device, run_state.newest.number)
         write_atomically(folder.config, dump(config))
+        stop = StopRequest("leaving the run; the others go on").listen()
+        entered: RunState | None = run_state
+        while entered is not None:
+            try:
+                with closing(entered):
+                    entered.set_patience(patience)
+                    return _be_in_a_log(entered, site, name, stop, also_alone)
+            except _EnterAgain as error:
+                logger.warning(f"{error}; this site enters the run again")
+                entered = _await_the_run(line, patience, stop)
+    return STOPPED
+
+
+def _be_in_a_log(run_state: RunState, site: Site, name: str, stop: StopRequest, also_alone: bool) -> int:
+    connection = run_state.connection
+    connection.speaks = True
+
+    def end_with_the_log() -> None:
+        run_state.await_next_attempt()
+        connection.give_up(NEW_LOG)
+
+    assert isinstance(connection.store, PrivateStore)
+    with _heeding_losses(connection.store), as_user_errors():
         claim = entering.take_name(run_state, name)
         run_state.closing.callback(claim.release)
         run_state.worker = worker = entering.enrol(run_state, claim, name, secrets.token_hex(8))
+        connection.spawn(end_with_the_log)
         try:
-            return _until_the_end(run_state, lambda: site.run(worker, also_alone), "the others go on")
+            return _until_the_end(run_state, lambda: site.run(run_state, worker, also_alone), stop, FOR_A_SITE)
+        except _EnterAgain:
+            raise
         except Exception:
             run_state.post_briefly("gone", worker, rules.FAILED)
             raise
+
+
+def _await_the_run(line: JoinLine, patience: Patience, stop: StopRequest) -> RunState | None:
+    """Waits until the hub knows this site again, for as long as it would wait for the hub. Returns None if it does not."""
+    deadline, has_told = time.monotonic() + patience.unreachable, False
+    while not stop and time.monotonic() < deadline:
+        try:
+            with ExitStack() as stack:
+                run_state = RunState.open(stack.enter_context(open_store(line, redeems=False)), patience)
+                stack.pop_all()
+                return run_state
+        except UserError as error:
+            if HAS_REVOKED in str(error):
+                raise
+        if not has_told:
+            has_told = True
+            logger.info("this site waits until the owner has given the hub the run again")
+        time.sleep(patience.beat / 2)
+    print(f"disttrain: the hub does not have the run, or not this site. {FOR_A_SITE}", file=sys.stderr)
+    return None
 
 
 def _start_device(config: RunConfig) -> torch.device:
@@ -126,9 +200,22 @@ def _start_device(config: RunConfig) -> torch.device:
     return torch.device("cuda", 0) if config.launch.device != "cpu" and num_gpus() else torch.device("cpu")
 
 
-def _until_the_end(run_state: RunState, run: Callable[[], bool], meanwhile: str) -> int:
+# --- both --------------------------------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def _heeding_losses(store: PrivateStore) -> Iterator[None]:
+    try:
+        yield
+    except UserError as error:
+        if store.hub.has_lost:
+            raise _EnterAgain(error) from None
+        raise
+
+
+def _until_the_end(run_state: RunState, run: Callable[[], bool], stop: StopRequest, to_continue: str) -> int:
     """Everything is saved at all times, so a signal only has to give up the connection."""
-    connection, stop = run_state.connection, StopRequest(f"leaving the run; {meanwhile}").listen()
+    connection = run_state.connection
 
     def leave_on_request() -> None:
         while not connection.wait_for(lambda: stop, SECONDS_BETWEEN_LOOKS):
@@ -141,51 +228,13 @@ def _until_the_end(run_state: RunState, run: Callable[[], bool], meanwhile: str)
     try:
         return DONE if run() else STOPPED
     except Cancelled as error:
+        assert isinstance(connection.store, PrivateStore)
+        if not stop and (connection.store.hub.has_lost or connection.given_up == NEW_LOG or isinstance(error, Forgotten)):
+            raise _EnterAgain(error) from None
         if not stop and connection.is_in_touch:  # the hub has refused it
             raise UserError(str(error)) from None
-        print(f"disttrain: {error}. The same command continues it", file=sys.stderr)
+        print(f"disttrain: {error}. {TO_CONTINUE if stop else to_continue}", file=sys.stderr)
         return STOPPED
     except Diverged as error:
         print(f"disttrain: {error}", file=sys.stderr)
         return FAILED
-
-
-# --- folders -----------------------------------------------------------------------------------------------------------------
-
-
-def _earlier_folder(config: RunConfig, name: str, identity: Mapping[str, Any]) -> RunFolder | None:
-    given = config.run.directory
-    numbered = (path for path in Path("runs").glob(f"{name}-*") if path.name.removeprefix(f"{name}-").isdigit())
-    for folder in map(RunFolder, [Path(given)] if given else [Path("runs", name), *sorted(numbered)]):
-        if identity.items() <= _identity(folder).items():
-            return folder
-    if given and any(Path(given, each).exists() for each in (IDENTITY, "config.yaml")):
-        raise UserError(f"run.directory={given} holds another run, or one that is over: name another directory")
-    return None
-
-
-def _new_folder(config: RunConfig, name: str, identity: Mapping[str, Any]) -> RunFolder:
-    folder = RunFolder(Path(config.run.directory or unused_directory(name)))
-    folder.claim(resume=False)
-    _note(folder, identity)
-    return folder
-
-
-def _identity(folder: RunFolder) -> dict[str, Any]:
-    return FEDERATED_STATE.upgraded(read_object(folder.path / IDENTITY), folder.path / IDENTITY)
-
-
-def _note(folder: RunFolder, identity: Mapping[str, Any]) -> None:
-    write_atomically(folder.path / IDENTITY, json.dumps({**identity, **FEDERATED_STATE.stamp}), permissions=0o600)
-
-
-@contextmanager
-def _locked(folder: RunFolder) -> Iterator[None]:
-    try:
-        claim = Claim("", folder.checkpoints / "lock")
-    except BlockingIOError:
-        raise UserError(f"another process has the run in {folder.path}: end it first") from None
-    try:
-        yield
-    finally:
-        claim.release()

@@ -21,7 +21,7 @@ from disttrain.elastic.names import Claim
 from disttrain.elastic.protocol import entering, rules
 from disttrain.elastic.protocol.connection import Cancelled, Patience, as_user_errors
 from disttrain.elastic.protocol.entering import TOO_LATE
-from disttrain.elastic.protocol.run_state import RunState
+from disttrain.elastic.protocol.run_state import RunState, check_protocol
 from disttrain.elastic.store.base import StoreError
 from disttrain.elastic.store.joining import JoinLine, open_store
 from disttrain.elastic.store.places import is_loopback, join_host
@@ -56,7 +56,9 @@ def join(
 ) -> int:
     """Runs this host's part of the run of a join line to its end; returns the exit code."""
     line = JoinLine.parse(text)
-    with TemporaryDirectory() as place, closing(open_run_state(line, Patience.stuck)) as run_state:
+    with TemporaryDirectory() as place, closing(open_run_state(line, Patience.stuck, only_reads=True)) as run_state:
+        if not is_federated(run_state.spec.config):  # a federated run outlives the protocol with which it began
+            check_protocol(run_state.spec)
         if not run_state.spec.config:
             raise UserError("every site of this run has a script of its own: pass the line to yours, as join=LINE")
         if is_federated(run_state.spec.config):

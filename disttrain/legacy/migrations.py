@@ -7,7 +7,18 @@ from collections.abc import Callable
 
 from disttrain.errors import UserError
 from disttrain.forwarding import legacy
-from disttrain.versions import ATTACH_STATE, CHECKPOINT, CONFIG, PREPARATION, TOKENS, Format, Fresh, Stored
+from disttrain.versions import (
+    ATTACH_STATE,
+    CHECKPOINT,
+    CONFIG,
+    FEDERATED_STATE,
+    MEMBERS,
+    PREPARATION,
+    TOKENS,
+    Format,
+    Fresh,
+    Stored,
+)
 
 Step = Callable[[Stored, Fresh], Stored]
 
@@ -116,6 +127,16 @@ def _checkpoint_without_refining(parts: Stored, fresh: Fresh) -> Stored:
     return parts | {name: _auto_without_refining(parts[name], None) for name in ("shared", "own") if name in parts}
 
 
+def _keys_by_number(members: Stored, fresh: Fresh) -> Stored:
+    """Sites that have their keys keep them. One that is only invited gets today's."""
+    revoked = {*map(str, members.get("revoked", ()))}
+    sites = {
+        number: dict(site) | {"has_keys_by_number": dict(site).get("identity") is not None or number in revoked}
+        for number, site in dict(members.get("sites", {})).items()
+    }
+    return members | {"sites": sites}
+
+
 def _names_rows(data: Stored) -> bool:
     names = [name for key in ("paths", "validation_paths", "suffixes") if isinstance(data.get(key), list) for name in data[key]]
     return any(str(name).lower().endswith((".jsonl", ".ndjson", ".json", ".csv", ".tsv")) for name in names)
@@ -142,6 +163,8 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (ATTACH_STATE, 2): (3, _attach_state_of_0_3),
     (ATTACH_STATE, 3): (4, _unchanged),  # without a backlog, no round was late
     (ATTACH_STATE, 4): (5, _auto_without_refining),
+    (FEDERATED_STATE, 1): (2, _unchanged),  # an owner finds what it lacks in its rounds.jsonl, and hears it from the sites
+    (MEMBERS, 1): (2, _keys_by_number),
     (TOKENS, 1): (2, _unchanged),
     (PREPARATION, 1): (2, _inputs_by_path),
 }

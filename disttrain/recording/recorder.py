@@ -26,9 +26,10 @@ class Recorder:
         self._draws = config["recording"]["report"]
         self.last: dict[str, Any] = {}
         self._trackers = Trackers(config, folder.path, step, self._report)
-        self._guard(folder.metrics.name, self._continue_from, step)
+        self.guard(folder.metrics.name, self._continue_from, step)
 
-    def _guard(self, what: str, action: Callable[..., None], *arguments: Any) -> None:
+    def guard(self, what: str, action: Callable[..., None], *arguments: Any) -> None:
+        """Writes the file ``what`` by ``action``, and only warns if that fails."""
         try:
             action(*arguments)
         except Exception as error:  # no space, no permission …
@@ -61,7 +62,7 @@ class Recorder:
         """Writes a record. Further ``metrics``, whose names a script may have chosen, never replace a key of it."""
         record = record | self._renamed(metrics or {}, record)
         self.last = record
-        self._guard(self._folder.metrics.name, self._append, record)
+        self.guard(self._folder.metrics.name, self._append, record)
         self._display.step(record, seconds_left)
         self._trackers.log(record)
 
@@ -84,7 +85,7 @@ class Recorder:
         finally:
             self._trackers.finish(summary)
         if self._draws:
-            self._guard(self._folder.report.name, draw_pictures, self._folder)
+            self.guard(self._folder.report.name, draw_pictures, self._folder)
         for line in summary_lines(summary, unit):
             self._display.say(line)
         self._display.say(f"run folder       {self._folder.path}")
@@ -99,7 +100,6 @@ class Recorder:
             command = shlex.join(["disttrain", "train", str(self._folder.config), "--elastic"])
         self._display.say(f"to continue      {command} {resuming_options(self._folder.path)}")
         if is_elastic:
-            more = (
-                "and with a new line, from `disttrain new-run`" if is_script else "repeat your options, such as --hub or --listen"
-            )
+            line = "and with a new line, from `disttrain new-run`; in a private run, after the owner's `disttrain continue-run`"
+            more = line if is_script else "repeat your options, such as --hub or --listen"
             self._display.say(f"                 {more}")

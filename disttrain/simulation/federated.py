@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack, nullcontext
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy as np
 import torch
@@ -25,6 +25,7 @@ from disttrain.driver.status import LossMean
 from disttrain.errors import UserError, users_mistakes
 from disttrain.federated import BatchedEngine, Federation
 from disttrain.federated.decentralized import MemberProcesses, Members
+from disttrain.federated.divergence import LossWatch, cure
 from disttrain.federated.ray_engine import RayEngine
 from disttrain.federated.rounds import BlockEngine, EngineFailed, SerialEngine
 from disttrain.models.base import num_trainable
@@ -34,7 +35,7 @@ from disttrain.process.ray_cluster import joined, missing
 from disttrain.process.shutdown import StopRequest
 from disttrain.process.start import start_cpu
 from disttrain.recording.output import RunFolder
-from disttrain.recording.weights import load_weights
+from disttrain.recording.weights import export_weights, load_weights
 from disttrain.simulation.gradients import Method, ModuleLoss, WorkerGradients, stacked_batches
 from disttrain.simulation.in_process import Diverged, InProcessRun, cpu_only
 from disttrain.simulation.own_data import PIECE, RUNNING_STATISTICS
@@ -217,6 +218,8 @@ class FederatedRun(InProcessRun):
         self._store = CheckpointStore(folder.checkpoints, 0, lambda: [0], secrets.token_hex(4), config.checkpoint.keep)
         self._store.forget_leftovers()
         self._loss, self._failures = LossMean(), 0
+        self._losses = LossWatch()
+        self._sound: Tensor | None = None  # the last model whose round had a sound loss
 
     def close(self) -> None:
         self._resources.close()
@@ -291,7 +294,12 @@ class FederatedRun(InProcessRun):
 
     def step(self) -> int:
         """Makes one round. Raises :class:`Diverged`, or :class:`EngineFailed` if clients can no longer be computed."""
+        if self._losses.first is None:
+            self._losses.first = self.validate()["validation_loss"]
+        before = self.federation.x.clone()
         counts = self.federation.step()
+        if self._losses.note(self.federation.loss) or self._sound is None:
+            self._sound = before
         if counts.clients_used:
             self._loss.add(self.federation.loss, 1)
         self._failures = 0 if counts.clients_used else self._failures + (counts.clients_refused + counts.clients_dropped > 0)
@@ -301,11 +309,21 @@ class FederatedRun(InProcessRun):
                 "processes die, or take longer than launch.timeout"
             )
         if self._failures >= MOST_FAILURES or not self.federation.x.isfinite().all():
-            raise Diverged(
-                f"diverged: clients' numbers are not finite, up to round {self.steps_made}: "
-                "take a smaller federated.lr or server_lr, or set federated.clip_norm"
-            )
+            self._end_as_diverged(f"diverged: clients' numbers are not finite, up to round {self.steps_made}")
+        if self._losses.has_diverged:
+            self._end_as_diverged(self._losses.words(self.federation.loss, self.steps_made))
         return counts.evaluations * self.corpus.task.units_per_sample
+
+    def _validated(self) -> dict[str, float]:
+        measured = super()._validated()
+        if self.completed and self._sound is not None and self._losses.is_far_too_high(loss := measured["validation_loss"]):
+            self._end_as_diverged(self._losses.words(loss, self.steps_made))
+        return measured
+
+    def _end_as_diverged(self, words: str) -> NoReturn:
+        assert self._sound is not None
+        export_weights(self._module_at(self._sound), self.folder.weights)
+        raise Diverged(f"{words}. {cure(self.folder.weights)}")
 
     def validate(self) -> dict[str, float]:
         dataset, module = self.corpus.validation, self.result()
@@ -314,7 +332,10 @@ class FederatedRun(InProcessRun):
             return {f"validation_{name}": value for name, value in self.objective.evaluate_all(module, batches).items()}
 
     def result(self) -> nn.Module:
-        return self._problem.replicas.load(self.federation.x[None])
+        return self._module_at(self.federation.x)
+
+    def _module_at(self, x: Tensor) -> nn.Module:
+        return self._problem.replicas.load(x[None])
 
     # --- checkpoints -------------------------------------------------------------------------------------------------
 
@@ -322,6 +343,7 @@ class FederatedRun(InProcessRun):
         server, clients, counts = self.federation.state()
         shared = {"config": self.config.model_dump(mode="json"), "seconds": self.clock.seconds, "unlogged": self._loss.state()}
         shared |= {"server": server, "federation": counts, "objective": self.objective.state_dict()}
+        shared["losses"] = asdict(self._losses)
         self._store.save(self.steps_made, Snapshot(shared, clients), lambda seconds: True)
 
     def resume(self) -> None:
@@ -341,6 +363,7 @@ class FederatedRun(InProcessRun):
         saved = snapshot.shared
         for key, old, new in refuse_other_run(saved["config"], self.config.model_dump(mode="json"), self.config.strategy):
             self.display.say(f"note: {key} is {new} now, was {old}")
+        self._losses = LossWatch(**saved.get("losses", {}))
         if "objective" in saved:
             self.objective.load_state_dict(saved["objective"])
         if (number := saved["federation"]["round"]) > self.total_steps:

@@ -4,7 +4,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
 from disttrain.config import LoadedConfig
 from disttrain.data import Corpus
@@ -55,8 +55,8 @@ class SitesRun(FederatedRun):
         total = sum(size for size, _ in parts)
         return {f"validation_{name}": sum(size * each[name] for size, each in parts) / total for name in parts[0][1]}
 
-    def result(self) -> nn.Module:
-        return self._own.module_at(self.federation.x)
+    def _module_at(self, x: Tensor) -> nn.Module:
+        return self._own.module_at(x)
 
     def summary(self) -> dict[str, Any]:
         return super().summary() | {"sites": dict(enumerate(self._paths)), "site_validation": self._figures}

@@ -166,7 +166,7 @@ class ElasticWorld(GatheringWorld):
         """The sites that have been there and are not any more, with the reason."""
         run_state = self.log.run_state
         gone = {worker: notice.text for worker, notice in run_state.ended.items() if notice.kind == "gone"}
-        reasons = self.log.last.lost | gone
+        reasons = run_state.lost_by(self.log.last) | gone
         latest = sites.holders(run_state.seats).items()
         return {site: reasons[worker] for site, worker in latest if worker in reasons and site != self.site_of(self.log.worker)}
 

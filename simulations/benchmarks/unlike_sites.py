@@ -39,6 +39,7 @@ from disttrain.data import Corpus
 from disttrain.driver.member import Diverged
 from disttrain.elastic.protocol import guards, rules
 from disttrain.elastic.protocol.messages import Contribution, Progress
+from disttrain.elastic.protocol.notices import Notices
 from disttrain.elastic.protocol.run_state import new_spec
 from disttrain.elastic.store.joining import OwnHub, new_line
 from disttrain.process.shutdown import StopRequest
@@ -235,7 +236,7 @@ def judged(workers: int, settings: Sequence[str]) -> list[str]:
         parts = [Contribution(worker=n, step=0, size=0, progress=Progress(span=span)) for n, span in enumerate(now["spans"])]
         margins.extend(_margin(now["guard"], records[-1], parts, norms, worker) for worker in norms)
         records.append(
-            rules.next_record(spec, records[-1], [], parts, 0, 0, *guards.judge(now["guard"], records[-1], parts, norms))
+            rules.next_record(spec, records[-1], Notices(), parts, 0, 0, *guards.judge(now["guard"], records[-1], parts, norms))
         )
         return world.gather(x)
 

@@ -75,7 +75,7 @@ def test_it_coordinates_through_a_restart_and_a_failure_and_then_makes_the_next_
 
         def await_coordinator(count):
             def acts():
-                numbers = [number for number, each in enumerate(run_state.notices) if each.kind == "coordinates"]
+                numbers = [number for number, each in run_state.notices.since(0).items() if each.kind == "coordinates"]
                 return len(numbers) >= count and (mean := run_state.newest.mean) and mean.by == numbers[-1]
 
             wait_until(acts)

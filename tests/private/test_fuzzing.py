@@ -18,6 +18,7 @@ from disttrain.elastic.private.store import PrivateStore
 from disttrain.elastic.private.vetting import Author, Ledger, vetted_spec
 from disttrain.elastic.protocol import doubting, figures, rules, sites
 from disttrain.elastic.protocol.messages import Contribution, Notice, Order, Progress, Recipe, Record, Validation
+from disttrain.elastic.protocol.notices import Notices
 from disttrain.elastic.protocol.run_state import new_spec
 from disttrain.elastic.store.access import access_to, is_from_a_site
 from disttrain.elastic.store.base import Damaged, Refused
@@ -126,13 +127,17 @@ NOTICES = st.builds(Notice, kind=KINDS, nonce=st.just(""), worker=WORKERS, repla
 @given(mutated(new_spec(1).model_copy(update={"place": "x"}).model_dump_json().encode()), st.data())
 def test_whatever_sites_post_each_has_one_seat_and_none_steers(spec, data):
     authors = [Author(1, "a"), Author(2, "b")]
-    ledger = Ledger(authors[:1])
+    ledger, posted = Ledger(authors[:1]), []
     for author, notice in data.draw(st.lists(st.tuples(st.sampled_from(authors), NOTICES.map(Notice.encode)))):
-        ledger.add(author, data.draw(st.just(notice) | mutated(notice)))
-    seats = sites.seats(vetted_spec(spec, "a", 1), ledger.notices)
+        notice = data.draw(st.just(notice) | mutated(notice))
+        posted.append((author, notice, ledger.vetted(author, notice, ledger.count)))
+        ledger.add(author, notice)
+    notices = [ledger.vetted(author, notice, number) for number, (author, notice, _) in enumerate(posted)]
+    assert notices == [verdict for *_, verdict in posted], "whoever reads a notice later must judge it alike"
+    seats = sites.seats(vetted_spec(spec, "a", 1), notices)
     assert [seat.name for seat in seats] == [author.name for author in ledger.workers]
-    assert all(each.worker is not None or each.kind in ("hello", "call", "here", "void") for each in ledger.notices)
-    assert not any(each.kind in ("halt", "stop", "abandoned", "coordinates") for each in ledger.notices)
+    assert all(each.worker is not None or each.kind in ("hello", "call", "here", "void") for each in notices)
+    assert not any(each.kind in ("halt", "stop", "abandoned", "coordinates") for each in notices)
 
 
 PROGRESS = Progress(anchor=(1.0, 2.0), loss=1.0, norm=1.0, validation=Validation(step=1, samples=5, loss=1.0))
@@ -147,7 +152,7 @@ def test_one_sites_head_neither_spoils_a_record_nor_ends_the_run(data):
         return
     if head.worker == 0 and doubting.is_well_formed(head) and doubting.form_of(head) == doubting.form_of(HEAD):
         spec, parts = new_spec(2), doubting.believed([head, HEAD.model_copy(update={"worker": 1})], 2)
-        record = rules.next_record(spec, rules.first_record(spec), [], parts, None, head.order.state_bytes)
+        record = rules.next_record(spec, rules.first_record(spec), Notices(), parts, None, head.order.state_bytes)
         assert Record.decode(record.encode()) == record
         assert (record.step, record.stop_at, figures.public(record).loss) == (8, None, None)
 

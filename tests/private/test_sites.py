@@ -138,7 +138,7 @@ def test_a_revoked_site_is_out_and_a_newcomer_gets_only_the_common_state(study, 
         if site is sites[0] and site.step == 24:
             revoke(study.line, "west")
             late.append(started(lambda: enter(study, "east", **settings).train()))
-            wait_until(lambda: run_state.notices[-1].kind == "load")
+            wait_until(lambda: [*run_state.notices][-1].kind == "load")
         if site is sites[0] and site.step == 34:
             wait_until(lambda: any((each.kind, each.worker) == ("ready", 3) for each in run_state.notices))
 

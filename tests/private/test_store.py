@@ -15,7 +15,6 @@ from disttrain.elastic.store.access import Header
 from disttrain.elastic.store.base import Damaged, Refused
 from disttrain.elastic.store.hub_client import HubStore
 from disttrain.elastic.store.joining import new_line, open_store
-from disttrain.elastic.store.members import Members
 from disttrain.elastic.store.secret import Secret
 from disttrain.elastic.store.signing import Signer
 from disttrain.errors import UserError
@@ -82,7 +81,7 @@ def test_a_site_can_neither_stop_the_run_nor_speak_for_another(study):
         assert south.hub.create(name, south.wrap(name, data))
     study.follow(south).post("done", 1)
     for run_state in (study.follow(north), study.follow(study.owner)):
-        assert [each.kind for each in run_state.notices[2:]] == ["void"] * 13 + ["done"]
+        assert {number: each.kind for number, each in run_state.notices.since(2).items()} == {2: "void", 14: "void", 15: "done"}
         assert not run_state.is_over
 
 
@@ -135,13 +134,6 @@ def test_a_revoked_site_has_neither_token_nor_key(study, monkeypatch):
     again = study.admit("north")
     assert (again.get("round/1/mean/0/0"), again.get("round/2/mean/0/0")) == (b"before", b"after")
     assert Notice.decode(again.get("notice/2")).text == rules.REVOKED
-
-
-def test_two_revocations_never_share_a_key():
-    secret = Secret.new()
-    one, other = (keys.owners_keyring(secret, Members(revoked=(site,))).run_keys for site in (1, 2))
-    assert one[0] == other[0]
-    assert one[1] != other[1]
 
 
 def test_a_list_that_the_owner_has_not_signed_is_not_believed(study):

@@ -7,6 +7,7 @@ from hypothesis import given, strategies as st
 
 from disttrain.elastic.protocol import guards, rules
 from disttrain.elastic.protocol.messages import Contribution, Progress, Record, Validation
+from disttrain.elastic.protocol.notices import Notices
 from disttrain.elastic.protocol.run_state import new_spec
 
 SCALE = 10.0
@@ -20,7 +21,7 @@ def refused_in(rounds, scale=SCALE, members=None):
         pairs = [each if isinstance(each, tuple) else (each, 8) for each in lengths]
         parts = [Contribution(worker=n, step=8, size=0, progress=Progress(span=steps)) for n, (_, steps) in enumerate(pairs)]
         verdict = guards.judge(guards.Guard(0, scale, lambda length: length), record, parts, dict(enumerate(n for n, _ in pairs)))
-        record = Record.decode(rules.next_record(spec, record, [], parts, 0, 0, *verdict).encode())
+        record = Record.decode(rules.next_record(spec, record, Notices(), parts, 0, 0, *verdict).encode())
         found.append([each.worker for each in record.refused])
         assert sorted([*found[-1], *record.contributors]) == sorted(record.members) == list(range(len(lengths)))
         assert record.step == 8
@@ -98,7 +99,7 @@ def test_a_run_ends_early_once_more_than_half_of_the_held_out_samples_say_so(vot
     figures = [None, *(Validation(step=8, samples=samples, is_enough=is_enough) for samples, is_enough in votes)]
     parts = [Contribution(worker=n, step=8, size=0, progress=Progress(lag=2, validation=each)) for n, each in enumerate(figures)]
     spec = new_spec(len(parts))
-    record = rules.next_record(spec, rules.first_record(spec), [], parts, 0, 0)
+    record = rules.next_record(spec, rules.first_record(spec), Notices(), parts, 0, 0)
     assert (record.stop_at, record.finished) == ((10, True) if ends else (None, False))
 
 
@@ -109,5 +110,5 @@ def test_a_small_site_does_not_end_the_run_while_a_large_one_has_no_figure(held_
     figures = {1: Validation(step=8, samples=10, is_enough=True)}
     figures |= {} if large_site is None else {0: Validation(step=0, samples=0)}
     parts = [Contribution(worker=n, step=8, size=0, progress=Progress(validation=each)) for n, each in figures.items()]
-    record = rules.next_record(new_spec(2), Record(number=1, members=(0, 1), held_out=held_out), [], parts, 1, 0)
+    record = rules.next_record(new_spec(2), Record(number=1, members=(0, 1), held_out=held_out), Notices(), parts, 1, 0)
     assert (record.stop_at, record.held_out) == (None, held_out | {1: 10})

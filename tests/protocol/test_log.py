@@ -15,7 +15,7 @@ from disttrain.elastic.protocol.run_state import RunState, new_spec
 from disttrain.elastic.store.base import Damaged, NobodyListens, Refused, Unreachable
 from disttrain.errors import UserError
 from tests.protocol.simulated_clock import SimulatedClock
-from tests.protocol.workers import QUICK, BucketRun, RealClock, Run, Worker, payload_of
+from tests.protocol.workers import QUICK, BucketRun, RealClock, Run, Worker, notices_of, payload_of
 from tests.store.memory import Faults, FaultyStore, MemoryStore
 from tests.waiting import wait_until
 
@@ -204,7 +204,10 @@ def test_a_worker_that_is_reported_dead_is_not_waited_for():
     run.start()
     launcher.post("gone", 1, "it was killed")
     launcher.close()
-    assert run.end()[-1].lost == {1: "it was killed"}
+    assert [record.lost for record in run.end()] == [{1: "it was killed"}, {}, {}]
+    reader = run.open(CALM)
+    assert reader.lost_by(reader.newest) == {1: "it was killed"}
+    reader.close()
 
 
 def test_a_newcomer_hears_that_the_run_has_ended():
@@ -274,7 +277,7 @@ def test_payloads_are_kept_for_a_newcomer_until_it_has_contributed():
 
     def after(record, *workers):
         parts = [messages.Contribution(worker=worker, step=0, size=1000) for worker in workers]
-        return rules.next_record(spec, record, notices, parts, 0, state_bytes=0)
+        return rules.next_record(spec, record, notices_of(*notices), parts, 0, state_bytes=0)
 
     record = rules.first_record(spec)
     for _ in range(30):

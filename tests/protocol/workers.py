@@ -4,6 +4,7 @@ import hashlib
 import math
 import time
 from collections import Counter, deque
+from functools import reduce
 
 from disttrain.elastic.protocol import snapshots
 from disttrain.elastic.protocol.clock import Clock
@@ -12,6 +13,7 @@ from disttrain.elastic.protocol.coordinator import Coordinator
 from disttrain.elastic.protocol.guards import Guard
 from disttrain.elastic.protocol.log import Log
 from disttrain.elastic.protocol.messages import Progress, Recipe, Record
+from disttrain.elastic.protocol.notices import Notices
 from disttrain.elastic.protocol.run_state import RunState, new_spec
 from disttrain.errors import UserError
 from tests.protocol.simulated_clock import SimulatedClock
@@ -24,6 +26,10 @@ QUICK = Patience(silence=0.2, stuck=30, unreachable=30)
 NORMS = (1.0, math.nan, math.inf, 1e30, 1e4)
 """The length of the delta in a payload, by its first byte. Only the first is sound."""
 GUARD = Guard(fragment=0, scale=10.0, norm_of=lambda payload: NORMS[payload[0]])
+
+
+def notices_of(*notices):
+    return reduce(Notices.with_next, notices, Notices())
 
 
 def payload_of(worker, round, size, loads=0, broken=0.0):

@@ -12,6 +12,7 @@ from unittest import mock
 from urllib.parse import urlsplit
 
 from disttrain.elastic.store.base import Refused
+from disttrain.elastic.store.hub_requests import ANY_START, START_HEADER
 from disttrain.elastic.store.joining import JoinLine, OwnHub, new_line, open_store
 from disttrain.elastic.store.secret import Secret
 from disttrain.elastic.store.transport import Transport
@@ -36,6 +37,8 @@ def noting_requests():
         answer = request(transport, method, url, headers, body, **limits)
         path = urlsplit(url)._replace(scheme="", netloc="").geturl()
         own_headers = {name: value for name, value in answer.headers.items() if name.startswith("Disttrain")}
+        own_headers.pop(START_HEADER, None)  # every start of a hub has another
+        headers = headers | ({START_HEADER: ANY_START} if START_HEADER in headers else {})
         asked = {"method": method, "path": path, "headers": dict(headers), "body": None if body is None else body.hex()}
         text = None if answer.status >= 400 else answer.body.hex()  # the words of a refusal may change
         noted.append(asked | {"answer": [answer.status, own_headers, text]})

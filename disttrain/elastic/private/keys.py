@@ -35,9 +35,17 @@ class Keyring:
 
 
 def owners_keyring(secret: Secret, members: Members) -> Keyring:
-    """A run key depends on who was revoked before. So a hub that hides a revocation cannot make two of them share a key."""
-    pair_keys = {number: secret.derive(f"pair {number}") for number in (OWNER, *members.sites)}
-    run_keys = [secret.derive(f"run without {list(members.revoked[:epoch])}") for epoch in range(members.epoch + 1)]
+    """Derives a pair key from its site's own keys, and a run key from the invitations of those who were revoked before.
+
+    A hub can show an old list, after which the owner gives out a number again. It cannot make two sites have the same keys.
+    """
+    pair_keys = {OWNER: secret.derive(f"pair {OWNER}")}
+    for number, site in members.sites.items():
+        if site.identity is not None:
+            whose = number if site.has_keys_by_number else f"{site.invitation_key} {site.identity.sealing_key}"
+            pair_keys[number] = secret.derive(f"pair {whose}")
+    revoked = [each if members.sites[each].has_keys_by_number else members.sites[each].invitation_key for each in members.revoked]
+    run_keys = [secret.derive(f"run without {revoked[:epoch]}") for epoch in range(members.epoch + 1)]
     return Keyring(members, OWNER, pair_keys, run_keys)
 
 

@@ -1,15 +1,17 @@
-"""The owner's side of a private run: it invites, admits and revokes. Its line is all the state that this takes."""
+"""The owner's side of a private run: it invites, admits and revokes. That takes only its line, on any host."""
 
 import math
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 
 from disttrain.elastic.names import check_name
+from disttrain.elastic.private.keeping import OwnersCopy, joined
 from disttrain.elastic.private.keys import with_keys
+from disttrain.elastic.private.roster import Version
 from disttrain.elastic.private.store import PrivateStore
 from disttrain.elastic.protocol import rules
-from disttrain.elastic.protocol.connection import Connection, Patience, as_user_errors
+from disttrain.elastic.protocol.connection import Cancelled, Connection, Patience, as_user_errors
 from disttrain.elastic.protocol.messages import RunTerms
 from disttrain.elastic.protocol.run_state import RunState, name_of_spec
 from disttrain.elastic.store.base import Store
@@ -34,7 +36,7 @@ def new_run(address: HubAddress, least: int) -> OwnerLine:
     with as_user_errors(), HubStore(line.place, line.secret) as hub:
         hub.register(address.secret, is_private=True)
         store = PrivateStore(hub, line, line.secret)
-        _publish(store, 0, Members())
+        ListKeeper(store, least).change()
         store.create("terms", RunTerms(least=least).encode())
     return line
 
@@ -46,14 +48,16 @@ def invite(line: OwnerLine, name: str) -> SiteLine:
     invited = Member(name=name, invitation_key=Signer(secret, line.run).public_key, invitation_hash=run_of(secret.token))
 
     def add(members: Members) -> Members:
-        if invited in members.sites.values():
+        if any(site.invitation_key == invited.invitation_key for site in members.sites.values()):
             return members
+        if members.is_over:
+            raise UserError("the run is over, so it takes no more sites")
         if any(site.name == name for site in members.current.values()):
             raise UserError(f"site {name} is invited already: choose another name, or first `disttrain revoke OWNER {name}`")
         return members.with_site(len(members.sites) + 1, invited)
 
     with as_user_errors(), open_as_owner(line) as store:
-        Connection(store, BRIEF).repeat(partial(_change, store, add))
+        Connection(store, BRIEF).repeat(partial(ListKeeper(store).change, add))
     return SiteLine(secret, line.place, line.run, line.owners_key)
 
 
@@ -69,25 +73,48 @@ def revoke(line: OwnerLine, name: str) -> None:
 
     with as_user_errors(), open_as_owner(line) as store:
         connection = Connection(store, BRIEF)
-        connection.repeat(partial(_change, store, remove))
+        connection.repeat(partial(ListKeeper(store).change, remove))
         if connection.get(name_of_spec(connection.first_free("attempt/", 0))) is not None:
-            with closing(RunState.open(store, BRIEF)) as run_state:
+            with closing(RunState.open(store, BRIEF, only_reads=True)) as run_state:
                 for worker in sorted(store.revoked_workers(run_state.connection.folder) - run_state.ended.keys()):
                     run_state.post("gone", worker, rules.REVOKED)
 
 
-def _change(store: PrivateStore, change: Change) -> None:
-    """Publishes lists until ``change`` has nothing left to do. So it may race with the owner's other processes."""
-    while True:
-        number, members = store.roster.refresh()
-        if (changed := change(members)) == members:
-            return
-        _publish(store, number + 1, changed)
+def declare_over(line: OwnerLine) -> None:
+    """Tells the sites that wait to be admitted, and those that come later. If the hub is gone, they learn that by themselves."""
+    with open_as_owner(line) as store, suppress(Cancelled):
+        connection = Connection(store, BRIEF)
+        connection.speaks = False
+        connection.repeat(partial(ListKeeper(store).change, lambda members: members.model_copy(update={"is_over": True})))
 
 
-def _publish(store: PrivateStore, number: int, members: Members) -> None:
-    name, secret = f"members/{number}", store.line.secret
-    store.hub.create(name, Signer(secret, secret.run).signed(name, with_keys(secret, members).encode()))
+class ListKeeper:
+    """Changes the list of members, both at the hub and in the owner's copy. ``least`` is that of the run's terms."""
+
+    def __init__(self, store: PrivateStore, least: int | None = None) -> None:
+        self._store, self._copy, self._least = store, OwnersCopy(store.line.run), least
+
+    @property
+    def least(self) -> int:
+        if self._least is None:
+            kept = self._copy.read()
+            self._least = kept.least if kept else RunTerms.decode(self._store.get("terms") or b"{}").least
+        return self._least
+
+    def change(self, change: Change = lambda members: members) -> Version:
+        """Publishes lists until the hub's has all that is kept, and ``change`` has nothing left to do. Returns the last one.
+
+        So it may race with the owner's other processes.
+        """
+        while True:
+            kept = self._copy.read()
+            newest = self._store.roster.refresh()
+            changed = change(newest.members if kept is None else joined(newest.members, kept.members))
+            if newest.number >= 0 and changed == newest.members:
+                self._copy.keep(changed, self.least)
+                return newest
+            name, secret = f"members/{newest.number + 1}", self._store.line.secret
+            self._store.hub.create(name, Signer(secret, secret.run).signed(name, with_keys(secret, changed).encode()))
 
 
 @contextmanager
@@ -96,29 +123,31 @@ def admitting(store: Store) -> Iterator[None]:
     assert isinstance(store, PrivateStore)
     connection = Connection(store.hub, Patience(unreachable=math.inf))
     connection.speaks = False
-    connection.spawn(_follow_invitations, store, connection)
+    keeper = ListKeeper(store)
+    with as_user_errors():
+        Connection(store, BRIEF).repeat(keeper.change)  # before anything is sealed for a site that was revoked
+    connection.spawn(_follow_invitations, store, keeper, connection)
     try:
         yield
     finally:
         connection.give_up("the owner's process has ended")
 
 
-def _follow_invitations(store: PrivateStore, connection: Connection) -> None:
+def _follow_invitations(store: PrivateStore, keeper: ListKeeper, connection: Connection) -> None:
     awaited: set[int] = set()
-    seen = connection.repeat(store.roster.refresh)
     while True:
+        seen = connection.repeat(keeper.change)
         for number, site in seen.members.current.items():
             if site.identity is None and number not in awaited:
                 awaited.add(number)
-                connection.spawn(_admit, store, connection, number, site.name)
+                connection.spawn(_admit, store, keeper, connection, number, site.name)
         connection.await_object(f"members/{seen.number + 1}")
-        seen = connection.repeat(store.roster.refresh)
 
 
-def _admit(store: PrivateStore, connection: Connection, number: int, name: str) -> None:
+def _admit(store: PrivateStore, keeper: ListKeeper, connection: Connection, number: int, name: str) -> None:
     claim = connection.await_object(f"claim/{number}", unless=lambda: number in store.roster.known.members.revoked)
     try:
-        connection.repeat(partial(_change, store, partial(with_claim, store.line.run, number, claim)))
+        connection.repeat(partial(keeper.change, partial(with_claim, store.line.run, number, claim)))
     except ValueError:
         logger.warning(f"the invitation of site {name} was redeemed with a key that is not valid: revoke it, and invite it again")
     else:

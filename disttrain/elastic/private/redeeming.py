@@ -22,6 +22,16 @@ from disttrain.errors import UserError
 from disttrain.log import logger
 from disttrain.versions import SITE_KEY, NewerRelease
 
+UNKNOWN = (
+    "the hub at {} does not know this site. If it has lost the run, start this site again when the owner has continued it; if "
+    "the run is on another hub now, give your line the ending of the owner's, from the @ on. Otherwise ask for a new invitation"
+)
+TOO_LATE = "the run has ended before this site could join it: ask its owner for the result"
+
+
+class NotOnTheHub(UserError):
+    """The hub has neither a site's invitation nor its key. That may pass."""
+
 
 def key_file(line: SiteLine) -> Path:
     return Path(FOLDER, "keys", f"{line.secret.run[:16]}.json").absolute()
@@ -35,6 +45,8 @@ def open_as_site(line: SiteLine, redeems: bool = True) -> PrivateStore:
             try:
                 _redeem(line, path)
             except Cancelled as error:
+                if NO_SUCH_RUN in str(error):
+                    raise NotOnTheHub(UNKNOWN.format(line.place)) from None
                 if USED not in str(error):  # which is also how this site learns that it has been admitted
                     raise
             store = _if_admitted(line, path)
@@ -69,7 +81,10 @@ def _redeem(line: SiteLine, path: Path) -> None:
     signer = Signer(line.secret, line.run)
     with HubStore(line.place, line.secret, line.run) as hub:
         connection, roster = Connection(hub, BRIEF), Roster(hub, line.run, line.owners_key)
-        sites = connection.repeat(roster.refresh).members.current
+        members = connection.repeat(roster.refresh).members
+        if members.is_over:
+            raise UserError(TOO_LATE)
+        sites = members.current
         number = next((number for number, site in sites.items() if site.invitation_key == signer.public_key), None)
         if number is None:
             raise UserError("the run's list of members lacks this invitation: ask the owner for a new one")
@@ -79,8 +94,18 @@ def _redeem(line: SiteLine, path: Path) -> None:
             return
         logger.info(f"site {sites[number].name} keeps its key in {path}, and waits until the owner's process admits it")
         connection.patience = Patience()
-        while roster.known.members.sites[number].identity is None:
-            connection.repeat(lambda: roster.refresh(connection.patience.poll))
+        _await_admission(connection, roster, number)
+
+
+def _await_admission(connection: Connection, roster: Roster, number: int) -> None:
+    began_at, limit = connection.clock.monotonic(), connection.patience.unreachable
+    while (members := roster.known.members).sites[number].identity is None:
+        if members.is_over:
+            raise UserError(TOO_LATE)
+        if connection.clock.monotonic() - began_at > limit:
+            raise UserError(f"nobody has admitted this site in {limit / 60:.0f} minutes: start it again while the owner runs "
+                            "`disttrain federated` or `disttrain coordinate`")  # fmt: skip
+        connection.repeat(lambda: roster.refresh(connection.patience.poll))
 
 
 def _kept_key(path: Path) -> Secret:

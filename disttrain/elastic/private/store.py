@@ -1,21 +1,26 @@
 """The store of a private run. It signs and seals each object as `store/access.py` has it, and vets what sites have written."""
 
 import builtins
+import json
 import re
 import threading
+from contextlib import suppress
 from typing import NamedTuple
 
 from disttrain.elastic.private import keys
 from disttrain.elastic.private.keys import Keyring
 from disttrain.elastic.private.roster import Roster
 from disttrain.elastic.private.vetting import VOID, Author, Ledger, is_head_of, vetted_spec
-from disttrain.elastic.protocol.messages import RunSpec, RunTerms
+from disttrain.elastic.protocol.messages import RunSpec, RunTerms, Summary
 from disttrain.elastic.store.access import HEADER_BYTES, OF_A_WORKER, OF_ANY_MEMBER, Header, access_to, is_from_a_site
-from disttrain.elastic.store.base import Damaged, KeyChanged, Refused, Store, Unreachable, check_name
+from disttrain.elastic.store.base import Damaged, Gone, KeyChanged, Refused, Store, Unreachable, check_name
 from disttrain.elastic.store.lines import OwnerLine, SiteLine
 from disttrain.elastic.store.members import OWNER
 from disttrain.elastic.store.secret import Secret
 from disttrain.elastic.store.signing import SIGNATURE_BYTES, Signer, context, is_signed_by
+
+_SUMMARY = re.compile(r"(?P<folder>(?:again/[0-9]+/)?)summary/[0-9]+")
+"""Here a summary begins with a line that has the number of each worker's site, which no notice tells."""
 
 
 class _Opened(NamedTuple):
@@ -34,6 +39,7 @@ class PrivateStore(Store):
         self.line = line
         self.traffic = hub.traffic
         self.piece_bytes = hub.piece_bytes
+        self.has_series = hub.has_series
         self.boxes = self
         self._run = line.run
         self._owners_key = line.owners_key
@@ -76,14 +82,19 @@ class PrivateStore(Store):
         if folder not in self._ledgers and self.get(f"{folder}run") is None:
             raise Unreachable("the run has not begun")
         ledger = self._ledgers[folder]
-        while (known := len(ledger.notices)) < num_notices or len(ledger.workers) < num_workers:
-            if self.get(name := f"{folder}notice/{known}") is None:
+        while (known := ledger.count) < num_notices or len(ledger.workers) < num_workers:
+            name = f"{folder}notice/{known}"
+            with suppress(Gone):
+                self.get(name)
+            if ledger.count == known and (last := self.last(f"{folder}summary/")) is not None and last >= 0:
+                self.get(f"{folder}summary/{last}")
+            if ledger.count == known:
                 raise Damaged(f"{name} is missing at {self.line.place}")
         return ledger
 
     def _note(self, ledger: Ledger, number: int, author: Author, data: bytes) -> None:
         with self._lock:
-            if len(ledger.notices) == number:
+            if ledger.count == number:
                 ledger.add(author, data)
 
     def name_at_the_hub(self, name: str) -> str:
@@ -100,14 +111,16 @@ class PrivateStore(Store):
         check_name(name)
         if (match := OF_ANY_MEMBER.fullmatch(name)) and match["notice"]:
             return self._post(name, match["folder"], int(match["notice"]), data)
+        if match := _SUMMARY.fullmatch(name):
+            data = json.dumps([each.number for each in self._ledger(match["folder"]).workers]).encode() + b"\n" + data
         return self._put(self.name_at_the_hub(name), data)
 
     def _post(self, name: str, folder: str, number: int, data: bytes) -> bool:
         ledger, author = self._ledger(folder, num_notices=number), self._author(self.keyring().number)
         with self._lock:
-            if len(ledger.notices) > number:
+            if ledger.count > number:
                 return False
-            if ledger.vetted(author, data) is VOID:
+            if ledger.vetted(author, data, number) is VOID:
                 raise Refused(f"in a private run, site {author.name} may speak only for itself, and by one process at a time")
         if is_new := self._put(name, data):
             self._note(ledger, number, author, data)
@@ -145,6 +158,8 @@ class PrivateStore(Store):
             return opened.data or b""
         if opened.data is None:
             raise Damaged(f"{name} cannot be unsealed")
+        if summary := _SUMMARY.fullmatch(name):
+            return self._summed_up(summary["folder"], opened.data)
         if match and (match["up"] or "").startswith("round/"):
             self._check_piece(match, opened.author, opened.data)
         return opened.data
@@ -172,13 +187,24 @@ class PrivateStore(Store):
             number = int(name["notice"])
             ledger = self._ledger(name["folder"], num_notices=number)
             self._note(ledger, number, author, data)
-            return ledger.notices[number].encode()
+            with self._lock:
+                return ledger.vetted(author, data, number).encode()
         if author.number != OWNER:
             if (terms := self.get("terms")) is None:
                 raise Damaged("the run's terms are missing")
             data = vetted_spec(data, author.name, RunTerms.decode(terms).least).encode()
         self._ledgers.setdefault(name["folder"], Ledger([author] * RunSpec.decode(data).founders))
         return data
+
+    def _summed_up(self, folder: str, data: bytes) -> bytes:
+        line, _, summary = data.partition(b"\n")
+        numbers, ledger = json.loads(line), self._ledger(folder)
+        if not {*numbers} <= {OWNER, *self.keyring().members.sites}:
+            self.roster.refresh()
+        authors = [self._author(number) for number in numbers]
+        with self._lock:
+            ledger.skip_to(Summary.decode(summary), authors)
+        return summary
 
     def _check_piece(self, name: re.Match[str], author: Author, data: bytes) -> None:
         worker = int(name["worker"])
@@ -205,6 +231,12 @@ class PrivateStore(Store):
 
     def delete(self, prefix: str) -> None:
         self.hub.delete(self.name_at_the_hub(prefix))
+
+    def last(self, series: str) -> int | None:
+        return self.hub.last(series)
+
+    def forget(self, name: str) -> None:
+        self.hub.forget(name)
 
     def close(self) -> None:
         self.hub.close()

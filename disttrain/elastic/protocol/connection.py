@@ -10,7 +10,7 @@ from typing import Any, Self, TypeVar
 
 from disttrain.elastic.protocol.clock import Clock
 from disttrain.elastic.protocol.looks import Looks
-from disttrain.elastic.store.base import Damaged, NobodyListens, Refused, Store, StoreError, Unreachable
+from disttrain.elastic.store.base import SERIES, Damaged, Gone, NobodyListens, Refused, Store, StoreError, Unreachable
 from disttrain.errors import UserError
 from disttrain.log import logger
 
@@ -54,6 +54,10 @@ class Patience:
 
 class Cancelled(Exception):
     """A call is no longer needed, or its connection has been given up."""
+
+
+class Forgotten(Cancelled):
+    """The run has gone on so far that its hub has deleted a record or a notice. The connection is still good."""
 
 
 @contextmanager
@@ -153,8 +157,18 @@ class Connection:
     def delete_many(self, prefixes: Sequence[str]) -> None:
         self.repeat(lambda: self.store.delete_many([self.folder + prefix for prefix in prefixes]), never)
 
+    def forget(self, name: str) -> None:
+        if self.store.has_series:
+            self.repeat(lambda: self.store.forget(self.folder + name))
+
+    def last(self, series: str) -> int | None:
+        is_series = self.store.has_series and SERIES.fullmatch(self.folder + series)
+        return self.repeat(lambda: self.store.last(self.folder + series)) if is_series else None
+
     def first_free(self, prefix: str, start: int) -> int:
-        """Returns the first number from ``start`` on that no object has, in few calls. The numbers must have no gaps."""
+        """Returns the first number from ``start`` on after which no object comes. Only a hub's series may have gaps."""
+        if (last := self.last(prefix)) is not None:
+            return max(start, last + 1)
         taken, stride = start - 1, 1
         while self.get(f"{prefix}{taken + stride}") is not None:
             taken += stride
@@ -212,6 +226,9 @@ class Connection:
                     result = call()
                 except Refused as error:
                     self.give_up(str(error))
+                except Gone as error:
+                    self._note_answer()
+                    raise Forgotten(str(error)) from None
                 except Unreachable as error:
                     damages += isinstance(error, Damaged)
                     if may_be_damaged and damages >= READS_OF_DAMAGED:

@@ -18,7 +18,7 @@ from typing import Protocol
 from disttrain.elastic.protocol import guards, rules
 from disttrain.elastic.protocol.arrivals import LOOKS_BEFORE_TELLING, Arrivals
 from disttrain.elastic.protocol.cleaning import clean_up
-from disttrain.elastic.protocol.connection import Cancelled
+from disttrain.elastic.protocol.connection import Cancelled, Forgotten
 from disttrain.elastic.protocol.guards import Guard, Payload
 from disttrain.elastic.protocol.looks import Habit
 from disttrain.elastic.protocol.messages import INLINE_BYTES, Contribution, Mean, Order, Recipe, Record
@@ -80,7 +80,8 @@ class Coordinator:
             while not self.is_needless:
                 self.connection.wait_for(lambda: len(run_state.notices) >= run_state.newest.notices)
                 if self.is_acting:
-                    self._close_the_round_after(run_state.newest)
+                    with suppress(Forgotten):  # it has slept for very long
+                        self._close_the_round_after(run_state.newest)
                 else:
                     self._stand_by()
         finally:
@@ -144,7 +145,7 @@ class Coordinator:
             if round.averager is not None and record.mean is not None and not record.is_withheld:
                 round.averager.commit()
             self.rounds += 1
-            self.connection.spawn(clean_up, self.connection, previous, record)
+            self.connection.spawn(clean_up, run_state, previous, record)
             self.on_record(record)
         self.connection.wait_for(lambda: len(run_state.notices) >= record.notices)
         self._teller.tell_of_others(previous, record)

@@ -34,7 +34,7 @@ def set_apart(connection: Connection, record: Record, keeps_inline: bool = False
     if (boxes := connection.store.boxes) is None:
         return record
     shown = public(record, keeps_inline)
-    name = _name(shown)
+    name = name_of(shown)
     parts = tuple(each.model_copy(update={"inline": b""}) for each in record.contributions)  # a delta is not kept for ever
 
     def box(reader: str, content: Record) -> bytes:
@@ -51,7 +51,7 @@ def set_apart(connection: Connection, record: Record, keeps_inline: bool = False
 
 def restored(connection: Connection, record: Record) -> Record:
     """Returns a record with the figures that this member can read. The next record follows the public one, not this."""
-    if (boxes := connection.store.boxes) is None or (data := connection.get(name := _name(record))) is None:
+    if (boxes := connection.store.boxes) is None or (data := connection.get(name := name_of(record))) is None:
         return record
     figures = Figures.decode(data)
 
@@ -67,5 +67,5 @@ def restored(connection: Connection, record: Record) -> Record:
     return record.model_copy(update={"contributions": parts, "refused": refused})
 
 
-def _name(record: Record) -> str:
+def name_of(record: Record) -> str:
     return f"figures/{record.number}-{record.digest}"

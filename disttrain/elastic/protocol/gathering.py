@@ -18,7 +18,7 @@ from functools import partial
 
 from disttrain.elastic.protocol import rules
 from disttrain.elastic.protocol.arrivals import Arrivals
-from disttrain.elastic.protocol.connection import LOOKS, Cancelled
+from disttrain.elastic.protocol.connection import LOOKS, Cancelled, Forgotten
 from disttrain.elastic.protocol.guards import Payload
 from disttrain.elastic.protocol.looks import Looks
 from disttrain.elastic.protocol.messages import INLINE_BYTES, Contribution, Mean, Recipe, Record
@@ -44,6 +44,7 @@ class Gathering(Arrivals):
 
     Attributes:
         given_up_on: the coordinator that has fallen silent in this round, if any.
+        is_forgotten: whether it has ended because its record is long past, and deleted.
     """
 
     def __init__(
@@ -58,6 +59,7 @@ class Gathering(Arrivals):
         super().__init__(run_state, venue, own.size, on_progress)
         self.own, self._payload, self._recipe = own, payload, recipe
         self.given_up_on: int | None = None
+        self.is_forgotten = False
         self._upload: Transfer | None = None
         self._mean: tuple[bytearray, Transfer] | None = None
         self._head_is_up = self._has_told_of_too_few = False
@@ -141,7 +143,13 @@ class Gathering(Arrivals):
         def is_there() -> bool:
             return not is_aside and self.venue.number <= self._run_state.newest.number
 
-        self._take_record(self._connection.await_object(self.venue.record_name, self._is_closed, looks=looks, is_there=is_there))
+        try:
+            data = self._connection.await_object(self.venue.record_name, self._is_closed, looks=looks, is_there=is_there)
+        except Forgotten:
+            self.is_forgotten = True
+            self.end()
+        else:
+            self._take_record(data)
 
     # --- while somebody else is to close the round -------------------------------------------------------------------
 

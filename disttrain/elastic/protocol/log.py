@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from disttrain.elastic.protocol import guards, rules
-from disttrain.elastic.protocol.cleaning import clean_up
+from disttrain.elastic.protocol import guards, rules, thinning
+from disttrain.elastic.protocol.cleaning import clean_up, forget_meeting
 from disttrain.elastic.protocol.connection import Cancelled, Patience
 from disttrain.elastic.protocol.gathering import Gathering, OutOfStep
 from disttrain.elastic.protocol.guards import Guard, Payload
@@ -81,6 +81,7 @@ class Log:
         self._progress_at = self.connection.clock.monotonic()
         self._ready_notice: float = -1  # the number of this worker's last "ready"; infinite while that is under way
         self._lags: deque[int] = deque(maxlen=ROUNDS_TO_GAIN)
+        self._agreed: deque[tuple[int, str]] = deque()  # its own records of exchanges aside, with the round of their time
         self._teller = Teller(run_state, worker)
         run_state.is_far_behind = lambda: run_state.newest.number > self.last.number + 1
         run_state.answers_for = run_state.answers_for | {worker}
@@ -194,6 +195,7 @@ class Log:
 
         record, payloads = self._gather(round, Terms(previous, propose, run_state.spec.least))
         if record is None:
+            self.has_lost_track |= round.is_forgotten
             return None
         if (record.number, record.previous) != (number, previous.digest):
             raise OutOfStep(
@@ -249,8 +251,10 @@ class Log:
         if may_miss:
             self.connection.spawn(meeting.end_in_an_outage)
         record, payloads = self._gather(meeting, terms)
-        if record is not None and record.author == self.worker and len(payload) <= INLINE_BYTES:
-            self.connection.spawn(self.connection.delete, venue.folder)
+        if record is not None and record.author == self.worker:
+            self._agreed.append((newest.number, name))
+            if len(payload) <= INLINE_BYTES:
+                self.connection.spawn(self.connection.delete, venue.folder)
         return None if record is None or payloads is None else Outcome(record.contributors, payloads)
 
     def _is_beyond(self, step: int, worker: int) -> bool:
@@ -300,7 +304,9 @@ class Log:
         if record.snapshot_by == self.worker:
             self.orders.append(record.number)
         if record.author == self.worker:
-            self.connection.spawn(clean_up, self.connection, previous, record)
+            self.connection.spawn(clean_up, self.run_state, previous, record)
+        while self._agreed and self._agreed[0][0] < thinning.past_of(record, 0):
+            self.connection.spawn(forget_meeting, self.connection, self._agreed.popleft()[1])
         self._teller.tell(previous, record)
         self.on_record(record)
         self._ask_to_be_awaited()

@@ -3,10 +3,11 @@
 ::
 
     terms                       RunTerms       what `disttrain new-run` was told, for whoever starts the run
-    attempt/K                   empty          K = 0, 1, 2, ...: the run has failed early; all below is in again/K/ from now on
+    attempt/K                   empty          K grows: the log has ended; all below is in again/K/ from now on
     run                         RunSpec        once, by whoever starts the run
     start/TOPIC                 Facts          what the first workers told each other, for newcomers to compare
     notice/K                    Notice         K = 0, 1, 2, ...: a worker comes, is ready, or has gone
+    summary/J                   Summary        stands for the notices before number 32 (J + 1)
     successor                   text           the join line of the heir that continues an abandoned run
     round/R/from/W/head         Contribution   R = 1, 2, 3, ...: worker W's part in round R; then a newline and piece 0
     round/R/from/W/I            bytes          I = 1, 2, 3, ...: piece I of its payload
@@ -14,7 +15,7 @@
     round/R/alive/cC/K          empty          a beat of coordinator C, which has the number of its notice
     round/R/mean/C/I            bytes          I = 0, 1, 2, ...: piece I of the mean that coordinator C has made
     recipe/DIGEST               Recipe         how a coordinator reads the payloads whose orders name it
-    record/R                    Record         closes round R; never deleted
+    record/R                    Record         closes round R; a hub keeps only a sample of the old ones
     aside/NAME/from/W/...                      as in a round, for numbers that do not enter the model
     agreed/NAME                 Record         closes that exchange
     snapshot/R/head             SnapshotHead   the state that record R has ordered
@@ -32,9 +33,9 @@ from pydantic import BaseModel, ConfigDict, Field, NonNegativeInt, PositiveInt, 
 
 from disttrain.elastic.store.base import Refused
 
-PROTOCOL = 6
+PROTOCOL = 7
 """The version of these messages and of their rules."""
-READABLE = (2, 3, 4, 5, PROTOCOL)
+READABLE = (2, 3, 4, 5, 6, PROTOCOL)
 """Earlier versions lack only fields that have defaults. Their runs can be read, but their workers could not read ours."""
 NAME = r"\w[\w.@-]{0,63}"
 """The form of a site's name."""
@@ -87,6 +88,8 @@ class RunSpec(WireMessage):
     """The founders' names as sites."""
     claim: str = ""
     """As in a hello."""
+    start: NonNegativeInt = 0
+    """The rounds that a federated run has made in earlier logs. This log's first record has the next number."""
 
 
 class Facts(WireMessage):
@@ -128,6 +131,13 @@ class Notice(WireMessage):
     replaces: NonNegativeInt | None = None
     claim: str = ""
     """In a hello: equal only for workers that cannot live at the same time, because they need the same lock."""
+
+
+class Summary(WireMessage):
+    """Stands for a run's first ``count`` notices. It has those that still matter, by their numbers and in their order."""
+
+    count: NonNegativeInt = 0
+    kept: dict[int, Notice] = {}
 
 
 class Meeting(WireMessage):
@@ -294,7 +304,7 @@ class Record(WireMessage):
     notices: NonNegativeInt = 0
     """How many notices have been taken into account."""
     lost: dict[int, str] = {}
-    """The workers that have been members and are none now, with the reason."""
+    """The workers that have lately ceased to be members, with the reason. ``rules.lost`` has them all."""
     late: dict[int, tuple[int, ...]] = {}
     """The members that have missed deadlines, with the fragments of those rounds. A fragment goes once they have sent it."""
     loading: dict[int, int] = {}

@@ -4,10 +4,11 @@ Workers may propose different records, because they have seen different things. 
 """
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from disttrain.elastic.protocol import sites
 from disttrain.elastic.protocol.messages import Contribution, Mean, Notice, Record, Refusal, RunSpec, Usual, Validation
+from disttrain.elastic.protocol.notices import Notices
 
 FEWEST_KEPT, MOST_KEPT = 8, 512
 """Bounds for the number of rounds whose payloads are kept."""
@@ -17,6 +18,8 @@ MANY = 8
 """From so many members on, a round has a deadline, and one of them closes the rounds of a few bytes for all."""
 ANCHOR_TOLERANCE = 1e-3
 """Unlike GPUs round differently, so anchors may differ by this share of their norm."""
+MOST_LOST = 8
+"""A record names at most so many workers that were lost in earlier rounds."""
 SILENT = "it fell silent"
 REPLACED = "it was started again"
 REVOKED = "the owner has revoked it"
@@ -29,35 +32,35 @@ FAILED = "it has failed"
 
 def first_record(spec: RunSpec) -> Record:
     """Returns the record before the first round. It is never written."""
-    return Record(number=0, members=tuple(range(spec.founders)))
+    return Record(number=spec.start, members=tuple(range(spec.founders)), kept_from=spec.start + 1)
 
 
-def places(spec: RunSpec, notices: Sequence[Notice]) -> list[str]:
+def places(spec: RunSpec, notices: Iterable[Notice]) -> list[str]:
     """Returns the place of every worker so far, by its number."""
     return [spec.place] * spec.founders + [each.place for each in notices if each.kind == "hello"]
 
 
-def hosts(spec: RunSpec, notices: Sequence[Notice]) -> list[str]:
+def hosts(spec: RunSpec, notices: Notices) -> list[str]:
     """Returns the host of every worker so far, by its number."""
     return [spec.host] * spec.founders + [each.text for each in notices if each.kind == "hello"]
 
 
-def news(previous: Record, notices: Sequence[Notice]) -> dict[int, Notice]:
+def news(previous: Record, notices: Notices) -> dict[int, Notice]:
     """Returns each worker's last notice, of those that ``previous`` has not taken into account."""
-    return {each.worker: each for each in notices[previous.notices :] if each.worker is not None}
+    return {each.worker: each for each in notices.since(previous.notices).values() if each.worker is not None}
 
 
-def awaited(previous: Record, notices: Sequence[Notice], also_paused: bool = False) -> list[int]:
+def awaited(previous: Record, notices: Notices, also_paused: bool = False) -> list[int]:
     """Returns the members that have not excused themselves since ``previous``."""
     last = news(previous, notices)
     staying = ("ready", "pause") if also_paused else ("ready",)
     return [worker for worker in previous.members if worker not in last or last[worker].kind in staying]
 
 
-def coordinator(previous: Record, notices: Sequence[Notice]) -> int | None:
+def coordinator(previous: Record, notices: Notices) -> int | None:
     """Returns the coordinator to which sites leave the round after ``previous``, by the number of its notice."""
     acting = previous.coordinator
-    for number, notice in enumerate(notices[previous.notices :], previous.notices):
+    for number, notice in notices.since(previous.notices).items():
         if notice.kind == "coordinates":
             acting = number
         elif notice.kind == "resigns" and notice.text == str(acting):
@@ -65,9 +68,30 @@ def coordinator(previous: Record, notices: Sequence[Notice]) -> int | None:
     return acting
 
 
-def stopper(notices: Sequence[Notice]) -> str | None:
+def stopper(notices: Iterable[Notice]) -> str | None:
     """Returns the host on which somebody has asked all sites to stop."""
     return next((each.text for each in notices if each.kind == "stop"), None)
+
+
+def lost(spec: RunSpec, record: Record, notices: Notices) -> dict[int, str]:
+    """Returns all workers that have failed or left by the time of ``record``, with the reason."""
+    earlier = notices.before(record.notices)
+    last = {each.worker: each for each in earlier if each.worker is not None}
+    there = {*record.members, *record.paused, *record.loading}
+    silent = [
+        worker for worker in (*range(spec.founders), *last) if worker not in last or last[worker].kind in ("pause", "ready")
+    ]
+    reasons = dict.fromkeys(silent, SILENT) | {worker: each.text for worker, each in last.items() if each.kind == "gone"}
+    return {worker: reason for worker, reason in reasons.items() if worker not in there} | record.lost
+
+
+def lately_lost(previous: Record, notices: Notices, absent: Mapping[int, str], members: Collection[int]) -> dict[int, str]:
+    """Returns the ``lost`` of the record after ``previous``, whose round has done without those that are ``absent``."""
+    ended = {each.worker for each in notices if each.kind == "gone"}  # their notices have the reason
+    earlier = [(worker, reason) for worker, reason in previous.lost.items() if worker not in ended]
+    gone = {worker: notice.text for worker, notice in news(previous, notices).items() if notice.kind == "gone"}
+    reasons = dict(earlier[-MOST_LOST:]) | dict(absent) | gone
+    return {worker: reason for worker, reason in reasons.items() if worker not in members}
 
 
 def quorum(members: int) -> int:
@@ -80,7 +104,7 @@ def may_miss(previous: Record, worker: int, part: Contribution) -> bool:
     return not previous.is_near_the_end and part.progress.fragment not in previous.late.get(worker, ())
 
 
-def headcount(previous: Record, notices: Sequence[Notice], contributors: Sequence[int]) -> int:
+def headcount(previous: Record, notices: Notices, contributors: Sequence[int]) -> int:
     """Counts contributors, and workers that pause or are catching up. These need further rounds to get in.
 
     A run that is asked to stop has enough workers, however few they are: it needs some rounds to agree on its last step.
@@ -110,7 +134,7 @@ def kept_rounds(state_bytes: int, round_bytes: int) -> int:
 def next_record(
     spec: RunSpec,
     previous: Record,
-    notices: Sequence[Notice],
+    notices: Notices,
     parts: Sequence[Contribution],
     author: int | None,
     state_bytes: int,
@@ -139,11 +163,9 @@ def next_record(
     if previous.is_near_the_end:  # all are to get the result, and the hub may end with the run
         members, paused = (*members, *paused), {}
 
-    lost = previous.lost | {worker: SILENT for worker in previous.members if worker not in last}
-    lost |= dict.fromkeys(overdue, SILENT)
-    lost |= {worker: notice.text for worker, notice in last.items() if notice.kind == "gone"}
+    silent = [*(worker for worker in previous.members if worker not in last), *overdue]
 
-    asking = {worker: _snapshot_for(worker, previous, notices, kept) for worker in last if last[worker].kind == "load"}
+    asking = {worker: _snapshot_for(worker, spec, previous, notices, kept) for worker in last if last[worker].kind == "load"}
     loading = {worker: since for worker, since in previous.loading.items() if number - since < LOADING_FACTOR * kept}
     settled = {*contributors, *previous.members, *(last.keys() - ready)} - {*late}  # they have caught up, or never will
     loading = {worker: since for worker, since in loading.items() if worker not in settled}
@@ -165,7 +187,7 @@ def next_record(
         usual=previous.usual if usual is None else usual,
         members=members,
         notices=len(notices),
-        lost={worker: reason for worker, reason in lost.items() if worker not in members},
+        lost=lately_lost(previous, notices, dict.fromkeys(silent, SILENT), members),
         late=_missed(previous, members, contributors, late, parts[0].progress.fragment),
         loading=loading,
         paused=paused,
@@ -178,10 +200,10 @@ def next_record(
     )
 
 
-def _snapshot_for(worker: int, previous: Record, notices: Sequence[Notice], kept: int) -> int:
+def _snapshot_for(worker: int, spec: RunSpec, previous: Record, notices: Notices, kept: int) -> int:
     """Returns the round that orders it. A newcomer shares a recent one that others still load, unless it has tried one before."""
     number, shared = previous.number + 1, max(previous.loading.values(), default=None)
-    is_new = worker not in {*previous.members, *previous.lost, *previous.paused}
+    is_new = worker >= spec.founders and worker not in {*previous.members, *previous.lost, *previous.paused}
     is_first_try = sum(each.worker == worker for each in notices) == 1
     return shared if shared is not None and number - shared < kept and is_new and is_first_try else number
 
@@ -200,7 +222,7 @@ def _missed(
 def _ending(
     spec: RunSpec,
     previous: Record,
-    notices: Sequence[Notice],
+    notices: Notices,
     parts: Sequence[Contribution],
     members: Sequence[int],
     is_enough: bool,
@@ -220,7 +242,7 @@ def _ending(
     return parts[0].tick + max(each.progress.lag for each in parts), "finish" in wishes
 
 
-def _figures(spec: RunSpec, notices: Sequence[Notice], parts: Sequence[Contribution]) -> dict[int, Validation]:
+def _figures(spec: RunSpec, notices: Notices, parts: Sequence[Contribution]) -> dict[int, Validation]:
     """Returns the contributors' validations, by their sites' numbers."""
     by_worker = {each.worker: each.progress.validation for each in parts if each.progress.validation is not None}
     seats = sites.seats(spec, notices) if by_worker else []

@@ -3,22 +3,28 @@
 import secrets
 import socket
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from typing import Any, Self
 
 from disttrain.elastic.protocol import rules, sites
 from disttrain.elastic.protocol.clock import Clock
-from disttrain.elastic.protocol.connection import LOOKS, Condition, Connection, Patience, as_user_errors
+from disttrain.elastic.protocol.connection import LOOKS, Cancelled, Condition, Connection, Forgotten, Patience, as_user_errors
 from disttrain.elastic.protocol.looks import Looks, pause_after
-from disttrain.elastic.protocol.messages import PROTOCOL, READABLE, Notice, Record, RunSpec, RunTerms
-from disttrain.elastic.store.base import Store
+from disttrain.elastic.protocol.messages import PROTOCOL, READABLE, Notice, Record, RunSpec, RunTerms, Summary
+from disttrain.elastic.protocol.notices import Notices
+from disttrain.elastic.store.base import MAX_OBJECT_BYTES, Store
 from disttrain.errors import UserError
 
 EARLY_STEPS = 32
 """A run whose sites have all ended within so many steps begins again with the next one that comes."""
 SILENCES_BETWEEN_LOOKS = 3
 """A process that does not train, such as a launcher, looks for a bucket's new records so seldom, unless a notice has come."""
+NOTICES_IN_A_SUMMARY = 32
+"""A summary follows so many more notices, so nobody who enters reads more than that."""
+SUMMARIES_KEPT = 8
+"""A hub keeps so many summaries, and their notices."""
+HAS_A_GAP = "the hub has lost a part of this run, as it may if its folder was copied while it ran"
 
 
 def new_spec(founders: int, **terms: Any) -> RunSpec:
@@ -48,10 +54,22 @@ def read_spec(
                 "until its first host has begun it"
             )
         spec = RunSpec.decode(data)
+    check_protocol(spec, only_reads)
+    return spec, failed
+
+
+def check_protocol(spec: RunSpec, only_reads: bool = False) -> None:
     if spec.protocol not in (READABLE if only_reads else [PROTOCOL]):
         versions = f"the run speaks version {spec.protocol} of the protocol, and this host version {PROTOCOL}"
         raise UserError(f"{versions}: install the same version of disttrain on all hosts")
-    return spec, failed
+
+
+def has_begun(store: Store) -> bool:
+    """Returns whether any log of the run has a spec. It makes one attempt, and raises the store's errors."""
+    if store.get("run") is not None:
+        return True
+    last = store.last("attempt/") if store.has_series else None  # a hub that has lost the run lacks its first log
+    return last is not None and store.get(name_of_spec(last + 1)) is not None
 
 
 def name_of_spec(failed_attempts: int) -> str:
@@ -71,7 +89,7 @@ class RunState:
     """Follows a run in two threads.
 
     Attributes:
-        notices: all notices so far, in order.
+        notices: those so far.
         newest: the newest record that is known. Records before it may have been skipped.
         answers_for: the workers that this process is, or has started.
         worker: the one that goes through the rounds in this process, if there is one.
@@ -88,7 +106,8 @@ class RunState:
         self.worker: int | None = None
         self.coordinates = False
         self._seats = (0, sites.seats(spec, []))  # after so many notices
-        self.notices: list[Notice] = []
+        self.notices = Notices()
+        self._sums_up = False
         self.newest = rules.first_record(spec)
         self.is_far_behind: Callable[[], bool] = lambda: True
         self.on_notice: Callable[[], None] = lambda: None
@@ -106,11 +125,10 @@ class RunState:
         connection = Connection(store, patience, clock)
         run_state = cls(connection, *read_spec(store, connection.patience, proposal, clock, only_reads))
         run_state.set_patience(connection.patience)
+        run_state._sums_up = run_state.spec.protocol == PROTOCOL and store.site_name is None  # no private site is trusted
         with as_user_errors():
             run_state._skip_to_newest()
-            while run_state._read_notice(len(run_state.notices), 0.0):
-                pass
-        connection.spawn(run_state._follow_notices)
+            run_state.follow_notices()
         connection.spawn(run_state._look_for_records if store.bills_requests else run_state._follow_records)
         return run_state
 
@@ -163,7 +181,8 @@ class RunState:
         """Waits until the run begins again. Raises ``Cancelled`` if this view of it ends before."""
         connection = self.connection
         looks = Looks(connection.clock.monotonic(), connection.patience.silence, shortest=connection.patience.beat)
-        self._at_the_root().await_object(f"attempt/{self._failed_attempts}", lambda: connection.given_up, looks=looks)
+        with suppress(Forgotten):  # a continued run leaves out numbers
+            self._at_the_root().await_object(f"attempt/{self._failed_attempts}", lambda: connection.given_up, looks=looks)
 
     def _at_the_root(self) -> Connection:
         at_the_root = Connection(self.connection.store, self.connection.patience, self.connection.clock)
@@ -173,19 +192,19 @@ class RunState:
     # --- notices -----------------------------------------------------------------------------------------------------
 
     def post(self, kind: Any, worker: int | None = None, text: str = "", place: str = "", **more: Any) -> int:
-        """Appends a notice, exactly once; returns its number."""
+        """Appends a notice, and returns its number. Only one that later ones have made needless may be appended twice."""
         if self.connection.store.site_name and kind == "gone" and text not in (rules.LEFT, rules.REPLACED, rules.UNSOUND):
             text = rules.FAILED
         notice = Notice(kind=kind, nonce=secrets.token_hex(8), worker=worker, text=text, place=place, **more)
-        number = len(self.notices)
         while True:
+            number = len(self.notices)
             if self.connection.create(f"notice/{number}", notice.encode()):
                 self._add(number, notice)
+                return number
             while len(self.notices) <= number:
                 self._read_notice(number, self.connection.patience.poll)
-            if self.notices[number] == notice:
+            if self.notices.get(number) == notice:
                 return number
-            number += 1
 
     def post_briefly(self, kind: Any, worker: int | None, text: str = "") -> None:
         """Appends a notice, but does not wait long for that. The others do without it, only more slowly."""
@@ -197,7 +216,7 @@ class RunState:
     def enrol(self, place: str, **site: Any) -> int:
         """Returns the number of a new worker, which nobody else has had. ``site`` has further fields of its hello."""
         number = self.post("hello", text=self.connection.store.site_name or socket.gethostname(), place=place, **site)
-        worker = len(rules.places(self.spec, self.notices[:number]))
+        worker = len(rules.places(self.spec, self.notices.before(number)))
         self.answers_for = self.answers_for | {worker}
         return worker
 
@@ -217,8 +236,11 @@ class RunState:
     @property
     def ended(self) -> dict[int, Notice]:
         """The workers whose processes have ended, with the first notice of it."""
-        last = (each for each in reversed(self.notices) if each.kind in ("gone", "done", "halt"))
+        last = (each for each in reversed([*self.notices]) if each.kind in ("gone", "done", "halt"))
         return {each.worker: each for each in last if each.worker is not None}
+
+    def lost_by(self, record: Record) -> dict[int, str]:
+        return rules.lost(self.spec, record, self.notices)
 
     @property
     def living(self) -> list[int]:
@@ -263,8 +285,15 @@ class RunState:
         return rules.coordinator(self.newest, self.notices)
 
     def host_of_coordinator(self, number: int) -> str:
-        host = self.notices[number].text if number < len(self.notices) else ""
+        host = notice.text if (notice := self.notices.get(number)) else ""
         return host if host.isprintable() and host else "another host"
+
+    def follow_notices(self) -> None:
+        """Reads all that there are, and goes on reading."""
+        self._read_the_summary()
+        while self._read_notice(len(self.notices), 0.0):
+            pass
+        self.connection.spawn(self._follow_notices)
 
     def _follow_notices(self) -> None:
         while True:
@@ -279,11 +308,21 @@ class RunState:
             return max(len(self.notices), self.newest.notices) > number
 
         while len(self.notices) <= number:
-            if (data := connection.look(f"notice/{number}", looks, is_there=is_there)) is not None:
-                self._add(number, Notice.decode(data))
+            self._take_notice(number, lambda name: connection.look(name, looks, is_there=is_there))
 
     def _read_notice(self, number: int, wait: float) -> bool:
-        data = self.connection.get(f"notice/{number}", wait)
+        return self._take_notice(number, lambda name: self.connection.get(name, wait))
+
+    def _take_notice(self, number: int, fetch: Callable[[str], bytes | None]) -> bool:
+        """Returns whether the notice is there, or a summary that stands for it."""
+        try:
+            data = fetch(f"notice/{number}")
+        except Forgotten:
+            self._read_the_summary()
+            if len(self.notices) <= number:
+                self.connection.give_up(f"{HAS_A_GAP}: notice {number} is missing")
+                raise Cancelled(self.connection.given_up) from None
+            return True
         if data is not None:
             self._add(number, Notice.decode(data))
         return data is not None
@@ -291,17 +330,41 @@ class RunState:
     def _add(self, number: int, notice: Notice) -> None:
         with self.connection.changed:
             if len(self.notices) == number:
-                self.notices = [*self.notices, notice]  # a new list, so that readers need no lock
-                self.connection.changed.notify_all()
-                self.on_notice()
+                self._know(self.notices.with_next(notice))
                 if notice.kind == "call" and notice.text in map(str, self.answers_for - self.ended.keys()):
                     self.connection.spawn(self.post, "here", None, notice.text)
+                if self._sums_up and len(self.notices) % NOTICES_IN_A_SUMMARY == 0:
+                    self.connection.spawn(self._sum_up, self.notices)
+
+    def _know(self, notices: Notices) -> None:
+        with self.connection.changed:
+            if len(notices) > len(self.notices):
+                self.notices = notices
+                self.connection.changed.notify_all()
+                self.on_notice()
+
+    def _read_the_summary(self) -> None:
+        known = len(self.notices) // NOTICES_IN_A_SUMMARY
+        while (count := self.connection.first_free("summary/", known)) > known:
+            with suppress(Forgotten):
+                self._know(Notices(Summary.decode(self.connection.await_object(f"summary/{count - 1}"))))
+                return
+
+    def _sum_up(self, notices: Notices) -> None:
+        """Everybody tries, so that it matters not who dies. The first one also deletes what is old."""
+        connection, data, number = self.connection, notices.summary.encode(), len(notices) // NOTICES_IN_A_SUMMARY - 1
+        if len(data) > MAX_OBJECT_BYTES // 2 or not connection.create(f"summary/{number}", data):
+            return
+        if (old := number - SUMMARIES_KEPT) >= 0:
+            for each in range(old * NOTICES_IN_A_SUMMARY, (old + 1) * NOTICES_IN_A_SUMMARY):
+                connection.forget(f"notice/{each}")
+            connection.forget(f"summary/{old}")
 
     # --- records -----------------------------------------------------------------------------------------------------
 
     def record(self, number: int) -> Record:
-        """Returns a record, and waits for it if necessary."""
-        if number == 0:
+        """Returns a record, and waits for it if necessary. Raises ``Forgotten`` if it is long past."""
+        if number == self.spec.start:
             return rules.first_record(self.spec)
         record = Record.decode(self.connection.await_object(f"record/{number}"))
         self.note(record)
@@ -321,7 +384,7 @@ class RunState:
         first = min(self.post("call", text=str(worker)) for worker in workers)
 
         def has_answer() -> bool:
-            return any(each.kind == "here" and each.text in map(str, workers) for each in self.notices[first:])
+            return any(each.kind == "here" and each.text in map(str, workers) for each in self.notices.since(first).values())
 
         patience = self.connection.patience  # in a bucket, a call may lie unread for a poll
         return self.connection.wait_for(has_answer, patience.silence + patience.poll * self.connection.store.bills_requests)
@@ -346,9 +409,11 @@ class RunState:
 
     def _follow_records(self) -> None:
         while True:
-            self.record(self.newest.number + 1)
-            if self.is_far_behind():
-                self._skip_to_newest()
+            with suppress(Forgotten):
+                self.record(self.newest.number + 1)
+                if not self.is_far_behind():
+                    continue
+            self._skip_to_newest()
 
     def _look_for_records(self) -> None:
         """Follows the records in a bucket. A member reads them in its rounds anyway, and looks only if none comes for long."""
@@ -381,4 +446,5 @@ class RunState:
         known = self.newest.number
         newest = self.connection.first_free("record/", known + 1) - 1
         if newest > known:
-            self.record(newest)
+            with suppress(Forgotten):  # this process has slept meanwhile, and looks again
+                self.record(newest)

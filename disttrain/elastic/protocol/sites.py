@@ -4,7 +4,7 @@ Every process that enters a run is a new worker of the log, so nothing that a de
 if it replaces an earlier worker, it is the same site, with the same name and number. Training knows sites alone.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import count
 from typing import NamedTuple
 
@@ -30,7 +30,7 @@ class Seat(NamedTuple):
         return f"this site ({self.name})" if self.name else f"this worker ({self.number})"
 
 
-def seats(spec: RunSpec, notices: Sequence[Notice]) -> list[Seat]:
+def seats(spec: RunSpec, notices: Iterable[Notice]) -> list[Seat]:
     """Returns the seat of every worker so far, by its number in the log."""
     names = [*spec.names, *[""] * spec.founders]
     found = [Seat(worker, names[worker], spec.host, spec.place, spec.claim) for worker in range(spec.founders)]

@@ -5,10 +5,11 @@ worker fetches the snapshot while it is uploaded, and replays the rounds since. 
 """
 
 import zlib
+from contextlib import suppress
 from functools import partial
 
 from disttrain.elastic.protocol import rules
-from disttrain.elastic.protocol.connection import LOOKS
+from disttrain.elastic.protocol.connection import LOOKS, Forgotten
 from disttrain.elastic.protocol.log import Log
 from disttrain.elastic.protocol.messages import Record, SnapshotHead
 from disttrain.elastic.protocol.pieces import STREAMS, Streams, Transfer
@@ -19,6 +20,7 @@ UPLOADS = STREAMS // 4
 SAMPLE_BYTES = 4096
 SILENCES_UNTIL_DESERTED = 6
 DESERTED = "no worker trains in this run any more, so its line is used up; a new start needs a new line"
+DESERTED_IN_PRIVATE = "no site trains in this run any more: its owner lets it go on by `disttrain continue-run`"
 FAILED_EARLY = "no site trains in this run, which had hardly begun: start all of its sites again, with the same line"
 
 
@@ -80,9 +82,10 @@ def load(log: Log) -> bytearray:
 
     def fetch_snapshot() -> None:
         try:
-            while not (found := _download(log, _order(log))):
-                pass
-            loaded.append(found)
+            while not loaded:
+                with suppress(Forgotten):  # it has slept for very long meanwhile
+                    if found := _download(log, _order(log)):
+                        loaded.append(found)
         except NobodyLeft as error:
             loaded.append(error)
 
@@ -116,7 +119,8 @@ def _await_round(log: Log, number: int) -> None:
 
     run_state.wait_while_anybody_lives(is_decided, SILENCES_UNTIL_DESERTED)
     if run_state.newest.number < number:
-        raise NobodyLeft("the run has ended" if run_state.is_over else FAILED_EARLY if run_state.may_begin_again else DESERTED)
+        deserted = DESERTED_IN_PRIVATE if run_state.is_private else DESERTED
+        raise NobodyLeft("the run has ended" if run_state.is_over else FAILED_EARLY if run_state.may_begin_again else deserted)
 
 
 def _download(log: Log, order: Record) -> tuple[Record, bytearray] | None:

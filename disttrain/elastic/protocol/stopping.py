@@ -11,7 +11,7 @@ from typing import NamedTuple
 from disttrain.elastic.protocol import rules, sites
 from disttrain.elastic.protocol.clock import Clock
 from disttrain.elastic.protocol.connection import Cancelled, Patience, as_user_errors
-from disttrain.elastic.protocol.run_state import RunState
+from disttrain.elastic.protocol.run_state import RunState, has_begun
 from disttrain.elastic.store.base import NobodyListens, Store, Unreachable
 from disttrain.errors import UserError
 from disttrain.log import logger
@@ -40,12 +40,12 @@ def stop(store: Store, patience: Patience | None = None, clock: Clock | None = N
 
 def _check_that_it_has_begun(store: Store) -> None:
     try:
-        has_begun = store.get("run") is not None
+        is_there = has_begun(store)
     except NobodyListens as error:
         raise UserError(f"{error}. If the run's first host served it, the run is over; otherwise start the hub") from None
     except Unreachable:  # it may pass, and opening the run tries again
         return
-    if not has_begun:
+    if not is_there:
         raise UserError("no site has begun a run with this line, so there is nothing to stop: check that it is the run's line")
 
 
@@ -76,7 +76,8 @@ def _living(run_state: RunState) -> list[int]:
 
 
 def _awaited(run_state: RunState) -> list[int]:
-    return [worker for worker in _living(run_state) if worker not in run_state.newest.lost]
+    lost = run_state.lost_by(run_state.newest)
+    return [worker for worker in _living(run_state) if worker not in lost]
 
 
 def _ask(run_state: RunState) -> None:
@@ -117,8 +118,8 @@ def _how_it_ended(run_state: RunState) -> str:
 def _absent(run_state: RunState) -> str:
     """Names the sites that have not reached the last step with the others."""
     ended, latest = run_state.ended, sites.holders(run_state.seats)
-    asked = next((number for number, notice in enumerate(run_state.notices) if notice.kind == "stop"), 0)
-    gone = {notice.worker for notice in run_state.notices[asked:] if notice.kind == "gone"}
+    asked = next((number for number, notice in run_state.notices.since(0).items() if notice.kind == "stop"), 0)
+    gone = {notice.worker for notice in run_state.notices.since(asked).values() if notice.kind == "gone"}
     absent = [worker for worker in latest.values() if worker not in ended or (worker in gone and ended[worker].kind == "gone")]
     done = sum(notice.kind == "done" for notice in ended.values())
     labels = ", ".join(map(run_state.label, absent))

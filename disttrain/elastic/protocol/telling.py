@@ -42,7 +42,7 @@ class Teller:
     def tell_of_others(self, previous: Record, record: Record) -> None:
         self._tell_changes(previous, record)
         self._tell_faults(record)
-        if self._run_state.is_private and record.mean is not None:
+        if self._run_state.is_private and record.mean is not None and not self._run_state.spec.config:
             self._tell_of_a_small_mean(record)
         for worker in record.late.keys() - self._late:
             self._late.add(worker)
@@ -82,7 +82,7 @@ class Teller:
             logger.info(f"step {record.step}: a coordinator on {host} averages the updates, and sites download their mean")
 
     def _tell_of_a_stop(self, record: Record) -> None:
-        if not record.finished and (host := rules.stopper(self._run_state.notices[: record.notices])) is not None:
+        if not record.finished and (host := rules.stopper(self._run_state.notices.before(record.notices))) is not None:
             logger.info(f"step {record.step}: somebody on the host {host!r} has asked all sites to stop, by `disttrain stop`")
 
     def _speaker(self, record: Record) -> int | None:
@@ -100,7 +100,7 @@ class Teller:
                 logger.info(f"step {record.step}: {seats[worker].label} pauses, to evaluate or save perhaps; {count}")
         for worker in record.members:
             if worker not in previous.members and worker != self._worker:
-                absent = (*record.lost, *previous.lost, *previous.paused)
+                absent = (*record.lost, *self._run_state.lost_by(previous), *previous.paused)
                 what = "is back" if any(seats[other].number == seats[worker].number for other in absent) else "joins"
                 if worker in previous.paused and previous.is_near_the_end:
                     what = "is awaited for the last exchanges"

@@ -8,6 +8,8 @@
   retries, since only it knows how long to be patient. After ``Unreachable``, a ``create`` or ``delete`` may have happened.
 - **A call fails for lack of progress, never for its total time**: when no byte has moved for ``STALL_SECONDS``, beyond ``wait``.
 - **Progress and bytes** are both told by ``traffic``, which grows while a transfer is under way.
+- **A series** is a folder of ``SERIES``, whose objects are numbered in the order of their creation. A store that can tell a
+  deleted one from one that is yet to come, as a hub can, may forget old ones. It never lets anybody create them again.
 
 A store is opened by ``disttrain.elastic.store.joining``, of which the protocol needs::
 
@@ -27,6 +29,8 @@ MAX_NAME_LENGTH = 200
 MAX_OBJECT_BYTES = 4 * 2**20  # what a caller may pass; sealing adds a few bytes to it
 MAX_WAIT_SECONDS = 20.0  # proxies end requests that are silent for longer
 STALL_SECONDS = 15.0
+
+SERIES = re.compile(r"(?:again/[0-9]+/)?(?:record|notice|summary|call|attempt)/")
 
 _NAME = re.compile(r"[a-z0-9_-]+(/[a-z0-9_-]+)*")
 
@@ -53,6 +57,14 @@ class KeyChanged(Unreachable):
 
 class Refused(StoreError):
     """A failure that will not pass: a wrong token or certificate, a limit, or a store that has been closed."""
+
+
+class Lost(Refused):
+    """The hub has lost objects that this process has seen. A store that has raised this refuses all later calls."""
+
+
+class Gone(StoreError):
+    """An object of a series is missing, although a later one exists."""
 
 
 def check_name(name: str) -> None:
@@ -95,10 +107,12 @@ class Boxes(Protocol):
 
 
 class Store(ABC):
-    """Four operations on write-once objects. A store that wraps another has that one's attributes."""
+    """The operations on write-once objects. A store that wraps another has that one's attributes."""
 
     piece_bytes = 2**20  # the size of object that it carries best
     bills_requests = False  # whether each one costs money, and a ``get`` that waits makes many
+    has_series = False  # whether ``last`` and ``forget`` may be of use
+    has_lost = False  # whether it has raised ``Lost``
     is_private = False  # whether each member may write and read only some names: see `access.py`
     site_name: str | None = None  # in a private run, the name under which this site was invited; None for the owner
     boxes: Boxes | None = None  # those of a private run
@@ -130,6 +144,13 @@ class Store(ABC):
         """Deletes as :meth:`delete` does for each of one or more prefixes, in fewer requests where those are billed."""
         for prefix in prefixes:
             self.delete(prefix)
+
+    def last(self, series: str) -> int | None:
+        """Returns the highest number in a series, which is -1 if it is empty. Returns None if the store forgets nothing."""
+        return None
+
+    def forget(self, name: str) -> None:  # noqa: B027
+        """Deletes one object that is not the last of a series, or does nothing."""
 
     def close(self) -> None:  # noqa: B027
         """Frees connections and threads. Calls that are under way end soon, and later ones raise ``Refused``."""

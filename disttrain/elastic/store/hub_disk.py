@@ -46,6 +46,7 @@ class Disk:
         self._changed = threading.Condition()
         self._unfinished: dict[Path, int] = {}  # the objects that are being written, with their sizes
         self._lasting: dict[Path, list[bool]] = {}  # whether a folder's own place would survive a power cut
+        self._last: dict[Path, int] = {}  # the highest number in each series that has been asked for
         shutil.rmtree(self._incoming, ignore_errors=True)
         self._incoming.mkdir(exist_ok=True)
         self._runs.mkdir(exist_ok=True)
@@ -84,6 +85,7 @@ class Disk:
                     return False
                 root.rename(Path(trash, run))
                 self._lasting = {path: state for path, state in self._lasting.items() if not path.is_relative_to(root)}
+                self._forget_series(root)
                 counted_at = self._counted_at
             sync_folder(self._runs)
             size = sum(_on_disk(each.st_size) for each in _facts(Path(trash)))
@@ -92,12 +94,12 @@ class Disk:
                 self._used_bytes -= size
         return True
 
-    def create(self, run: str, name: str, data: bytes) -> bool:
+    def create(self, run: str, name: str, data: bytes, is_of_a_series: bool = False) -> bool:
         """Returns whether the name was free. Raises ``OSError`` if the disk is full."""
         path = self._runs / run / name
         with self._changed:
             self._changed.wait_for(lambda: path not in self._unfinished)
-            if path.is_file():
+            if path.is_file() or (is_of_a_series and int(path.name) <= self._last_in(path.parent)):
                 return False
             self._check_room(_on_disk(len(data)))
             self._unfinished[path] = _on_disk(len(data))
@@ -107,9 +109,32 @@ class Disk:
             self._sync_folders(path.parent, name.count("/"))
         finally:
             with self._changed:
-                del self._unfinished[path]
+                is_linked = not self._unfinished.pop(path)
+                if is_linked and path.parent in self._last and path.name.isdecimal():
+                    self._last[path.parent] = max(self._last[path.parent], int(path.name))
                 self._changed.notify_all()
         return True
+
+    def last(self, run: str, series: str) -> int:
+        """Returns the highest number in a folder, or -1. Only the first call for a folder reads the disk."""
+        folder = self._runs / run / series
+        if (known := self._last.get(folder)) is not None:
+            return known
+        if not folder.is_dir():
+            return -1
+        with self._changed:
+            return self._last_in(folder)
+
+    def _last_in(self, folder: Path) -> int:
+        if folder not in self._last:
+            if not folder.is_dir():  # anybody could ask for any number of these
+                return -1
+            names = {*os.listdir(folder)} - {path.name for path in self._unfinished if path.parent == folder}
+            self._last[folder] = max((int(name) for name in names if name.isdecimal()), default=-1)
+        return self._last[folder]
+
+    def _forget_series(self, below: Path) -> None:
+        self._last = {folder: number for folder, number in self._last.items() if not folder.is_relative_to(below)}
 
     def may_have(self, run: str, name: str) -> bool:
         """Looks without reading, which is quick enough for an event loop."""
@@ -135,14 +160,23 @@ class Disk:
         root = self._runs / run
         for parent, _, names in os.walk(root / prefix, topdown=False):
             for name in names:
-                with self._changed, suppress(FileNotFoundError):
-                    size = os.stat(Path(parent, name)).st_size
-                    os.unlink(Path(parent, name))
-                    self._used_bytes -= _on_disk(size)
+                self._unlink(Path(parent, name))
+            with self._changed:
+                self._last.pop(Path(parent), None)
             if Path(parent) != root:
                 with self._changed, suppress(OSError):  # something new is in it
                     os.rmdir(parent)
                     self._lasting.pop(Path(parent), None)
+
+    def forget(self, run: str, name: str) -> None:
+        """Deletes one object."""
+        self._unlink(self._runs / run / name)
+
+    def _unlink(self, path: Path) -> None:
+        with self._changed, suppress(FileNotFoundError, NotADirectoryError, IsADirectoryError):
+            size = path.stat().st_size
+            path.unlink()
+            self._used_bytes -= _on_disk(size)
 
     def _sync_folders(self, folder: Path, depth: int) -> None:
         """Syncs an object's folder, and the ``depth`` folders above it unless that has been done since it was made."""

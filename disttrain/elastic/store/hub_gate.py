@@ -4,13 +4,13 @@ from typing import NamedTuple
 
 from disttrain.elastic.store.access import OF_ANY_MEMBER, Header, access_to, is_from_a_site
 from disttrain.elastic.store.hub_disk import Disk
-from disttrain.elastic.store.hub_requests import NO_SUCH_RUN, USED, Declined
+from disttrain.elastic.store.hub_requests import HAS_REVOKED, NO_SUCH_RUN, USED, Declined
 from disttrain.elastic.store.members import OWNER, Members
 from disttrain.elastic.store.secret import run_of
 from disttrain.elastic.store.signing import body_of
 
 MOST_NOTICE_BYTES = 2**14
-"""Every member keeps all notices in memory."""
+"""Every member keeps notices in memory."""
 
 
 class Caller(NamedTuple):
@@ -35,7 +35,7 @@ class Gate:
             is_admitted = site.identity is not None and shown == site.identity.token_hash
             if is_admitted or shown == site.invitation_hash:
                 if number in self._members.revoked:
-                    raise Declined(401, f"the run's owner has revoked site {site.name}; only a new invitation lets it in again")
+                    raise Declined(401, f"{HAS_REVOKED} {site.name}; only a new invitation lets it in again")
                 if site.identity is not None and not is_admitted:
                     raise Declined(401, USED)
                 return Caller(number, is_admitted)
@@ -44,7 +44,7 @@ class Gate:
     def check_request(self, token: str, method: str, name: str) -> Caller:
         caller = self.caller(token)
         if caller.number == OWNER:
-            if method == "DELETE" and name in ("", "members/"):
+            if method == "DELETE" and (not name or name.startswith("members/")):
                 raise Declined(403, "a private run keeps its list of members: remove the whole run by `disttrain remove-run`")
         elif method not in ("GET", "PUT") or not name or name.endswith("/"):
             raise Declined(403, "only the owner of a private run may list or delete its objects")
@@ -84,6 +84,8 @@ class Gate:
             return False
         if match["notice"] is None:
             before = f"attempt/{match['attempt']}" if match["attempt"] else "terms"
+        elif int(match["notice"]) <= self._disk.last(self._run, f"{match['folder']}notice/"):
+            return True  # it is taken, although the one before may have been deleted
         else:
             before = match["folder"] + ("run" if match["notice"] == "0" else f"notice/{int(match['notice']) - 1}")
         return self._disk.may_have(self._run, before)

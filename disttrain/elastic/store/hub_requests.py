@@ -11,6 +11,8 @@ request                       token of   answer
 ``GET RUN/NAME?wait=SECONDS`` the run    200: the object. 404: it did not appear in time
 ``GET RUN/PREFIX/``           the run    200: the names, one in each line
 ``DELETE RUN/PREFIX/``        the run    204
+``DELETE RUN/NAME``           the run    204
+``GET RUN/SERIES/last``       the run    200: the highest number in that folder, or -1
 ``GET runs/``                 the hub    200: a ``KeptRun`` in each line, as words
 ``DELETE runs/RUN``           the hub    204: the run and its token are gone. 404: no such run
 ============================  =========  ======================================================
@@ -18,7 +20,11 @@ request                       token of   answer
 In a private run, the run's token is the owner's. Each site has its own, for the requests that `hub_gate.py` allows it. There a
 ``PUT`` may get 409: the object is sealed with an old key.
 
-Other answers have a sentence for the user as their body. 408, 429 and those from 500 on may pass, and the others will not.
+Every answer names the hub's present start in ``START_HEADER``. A client repeats the last one for which it has found the run
+whole, and gets 428 if the hub has started again since. Only a client that sends this header is served series (see `base.py`): it
+gets 410 for a ``GET``, and 412 for a ``PUT``, of a missing object that is not the last of its series.
+
+Other answers have a sentence for the user as their body. 408, 428, 429 and those from 500 on may pass, and the others will not.
 """
 
 from typing import NamedTuple, Self
@@ -29,11 +35,15 @@ HUB_HEADER = "Disttrain-Hub"
 """Marks the hub's own answers. A proxy's 404 must not be taken for a missing object."""
 PROGRESS_HEADER = "Disttrain-Progress"
 """Asks for interim answers while an upload arrives. A proxy that buffers would otherwise hide that it moves."""
+START_HEADER = "Disttrain-Start"
+ANY_START = "any"
+LAST = "last"
 MAX_LISTING_BYTES = 64 * 2**20
 AS_PRIVATE = "private"
 NO_SUCH_RUN = "it has no run with this secret: the line is for another hub, or the run was deleted"
 USED = "this invitation has been used already"
-"""Sites recognise these two sentences, so they must stay as they are."""
+HAS_REVOKED = "the run's owner has revoked site"
+"""Sites recognise these three sentences, so they must stay as they are."""
 
 
 class Declined(Exception):
@@ -62,4 +72,4 @@ class KeptRun(NamedTuple):
 
 
 def may_pass(status: int) -> bool:
-    return status in (408, 429) or status >= 500
+    return status in (408, 428, 429) or status >= 500

@@ -5,6 +5,7 @@ import errno
 import hmac
 import logging
 import re
+import secrets
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -15,17 +16,29 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
 from disttrain.elastic.store import base
-from disttrain.elastic.store.base import MAX_WAIT_SECONDS, Refused, check_name, check_prefix
+from disttrain.elastic.store.base import MAX_WAIT_SECONDS, SERIES, Refused, check_name, check_prefix
 from disttrain.elastic.store.bodies import SLICE_BYTES, OutgoingBody
 from disttrain.elastic.store.hub_disk import Disk
 from disttrain.elastic.store.hub_gate import Gate
-from disttrain.elastic.store.hub_requests import ALL_RUNS, AS_PRIVATE, HUB_HEADER, NO_SUCH_RUN, PROGRESS_HEADER, ROOT, Declined
+from disttrain.elastic.store.hub_requests import (
+    ALL_RUNS,
+    ANY_START,
+    AS_PRIVATE,
+    HUB_HEADER,
+    LAST,
+    NO_SUCH_RUN,
+    PROGRESS_HEADER,
+    ROOT,
+    START_HEADER,
+    Declined,
+)
 from disttrain.elastic.store.sealing import MAX_SEALED_BYTES
 from disttrain.elastic.store.secret import Secret, run_of
 from disttrain.log import logger
 
 _RUN = re.compile(r"[0-9a-f]{32}")
 _SECONDS = re.compile(r"[0-9]{1,6}(\.[0-9]{1,6})?")
+_IN_A_SERIES = re.compile(f"(?P<series>{SERIES.pattern})(?:(?P<number>0|[1-9][0-9]{{0,17}})|{LAST})")
 _HEADERS = {HUB_HEADER: "1", "Cache-Control": "no-store", "Server": "disttrain"}
 _IDLE_SECONDS = 75.0  # longer than clients keep a connection
 _WARNING_SECONDS = 60.0
@@ -78,6 +91,7 @@ class HubServer(web.Server):
         self._disk = disk
         self._token = secret.token.encode()
         self._limits = limits
+        self._start = secrets.token_urlsafe(6)
         self._allowances: dict[str, dict[int, _Allowance]] = {}  # each member of a private run has its own
         self._gates: dict[str, Gate] = {}
         self._waiting: dict[tuple[str, str], set[asyncio.Future[bytes | None]]] = {}
@@ -111,6 +125,11 @@ class HubServer(web.Server):
             timer.cancel()
 
     async def _answer(self, request: web.BaseRequest) -> web.Response:
+        response = await self._answer_or_decline(request)
+        response.headers[START_HEADER] = self._start
+        return response
+
+    async def _answer_or_decline(self, request: web.BaseRequest) -> web.Response:
         try:
             return await self._dispatch(request)
         except Declined as declined:
@@ -129,24 +148,34 @@ class HubServer(web.Server):
             return await self._answer_the_owner(request, name)
         if not root or not _RUN.fullmatch(run):
             raise Declined(400, f"this is a hub of disttrain, whose paths begin with {ROOT} and the name of a run")
+        if request.headers.get(START_HEADER, ANY_START) not in (ANY_START, self._start):
+            raise Declined(428, "it has started again")
         self._admit(request, run, name)
         is_prefix = not name or name.endswith("/")
         (check_prefix if is_prefix else check_name)(name)
+        entry = _IN_A_SERIES.fullmatch(name) if START_HEADER in request.headers else None
+        number = int(entry["number"]) if entry and entry["number"] else None
         match request.method, is_prefix:
             case "POST", _ if name in ("", AS_PRIVATE):
                 await asyncio.to_thread(self._disk.add_run, run, name == AS_PRIVATE)
                 return _response(201)
             case "PUT", False:
-                return _response(201 if await self._create(request, run, name) else 412)
+                return _response(201 if await self._create(request, run, name, number is not None) else 412)
+            case "GET", False if entry and number is None:
+                return _response(200, str(self._disk.last(run, entry["series"])).encode())
             case "GET", False:
-                data = await self._await_object(run, name, _wait_of(request))
+                is_past = entry is not None and number is not None and number < self._disk.last(run, entry["series"])
+                data = await self._await_object(run, name, 0.0 if is_past else _wait_of(request))
                 if gate := self._gates.get(run):
                     gate.caller(_token_of(request))  # it may have been revoked while it waited
-                return _response(404) if data is None else _response(200, data)
+                return _response(410 if is_past else 404) if data is None else _response(200, data)
             case "GET", True:
                 return _response(200, "\n".join(await asyncio.to_thread(self._disk.names, run, name)).encode())
             case "DELETE", True:
                 await asyncio.to_thread(self._disk.delete, run, name)
+                return _response(204)
+            case "DELETE", False if START_HEADER in request.headers:
+                await asyncio.to_thread(self._disk.forget, run, name)
                 return _response(204)
         raise Declined(405, "it does not know this request")
 
@@ -181,13 +210,13 @@ class HubServer(web.Server):
         if not self._allowances.setdefault(run, {}).setdefault(member, _Allowance(rate)).take():
             raise Declined(429, f"a run may make {rate:g} requests in a second")
 
-    async def _create(self, request: web.BaseRequest, run: str, name: str) -> bool:
+    async def _create(self, request: web.BaseRequest, run: str, name: str, is_of_a_series: bool) -> bool:
         data = await self._receive(request)
         if gate := self._gates.get(run):
             gate.check_object(_token_of(request), name, data)
         is_new = False
         try:
-            is_new = await asyncio.to_thread(self._disk.create, run, name, data)
+            is_new = await asyncio.to_thread(self._disk.create, run, name, data, is_of_a_series)
             return is_new
         finally:
             for appeared in self._waiting.get((run, name), ()):

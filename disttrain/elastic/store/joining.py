@@ -4,7 +4,7 @@ from disttrain.elastic.store.atomicity import check_atomic
 from disttrain.elastic.store.base import Store, StoreError
 from disttrain.elastic.store.buckets import BucketStore, FolderStore, with_settings
 from disttrain.elastic.store.hub_client import HubStore
-from disttrain.elastic.store.lines import HubAddress, JoinLine, OwnerLine, SiteLine, parse_hub
+from disttrain.elastic.store.lines import HubAddress, JoinLine, OwnerLine, SiteLine, parse_hub, parse_private_hub
 from disttrain.elastic.store.places import BucketPlace, HubPlace
 from disttrain.elastic.store.sealing import SealedStore
 from disttrain.elastic.store.secret import Secret
@@ -41,12 +41,7 @@ def new_private_line(hub: str, least: int = 1) -> OwnerLine:
     """Makes an empty private run, whose rounds wait for ``least`` sites. Raises ``UserError`` as :func:`new_line` does."""
     from disttrain.elastic.private.owning import new_run
 
-    if not isinstance(address := parse_hub(hub), HubAddress):
-        raise UserError(
-            "a private run needs a hub, because a bucket or folder cannot keep sites from deleting each other's objects: "
-            "start `disttrain hub`, and give the address that it prints"
-        )
-    return new_run(address, least)
+    return new_run(parse_private_hub(hub), least)
 
 
 def open_store(line: JoinLine, redeems: bool = True) -> Store:

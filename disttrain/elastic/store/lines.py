@@ -154,6 +154,15 @@ def parse_hub(text: str) -> HubAddress | Place:
     return place
 
 
+def parse_private_hub(text: str) -> HubAddress:
+    if not isinstance(address := parse_hub(text), HubAddress):
+        raise UserError(
+            "a private run needs a hub, because a bucket or folder cannot keep sites from deleting each other's objects: "
+            "start `disttrain hub`, and give the address that it prints"
+        )
+    return address
+
+
 def _split(text: str) -> tuple[Secret, Place]:
     secret, _, place = text.partition("@")
     return Secret.parse(secret), parse_place(place)

@@ -35,12 +35,16 @@ class Member(_Frozen):
     """None until the owner has admitted the site."""
     keys: Annotated[str, Field(pattern="^([0-9a-f]{2})*$")] = ""
     """The site's pair key and the run's keys, sealed for the site by HPKE."""
+    has_keys_by_number: bool = False
+    """Whether version 0.2 has admitted or revoked it. That derived keys from a site's number, which a lost list can repeat."""
 
 
 class Members(_Frozen):
     sites: dict[Annotated[int, Field(ge=1, lt=2**16)], Member] = {}
     revoked: tuple[int, ...] = ()
     """The numbers of revoked sites, in the order of their revocations. Each begins an epoch with a new key."""
+    is_over: bool = False
+    """Tells sites that are not admitted, and so can read nothing else, that nobody will admit them."""
 
     @property
     def epoch(self) -> int:

@@ -34,6 +34,7 @@ class SealedStore(Store):
         self.traffic = inner.traffic
         self.piece_bytes = inner.piece_bytes
         self.bills_requests = inner.bills_requests
+        self.has_series = inner.has_series
         self._cipher = AESGCM(secret.key)
         self._run = secret.run
         self._place = place
@@ -56,6 +57,12 @@ class SealedStore(Store):
 
     def delete_many(self, prefixes: Sequence[str]) -> None:
         self.inner.delete_many(prefixes)
+
+    def last(self, series: str) -> int | None:
+        return self.inner.last(series)
+
+    def forget(self, name: str) -> None:
+        self.inner.forget(name)
 
     def close(self) -> None:
         self.inner.close()

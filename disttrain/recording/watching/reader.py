@@ -1,22 +1,23 @@
-"""Reads a run's log for one who watches: every notice, no record twice, and the beats of a round that is open for long."""
+"""Reads a run's log for one who watches: the notices, no record twice, and the beats of a round that is open for long."""
 
 import random
 from bisect import bisect_left
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from itertools import pairwise
 
-from disttrain.elastic.protocol import figures
-from disttrain.elastic.protocol.messages import Notice, Record
+from disttrain.elastic.protocol import figures, thinning
+from disttrain.elastic.protocol.connection import Forgotten
+from disttrain.elastic.protocol.messages import Record
 from disttrain.elastic.protocol.pieces import STREAMS
 from disttrain.elastic.protocol.run_state import RunState
 from disttrain.recording.watching.history import RECENT_ROUNDS, History
 
 
 class Reader:
-    """Keeps ``run_state`` up to date, which must not follow the run by itself. Threads write under ``connection.changed``.
+    """Keeps ``run_state`` up to date, which must not follow the records by itself. Threads write under ``connection.changed``.
 
     The newest records are read first. Of those before them, at most ``most_earlier`` are read, evenly spread.
 
@@ -39,27 +40,10 @@ class Reader:
 
     def start(self) -> None:
         """Returns once the present is known, and goes on reading."""
-        while (data := self.connection.get(self._next_notice)) is not None:
-            self._add_notice(data)
-        self.connection.spawn(self._follow_notices)
+        self.run_state.follow_notices()
         self._catch_up()
         self._round = self.run_state.newest.number + 1
         self.connection.spawn(self._follow_records)
-
-    # --- notices -----------------------------------------------------------------------------------------------------
-
-    @property
-    def _next_notice(self) -> str:
-        return f"notice/{len(self.run_state.notices)}"
-
-    def _follow_notices(self) -> None:
-        while True:
-            self._add_notice(self.connection.await_object(self._next_notice))
-
-    def _add_notice(self, data: bytes) -> None:
-        with self.connection.changed:
-            self.run_state.notices = [*self.run_state.notices, Notice.decode(data)]
-            self.connection.changed.notify_all()
 
     # --- records -----------------------------------------------------------------------------------------------------
 
@@ -75,14 +59,24 @@ class Reader:
         recent = range(max(known, newest - RECENT_ROUNDS) + 1, newest + 1)
         self._together(partial(self._read, number, found.get(number)) for number in reversed(recent))
         if earlier := range(known + 1, recent.start):
-            chosen = _spread(earlier, 1 if self.num_backlogs else self._most_earlier)
+            chosen = self._kept(_spread(earlier, 1 if self.num_backlogs else self._most_earlier), earlier)
             with self.connection.changed:
                 self.num_backlogs += 1
             self.connection.spawn(self._read_backlog, chosen, found)
 
-    def _search(self, known: int) -> dict[int, bytes]:
+    def _kept(self, chosen: list[tuple[int, int]], among: range) -> list[tuple[int, int]]:
+        """Replaces each of the records that a hub has deleted by the one that stands for it."""
+        start, weights = self.run_state.spec.start, Counter[int]()
+        past = thinning.past_of(self.run_state.newest, start) if self.connection.store.has_series else 0
+        for number, weight in chosen:
+            weights[start + 1 + thinning.stand_in(number - start - 1, past)] += weight
+        return [(number, weight) for number, weight in weights.items() if number in among]
+
+    def _search(self, known: int) -> dict[int, bytes | None]:
         """Finds the newest record in few requests. Returns all that it has met, so that none is fetched again."""
-        found: dict[int, bytes] = {}
+        if (last := self.connection.last("record/")) is not None:
+            return {last: None} if last > known else {}
+        found: dict[int, bytes | None] = {}
 
         def is_missing(number: int) -> bool:
             if (data := self.connection.get(f"record/{number}")) is not None:
@@ -96,13 +90,16 @@ class Reader:
         bisect_left(range(known + 1, known + stride), True, key=is_missing)
         return found
 
-    def _read_backlog(self, chosen: list[tuple[int, int]], found: dict[int, bytes]) -> None:
+    def _read_backlog(self, chosen: list[tuple[int, int]], found: dict[int, bytes | None]) -> None:
         self._together(partial(self._read, number, found.get(number), weight) for number, weight in chosen)
         with self.connection.changed:
             self.num_backlogs -= 1
 
     def _read(self, number: int, data: bytes | None = None, weight: int = 1) -> None:
-        record = Record.decode(data or self.connection.await_object(f"record/{number}"))
+        try:
+            record = Record.decode(data or self.connection.await_object(f"record/{number}"))
+        except Forgotten:
+            return
         self.connection.wait_for(lambda: len(self.run_state.notices) >= record.notices)  # they say who its workers are
         record = figures.restored(self.connection, record)
         with self.connection.changed:

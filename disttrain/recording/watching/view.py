@@ -134,10 +134,12 @@ def state_of(reader: Reader) -> RunCondition:
 
 def _gathers_its_sites(run_state: RunState) -> bool:
     """A federated run has no founders, and its sites do not beat before the first round."""
-    return not (run_state.spec.founders or run_state.newest.number)
+    return not (run_state.spec.founders or run_state.newest.number > run_state.spec.start)
 
 
 def _what_it_waits_for(run_state: RunState) -> str:
+    if _gathers_its_sites(run_state) and run_state.spec.start:
+        return f"The run goes on after round {run_state.spec.start:,}, once its owner and its sites are back."
     if _gathers_its_sites(run_state):
         return "No round has closed yet. The first one needs the owner, and as many sites as federated.clients says."
     return f"The run waits until {run_state.spec.least} workers are there."
@@ -155,7 +157,7 @@ def view_of(reader: Reader, state: RunCondition, says: str = "") -> RunView:
     return RunView(
         state=state,
         says=says or SENTENCES.get(state) or _what_it_waits_for(run_state),
-        step=newest.step,
+        step=max(newest.step, run_state.spec.start),
         steps=newest.steps or None,
         seconds_left=_seconds_left(recent) if state == "training" else None,
         loss=next((loss for record in reversed(recent) if (loss := finite(record.loss)) is not None), None),
@@ -259,4 +261,5 @@ def _outsider_state(run_state: RunState, worker: int) -> tuple[SiteCondition, st
         return "paused", "pauses"
     if news:
         return "ready", "is ready for the next round"
-    return ("lost", f"lost: {newest.lost[worker]}") if worker in newest.lost else ("joining", "is joining")
+    lost = run_state.lost_by(newest)
+    return ("lost", f"lost: {lost[worker]}") if worker in lost else ("joining", "is joining")

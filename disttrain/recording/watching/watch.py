@@ -1,13 +1,14 @@
 """Makes views of the run in a store: once, or for as long as a page is served. A store that does not answer is a state, too."""
 
 import math
-from contextlib import closing, suppress
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 
 from disttrain.elastic.protocol.clock import Clock
 from disttrain.elastic.protocol.connection import Cancelled, Connection, Patience, as_user_errors, never
-from disttrain.elastic.protocol.run_state import RunState, name_of_spec, read_spec
-from disttrain.elastic.store.base import NobodyListens, Refused, Store, Unreachable
+from disttrain.elastic.protocol.run_state import RunState, has_begun, name_of_spec, read_spec
+from disttrain.elastic.store.base import Gone, NobodyListens, Refused, Store, Unreachable
 from disttrain.errors import UserError
 from disttrain.recording.watching.reader import Reader
 from disttrain.recording.watching.view import OVER, SENTENCES, RunView, plain, state_of, view_of
@@ -109,7 +110,7 @@ class Watch:
         """Returns whether a run has begun. Raises a UserError soon if the store does not answer."""
         brief = replace(self._patience, unreachable=self._patience.silence, refused=self._patience.beat / 4)
         try:
-            return self._connect(brief).get("run") is not None
+            return self._connect(brief).repeat(lambda: has_begun(self._store))
         except Cancelled as error:
             if isinstance(self._store.failure(0), NobodyListens):
                 raise HubGone(SENTENCES["hub_gone"]) from None
@@ -126,12 +127,15 @@ class Watch:
 
     def _follow(self) -> None:
         if not self._has_begun:
-            self._root.await_object("run")
+            self._root.await_object(name_of_spec(self._root.first_free("attempt/", 0)))
         reader = self._reader or self._read(EARLIER_FOR_A_PAGE)
         while state_of(reader) not in OVER:
             reader.look_for_life(self._patience.beat)
-            if reader.is_alive is False and self._root.get(f"attempt/{self._failed_attempts}") is not None:
-                self._root.await_object(name_of_spec(self._failed_attempts + 1))
+            if (
+                not reader.is_alive
+                and (ended := self._root.first_free("attempt/", self._failed_attempts)) > self._failed_attempts
+            ):
+                self._root.await_object(name_of_spec(ended))
                 reader = self._read(EARLIER_FOR_A_PAGE)
         reader.connection.wait_for(never, SILENCES_AFTER_THE_END * self._patience.silence)
         reader.connection.wait_for(lambda: not reader.num_backlogs)
@@ -145,6 +149,7 @@ class _Heeded(Store):
         self._inner, self._clock = inner, clock
         self.traffic, self.piece_bytes, self.bills_requests = inner.traffic, inner.piece_bytes, inner.bills_requests
         self.is_private, self.site_name, self.boxes = inner.is_private, inner.site_name, inner.boxes
+        self.has_series = inner.has_series
         self._failures: dict[str, tuple[float, Unreachable]] = {}
 
     def failure(self, seconds: float) -> Unreachable | None:
@@ -153,14 +158,25 @@ class _Heeded(Store):
         return next((error for since, error in self._failures.copy().values() if now - since >= seconds), None)
 
     def get(self, name: str, wait: float = 0.0) -> bytes | None:
+        with self._heeding(name):
+            return self._inner.get(name, 0.0 if name in self._failures else wait)  # so that an outage's end shows at once
+
+    def last(self, series: str) -> int | None:
+        with self._heeding(series):
+            return self._inner.last(series)
+
+    @contextmanager
+    def _heeding(self, name: str) -> Iterator[None]:
         try:
-            data = self._inner.get(name, 0.0 if name in self._failures else wait)  # so that an outage's end shows at once
+            yield
         except Unreachable as error:
             since, _ = self._failures.get(name, (self._clock.monotonic(), None))
             self._failures[name] = (since, error)
             raise
+        except Gone:
+            self._failures.pop(name, None)
+            raise
         self._failures.pop(name, None)
-        return data
 
     def list(self, prefix: str) -> list[str]:
         return self._inner.list(prefix)
