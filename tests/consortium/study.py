@@ -4,7 +4,7 @@ import json
 import os
 import shutil
 import time
-from contextlib import closing
+from contextlib import chdir
 from functools import partial
 from pathlib import Path
 
@@ -12,12 +12,13 @@ import pytest
 
 from disttrain.cli import main
 from disttrain.consortium.site import Site
-from disttrain.elastic.private.owning import invite
+from disttrain.elastic.private.owning import invite, revoke
 from disttrain.elastic.protocol.connection import Connection
 from disttrain.elastic.store.joining import JoinLine, OwnHub
 from disttrain.recording.output import read_metrics
 from tests.hosts import ENVIRONMENT
 from tests.launch.programs import Program
+from tests.store.backups import back_up, put_back
 from tests.waiting import wait_until
 
 NAMES = ("east", "north", "south")
@@ -98,8 +99,9 @@ def rounds_in(folder):
 
 
 class Study:
-    def __init__(self, server, folder, hub):
-        self.server, self.folder, self.hub = server, folder, hub
+    def __init__(self, server, folder):
+        self.server, self.folder, self.hub_folder = server, folder, folder / "hub"
+        self.hub = OwnHub("127.0.0.1", self.hub_folder)
         self.settings, self.programs, self.lines = (), [], {}
         for name in ("owner", "simulation"):
             (folder / name).mkdir()
@@ -126,10 +128,21 @@ class Study:
 
     def join(self, name, *more, faults=()):
         if name not in self.lines:
-            self.lines[name] = invite(self.owner, name).text()
+            with chdir(self.folder / "owner"):
+                self.lines[name] = invite(self.owner, name).text()
         return self.start(
             name, "join", self.lines[name], "data.paths=[ours.jsonl]", "recording.report=false", *more, faults=faults
         )
+
+    def revoke(self, name):
+        with chdir(self.folder / "owner"):
+            revoke(self.owner, name)
+
+    def back_up(self, is_atomic=True):
+        return back_up(self.hub, self.hub_folder, self.folder / f"backup{time.monotonic_ns()}", is_atomic)
+
+    def put_back(self, backup):
+        self.hub = put_back(self.hub, self.hub_folder, backup)
 
     def simulate(self, *more):
         ended(self.start("simulation", "federated", "study.yaml", *self.settings, *more))
@@ -137,12 +150,12 @@ class Study:
     def repeat(self, *more):
         self.simulate(*more, "--repeat", self.folder / "owner/runs/study")
 
-    def hold(self, round):
+    def hold(self, round, name="released"):
         """Returns a fault by which a site keeps its answer in that round until :meth:`release`."""
-        return partial(answering, held_up, round, self.folder / "released")
+        return partial(answering, held_up, round, self.folder / name)
 
-    def release(self):
-        (self.folder / "released").touch()
+    def release(self, name="released"):
+        (self.folder / name).touch()
 
     @property
     def rounds(self):
@@ -158,9 +171,9 @@ class Study:
 
 @pytest.fixture
 def study(server, tmp_path):
-    with closing(OwnHub("127.0.0.1", tmp_path / "hub")) as hub:
-        made = Study(server, tmp_path, hub)
-        yield made
-        for program in made.programs:
-            program.kill()
-            print("-----", *program.communicate(10), sep="\n")
+    made = Study(server, tmp_path)
+    yield made
+    for program in made.programs:
+        program.kill()
+        print("-----", *program.communicate(10), sep="\n")
+    made.hub.close()

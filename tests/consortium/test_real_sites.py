@@ -9,7 +9,6 @@ import pytest
 import torch
 
 from disttrain import random
-from disttrain.elastic.private.owning import revoke
 from disttrain.federated import federated_algorithms
 from disttrain.recording.report.page import render
 from disttrain.recording.report.reading import read_run
@@ -107,7 +106,7 @@ def test_a_site_is_added_and_another_revoked(study):
     owner = study.own("federated.rounds=16", "federated.min_completion=1", *COMPRESSED)
     east, north, south = study.join("east"), study.join("north", faults=[study.hold(12)]), study.join("south")
     wait_until(lambda: len(study.rounds) == 11)
-    revoke(study.owner, "north")
+    study.revoke("north")
     study.release()
     assert "revoked" in ended(north, 2)
     finish(study.join("west"), owner, east, south)

@@ -19,6 +19,12 @@ ELSEWHERE = {
     ("bring_your_own_data.md", '"tool_calls"'): "data/test_tool_calls.py::test_the_pages_row_is_learned",
     ("bring_your_own_data.md", '"parent_id"'): "data/test_trees.py::test_the_pages_messages_are_one_example",
     ("federated.md", "SignOfMean"): "simulation/test_federated.py::test_an_algorithm_of_the_users_own",
+    ("back_up_and_move_a_hub.md", "tar -"): (
+        "manual/test_backups.py::test_a_federated_run_outlives_the_hubs_disk_and_moves_with_its_folder"
+    ),
+    ("back_up_and_move_a_hub.md", "continue-run"): (
+        "manual/test_backups.py::test_a_private_run_of_scripts_gets_a_new_log_on_another_hub"
+    ),
     # These do the same in their own words.
     ("use_your_gpu.md", "doctor --gpu"): "launch/test_selftest.py::test_all_checks_run_as_processes_on_the_cpu",
     ("tutorial.md", "is back"): "launch/test_across_the_internet.py::test_two_hosts_behind_nat_stay_one_run_through_short_faults",

@@ -1,5 +1,6 @@
 import random
 import time
+from contextlib import closing
 from unittest.mock import Mock
 
 import pytest
@@ -15,7 +16,7 @@ from disttrain.elastic.protocol.run_state import RunState, new_spec
 from disttrain.elastic.store.base import Damaged, NobodyListens, Refused, Unreachable
 from disttrain.errors import UserError
 from tests.protocol.simulated_clock import SimulatedClock
-from tests.protocol.workers import QUICK, BucketRun, RealClock, Run, Worker, notices_of, payload_of
+from tests.protocol.workers import QUICK, BucketRun, HubRun, RealClock, Run, Worker, notices_of, payload_of
 from tests.store.memory import Faults, FaultyStore, MemoryStore
 from tests.waiting import wait_until
 
@@ -23,7 +24,7 @@ CALM = Patience(silence=20)
 in_both_stores = pytest.mark.parametrize("kind", [Run, BucketRun])
 
 
-def with_faults(seed, kind, coordinators=0, many=False):
+def with_faults(seed, kind, coordinators=0, many=False, **options):
     """Every call may be lost, repeated, slow or the last. Worker 0 never crashes, and links go down for longer than the grace.
 
     In two runs of three, workers also send NaN and huge deltas at random. Coordinators have the same faults, and crash more
@@ -31,7 +32,8 @@ def with_faults(seed, kind, coordinators=0, many=False):
     """
     draw = random.Random(seed)
     founders, size = draw.randint(1, 4) + rules.MANY * many, draw.choice([1000 if coordinators else 8, 1000])
-    run = kind(founders, rounds=25, size=size, patience=Patience(0.04 + 0.1 * many, 30, 30), clock=RealClock())
+    patience = Patience(kind.silence + 0.1 * many, 30, 30)
+    run = kind(founders, rounds=25, size=size, patience=patience, clock=RealClock(), **options)
     run.ahead = seed % 4
     run.broken = (0.3, 0.0, 0.1)[seed % 3]
 
@@ -56,6 +58,7 @@ def with_faults(seed, kind, coordinators=0, many=False):
             store.down = True
             time.sleep(draw.uniform(0, 0.2))
             store.down = False
+        run.between_faults(draw)
     return run
 
 
@@ -87,6 +90,15 @@ def test_whatever_fails_all_apply_the_same_records_and_no_payload_twice_or_unsou
         assert any(each.finished for each in others) or all(
             each.store.crashed or isinstance(each.ending, snapshots.NobodyLeft) for each in others
         )
+
+
+@pytest.mark.parametrize("seed", [pytest.param(seed, marks=[pytest.mark.slow] * (seed >= 1)) for seed in range(20)])
+def test_whatever_a_hub_loses_besides_nobody_goes_on_with_another_model(seed, tmp_path, monkeypatch):
+    """The hub is put back to earlier times. `tests/consortium/test_lost_hub.py` does the same to a run with an owner."""
+    monkeypatch.setattr("os.fsync", lambda _: None)
+    with closing(with_faults(seed, HubRun, folder=tmp_path)) as run:
+        records = run.end()
+    assert [each.previous for each in records[1:]] == [each.digest for each in records[:-1]]
 
 
 def test_without_faults_all_are_in_every_round_upload_once_and_space_stays_bounded():

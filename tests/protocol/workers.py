@@ -15,8 +15,10 @@ from disttrain.elastic.protocol.log import Log
 from disttrain.elastic.protocol.messages import Progress, Recipe, Record
 from disttrain.elastic.protocol.notices import Notices
 from disttrain.elastic.protocol.run_state import RunState, new_spec
+from disttrain.elastic.store.joining import OwnHub, new_line, open_store
 from disttrain.errors import UserError
 from tests.protocol.simulated_clock import SimulatedClock
+from tests.store.backups import back_up, put_back
 from tests.store.memory import FaultyStore, MemoryBucket, MemoryObjects, MemoryStore
 from tests.waiting import wait_until
 
@@ -96,6 +98,7 @@ class Worker:
         self.store = FaultyStore(run.new_store(), faults, seed)
         self.states, self.loads, self.error, self.log = {0: bytes(32)}, 0, None, None
         self.ending = None
+        self.has_ended_before_a_loss = False
         self.is_alive = False
         self.before_round = lambda round: None
         self.recipe = lambda round: RECIPE
@@ -148,6 +151,8 @@ class Worker:
 
 
 class Run:
+    silence = 0.04
+    """The patience under which faults make this kind of store lose members now and then."""
     ahead = 0
     broken = 0.0
 
@@ -155,12 +160,22 @@ class Run:
         self.shared, self.rounds, self.size, self.patience = MemoryObjects(), rounds, size, patience
         self.clock = clock or SimulatedClock()
         self.shared.changed = self.clock.condition()
-        MemoryStore(self.shared).create("run", new_spec(founders, **terms).encode())
+        self.begin(new_spec(founders, **terms))
         self.workers = [Worker(self, number) for number in range(founders)]
         self.coordinators, self.salts = [], {}
 
+    def begin(self, spec):
+        MemoryStore(self.shared).create("run", spec.encode())
+
     def new_store(self):
         return MemoryStore(self.shared, piece_bytes=400)
+
+    def between_faults(self, draw):
+        """Lets the store itself suffer something."""
+
+    def going_on(self):
+        """Returns the workers whose states must follow from the records that the store has now."""
+        return self.workers
 
     def start(self):
         for worker in self.workers:
@@ -211,6 +226,7 @@ class Run:
             assert each.commits <= sum(self.salts[record.mean.by] == each.salt for record in self.records() if record.mean)
         for worker in self.workers:
             assert worker.error is None
+        for worker in self.going_on():
             assert worker.states == {round: states[round] for round in worker.states}
         return self.records()
 
@@ -224,3 +240,62 @@ class BucketRun(Run):
 
     def new_store(self):
         return MemoryBucket(self.shared, self.piece_bytes, lambda: self.latency and self.clock.sleep(self.latency), self.requests)
+
+
+class HubRun(Run):
+    """A run through a real hub in ``folder``. Between other faults, that is put back to any earlier time."""
+
+    silence = 0.4
+
+    def __init__(self, *arguments, folder, clock=None, **options):
+        self.place, self.folder = folder, folder / "hub"
+        self.hub = OwnHub("127.0.0.1", self.folder)
+        self.line = new_line(self.hub.address)
+        self.backups, self.stores = [], []
+        self.rounds_at_loss = {}  # by worker, the last round that it may have heard of from a hub that has lost it
+        super().__init__(*arguments, clock=RealClock(), **options)
+
+    def begin(self, spec):
+        self.new_store().create("run", spec.encode())
+
+    def new_store(self):
+        self.stores.append(open_store(self.line))
+        return self.stores[-1]
+
+    def records(self):
+        with self.new_store() as store:
+            return [Record.decode(store.get(f"record/{number}")) for number in range(1, len(store.list("record/")) + 1)]
+
+    def between_faults(self, draw):
+        """One worker sleeps through some rounds, so it may not notice that they are lost, and go on from the backup."""
+        sleeper = draw.choice([each for each in self.workers if self._trains(each)] or self.workers).store
+        for _ in range(3):
+            goal = self._count() + draw.randint(1, 2)
+            self.wait_until(lambda goal=goal: self._count() >= goal or not any(map(self._trains, self.workers)))
+            sleeper.down = True
+            time.sleep(0.03)
+            self.backups.append(back_up(self.hub, self.folder, self.place / f"backup{len(self.backups)}"))
+        self.hub.close()
+        time.sleep(0.1)  # for those that have all that they need
+        for each in self.workers:
+            self.rounds_at_loss[each] = max(self._count(), self.rounds_at_loss.get(each, 0))
+            each.has_ended_before_a_loss = not each.is_alive or each.finished
+        self.hub = put_back(self.hub, self.folder, draw.choice([draw.choice(self.backups), *self.backups[-3:]]))
+        sleeper.down = False
+
+    def _count(self):
+        return len(list(self.folder.glob("runs/*/record/*")))
+
+    @staticmethod
+    def _trains(worker):
+        return worker.is_alive and not worker.store.down and not (worker.log and worker.log.has_lost_track)
+
+    def going_on(self):
+        """Whoever has seen what the hub has lost must have stopped there."""
+        stopped = [each for each in self.workers if each.store.inner.inner.has_lost or each.store.crashed]
+        assert all(max(each.states) <= self.rounds_at_loss[each] for each in stopped if not each.store.crashed)
+        return [each for each in self.workers if each not in stopped and not each.has_ended_before_a_loss]
+
+    def close(self):
+        for each in (*self.stores, self.hub):
+            each.close()

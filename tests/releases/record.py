@@ -19,6 +19,7 @@ from pathlib import Path
 import disttrain
 from tests.releases import instances, runs, surface
 from tests.releases.processes import python, succeed
+from tests.releases.record_federated import record_federated
 from tests.releases.record_hub import record_hub
 from tests.releases.stable import stable_names
 from tests.releases.version_numbers import numbers
@@ -81,6 +82,7 @@ def record_stored(server, folder):
         )
     shutil.copytree(HERE / "programs", folder / "programs", ignore=shutil.ignore_patterns("__pycache__"))
     record_hub(server, folder / "hub", hide_the_host)
+    record_federated(folder / "federated")
     stored = {name: record_run(server, folder, name, config) for name, config in runs.RUNS.items()}
     for name, program in PROGRAMS.items():
         succeed(server, folder, [f"programs/{program}", name, str(runs.STOP)], 2, hide_the_host)

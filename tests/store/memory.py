@@ -137,6 +137,7 @@ class FaultyStore(Store):
         self.traffic = inner.traffic
         self.piece_bytes = inner.piece_bytes
         self.bills_requests = inner.bills_requests
+        self.has_series = inner.has_series
         self.faults = faults or Faults()
         self.down = False
         self.crashed = False
@@ -156,6 +157,12 @@ class FaultyStore(Store):
 
     def delete_many(self, prefixes: Sequence[str]) -> None:
         self._attempt(lambda: self.inner.delete_many(prefixes))
+
+    def last(self, series: str) -> int | None:
+        return self._attempt(lambda: self.inner.last(series))
+
+    def forget(self, name: str) -> None:
+        self._attempt(lambda: self.inner.forget(name))
 
     def close(self) -> None:
         self.inner.close()

@@ -54,6 +54,8 @@ def read_spec(
                 "until its first host has begun it"
             )
         spec = RunSpec.decode(data)
+    if store.is_private and spec.protocol < PROTOCOL and not (only_reads or spec.config):
+        raise UserError("an earlier version of disttrain has begun this run: its owner lets it go on by `disttrain continue-run`")
     check_protocol(spec, only_reads)
     return spec, failed
 

@@ -3,7 +3,7 @@
 import json
 from typing import Annotated, Self
 
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import BaseModel, ConfigDict, Field, model_validator
 
 from disttrain.elastic.store.base import Refused
 from disttrain.versions import MEMBERS, NewerRelease
@@ -46,6 +46,12 @@ class Members(_Frozen):
     is_over: bool = False
     """Tells sites that are not admitted, and so can read nothing else, that nobody will admit them."""
 
+    @model_validator(mode="after")
+    def _revokes_only_its_sites(self) -> Self:
+        if not {*self.revoked} <= self.sites.keys():
+            raise ValueError("a revoked site is not on the list")
+        return self
+
     @property
     def epoch(self) -> int:
         return len(self.revoked)
@@ -68,4 +74,6 @@ class Members(_Frozen):
         except NewerRelease as error:
             raise Refused(str(error)) from None
         except (ValueError, TypeError, RecursionError):
-            raise Refused("the run's list of members is damaged: restore the hub's folder, or make a new run") from None
+            raise Refused(
+                "the run's list of members is damaged: restore the hub's folder, or remove the run there and continue it"
+            ) from None
