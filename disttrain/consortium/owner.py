@@ -74,7 +74,7 @@ class Owner:
         self._set_up(offer, version)
         try:
             if version is not None and not self._calls:
-                self._roll.await_return(facts.get("present", self._roll.names), self._serve_snapshots)
+                self._roll.await_return(facts.get("present", self._roll.names))
             while record.stop_at is None:
                 record = self._close_the_round_after(record)
         finally:

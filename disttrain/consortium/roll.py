@@ -2,7 +2,7 @@
 
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 
 from disttrain.consortium.calling import present
@@ -44,13 +44,12 @@ class Roll:
         self.names = self.names or sorted(list(offers)[:wanted])
         return Counter(offers.values()).most_common(1)[0][0]
 
-    def await_return(self, names: Collection[str], on_notices: Callable[[], None]) -> None:
+    def await_return(self, names: Collection[str]) -> None:
         """Waits for these sites, so that the first one back does not go on alone. Then the others have ``patience.stuck``."""
         clock, seconds = self._connection.clock, self._connection.patience.stuck
         deadline, told = math.inf, None
         while not self.is_to_stop and clock.monotonic() < deadline:
             known = len(self._run_state.notices)
-            on_notices()
             there = self._offers().keys()
             if not (absent := sorted({*names} - there - self._revoked())):
                 return

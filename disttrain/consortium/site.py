@@ -91,7 +91,7 @@ class Site:
         follower, connection = self._follower, self._connection
         if (call := follower.call) is not None:
             self._compare(call)
-        follower.catch_up()
+            follower.catch_up()  # before its first call, an owner may have no model yet
         self._note_the_records()
         follower.be_a_member()
         if call is not None and call.round == follower.rounds + 1 and call.round > self._asked_in:
@@ -102,10 +102,11 @@ class Site:
             self._serve(call)
 
         def has_news() -> bool:
-            return follower.call is not call or self._run_state.newest.number > follower.rounds or follower.has_ended
+            is_behind = call is not None and self._run_state.newest.number > follower.rounds
+            return follower.call is not call or is_behind or follower.has_ended
 
         if not connection.wait_for(has_news, connection.patience.stuck) and connection.is_in_touch:
-            logger.info(f"round {follower.rounds + 1} still waits for other sites, or for the owner's process")
+            logger.info(f"round {self._run_state.newest.number + 1} still waits for other sites, or for the owner's process")
 
     def _compare(self, call: Call) -> None:
         """Raises a UserError if this site does not fit the run."""

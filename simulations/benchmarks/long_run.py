@@ -6,7 +6,7 @@ All are the real commands, with tiny models and a hub on the loopback. `federate
 scripts under `local_sgd` with a round in every step, and a coordinator. Both are measured after a tenth of the rounds, and after
 all. The hub's disk is the median of some looks, since old records are deleted in batches.
 
-`status` posts the notices of so many pauses as a site does, and times the command through a relay that adds 20 ms to a round trip.
+`status` posts so many notices of pauses, and times the command through a relay that adds 20 ms to a round trip.
 """
 
 import argparse

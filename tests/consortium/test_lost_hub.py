@@ -61,7 +61,7 @@ def test_whenever_the_hub_is_put_back_to_whatever_time_at_most_the_round_in_prog
 @pytest.mark.parametrize("what", ["lost", "moved"])
 def test_the_same_command_continues_at_another_address_and_the_folder_has_a_model_meanwhile(study, what):
     programs = begin(study, "federated.rounds=9", *WITH_STATES, faults=[study.hold(6)])
-    reach(study, 5)
+    wait_until(lambda: any(study.hub_folder.glob("runs/*/record/5")), 120)
     for each in programs:
         each.kill()
         each.communicate(10)
