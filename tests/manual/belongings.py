@@ -48,6 +48,7 @@ def lay_out(page, texts):
     if page == "bring_your_own_data.md":
         Path("notes.jsonl.gz").write_bytes(gzip.compress(json.dumps({"text": "A note."}).encode()))
         Path("conversations.jsonl.gz").write_bytes(conversations())
+        Path("quiz.csv").write_text("passage,question,solution\n" + "".join(f"It is {n}.,Twice?,{2 * n}\n" for n in range(40)))
     if page == "train_a_large_model.md":
         Path("conversations.jsonl.gz").write_bytes(conversations())
     if page == "emulate_a_slow_network.md":
