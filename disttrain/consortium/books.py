@@ -15,7 +15,7 @@ from disttrain.federated.rounds import Counts
 from disttrain.log import logger
 from disttrain.parameters import sha256_of
 from disttrain.recording.display import Display
-from disttrain.recording.output import RunFolder, read_metrics
+from disttrain.recording.output import RunFolder
 from disttrain.recording.recorder import Recorder
 from disttrain.recording.summary import MEASURED, summary_of
 
@@ -23,11 +23,6 @@ KEYS = {"evaluations": "gradient_evaluations", "scored": "samples_scored"} | {
     name: name for name in ("bytes_up", "bytes_down", "clients_used", "clients_lost", "clients_refused", "void_rounds")
 }
 """The keys of a record, by the fields of :class:`Counts`."""
-
-
-def rounds_in(folder: RunFolder) -> list[dict[str, Any]]:
-    """Returns the lines of a folder's ``rounds.jsonl``."""
-    return list(read_metrics(folder.rounds)) if folder.rounds.is_file() else []
 
 
 class Books:

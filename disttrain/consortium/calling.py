@@ -110,7 +110,7 @@ class OpenRound(Arrivals):
         """A site that was started again may have sent two replies. A revoked site's reply does not count."""
         store, seats = self._connection.store, self._run_state.seats
         assert isinstance(store, PrivateStore)
-        revoked = store.revoked_workers()
+        revoked = store.revoked_workers(self._connection.folder)
         by_site = {seats[worker].name: (worker, head) for worker, head in super()._whole().items() if worker not in revoked}
         return dict(by_site.values())
 

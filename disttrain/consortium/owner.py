@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from disttrain.config import RunConfig
-from disttrain.consortium.books import Books, rounds_in
+from disttrain.consortium.books import Books
 from disttrain.consortium.calling import Calling, OpenRound, present
 from disttrain.consortium.kept_model import KeptModel
 from disttrain.consortium.messages import Call, Model, Offer, digest_of, folder_of, upload
@@ -34,7 +34,7 @@ from disttrain.federated.divergence import cure
 from disttrain.federated.links import compresses
 from disttrain.log import logger
 from disttrain.parameters import FlatParameters
-from disttrain.recording.output import RunFolder
+from disttrain.recording.output import RunFolder, read_metrics
 from disttrain.simulation.in_process import Diverged
 from disttrain.simulation.own_data import first_model
 
@@ -66,12 +66,15 @@ class Owner:
         self._calls = self._connection.first_free("call/", 0)
         record = run_state.newest
         version = standing(self._states, run_state.spec, record)
+        if version is None and self._states.versions():
+            raise UserError("the hub has lost rounds while this command started: give it again")
         facts = {} if version is None else self._states.facts(version)
         if (offer := self._meet(facts)) is None:
             logger.info("the run was stopped before its first round")
             run_state.post("halt")
             return False
         self._set_up(offer, version)
+        self._connection.delete("snapshot/")  # an earlier process may have left some
         try:
             if version is not None and not self._calls:
                 self._roll.await_return(facts.get("present", self._roll.names))
@@ -101,7 +104,8 @@ class Owner:
         return Model.decode(data).offer if (data := first_log.get("model")) else roll.meet(1)
 
     def _names_in_the_records(self) -> list[str]:
-        if not (named := [line["names"] for line in rounds_in(self._folder) if isinstance(line.get("names"), dict)]):
+        lines = read_metrics(self._folder.rounds) if self._folder.rounds.is_file() else ()
+        if not (named := [line["names"] for line in lines if isinstance(line.get("names"), dict)]):
             raise UserError(f"{self._folder.rounds} lacks the sites' names, and the run needs them: restore it")
         return list(named[-1].values())
 
@@ -121,6 +125,7 @@ class Owner:
             with users_mistakes(f"the state in {self._states.folder} is not of this model: "):
                 server.load(vectors, facts)
             self._authors = {int(client): worker for client, worker in facts.get("authors", {}).items()}
+            self._states.keep_only(version, version.round)
             logger.info(f"continuing after round {server.round}")
         if not self._folder.weights.exists():
             self._kept_model.note(server.x.clone())

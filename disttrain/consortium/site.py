@@ -9,7 +9,7 @@ import torch
 
 from disttrain.config import RunConfig
 from disttrain.consortium.alone import train_alone
-from disttrain.consortium.books import Books, rounds_in
+from disttrain.consortium.books import Books
 from disttrain.consortium.following import Follower
 from disttrain.consortium.kept_model import KeptModel
 from disttrain.consortium.messages import Call, Model, digest_of, upload
@@ -25,7 +25,7 @@ from disttrain.federated.links import Downlink
 from disttrain.federated.rounds import Block, Counts, SerialEngine, first_states
 from disttrain.federated.work import Plan, Vectors, Work
 from disttrain.log import logger
-from disttrain.recording.output import RunFolder
+from disttrain.recording.output import RunFolder, from_the_end
 from disttrain.simulation.federated import local_lr
 from disttrain.simulation.own_data import OwnDataProblem, first_model
 
@@ -57,7 +57,7 @@ class Site:
         self._format = ReplyFormat(self._section, self._problem.start)
         self._states, self._kept_model = States(folder.checkpoints), KeptModel(folder.weights, self._problem.module_at)
         self._first_state = first_states(self._section, self._engine.clients, self._problem.start, self._problem.sizes)
-        self._furthest = int(lines[-1]["step"]) if (lines := rounds_in(folder)) else 0  # the last round that it has seen
+        self._furthest = next((int(line["step"]) for _, line in from_the_end(folder.rounds) if line), 0)  # the last round seen
         self._books = Books(
             config, folder, max(rounds, self._furthest), corpus.task.units_per_sample, objective.unit(corpus.unit)
         )
@@ -128,9 +128,10 @@ class Site:
         """Takes the model that a call has confirmed. A call of this worker is from a living owner, and not from a backup."""
         rounds, path = self._follower.rounds, self._kept_model.path
         if rounds < self._furthest and self._worker in call.asked:
-            kept = (
-                f"; its model of then is in {path.rename(path.with_name('earlier_model.safetensors'))}" if path.exists() else ""
-            )
+            kept = ""
+            if path.exists():
+                earlier = path.rename(path.with_name("earlier_model.safetensors"))
+                kept = f"; its model of then is in {earlier}"
             logger.warning(f"the owner goes on after round {rounds}, although this site has seen round {self._furthest}{kept}")
             self._furthest = rounds
         if 0 < rounds >= self._furthest:

@@ -7,8 +7,10 @@ FACTOR, LEAST_RISE = 10, 10.0
 """A loss is far too high if it is so many times the first one, and has risen by at least so much."""
 ROUNDS = 5
 """A run has diverged after so many rounds in a row with such a loss. Fewer may be a spike, or unusual clients."""
-JUMP, MEMORY = 0.5, 0.9
-"""A loss is sound unless it exceeds the running mean by this share of it, and by this much more. That mean has this decay."""
+JUMP = 0.5
+"""A loss is sound unless it exceeds the lowest running mean by this share of that, and by this much more."""
+MEMORY, DRIFT = 0.9, 0.003
+"""The running mean's decay, and the rate at which its lowest value is forgotten, since harder data may have joined the run."""
 
 
 @dataclass
@@ -17,6 +19,7 @@ class LossWatch:
 
     first: float | None = None
     usual: float | None = None
+    lowest: float | None = None
     high_rounds: int = 0
 
     def note(self, loss: float) -> bool:
@@ -28,10 +31,10 @@ class LossWatch:
         if self.is_far_too_high(loss):
             self.high_rounds += 1
             return False
-        usual = loss if self.usual is None else self.usual
-        self.usual = MEMORY * usual + (1 - MEMORY) * loss
         self.high_rounds = 0
-        return loss <= usual + JUMP * (abs(usual) + 1)
+        self.usual = loss if self.usual is None else MEMORY * self.usual + (1 - MEMORY) * loss
+        self.lowest = self.usual if self.lowest is None else min(self.usual, self.lowest + DRIFT * (abs(self.lowest) + 1))
+        return loss <= self.lowest + JUMP * (abs(self.lowest) + 1)
 
     def is_far_too_high(self, loss: float) -> bool:
         return self.first is not None and loss > self.first + max((FACTOR - 1) * abs(self.first), LEAST_RISE)

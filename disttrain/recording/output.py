@@ -4,6 +4,7 @@ Scripts rely on the names of the files. ``metrics.jsonl`` has one record for eac
 """
 
 import json
+import mmap
 import secrets
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -21,13 +22,29 @@ def to_json(value: Any, indent: int | None = None) -> str:
 def read_metrics(path: Path) -> Iterator[dict[str, Any]]:
     """The records of a ``metrics.jsonl``, in order. Skips damaged lines: a crash while writing leaves half a line."""
     with path.open("rb") as file:
-        for line in file:
-            try:
-                record = json.loads(line)
-            except (ValueError, RecursionError):
-                continue
-            if isinstance(record, dict) and isinstance(record.get("step"), int | float):
-                yield record
+        yield from filter(None, map(_record_in, file))
+
+
+def from_the_end(path: Path) -> Iterator[tuple[int, dict[str, Any] | None]]:
+    """Yields the lines of such a file backwards: where each ends, and its record, which is None if it is damaged.
+
+    So the end of a long run's file is found at once. A missing file has no lines.
+    """
+    if not (path.is_file() and (end := path.stat().st_size)):
+        return
+    with path.open("rb") as file, mmap.mmap(file.fileno(), end, access=mmap.ACCESS_READ) as content:
+        while end:
+            start = content.rfind(b"\n", 0, end - 1) + 1
+            yield end, _record_in(content[start:end])
+            end = start
+
+
+def _record_in(line: bytes) -> dict[str, Any] | None:
+    try:
+        record = json.loads(line)
+    except (ValueError, RecursionError):
+        return None
+    return record if isinstance(record, dict) and isinstance(record.get("step"), int | float) else None
 
 
 def read_object(path: Path) -> dict[str, Any]:

@@ -6,11 +6,14 @@ from typing import Any
 
 from disttrain.recording.commands import resuming_options
 from disttrain.recording.display import Display
-from disttrain.recording.output import RunFolder, read_metrics, step_folder, to_json, write_atomically
+from disttrain.recording.output import RunFolder, from_the_end, step_folder, to_json, write_atomically
 from disttrain.recording.own_metrics import free_names
 from disttrain.recording.report import draw_pictures
 from disttrain.recording.summary import summary_lines
 from disttrain.recording.trackers import Trackers
+
+RECORDS_CHECKED = 1000
+"""A run that continues looks for damage in so many of its last records. So that takes no longer after a month."""
 
 
 class Recorder:
@@ -50,12 +53,21 @@ class Recorder:
             old = path.rename(path.with_name(f"metrics.{int(path.stat().st_mtime)}.jsonl"))
             self._display.say(f"the records of an earlier start, which left no checkpoint, are in {old.name} now")
             return
-        records = list(read_metrics(path))
-        if num_bad := len(path.read_bytes().splitlines()) - len(records):
+        kept: list[dict[str, Any]] = []
+        size = num_bad = 0
+        for end, record in from_the_end(path):
+            if len(kept) == RECORDS_CHECKED:
+                size = end
+                break
+            num_bad += record is None
+            kept += [record] if record is not None and record["step"] <= step else []
+        if num_bad:
             self._display.say(f"warning: {num_bad} damaged lines of {path.name} were removed")
-        kept = [record for record in records if record["step"] <= step]
-        write_atomically(path, "".join(to_json(record) + "\n" for record in kept))
-        last = kept[-1] if kept else {}
+        with path.open("r+b") as file:
+            file.seek(size)
+            file.write("".join(to_json(record) + "\n" for record in reversed(kept)).encode())
+            file.truncate()
+        last = kept[0] if kept else {}
         self.last = {key: value for key, value in last.items() if value is None or isinstance(value, int | float)}
 
     def log(self, record: dict[str, Any], seconds_left: float | None = None, metrics: Mapping[str, Any] | None = None) -> None:

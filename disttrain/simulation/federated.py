@@ -220,6 +220,7 @@ class FederatedRun(InProcessRun):
         self._loss, self._failures = LossMean(), 0
         self._losses = LossWatch()
         self._sound: Tensor | None = None  # the last model whose round had a sound loss
+        self._is_sound = True  # whether the last round had one
 
     def close(self) -> None:
         self._resources.close()
@@ -298,7 +299,8 @@ class FederatedRun(InProcessRun):
             self._losses.first = self.validate()["validation_loss"]
         before = self.federation.x.clone()
         counts = self.federation.step()
-        if self._losses.note(self.federation.loss) or self._sound is None:
+        self._is_sound = self._losses.note(self.federation.loss)
+        if self._is_sound or self._sound is None:
             self._sound = before
         if counts.clients_used:
             self._loss.add(self.federation.loss, 1)
@@ -343,7 +345,7 @@ class FederatedRun(InProcessRun):
         server, clients, counts = self.federation.state()
         shared = {"config": self.config.model_dump(mode="json"), "seconds": self.clock.seconds, "unlogged": self._loss.state()}
         shared |= {"server": server, "federation": counts, "objective": self.objective.state_dict()}
-        shared["losses"] = asdict(self._losses)
+        shared |= {"losses": asdict(self._losses)} | ({} if self._is_sound else {"sound": self._sound})
         self._store.save(self.steps_made, Snapshot(shared, clients), lambda seconds: True)
 
     def resume(self) -> None:
@@ -364,6 +366,7 @@ class FederatedRun(InProcessRun):
         for key, old, new in refuse_other_run(saved["config"], self.config.model_dump(mode="json"), self.config.strategy):
             self.display.say(f"note: {key} is {new} now, was {old}")
         self._losses = LossWatch(**saved.get("losses", {}))
+        self._sound, self._is_sound = saved.get("sound"), "sound" not in saved
         if "objective" in saved:
             self.objective.load_state_dict(saved["objective"])
         if (number := saved["federation"]["round"]) > self.total_steps:

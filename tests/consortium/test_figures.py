@@ -36,6 +36,20 @@ def test_a_spike_passes_and_no_model_on_the_way_up_is_sound():
     assert watch.has_diverged
 
 
+@pytest.mark.parametrize("growth", [1.02, 1.1, 3])
+def test_the_last_sound_model_of_a_slow_divergence_is_better_than_the_first(growth):
+    watch, loss, sound = LossWatch(2.3), 0.5, []
+    while not watch.has_diverged:
+        sound += [loss] * watch.note(loss)
+        loss *= growth
+    assert sound[-1] < 2
+
+
+def test_harder_data_are_sound_after_a_while():
+    watch = LossWatch(2.3)
+    assert [watch.note(loss) for loss in [0.5] * 50 + [1.5] * 50][-1]
+
+
 def assert_is_sound(path):
     assert max(float(each.abs().max()) for each in load_file(path).values()) < 5
 
@@ -46,6 +60,14 @@ def test_a_simulation_that_diverges_is_not_finished(study, rounds):
     assert f"by round {min(rounds, ROUNDS + 1)}. The last sound model is in runs/study/model.safetensors" in said
     assert "finished" not in said
     assert_is_sound(study.folder / "simulation/runs/study/model.safetensors")
+
+
+@slow
+def test_a_simulation_that_is_resumed_while_it_diverges_still_has_its_sound_model(study):
+    command = "simulation", "federated", "study.yaml", *TOO_FAST, "federated.rounds=20", "run.directory=run"
+    ended(study.start(*command, "training.stop_after=3"))
+    assert "diverged" in ended(study.start(*command, "training.resume=auto"), 1)
+    assert_is_sound(study.folder / "simulation/run/model.safetensors")
 
 
 @slow

@@ -103,6 +103,22 @@ def test_a_revocation_outlives_a_backup_and_nobody_waits_for_that_site(study):
 
 
 @slow
+def test_in_a_new_log_too_the_reply_of_a_revoked_site_does_not_count(study):
+    owner = study.own("federated.rounds=4")
+    east, north = study.join("east"), study.join("north")
+    south = study.join("south", faults=[study.hold(2), study.hold(3, "later")])
+    reach(study, 1)
+    study.put_back(only_its_identity(study.hub_folder, study.folder / "empty"))
+    study.release()
+    wait_until(lambda: len(list(study.hub_folder.glob("runs/*/again/*/round/3/from/*/head"))) == 2, 120)
+    study.revoke("north")
+    study.release("later")
+    for each, code in ((owner, 0), (east, 0), (south, 0), (north, 2)):
+        ended(each, code)
+    assert [sorted(each) for each in study.rounds[2:]] == [[0, 2]] * 2
+
+
+@slow
 def test_an_owner_that_is_older_than_its_hub_goes_back_only_if_told_to_and_sites_keep_the_newer_model(study):
     owner, *sites = begin(
         study, "federated.rounds=8", "federated.min_completion=1", faults=[study.hold(3), study.hold(7, "later")]

@@ -124,6 +124,20 @@ def test_a_run_of_scripts_goes_on_in_a_new_log_with_its_members_and_terms(study,
         assert state.connection.folder.startswith("again/"), "an object of the lost log would be valid in this one"
 
 
+def test_a_run_in_which_a_site_still_trains_is_not_continued(study):
+    (north,) = study.begin("north")
+    study.follow(north).answers_for = {0}
+    with pytest.raises(UserError, match="a site still trains"):
+        continue_scripts(study.line, parse_private_hub(study.hub.address))
+    assert study.owner.last("attempt/") == -1
+
+
+def test_a_hub_of_an_earlier_release_is_not_given_a_log_that_nobody_would_find(study, monkeypatch):
+    monkeypatch.setattr("disttrain.elastic.store.hub_server.START_HEADER", "Unknown")
+    with pytest.raises(UserError, match="too old to continue a run"):
+        continue_scripts(study.line, parse_private_hub(study.hub.address))
+
+
 def test_a_run_whose_members_nobody_has_is_not_continued(study):
     address = restore(study, None)
     shutil.rmtree(".disttrain/members")

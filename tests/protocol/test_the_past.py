@@ -105,6 +105,8 @@ def test_a_hub_keeps_few_records_and_notices_and_a_sleeper_and_status_do_without
 
         def steer(round):
             sleeper.store.down &= round < 100
+            if round == 50:
+                first.store.create("round/2/from/1/late", b"")
             if round % 4 == 0 and round < 100:
                 first.log.run_state.post("ready", 0)
             if 1 in first.log.last.contributors and round > 100:
@@ -116,6 +118,7 @@ def test_a_hub_keeps_few_records_and_notices_and_a_sleeper_and_status_do_without
         assert sleeper.states[run.rounds] == first.states[run.rounds]
         with run.new_store() as store:
             assert len(store.list("record/")) <= 12 + 8 + 3 * 4 + rules.FEWEST_KEPT * rules.LOADING_FACTOR * (run.rounds > 120)
+            assert not store.list("round/2/")
             assert len(store.list("notice/")) <= 4 * 4
         view = look(run.new_store(), QUICK)
         assert (view.state, view.exchanges) == ("finished", run.rounds)

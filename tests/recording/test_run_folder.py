@@ -26,6 +26,13 @@ def test_damaged_records_are_removed_and_the_others_go_on(tmp_path, capsys):
     assert "warning: 5 damaged lines of metrics.jsonl were removed" in capsys.readouterr().out
 
 
+def test_a_long_run_continues_from_the_end_of_its_records_and_keeps_the_earlier_ones(tmp_path):
+    folder = RunFolder(tmp_path)
+    folder.metrics.write_text("".join(json.dumps({"step": step}) + "\n" for step in range(1, 3000)))
+    assert Recorder(folder, Display(10, True), RunConfig().model_dump(mode="json"), step=2500).last == {"step": 2500}
+    assert [record["step"] for record in read_metrics(folder.metrics)] == list(range(1, 2501))
+
+
 @pytest.mark.parametrize("resume", ["auto", "never"])
 def test_a_folder_whose_name_is_too_long_is_one_sentence(tmp_path, resume):
     (tmp_path / "run.yaml").write_text("{}")

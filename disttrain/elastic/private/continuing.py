@@ -12,12 +12,13 @@ from disttrain.elastic.private.owning import BRIEF, ListKeeper, open_as_owner
 from disttrain.elastic.private.store import PrivateStore
 from disttrain.elastic.protocol.connection import Connection, as_user_errors
 from disttrain.elastic.protocol.messages import RunSpec, RunTerms
-from disttrain.elastic.protocol.run_state import name_of_spec
+from disttrain.elastic.protocol.run_state import RunState, name_of_spec
 from disttrain.elastic.store.base import Refused
 from disttrain.elastic.store.hub_client import HubStore
 from disttrain.elastic.store.hub_requests import NO_SUCH_RUN
 from disttrain.elastic.store.lines import HubAddress, OwnerLine
 from disttrain.errors import UserError
+from disttrain.log import logger
 
 PAYLOADS = ("round/", "snapshot/", "result/")
 
@@ -37,26 +38,49 @@ def is_on_its_hub(store: PrivateStore) -> bool:
 
 def continue_scripts(line: OwnerLine, address: HubAddress) -> OwnerLine:
     """Returns the line of a run of scripts at ``address``, where the first site to come begins the new log."""
-    line = replace(line, place=address.place)
+    line, copy = replace(line, place=address.place), OwnersCopy(line.run)
     with open_as_owner(line) as store, as_user_errors():
         if is_on_its_hub(store):
-            connection = Connection(store, BRIEF)
-            if (data := connection.get(name_of_spec(connection.first_free("attempt/", 0)))) and RunSpec.decode(data).config:
-                raise UserError("this is a federated run: `disttrain federated` continues it, with --hub and this address")
-        elif (copy := OwnersCopy(line.run)).read() is None:
+            if copy.read() is None:
+                logger.warning(f"there is no {copy.path}, so the hub's list of members stands: if that is from a backup, revoke "
+                               "again whoever you have revoked since")  # fmt: skip
+            _refuse_if_in_use(store)
+        elif copy.read() is None:
             raise UserError(f"neither the hub nor {copy.path} has this run's members: give this command in the folder in which "
                             "the run was made or coordinated. Otherwise make a new run, and invite its sites again")  # fmt: skip
     begin_a_new_log(line, address, None)
     return line
 
 
+def _refuse_if_in_use(store: PrivateStore) -> None:
+    connection = Connection(store, BRIEF)
+    connection.repeat(ListKeeper(store).change)  # the log may have authors that the hub's list lacks
+    if (data := connection.get(name_of_spec(connection.first_free("attempt/", 0)))) is None:
+        return
+    if RunSpec.decode(data).config:
+        raise UserError("this is a federated run: `disttrain federated` continues it, with --hub and this address")
+    try:
+        run_state = RunState.open(store, BRIEF, only_reads=True)
+    except UserError:  # nobody can train in a log that cannot be read
+        return
+    try:
+        if (living := run_state.living) and not run_state.is_over:
+            logger.info("asking whether a site still trains")
+            if run_state.is_answered_by(living):
+                raise UserError("a site still trains in this run: end all sites first, so that they save")
+    finally:
+        run_state.stop_following()
+
+
 def words_for_sites(before: OwnerLine, now: OwnerLine) -> str:
     """Returns a sentence that says what sites need to come back."""
-    if (kept := OwnersCopy(now.run).read()) is not None and not kept.members.current:
+    kept = OwnersCopy(now.run).read()
+    if kept is not None and not kept.members.current:
         return "The run has no members, so every site needs a new invitation"
+    whose = "its sites" if kept is None else ", ".join(site.name for site in kept.members.current.values())
     if before.place == now.place:
-        return "The sites' lines stay as they are"
-    return f"Each site keeps its line up to the @, and ends it with @{now.place.text()}"
+        return f"The lines of {whose} stay as they are"
+    return f"Each of {whose} keeps its line up to the @, and ends it with @{now.place.text()}"
 
 
 def begin_a_new_log(line: OwnerLine, address: HubAddress, spec: RunSpec | None) -> None:
@@ -65,6 +89,8 @@ def begin_a_new_log(line: OwnerLine, address: HubAddress, spec: RunSpec | None) 
         store = PrivateStore(hub, line, line.secret)
         connection, keeper = Connection(store, BRIEF), ListKeeper(store)
         connection.repeat(partial(hub.register, address.secret, is_private=True))
+        if connection.last("attempt/") is None:
+            raise UserError(f"the hub at {line.place} is too old to continue a run: upgrade disttrain there, and start it again")
         connection.repeat(partial(keeper.change, lambda members: members.model_copy(update={"is_over": False})))
         before = connection.first_free("attempt/", 0)
         for folder in PAYLOADS:

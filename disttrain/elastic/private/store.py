@@ -69,7 +69,7 @@ class PrivateStore(Store):
         """Returns the sites that are invited and not revoked, in the order of their invitations."""
         return [site.name for site in self.keyring().members.current.values()]
 
-    def revoked_workers(self, folder: str = "") -> set[int]:
+    def revoked_workers(self, folder: str) -> set[int]:
         """Returns the workers of revoked sites, as far as they are known, in the attempt that has this folder."""
         workers = self._ledgers[folder].workers if folder in self._ledgers else []
         return {worker for worker, author in enumerate(workers) if author.number in self.roster.known.members.revoked}

@@ -18,6 +18,8 @@ def clean_up(run_state: RunState, previous: Record, record: Record) -> None:
     if connection.store.has_series:
         for index in thinning.needless(thinning.past_of(previous, start), thinning.past_of(record, start)):
             _forget_record(connection, start + 1 + index)
+        if record.number % ROUNDS_TO_SWEEP == 0:
+            _delete_leftovers(connection, record)
 
 
 def forget_meeting(connection: Connection, name: str) -> None:
@@ -25,6 +27,13 @@ def forget_meeting(connection: Connection, name: str) -> None:
     if connection.store.has_series:
         connection.forget(f"agreed/{name}")
         connection.delete(f"aside/{name}/")
+
+
+def _delete_leftovers(connection: Connection, record: Record) -> None:
+    """Deletes what came after its round's cleanup, and what a process has left that died before it could clean up."""
+    rounds = {name.split("/")[1] for name in connection.names("round/")}
+    if folders := [f"round/{each}/" for each in sorted(rounds) if each.isdecimal() and int(each) < record.kept_from]:
+        connection.delete_many(folders)
 
 
 def _forget_record(connection: Connection, number: int) -> None:

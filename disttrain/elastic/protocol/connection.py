@@ -157,6 +157,9 @@ class Connection:
     def delete_many(self, prefixes: Sequence[str]) -> None:
         self.repeat(lambda: self.store.delete_many([self.folder + prefix for prefix in prefixes]), never)
 
+    def names(self, prefix: str) -> list[str]:
+        return [name.removeprefix(self.folder) for name in self.repeat(lambda: self.store.list(self.folder + prefix))]
+
     def forget(self, name: str) -> None:
         if self.store.has_series:
             self.repeat(lambda: self.store.forget(self.folder + name))

@@ -7,7 +7,7 @@
     run                         RunSpec        once, by whoever starts the run
     start/TOPIC                 Facts          what the first workers told each other, for newcomers to compare
     notice/K                    Notice         K = 0, 1, 2, ...: a worker comes, is ready, or has gone
-    summary/J                   Summary        stands for the notices before number 32 (J + 1)
+    summary/J                   Summary        stands for at least the first 32 (J + 1) notices
     successor                   text           the join line of the heir that continues an abandoned run
     round/R/from/W/head         Contribution   R = 1, 2, 3, ...: worker W's part in round R; then a newline and piece 0
     round/R/from/W/I            bytes          I = 1, 2, 3, ...: piece I of its payload

@@ -109,7 +109,6 @@ class RunState:
         self.coordinates = False
         self._seats = (0, sites.seats(spec, []))  # after so many notices
         self.notices = Notices()
-        self._sums_up = False
         self.newest = rules.first_record(spec)
         self.is_far_behind: Callable[[], bool] = lambda: True
         self.on_notice: Callable[[], None] = lambda: None
@@ -127,10 +126,11 @@ class RunState:
         connection = Connection(store, patience, clock)
         run_state = cls(connection, *read_spec(store, connection.patience, proposal, clock, only_reads))
         run_state.set_patience(connection.patience)
-        run_state._sums_up = run_state.spec.protocol == PROTOCOL and store.site_name is None  # no private site is trusted
         with as_user_errors():
             run_state._skip_to_newest()
-            run_state.follow_notices()
+            summed_up = run_state.follow_notices()
+        if run_state.spec.protocol == PROTOCOL and store.site_name is None:  # no private site is trusted with that
+            connection.spawn(run_state._keep_summing_up, summed_up)
         connection.spawn(run_state._look_for_records if store.bills_requests else run_state._follow_records)
         return run_state
 
@@ -290,12 +290,13 @@ class RunState:
         host = notice.text if (notice := self.notices.get(number)) else ""
         return host if host.isprintable() and host else "another host"
 
-    def follow_notices(self) -> None:
-        """Reads all that there are, and goes on reading."""
-        self._read_the_summary()
+    def follow_notices(self) -> int:
+        """Reads all that there are, and goes on reading. Returns how many summaries it has found."""
+        found = self._read_the_summary()
         while self._read_notice(len(self.notices), 0.0):
             pass
         self.connection.spawn(self._follow_notices)
+        return found
 
     def _follow_notices(self) -> None:
         while True:
@@ -335,8 +336,6 @@ class RunState:
                 self._know(self.notices.with_next(notice))
                 if notice.kind == "call" and notice.text in map(str, self.answers_for - self.ended.keys()):
                     self.connection.spawn(self.post, "here", None, notice.text)
-                if self._sums_up and len(self.notices) % NOTICES_IN_A_SUMMARY == 0:
-                    self.connection.spawn(self._sum_up, self.notices)
 
     def _know(self, notices: Notices) -> None:
         with self.connection.changed:
@@ -345,16 +344,25 @@ class RunState:
                 self.connection.changed.notify_all()
                 self.on_notice()
 
-    def _read_the_summary(self) -> None:
+    def _read_the_summary(self) -> int:
+        """Reads the last one, if that has news. Returns how many there are."""
         known = len(self.notices) // NOTICES_IN_A_SUMMARY
         while (count := self.connection.first_free("summary/", known)) > known:
             with suppress(Forgotten):
                 self._know(Notices(Summary.decode(self.connection.await_object(f"summary/{count - 1}"))))
-                return
+                break
+        return count
 
-    def _sum_up(self, notices: Notices) -> None:
-        """Everybody tries, so that it matters not who dies. The first one also deletes what is old."""
-        connection, data, number = self.connection, notices.summary.encode(), len(notices) // NOTICES_IN_A_SUMMARY - 1
+    def _keep_summing_up(self, number: int) -> None:
+        while True:
+            self._sum_up(number)
+            number += 1
+
+    def _sum_up(self, number: int) -> None:
+        """Everybody tries, so any of them may die. The first one also deletes what is old."""
+        connection = self.connection
+        connection.wait_for(lambda: len(self.notices) >= (number + 1) * NOTICES_IN_A_SUMMARY)
+        data = self.notices.summary.encode()
         if len(data) > MAX_OBJECT_BYTES // 2 or not connection.create(f"summary/{number}", data):
             return
         if (old := number - SUMMARIES_KEPT) >= 0:
