@@ -22,6 +22,7 @@ from disttrain.elastic.store.joining import JoinLine
 from disttrain.errors import UserError
 from disttrain.integrations.beginning import Request
 from disttrain.integrations.privacy_budget import Budget, Mechanism
+from disttrain.integrations.privacy_parts import ONE_BATCH, Parts
 from disttrain.log import logger
 
 TWISTER_WORDS = slice(24, 24 + 624 * 8)
@@ -52,6 +53,8 @@ class Privacy:
             )
         self._budget = Budget(Path(file).expanduser().resolve(), epsilon, delta)
         self._optimizer: Any = None
+        self._parts = Parts()
+        self._lacks_a_part = False
         self._is_paid = False
 
     @property
@@ -94,30 +97,58 @@ class Privacy:
     def _follow(self, optimizer: Any) -> None:
         if self._optimizer is not None or "pre_step" in vars(optimizer):
             raise UserError("a Privacy and its optimizer stay together: make both anew, with the same file")
+        if optimizer._step_skip_queue or optimizer._is_last_step_skipped:
+            raise UserError("attach(privacy=...): BatchMemoryManager has begun to divide batches already: call attach() first")
         self._optimizer = optimizer
+        optimizer.signal_skip_step = self._parts.note_signal
         optimizer.pre_step = partial(self._pre_step, optimizer.pre_step)  # Opacus's own hook comes only after the noise
         optimizer.original_optimizer.register_step_pre_hook(self._refuse_other_steps)
 
     def _pre_step(self, clip_and_add_noise: Callable[[], bool], closure: object = None) -> bool:
-        """Returns whether the inner optimizer is to step, which it is not in the middle of a divided batch."""
-        optimizer = self._optimizer
-        if all(getattr(parameter, "grad_sample", None) is None for parameter in optimizer.params):  # a skipped step
+        """Returns whether the inner optimizer is to step, which it is not in the middle of a divided batch.
+
+        A batch is one step, whether it is trained or skipped. If one part is left out, all are: which rows are in a part depends
+        on the other rows, so one more row could change the sum of the remaining parts by far more than the clipping norm.
+        """
+        optimizer, part = self._optimizer, self._parts.take()
+        is_skipped = all(getattr(parameter, "grad_sample", None) is None for parameter in optimizer.params)
+        if part is None and self._parts.is_in_a_batch and not is_skipped:
+            raise UserError(f"{ONE_BATCH}, and a divided one is not complete: take its other parts before any other batch")
+        self._lacks_a_part |= is_skipped and part is not None
+        if self._lacks_a_part:
+            optimizer._is_last_step_skipped = False  # or zero_grad() would keep the sum of the earlier parts
+        if is_skipped or self._lacks_a_part:
             optimizer.zero_grad(set_to_none=True)
         else:
-            self._clean_gradients()
-            self._renew_generators()
-            if not clip_and_add_noise():
-                return False
+            self._lacks_a_part = True  # in case the loop catches an error, and goes on
+            self._train(clip_and_add_noise, is_last=part != "earlier")
+            self._lacks_a_part = False
+        self._lacks_a_part &= self._parts.is_in_a_batch
+        self._is_paid = part != "earlier"
+        return self._is_paid
+
+    def _train(self, clip_and_add_noise: Callable[[], bool], is_last: bool) -> None:
+        """Adds the clipped gradients to the batch's sum. After its last part, adds the noise and counts the step."""
+        if problem := next(_problems_of_the_weights(self._optimizer), ""):
+            raise UserError(f"privacy=...: {problem}")
+        self._clean_gradients()
+        self._renew_generators()
+        self._optimizer._step_skip_queue = [not is_last]
+        with torch.autocast(self._optimizer.params[0].device.type, enabled=False):  # the noise gets the dtype of the sum
+            clip_and_add_noise()
+        if is_last:
             self._budget.spend(self._mechanism)
-        self._is_paid = True
-        return True
 
     def _clean_gradients(self) -> None:
-        """A NaN would pass the clipping and cancel the step, which tells that its sample was drawn."""
-        if self._optimizer.accumulated_iterations > 1:
-            raise UserError("privacy=... counts one batch in a step: divide a large one by Opacus's BatchMemoryManager")
-        for gradients in self._optimizer.grad_samples:
-            gradients.nan_to_num_(0.0, 0.0, 0.0)
+        """A NaN would pass the clipping and cancel the step, which tells that its sample was drawn.
+
+        Autocast leaves gradients in 16 bits, whose norms are too coarse to clip by.
+        """
+        optimizer = self._optimizer
+        if optimizer.accumulated_iterations > 1:
+            raise UserError(f"{ONE_BATCH}: divide a large one by Opacus's BatchMemoryManager")
+        for parameter, gradients in zip(optimizer.params, optimizer.grad_samples, strict=True):
+            gradients.data = gradients.to(parameter.dtype).nan_to_num_(0.0, 0.0, 0.0)  # the tensor keeps Opacus's marks
 
     def _refuse_other_steps(self, *_: Any) -> None:
         if not self._is_paid:
@@ -156,6 +187,7 @@ def _problems_of_the_loop(model: Any, optimizer: Any) -> Iterator[str]:
     elif not _is_opacus(optimizer, "DPOptimizer", "DPPerLayerOptimizer"):
         yield f"it needs the optimizer of Opacus's make_private, with flat or per_layer clipping, not {type(optimizer).__name__}"
     else:
+        yield from _problems_of_the_weights(optimizer)
         noised = set(map(id, optimizer.params))
         for name, parameter in model.named_parameters():
             if parameter.requires_grad and id(parameter) not in noised:
@@ -163,6 +195,13 @@ def _problems_of_the_loop(model: Any, optimizer: Any) -> Iterator[str]:
         for name, layer in model.named_modules():
             if isinstance(layer, nn.Embedding | nn.EmbeddingBag) and layer.max_norm is not None:
                 yield f"{name} changes the rows that the data look up, without noise: remove its max_norm"
+
+
+def _problems_of_the_weights(optimizer: Any) -> Iterator[str]:
+    for parameter in optimizer.params:
+        if parameter.dtype.itemsize < torch.float32.itemsize:
+            yield (f"trained weights in {parameter.dtype} would get their noise in that dtype, which is too coarse for ε to "
+                   "hold: keep them in float32, and compute under torch.autocast")  # fmt: skip
 
 
 def _problems_of_the_run(request: Request) -> Iterator[str]:

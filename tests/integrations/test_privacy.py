@@ -15,10 +15,12 @@ import pytest
 import torch
 from opacus import PrivacyEngine
 from opacus.utils.batch_memory_manager import BatchMemoryManager
+from opacus.utils.uniform_sampler import UniformWithReplacementSampler
 from torch.utils.data import DataLoader, TensorDataset
 
 import disttrain
 from disttrain import coordinating
+from disttrain.driver.member import ElasticMember
 from disttrain.elastic.private.owning import invite
 from disttrain.elastic.private.store import PrivateStore
 from disttrain.elastic.protocol.messages import Contribution
@@ -210,6 +212,126 @@ def test_odd_batches_make_one_finite_step_each_and_a_skipped_step_is_free(line, 
         loop.optimizer.original_optimizer.step()
 
 
+class DividedLoop:
+    """Row i has the gradient e_i, and there is hardly any noise. So a step's gradient shows its rows."""
+
+    def __init__(self, line, dtype=torch.float32, loader=(), **options):
+        self.module = torch.nn.Linear(48, 1, bias=False).to(dtype)
+        self.model, self.optimizer, self.loader = PrivacyEngine().make_private(
+            module=self.module,
+            optimizer=torch.optim.SGD(self.module.parameters(), 0.0),
+            data_loader=DataLoader(TensorDataset(torch.eye(48)), batch_size=12, **dict(loader)),
+            **{"noise_multiplier": 0.01, "max_grad_norm": 1.0, "loss_reduction": "sum"} | options,
+        )
+        self.privacy = disttrain.Privacy(self.loader, epsilon=1e9, delta=DELTA, file="budget.json")
+        self.privacy.guard(self.model, self.optimizer, Request(chosen("thin_link", {}), line=line))
+        self.parts = BatchMemoryManager(data_loader=self.loader, max_physical_batch_size=5, optimizer=self.optimizer).__enter__()
+        self.steps = []
+        self.optimizer.original_optimizer.register_step_pre_hook(self._note_rows)
+
+    def _note_rows(self, *_):
+        gradient = self.module.weight.grad
+        self.steps.append(None if gradient is None else torch.arange(48).repeat_interleave(gradient[0].round().long()).tolist())
+
+    def step(self, part=None):
+        if part is not None:
+            self.model(part[0]).sum().backward()
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+
+
+@pytest.fixture
+def batches(monkeypatch):
+    """Every pass draws these, in 3, 2, 1 and 3 parts. They overlap, as Poisson batches do."""
+    drawn = [list(range(12)), list(range(8, 16)), [3, 40], list(range(30, 43))]
+    monkeypatch.setattr(UniformWithReplacementSampler, "__iter__", lambda _: iter(drawn))
+    begin, iterators = DataLoader.__iter__, []
+    monkeypatch.setattr(DataLoader, "__iter__", lambda loader: iterators.append(begin(loader)) or iterators[-1])
+    yield drawn
+    for each in iterators:  # the garbage collector would close their pipes twice
+        if each._num_workers:
+            each._shutdown_workers()
+
+
+LOADERS = [{}, {"num_workers": 1}, {"num_workers": 1, "prefetch_factor": 4, "persistent_workers": True}]
+
+
+@pytest.mark.parametrize("loader", LOADERS)
+def test_a_noisy_step_has_one_whole_batch_whichever_part_is_left_out(line, batches, loader):
+    loop, batch_of_part = DividedLoop(line, loader=loader), [0, 0, 0, 1, 1, 2, 3, 3, 3]
+    for left_out in (0, 1, 2, 5, 8):
+        loop.steps.clear()
+        for number, part in enumerate(loop.parts):
+            loop.step(None if number == left_out else part)
+        assert loop.steps == [None if number == batch_of_part[left_out] else rows for number, rows in enumerate(batches)]
+    assert counted() == 5 * 3
+
+
+@pytest.mark.parametrize("loader", LOADERS)
+def test_steps_without_a_part_and_passes_without_steps_shift_nothing(line, batches, loader):
+    loop = DividedLoop(line, loader=loader)
+    next(iter(loop.parts))
+    list(loop.parts)
+    for part in loop.parts:
+        loop.step(part)
+        loop.step()
+    assert [rows for rows in loop.steps if rows is not None] == batches
+    assert counted() == len(batches)
+
+
+@pytest.mark.parametrize("loader", LOADERS[:2])
+@pytest.mark.parametrize(
+    ("taken", "message"),
+    [
+        (lambda loop: (part for number, part in enumerate(loop.parts) if number != 7), "for every part"),
+        (lambda loop: list(loop.parts), "for every part"),
+        (lambda loop: (next(iter(loop.parts)) for _ in range(3)), "a new pass in the middle"),
+        (lambda loop: [next(iter(loop.parts)), next(iter(loop.loader))], "is not complete"),
+        (lambda loop: loop.optimizer.signal_skip_step(), "not by signal_skip_step"),
+    ],
+)
+def test_a_loop_that_could_mix_two_batches_is_refused_before_it_does(line, batches, loader, taken, message):
+    loop = DividedLoop(line, loader=loader)
+    with pytest.raises(UserError, match=message):
+        list(map(loop.step, taken(loop)))
+    assert loop.steps == batches[: len(loop.steps)]
+
+
+def test_a_site_that_skips_steps_in_a_run_trains_whole_batches(line, coordinator, batches, monkeypatch):
+    loop = DividedLoop(line)
+    exchange = disttrain.attach(loop.model, loop.optimizer, "thin_link", steps=8, period=4, join=line, privacy=loop.privacy)
+    monkeypatch.setattr(ElasticMember, "is_behind", property(lambda member: member.step in (3, 4)))
+    monkeypatch.setattr(exchange.training.attached.balancer, "trains", lambda: exchange.step != 1)
+    while not exchange.should_stop:
+        for part in loop.parts:
+            loop.step(part if exchange.trains() else None)
+            if exchange.should_stop:
+                break
+    exchange.finish()
+    assert loop.steps == [batches[0], None, batches[2], batches[3], batches[0], batches[1]]
+    assert counted() == 5
+
+
+def test_weights_in_16_bits_are_refused_also_if_they_become_so_later(line):
+    with pytest.raises(UserError, match="keep them in float32"):
+        DividedLoop(line, torch.bfloat16)
+    loop = DividedLoop(line)
+    loop.model.half()
+    with pytest.raises(UserError, match=r"weights in torch\.float16"):
+        loop.step([torch.eye(48).half()])
+    assert (loop.steps, counted()) == ([], 0)
+
+
+@pytest.mark.parametrize("options", [{"max_grad_norm": 0.3}, {"clipping": "per_layer", "max_grad_norm": [0.3]}])
+def test_under_autocast_clipping_and_noise_are_in_float32(line, options):
+    loop, sums = DividedLoop(line, **options), []
+    loop.optimizer.attach_step_hook(lambda _: sums.append(loop.module.weight.summed_grad))
+    with torch.autocast("cpu", torch.bfloat16):
+        loop.step([torch.linspace(1, 2, 48)[None]])
+    assert sums[0].dtype == torch.float32
+    assert float(sums[0].norm()) == pytest.approx(0.3, rel=1e-5)
+
+
 def test_whatever_would_leak_is_refused_before_the_run_is_entered(study, line):
     for options, message in [
         ({"samples": ROWS}, "size of this site's data"),
@@ -220,6 +342,11 @@ def test_whatever_would_leak_is_refused_before_the_run_is_entered(study, line):
     ]:
         with pytest.raises(UserError, match=message):
             Loop().attach(**{"join": line} | options)
+    loop = Loop()
+    with BatchMemoryManager(data_loader=loop.loader, max_physical_batch_size=8, optimizer=loop.optimizer) as parts:
+        next(iter(parts))
+    with pytest.raises(UserError, match=r"call attach\(\) first"):
+        loop.attach(join=line)
     loop = Loop()
     loop.module.append(torch.nn.Linear(1, 1))
     with pytest.raises(UserError, match="would be sent without noise"):
