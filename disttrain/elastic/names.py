@@ -5,21 +5,26 @@ So living sites in one folder have different names, and a restart finds the one 
 
 import hashlib
 import os
-import re
 import secrets
 import socket
+import unicodedata
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
 from weakref import WeakSet
 
-from disttrain.elastic.protocol.messages import NAME
+from pydantic import TypeAdapter, ValidationError
+
+from disttrain.elastic.protocol.messages import SiteName
 from disttrain.errors import UserError
 
 FOLDER = ".disttrain"
 LONGEST_NAME = 48
-"""Leaves room for the endings that tell equal names apart."""
+"""Leaves room for the endings that tell equal names apart. In UTF-8, a name has at most 192 bytes, and fits a file's name."""
+JOINERS = {0x200C: None, 0x200D: None}
+"""Persian and Indic keyboards write these invisible characters, which only change the shapes of letters."""
+_SITE_NAME = TypeAdapter(SiteName)
 
 
 class Claim:
@@ -35,7 +40,7 @@ class Claim:
         self._descriptor: int | None = None
         try:
             self._lock(file)
-        except (OSError, ImportError) as error:
+        except (OSError, ImportError, UnicodeError) as error:
             self.release()
             if isinstance(error, BlockingIOError):
                 raise
@@ -75,16 +80,40 @@ if hasattr(os, "fork"):  # a DataLoader's processes would keep the name of a sit
     os.register_at_fork(after_in_child=_release_all)
 
 
+def normal_name(name: str) -> str:
+    """Returns one spelling for all that look alike, such as "ü" as one character or as two: Unicode's NFC, without joiners."""
+    normal = _composed(name)
+    return normal if _is_a_name(normal) else name  # NFC makes some letters longer
+
+
 def check_name(name: object) -> None:
-    if name is not None and not (isinstance(name, str) and len(name) <= LONGEST_NAME and re.fullmatch(NAME, name)):
-        raise UserError(f"a site's name has 1 to {LONGEST_NAME} letters, digits and signs of _.@-, and does not begin with one "
-                        f"of .@-; got {name!r:.80}")  # fmt: skip
+    if name is not None and not (isinstance(name, str) and _is_a_name(normal_name(name))):
+        raise UserError(f"a site's name has 1 to {LONGEST_NAME} letters, digits and signs of _.@-, in any alphabet, and begins "
+                        f"with a letter, a digit or _; got {name!r:.80}")  # fmt: skip
+
+
+def spelled_as_in(known: Collection[str], name: str) -> str:
+    """Returns a name as a run knows it, or else its normal spelling. Earlier releases have stored names as they were typed."""
+    normal = normal_name(name)
+    return name if name in known else next((each for each in known if normal_name(each) == normal), normal)
+
+
+def _composed(text: str) -> str:
+    return unicodedata.normalize("NFC", text.translate(JOINERS))
+
+
+def _is_a_name(text: str) -> bool:
+    try:
+        return 0 < len(_SITE_NAME.validate_python(text)) <= LONGEST_NAME
+    except ValidationError:
+        return False
 
 
 def claims(given: str | None, known: Collection[str] = ()) -> Iterator[Claim]:
     """Yields the names that this process could have: the ``given`` one alone, or else first those that the run has ``known``."""
     check_name(given)
     if given is not None:
+        given = spelled_as_in(known, given)
         try:
             yield Claim(given, Path(FOLDER, "given", given))
         except BlockingIOError:
@@ -103,4 +132,11 @@ def claims(given: str | None, known: Collection[str] = ()) -> Iterator[Claim]:
 
 
 def _plain(text: str) -> str:
-    return re.sub(r"[^\w-]+", "-", text).strip("-")[:20]
+    """Returns a folder's or host's name as a part of a site's, with a hyphen for every run of other characters."""
+    words = [""]
+    for each in _composed(text):
+        if each not in ".@" and _is_a_name(f"_{each}" if any(words) else each):
+            words[-1] += each
+        elif words[-1]:
+            words.append("")
+    return "-".join(words).strip("-")[:20]

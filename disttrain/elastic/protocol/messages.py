@@ -29,7 +29,7 @@ In a private run, what a site writes into start/, recipe/ and snapshot/R/ has fr
 import hashlib
 from typing import Annotated, Any, Literal, NamedTuple, Self
 
-from pydantic import BaseModel, ConfigDict, Field, NonNegativeInt, PositiveInt, ValidationError
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, NonNegativeInt, PositiveInt, ValidationError
 
 from disttrain.elastic.store.base import Refused
 
@@ -37,13 +37,20 @@ PROTOCOL = 7
 """The version of these messages and of their rules."""
 READABLE = (2, 3, 4, 5, 6, PROTOCOL)
 """Earlier versions lack only fields that have defaults. Their runs can be read, but their workers could not read ours."""
-NAME = r"\w[\w.@-]{0,63}"
-"""The form of a site's name."""
+NAME = r"[\p{L}\p{N}_][\p{L}\p{M}\p{N}_.@-]{0,63}"
+"""The form of a site's name: letters, marks and digits of any alphabet. Only pydantic reads this syntax, and ``re`` does not."""
 INLINE_BYTES = 512
 """A payload up to this size has no pieces. It stands in its contribution, and so in the record."""
 
 
+def printable(text: str) -> str:
+    """Returns another host's words, with spaces for the characters that could steer a terminal or turn the line around."""
+    return text if text.isprintable() else "".join(each if each.isprintable() else " " for each in text)
+
+
 SiteName = Annotated[str, Field(pattern=f"^({NAME})?$")]
+PlainText = Annotated[str, AfterValidator(printable)]
+"""Not for a record's fields, since cleaning them would change its digest."""
 
 
 class WireMessage(BaseModel):
@@ -75,7 +82,7 @@ class RunSpec(WireMessage):
     protocol: int
     founders: NonNegativeInt
     place: str
-    host: str
+    host: PlainText
     config: str = ""
     """The YAML that ``disttrain join`` runs; empty if every site has a script of its own."""
     least: PositiveInt = 1
@@ -123,8 +130,8 @@ class Notice(WireMessage):
     nonce: str
     """Tells its author that it is its own, after a lost answer."""
     worker: NonNegativeInt | None = None
-    text: str = ""
-    """A hello's host, or a reason."""
+    text: PlainText = ""
+    """A hello's host, or a reason. That is never an error's own text, which may quote a site's data."""
     place: str = ""
     """In a hello: equal for workers that write to the same folder."""
     name: SiteName = ""
