@@ -1,6 +1,8 @@
 """A site is a name: it comes back with its number, and nobody else gets that while it lives."""
 
+import re
 import shutil
+import sys
 from contextlib import ExitStack, chdir
 from pathlib import Path
 
@@ -10,13 +12,14 @@ from disttrain.elastic import names
 from disttrain.elastic.protocol import entering
 from disttrain.elastic.protocol.connection import Patience
 from disttrain.elastic.protocol.log import Log
-from disttrain.elastic.protocol.messages import RunTerms
+from disttrain.elastic.protocol.messages import Notice, RunTerms
 from disttrain.errors import UserError
 from disttrain.recording.watching.text import status
 from tests.store.memory import MemoryObjects, MemoryStore
 from tests.waiting import wait_until
 
 PATIENCE = Patience(silence=1.0)
+UNSEEN = ["a\x1b[2J", "a\u202eb", "a\u200fb", "a\u2066b", "a\u200bb", "\u200d", "\u0308a", "a\udcff"]
 
 
 class Hosts:
@@ -89,10 +92,42 @@ def test_a_given_name_is_refused_while_its_site_lives_and_taken_over_once_that_i
     assert wait_until(lambda: north.connection.given_up) == "another process has taken this site's place"
 
 
-@pytest.mark.parametrize("name", ["", "a b", "../up", ".hidden", "a/b", "a\n", "n" * 49, 7])
+@pytest.mark.parametrize("name", ["", "a b", "../up", ".hidden", "a/b", "a\n", "n" * 49, 7, *UNSEEN])
 def test_a_name_is_one_short_word(name):
     with pytest.raises(UserError, match="a site's name has 1 to 48 letters"):
         names.check_name(name)
+
+
+@pytest.mark.parametrize("name", ["दिल्ली", "กรุงเทพ", "القاهرة", "東京", "lab²", "\U00020bb7" * 48, "\u0958" * 48])
+def test_a_name_in_any_alphabet_is_held_by_a_lock_and_reaches_the_others(hosts, name):
+    first, second = hosts.enter(), hosts.enter(name=name)
+    assert seat(second) == (1, name)
+    assert wait_until(lambda: first.run_state.seats[1:])[0].name == name
+    with pytest.raises(UserError, match="another process in this folder"):
+        hosts.enter(name=name)
+
+
+@pytest.mark.parametrize(("typed", "normal"), [("Zu\u0308rich", "Z\u00fcrich"), ("علوم\u200cپزشکی", "علومپزشکی")])
+def test_spellings_that_look_alike_are_one_site(hosts, typed, normal):
+    _, first = hosts.enter(), hosts.enter(name=typed)
+    kill(first)
+    assert seat(first) == seat(hosts.enter(name=normal)) == (1, normal)
+
+
+@pytest.mark.parametrize(
+    ("folder", "name"),
+    [("दिल्ली", "दिल्ली"), ("Zu\u0308rich 2.0", "Z\u00fcrich-2-0"), ("lab²", "lab²"), ("-\u0308a\u202eb", "a-b"), ("…", "root")],
+)
+def test_an_automatic_name_keeps_the_letters_of_its_folder_and_host(hosts, monkeypatch, folder, name):
+    monkeypatch.setattr("socket.gethostname", lambda: "मुंबई.example.org")
+    assert seat(hosts.enter(folder)) == (0, f"{name}@मुंबई")
+
+
+def test_every_character_that_earlier_releases_took_for_a_name_still_makes_one():
+    letters = "".join(re.findall(r"\w", "".join(map(chr, range(sys.maxunicode + 1)))))
+    for start in range(0, len(letters), names.LONGEST_NAME):
+        names.check_name(name := letters[start : start + names.LONGEST_NAME])
+        assert Notice(kind="hello", nonce="", name=name).name == name
 
 
 def test_a_folder_that_cannot_be_written_gives_a_name_all_the_same(hosts):

@@ -18,7 +18,7 @@ def enter(store: Store, patience: Patience, name: str | None) -> tuple[RunState,
     """Enters a run as one site, and returns the worker. It starts the run if nobody has, or if that attempt has failed early."""
     if store.is_private:
         name = _invited_name(store, name)
-    claim = next(names.claims(name))
+    claim = next(names.claims(name, _invited(store)))
     proposal = new_spec(1, names=(claim.name,), claim=claim.token)
     try:
         run_state = RunState.open(store, patience, proposal)
@@ -49,17 +49,22 @@ def enter(store: Store, patience: Patience, name: str | None) -> tuple[RunState,
     return enter(store, patience, name)
 
 
+def _invited(store: Store) -> list[str]:
+    return [store.site_name] if store.site_name else []
+
+
 def _invited_name(store: Store, given: str | None) -> str:
     if store.site_name is None:
         raise UserError("this is the owner's line, which no site may have: join by the line of `disttrain invite OWNER NAME`")
-    if given not in (None, store.site_name):
+    if given is not None and names.normal_name(given) != names.normal_name(store.site_name):
         raise UserError(f"this line is the invitation of site {store.site_name}, not of {given}: leave the site's name out")
     return store.site_name
 
 
 def take_name(run_state: RunState, given: str | None, num_workers: int = 1) -> Claim:
     """Returns a name that no living site has, and ends the workers that have had it. Raises a UserError if ``given`` is taken."""
-    for claim in names.claims(given, list(dict.fromkeys(seat.name for seat in run_state.seats))):
+    known = [*_invited(run_state.connection.store), *dict.fromkeys(seat.name for seat in run_state.seats)]
+    for claim in names.claims(given, known):
         held = _holders_of(run_state, claim.of_workers(num_workers))
         living = [worker for worker in held if worker not in run_state.ended and not run_state.is_over]
         elsewhere = [worker for worker in living if run_state.seats[worker].claim != claim.token]

@@ -1,0 +1,37 @@
+"""An invitation's name, in any alphabet and spelling, is the one under which its site enters and is revoked."""
+
+from contextlib import closing
+
+import pytest
+
+from disttrain.cli import inviting
+from disttrain.elastic.private.owning import invite
+from disttrain.elastic.protocol import entering
+from disttrain.elastic.protocol.connection import Patience
+from disttrain.elastic.store.joining import JoinLine
+from disttrain.errors import UserError
+
+IN_LETTERS, IN_SYLLABLES = "\u1109\u1165\u110b\u116e\u11af", "서울"
+
+
+def name_in_the_run(study, line, given):
+    run_state, worker = entering.enter(study.open(line), Patience(), given)
+    with closing(run_state):
+        return study.follow(study.owner).seats[worker].name
+
+
+@pytest.mark.parametrize(("typed", "name"), [("दिल्ली", "दिल्ली"), ("lab²", "lab²"), ("Zu\u0308rich", "Z\u00fcrich")])
+def test_a_site_is_invited_enters_and_is_revoked(study, capsys, typed, name):
+    inviting.invite(study.line.text(), typed)
+    assert name_in_the_run(study, JoinLine.parse(capsys.readouterr().out.strip()), typed) == name
+    with pytest.raises(UserError, match="is invited already"):
+        inviting.invite(study.line.text(), name)
+    inviting.revoke(study.line.text(), typed)
+    assert 0 in study.follow(study.owner).ended
+
+
+@pytest.mark.parametrize("given", [None, IN_SYLLABLES])
+def test_a_name_that_an_earlier_release_has_stored_as_it_was_typed_stays(study, given):
+    assert name_in_the_run(study, invite(study.line, IN_LETTERS), given) == IN_LETTERS
+    inviting.revoke(study.line.text(), IN_LETTERS)
+    assert 0 in study.follow(study.owner).ended
