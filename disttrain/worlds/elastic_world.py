@@ -21,7 +21,7 @@ from torch import Tensor
 from disttrain.elastic.protocol import entering, sites
 from disttrain.elastic.protocol.connection import Patience, as_user_errors
 from disttrain.elastic.protocol.log import Log, Outcome
-from disttrain.elastic.protocol.messages import Facts, Meeting, Record
+from disttrain.elastic.protocol.messages import Facts, Meeting, Record, printable
 from disttrain.elastic.protocol.rules import LEFT as LEFT
 from disttrain.elastic.protocol.run_state import RunState
 from disttrain.elastic.store.base import Store
@@ -166,7 +166,7 @@ class ElasticWorld(GatheringWorld):
         """The sites that have been there and are not any more, with the reason."""
         run_state = self.log.run_state
         gone = {worker: notice.text for worker, notice in run_state.ended.items() if notice.kind == "gone"}
-        reasons = run_state.lost_by(self.log.last) | gone
+        reasons = {worker: printable(reason) for worker, reason in run_state.lost_by(self.log.last).items()} | gone
         latest = sites.holders(run_state.seats).items()
         return {site: reasons[worker] for site, worker in latest if worker in reasons and site != self.site_of(self.log.worker)}
 

@@ -1,7 +1,7 @@
 """Says what a record means for the user: who comes and goes, and whose work does not count."""
 
 from disttrain.elastic.protocol import rules
-from disttrain.elastic.protocol.messages import Record
+from disttrain.elastic.protocol.messages import Record, printable
 from disttrain.elastic.protocol.run_state import RunState
 from disttrain.log import logger
 
@@ -95,7 +95,7 @@ class Teller:
         count = "1 takes part" if len(record.members) == 1 else f"{len(record.members)} take part"
         for worker in (*previous.members, *previous.paused):
             if worker in record.lost:
-                logger.info(f"step {record.step}: {seats[worker].label} is lost: {record.lost[worker]}; {count}")
+                logger.info(f"step {record.step}: {seats[worker].label} is lost: {printable(record.lost[worker])}; {count}")
             elif worker in record.paused.keys() - previous.paused.keys():
                 logger.info(f"step {record.step}: {seats[worker].label} pauses, to evaluate or save perhaps; {count}")
         for worker in record.members:
