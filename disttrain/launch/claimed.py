@@ -16,13 +16,17 @@ from cyclopts import App, CycloptsError
 
 from disttrain.errors import AlreadyReported, UserError
 from disttrain.forwarding import legacy
-from disttrain.process.shutdown import DONE, FAILED, USERS_MISTAKE, describe
+from disttrain.process.shutdown import DONE, FAILED, USERS_MISTAKE, describe, first_line_of, lacks_memory
 
 if TYPE_CHECKING:
     from disttrain.config import LoadedConfig
     from disttrain.recording.output import RunFolder
 
 STDOUT = 1
+CURES_FOR_MEMORY = (
+    "Give this command more memory or a larger GPU, and see whether `ulimit -v` limits it. A model needs less with adapters "
+    "(model.lora), with model.gradient_checkpointing=true, or with a smaller batch_size"
+)
 
 
 def _nobody_reads_the_output() -> bool:
@@ -30,6 +34,14 @@ def _nobody_reads_the_output() -> bool:
     faults = select.poll()
     faults.register(STDOUT, select.POLLERR)
     return bool(faults.poll(0))
+
+
+def _shortage(error: Exception) -> str:
+    """Returns the message for a lack of memory or of room on a disk. Any other error has none, and keeps its traceback."""
+    if lacks_memory(error):
+        return f"out of memory ({first_line_of(error) or type(error).__name__}). {CURES_FOR_MEMORY}"
+    kind, reason = describe(error)
+    return reason if kind == "disk" else ""
 
 
 def _run(app: App, arguments: Sequence[str]) -> int:
@@ -54,12 +66,11 @@ def exit_code_of(app: App, arguments: Sequence[str] | None) -> int:
         return USERS_MISTAKE
     except AlreadyReported:
         return USERS_MISTAKE
-    except OSError as error:
+    except Exception as error:
         if isinstance(error, BrokenPipeError) and _nobody_reads_the_output():
             os.dup2(os.open(os.devnull, os.O_WRONLY), STDOUT)  # or Python's last flush would complain
             return 128 + signal.SIGPIPE
-        kind, reason = describe(error)
-        if kind != "disk":
+        if not (reason := _shortage(error)):
             raise
         print(f"disttrain: {reason}", file=sys.stderr)
         return FAILED

@@ -47,6 +47,14 @@ LOST_PEER = (
     "NCCL communicator was aborted",
     "Watchdog caught collective operation timeout",
 )
+NO_MEMORY = (
+    "DefaultCPUAllocator",
+    "Cannot allocate memory",  # from mmap, for a file of weights
+    "std::bad_alloc",
+    "CUDA error: out of memory",
+    "_STATUS_ALLOC_FAILED",  # cuBLAS's and cuDNN's
+    "failed to map segment from shared object",  # an import under `ulimit -v`
+)
 UNWRITABLE = (errno.ENOSPC, errno.EDQUOT, errno.EROFS)
 WRAPPING = re.compile(r"(Got the following error when running the callback: \w+: )*(\[[^]]*\.cc:\d+\] )?")
 """The text that torch and gloo put before the reason when an error passes through DDP's futures."""
@@ -161,6 +169,7 @@ def report_failure(
     is_second_hand = kind == "peer" and info.processes > 1  # the process at fault writes to the same file
     if folder is not None and folder.is_dir() and not is_second_hand:
         failure = {"rank": info.rank, "host": socket.gethostname(), "kind": kind, "reason": reason + place, "saved": saved}
+        failure["public_reason"] = _public_reason(error, kind)
         path = folder / f"failure.rank{info.rank}.json"
         try:
             path.write_text(json.dumps(failure | {"traceback": traceback.format_exception(error)}, indent=1))
@@ -198,6 +207,25 @@ def _place(trace: TracebackType | None) -> str:
     return f" ({frames[-1].filename}, line {frames[-1].lineno})" if frames else ""
 
 
+def first_line_of(error: BaseException) -> str:
+    return (str(error).strip().splitlines() or [""])[0]
+
+
+def lacks_memory(error: BaseException) -> bool:
+    """Whether an allocation has failed, on the host or on a GPU."""
+    is_of_its_class = isinstance(error, MemoryError) or type(error).__name__ == "OutOfMemoryError"
+    return is_of_its_class or any(sign in first_line_of(error) for sign in NO_MEMORY)
+
+
+def _public_reason(error: BaseException, kind: str) -> str:
+    """Returns what other sites may learn of a failure. An error's own text may quote a row of this site's data."""
+    if kind == "disk":
+        return "its disk cannot be written"
+    if kind == "peer":
+        return "its processes have lost each other"
+    return "it has run out of memory" if lacks_memory(error) else f"it has failed with {type(error).__name__}"
+
+
 def describe(error: BaseException, has_shards: bool = False) -> tuple[str, str]:
     """A failure's kind and a one-line reason. Kinds: user's ``mistake``, lost ``peer``, full ``disk``, other ``error``.
 
@@ -207,17 +235,17 @@ def describe(error: BaseException, has_shards: bool = False) -> tuple[str, str]:
         return "mistake", str(error)
     if isinstance(error, OSError) and error.errno in UNWRITABLE:
         return "disk", f"{error.filename or 'the run folder'} cannot be written: {error.strerror}"
-    first_line = (str(error).strip().splitlines() or [""])[0]
+    first_line = first_line_of(error)
     if isinstance(error, RuntimeError) and any(sign in str(error) for sign in LOST_PEER):
         return "peer", f"lost the connection to another worker ({WRAPPING.sub('', first_line)})"
     if "find_unused_parameters" in str(error):
         first_line = "some parameters got no gradient in a step; if that is meant, set strategy.find_unused_parameters=true"
     if found := NOT_DETERMINISTIC.search(first_line):
         first_line = f"{found[1]} has no deterministic version: replace it, or set training.deterministic=false"
-    if type(error).__name__ == "OutOfMemoryError" or "DefaultCPUAllocator" in first_line:
-        from disttrain.process.memory import cures  # imports torch
+    if lacks_memory(error) and "torch" in sys.modules:  # otherwise not even torch has fitted
+        from disttrain.process.memory import cures
 
-        first_line += f" {cures(has_shards)}"
+        first_line = f"{first_line or 'out of memory.'} {cures(has_shards)}"
     if "on the same device" in first_line or "on the expected device" in first_line:
         first_line += "; move every batch to run.device"
     return "error", f"{type(error).__name__}: {first_line}"

@@ -27,6 +27,7 @@ from disttrain.process.shutdown import StopRequest, describe
             "error",
             "strategy.find_unused_parameters",
         ),
+        (MemoryError(), "error", "MemoryError: out of memory. To need less memory"),
         (KeyError("x"), "error", "KeyError: 'x'"),
         (OSError(errno.ENOSPC, "No space left", "run/config.yaml"), "disk", "run/config.yaml cannot be written: No space left"),
         (ValueError(""), "error", "ValueError"),
