@@ -13,6 +13,7 @@ from disttrain import huggingface_files
 from disttrain.component import PathText
 from disttrain.errors import UserError
 from disttrain.models.base import ModelConfig
+from disttrain.process.shutdown import lacks_memory
 
 SETTINGS, ADAPTER_SETTINGS, GENERATION_SETTINGS = "config.json", "adapter_config.json", "generation_config.json"
 TOKENIZER_FILES = ("tokenizer.json", "tokenizer.model", "spiece.model", "vocab.json", "vocab.txt")
@@ -128,6 +129,8 @@ def stored_dtypes(folder: Path) -> set[str]:
             with safe_open(path, "pt") as file:
                 found |= {file.get_slice(name).get_dtype() for name in file.keys()}  # noqa: SIM118 - it is no dict
         except (SafetensorError, OSError) as error:
+            if lacks_memory(error):
+                raise
             raise UserError(f"model.path: {path} is unreadable ({error}): fetch it again") from None
     return {dtype for dtype in found if "F" in dtype}
 
@@ -138,4 +141,6 @@ def blamed_on(setting: str) -> Iterator[None]:
     try:
         yield
     except Exception as error:
+        if lacks_memory(error):  # no setting is at fault
+            raise
         raise UserError(f"model.{setting}: {error}") from error
