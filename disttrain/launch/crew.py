@@ -7,14 +7,26 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from disttrain.elastic.protocol import rules
 from disttrain.elastic.protocol.connection import Cancelled
 from disttrain.elastic.protocol.run_state import RunState
+from disttrain.elastic.protocol.snapshots import DESERTED
 from disttrain.elastic.store.joining import JoinLine
 from disttrain.launch.gang import Gang
 from disttrain.launch.relay import say
-from disttrain.launch.supervision import GRACE_SECONDS, Ending, Process, Processes, ending_of, log_stems, reason_of, start_worker
+from disttrain.launch.supervision import (
+    GRACE_SECONDS,
+    Ending,
+    Process,
+    Processes,
+    ending_of,
+    log_stems,
+    public_reason_of,
+    reason_of,
+    start_worker,
+)
 from disttrain.process.rank_info import RankInfo
-from disttrain.process.shutdown import DONE, STOPPED, USERS_MISTAKE
+from disttrain.process.shutdown import DONE, FAILED, STOPPED, USERS_MISTAKE
 
 
 class Crew:
@@ -22,6 +34,9 @@ class Crew:
 
     ``others_here`` workers of other launchers share this machine's cores. All write to the terminal, where one of them speaks.
     A sharded worker has several ``processes``.
+
+    A new worker needs the state from a living one. If there is none, the crew ends with ``restarts`` left, and its launcher may
+    continue from a checkpoint.
     """
 
     def __init__(
@@ -38,7 +53,8 @@ class Crew:
         self._command, self._folder, self._run_state, self._line = command, folder, run_state, line
         self._each = processes
         self._sharing = (processes or len(numbers)) + others_here
-        self._restarts = restarts
+        self.restarts = restarts
+        self._has_restarted = False
         self._lost: set[int] = set()
         self._first_end: float | None = None
         self.numbers = list(numbers)
@@ -56,7 +72,7 @@ class Crew:
     def watch(self, codes: dict[int, int]) -> Ending | None:
         """Notes lost workers; returns how this host's part of the run has ended, if it has."""
         if USERS_MISTAKE in codes.values():
-            return self.end()
+            return self._end_by_a_mistake()
         for place, code in codes.items():
             if code not in (DONE, STOPPED) and place not in self._lost:
                 self._lose(place, code)
@@ -74,6 +90,14 @@ class Crew:
         codes = self.processes.end(GRACE_SECONDS)
         return ending_of({self.numbers[place]: code for place, code in codes.items()}, self._folder)
 
+    def _end_by_a_mistake(self) -> Ending:
+        """It is nobody's mistake if a worker finds no state after a failure. Its restart then does not count."""
+        ending = self.end()
+        if DESERTED not in ending.reason or not (self._has_restarted or self._lost):
+            return ending
+        self.restarts += self._has_restarted
+        return Ending(FAILED, "a worker has waited in vain for a snapshot", final=False)
+
     def report_the_rest(self) -> None:
         """Tells the run of the workers that have ended without a word. Otherwise it would wait for them."""
         for number in self.numbers:
@@ -82,16 +106,23 @@ class Crew:
 
     def _lose(self, place: int, code: int) -> None:
         run_state, number = self._run_state, self.numbers[place]
-        reason = reason_of(number, code, self._folder)
-        run_state.post_briefly("gone", number, reason)
+        run_state.post_briefly("gone", number, public_reason_of(number, code, self._folder))
         self._lost.add(place)
         seat = run_state.seats[number]
-        what = f"{seat.label} has ended: {reason}"
+        what = f"{seat.label} has ended: {reason_of(number, code, self._folder)}"
         with suppress(Cancelled):
-            if self._restarts and set(run_state.present) - {number}:  # one of these must give it the state
+            if self.restarts and self._may_get_the_state():
                 self.numbers[place] = run_state.enrol(seat.place, name=seat.name, claim=seat.claim, replaces=number)
-                self._restarts -= 1
+                self.restarts -= 1
+                self._has_restarted = True
                 self._lost.remove(place)
                 self.processes.start_again(place)
-                what += f"; it is started again ({self._restarts} restarts left)"
+                what += f"; it is started again ({self.restarts} restarts left)"
         say(what, self._folder)
+
+    def _may_get_the_state(self) -> bool:
+        """Whether a worker that has it may still live. One that pauses to evaluate counts too."""
+        run_state = self._run_state
+        holders = {*rules.awaited(run_state.newest, run_state.notices, also_paused=True), *run_state.newest.paused}
+        dead = {self.numbers[place] for place in self.processes.exit_codes()}
+        return bool(holders - dead - run_state.ended.keys())

@@ -8,30 +8,37 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from contextlib import closing, nullcontext, suppress
+from contextlib import ExitStack, closing, nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from disttrain.config import RunConfig, dump
-from disttrain.elastic.names import claims
+from disttrain.elastic.names import Claim, claims
 from disttrain.elastic.protocol import rules
 from disttrain.elastic.protocol.connection import Cancelled, Patience, as_user_errors
 from disttrain.elastic.protocol.messages import RunSpec, RunTerms
 from disttrain.elastic.protocol.run_state import RunState, new_spec
 from disttrain.elastic.store.places import is_loopback
 from disttrain.errors import UserError
+from disttrain.launch.beginning_again import clear_away, may_begin_again, resuming
 from disttrain.launch.relay import say
 from disttrain.launch.supervision import Ending, forget_reports, say_ending, supervise
 from disttrain.process.shutdown import DONE, FAILED, STOPPED, StopRequest
 
 if TYPE_CHECKING:
     from disttrain.elastic.store.joining import JoinLine
+    from disttrain.launch.crew import Crew
 
 SILENCES_TO_LINGER = 3
 USED = (
     "--hub: the run of this line has been begun already, and a line serves one run. If it still trains, take part by "
     "`disttrain join`. Otherwise give --hub a new line from `disttrain new-run`, or the hub's address"
 )
+
+
+class Overtaken(UserError):
+    """Another host has been quicker to begin the run of this line."""
 
 
 class ElasticOptions(NamedTuple):
@@ -94,49 +101,88 @@ def lead(
     options: ElasticOptions,
     restarts: int,
     stop: StopRequest,
+    failed: RunState | None = None,
 ) -> Ending:
-    """Begins the run of ``line`` with workers of this host. Without ``options.hub``, this process serves its hub."""
+    """Begins the run of ``line`` with workers of this host. Without ``options.hub``, this process serves its hub.
+
+    If the line has had an attempt that has ``failed``, this is the next. Further ones follow while ``restarts`` are left.
+    """
     from disttrain.launch.crew import Crew
 
-    serves = options.hub is None
-    claim = next(claims(options.name))
     processes, workers = workers * config.is_sharded, config.workers_of(workers)
+    with ExitStack() as stack:
+        claim = next(claims(options.name))
+        stack.callback(claim.release)
+
+        def begin(failed: RunState | None) -> RunState:
+            return stack.enter_context(closing(_begin(line, config, workers, options, claim, failed)))
+
+        run_state = begin(failed)
+        _say_how_to_join(line, folder, serves=options.hub is None)
+        while True:
+            forget_reports(folder)
+            crew = Crew(command, folder, run_state, line, range(workers), restarts, processes=processes)
+            ending = supervise(crew.processes, stop, folder, partial(_watch, crew, run_state))
+            crew.report_the_rest()
+            if ending.final or stop or not crew.restarts or not may_begin_again(ending, run_state, folder, is_first_host=True):
+                return _end(run_state, stop, ending, folder)
+            try:
+                run_state = begin(run_state)
+            except Overtaken:
+                return Ending(FAILED, "another host has been quicker to begin the run again: take part by `disttrain join LINE`")
+            except UserError as error:
+                return Ending(FAILED, f"the run cannot begin again: {error}")
+            command, restarts = resuming(command), crew.restarts - 1
+            say(f"the line for joining stays the same ({restarts} restarts left)", folder)
+
+
+def _begin(
+    line: JoinLine, config: RunConfig, workers: int, options: ElasticOptions, claim: Claim, failed: RunState | None
+) -> RunState:
     spec = new_spec(
         workers,
         config=dump(config.in_new_folder(config.run.name)),
         least=options.least,
         stops=options.stops,
-        serves_hub=serves,
+        serves_hub=options.hub is None,
         names=claim.of_workers(workers),
         claim=claim.token,
     )
-    forget_reports(folder)
-    with closing(open_run_state(line, config.launch.timeout, spec)) as run_state:
-        run_state.closing.callback(claim.release)
-        if run_state.spec.place != spec.place:  # another host was quicker
-            raise UserError(USED)
-        run_state.answers_for = set(range(workers))
-        print(f"run folder {folder}", flush=True)
-        print(f"disttrain: workers can join by:  disttrain join {line.text()}", file=sys.stderr, flush=True)
-        if serves and is_loopback(line.host):
-            print(
-                "disttrain: only this host can join; for others, use --hub, or --listen with this host's address", file=sys.stderr
-            )
-        crew = Crew(command, folder, run_state, line, range(workers), restarts, processes=processes)
+    if failed is not None:
+        with as_user_errors():
+            failed.end_attempt()
+    run_state = open_run_state(line, config.launch.timeout, spec)
+    if run_state.spec.place != spec.place:
+        run_state.close()
+        raise Overtaken(USED)
+    run_state.answers_for = set(range(workers))
+    if failed is not None:
+        clear_away(failed)
+        failed.close()
+    return run_state
 
-        def watch(codes: dict[int, int]) -> Ending | None:
-            failed = any(codes.values()) and not run_state.is_over
-            return crew.end() if failed and run_state.newest.number == 0 else crew.watch(codes)
 
-        ending = supervise(crew.processes, stop, folder, watch)
-        crew.report_the_rest()
-        if serves:
-            _serve_the_others(run_state, stop, ending, folder)
-        if ending.code == FAILED and any(notice.kind == "done" for notice in run_state.notices) and not stop:
-            return Ending(DONE, "the run has ended on other hosts, and its results are there")
-        if ending == Ending(STOPPED) and rules.stopper(run_state.notices) is not None:
-            return Ending(STOPPED, "the run was stopped from elsewhere, and saved")
-        return ending
+def _say_how_to_join(line: JoinLine, folder: Path, serves: bool) -> None:
+    print(f"run folder {folder}", flush=True)
+    print(f"disttrain: workers can join by:  disttrain join {line.text()}", file=sys.stderr, flush=True)
+    if serves and is_loopback(line.host):
+        print("disttrain: only this host can join; for others, use --hub, or --listen with this host's address", file=sys.stderr)
+
+
+def _watch(crew: Crew, run_state: RunState, codes: dict[int, int]) -> Ending | None:
+    failed = any(codes.values()) and not run_state.is_over
+    return crew.end() if failed and run_state.newest.number == 0 else crew.watch(codes)
+
+
+def _end(run_state: RunState, stop: StopRequest, ending: Ending, folder: Path) -> Ending:
+    """Returns how the whole run has ended, after this host's workers have."""
+    if run_state.spec.serves_hub:
+        _serve_the_others(run_state, stop, ending, folder)
+    if ending.code == FAILED and any(notice.kind == "done" for notice in run_state.notices) and not stop:
+        return Ending(DONE, "the run has ended on other hosts, and its results are there")
+    if ending == Ending(STOPPED) and rules.stopper(run_state.notices) is not None:
+        return Ending(STOPPED, "the run was stopped from elsewhere, and saved")
+    return ending
 
 
 def _serve_the_others(run_state: RunState, stop: StopRequest, ending: Ending, folder: Path) -> None:

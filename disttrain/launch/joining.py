@@ -22,19 +22,21 @@ from disttrain.elastic.protocol import entering, rules
 from disttrain.elastic.protocol.connection import Cancelled, Patience, as_user_errors
 from disttrain.elastic.protocol.entering import TOO_LATE
 from disttrain.elastic.protocol.run_state import RunState, check_protocol
+from disttrain.elastic.protocol.snapshots import DESERTED
 from disttrain.elastic.store.base import StoreError
 from disttrain.elastic.store.joining import JoinLine, open_store
 from disttrain.elastic.store.places import is_loopback, join_host
 from disttrain.errors import UserError
+from disttrain.launch.beginning_again import has_begun_again, may_begin_again, resuming
 from disttrain.launch.claimed import claimed_folder, with_directory
 from disttrain.launch.crew import Crew
-from disttrain.launch.elastic import ElasticOptions, lead, open_run_state
+from disttrain.launch.elastic import ElasticOptions, Overtaken, lead, open_run_state
 from disttrain.launch.failover import own_hub
 from disttrain.launch.federated import take_part
 from disttrain.launch.relay import say
 from disttrain.launch.supervision import WORKER, Ending, forget_reports, say_ending, supervise
 from disttrain.process.network import route_to
-from disttrain.process.shutdown import DONE, STOPPED, StopRequest
+from disttrain.process.shutdown import DONE, FAILED, STOPPED, StopRequest
 from disttrain.recording.output import RunFolder
 
 IMPORT_PATH = re.compile(r"'[^\W\d][\w.]*:[^\W\d][\w.]*'")
@@ -136,6 +138,14 @@ class Guest:
 
     def take_part(self, line: JoinLine, run_state: RunState) -> Ending:
         ending = self._work(line, run_state)
+        if not self._stop and not ending.final and self._restarts:
+            return self._restart(ending, line, run_state)
+        if (
+            not self._stop
+            and _may_be_superseded(ending, run_state)
+            and has_begun_again(run_state, run_state.connection.patience.beat)
+        ):
+            return self._join_again(line, run_state)
         if self._stop and ending.code == STOPPED:
             return Ending(STOPPED, "this host has left the run")
         if ending.code != STOPPED:
@@ -165,9 +175,34 @@ class Guest:
         processes = self._processes * self._is_sharded
         crew = Crew(command, self._folder.path, run_state, line, numbers, self._restarts, others_here, processes)
         ending = supervise(crew.processes, self._stop, self._folder.path, crew.watch)
+        self._restarts = crew.restarts
         self._successor = self._agree_on_a_successor(run_state) if ending.code == STOPPED and not self._stop else None
         crew.report_the_rest()  # only now, for the first host's failover ends once all have reported
         return ending
+
+    # --- when no worker has the run's state -----------------------------------------------------------------------
+
+    def _restart(self, ending: Ending, line: JoinLine, run_state: RunState) -> Ending:
+        """Begins the run again from this host's checkpoint. The first host may have failed too, and has the first turn."""
+        self._restarts -= 1
+        if has_begun_again(run_state, run_state.connection.patience.silence):
+            return self._join_again(line, run_state)
+        if self._stop or not may_begin_again(ending, run_state, self._folder.path, is_first_host=False):
+            return ending
+        if not run_state.spec.serves_hub:
+            say(f"the line for joining stays the same ({self._restarts} restarts left)", self._folder.path)
+            with suppress(Overtaken):
+                return self._lead(line, run_state, is_same_line=True)
+            return self._join_again(line, run_state)
+        if self._own_line is None:
+            say("--max-restarts cannot help: the hub ends with the first host, and this one could open none", self._folder.path)
+            return ending
+        say(f"the hub ends with the first host, so the run gets a new line ({self._restarts} restarts left)", self._folder.path)
+        return self._lead(self._own_line, run_state)
+
+    def _join_again(self, line: JoinLine, run_state: RunState) -> Ending:
+        say("another host has begun the run again from its checkpoint, and this one joins it", self._folder.path)
+        return self._follow(line, run_state)
 
     # --- when the first host is gone ---------------------------------------------------------------------------------
 
@@ -206,26 +241,39 @@ class Guest:
         if line is None:
             return Ending(STOPPED, "the run's first host is lost, and this one knows of no other that has taken its place")
         if self._own_line is not None and line.text() == self._own_line.text():
-            return self._inherit(line, run_state)
+            say("the run's first host is lost, and this one has taken its place", self._folder.path)
+            return self._lead(line, run_state)
         if not _has_begun(line, self._stop):
             return Ending(STOPPED, f"the run's first host is lost, and {line.host}, which takes its place, cannot be reached")
         say(f"the run's first host is lost, and {line.host} has taken its place", self._folder.path)
+        return self._follow(line, run_state)
+
+    def _follow(self, line: JoinLine, run_state: RunState) -> Ending:
+        """Joins the run that another host has begun in the place of the one of ``run_state``."""
         with closing(open_run_state(line, Patience.stuck)) as next_run_state:
             if named_code(next_run_state.spec.config) != named_code(run_state.spec.config):
                 ask_about_code(next_run_state.spec.config)
             self._path.write_text(next_run_state.spec.config)
             return self.take_part(line, next_run_state)
 
-    def _inherit(self, line: JoinLine, run_state: RunState) -> Ending:
+    def _lead(self, line: JoinLine, run_state: RunState, is_same_line: bool = False) -> Ending:
+        """Continues the run of ``run_state`` from this host's checkpoint, as its first host."""
         before: RunConfig = load_config(self._path, self._overrides).config
         batch_size = before.training.batch_size // run_state.spec.founders * self._workers  # each worker's stays
-        changed = {"training.resume": "auto", "training.batch_size": batch_size}
-        kept = [each for each in self._overrides if each.partition("=")[0] not in changed]
-        overrides = [*kept, *(f"{key}={value}" for key, value in changed.items())]
-        say("the run's first host is lost, and this one has taken its place", self._folder.path)
+        kept = [each for each in self._overrides if not each.startswith("training.batch_size=")]
+        overrides = resuming([*kept, f"training.batch_size={batch_size}"])
         command, config = [*WORKER, str(self._path), *overrides], load_config(self._path, overrides).config
-        options, stop = ElasticOptions(least=run_state.spec.least, name=self._name), StopRequest().listen()
-        return lead(line, command, self._folder.path, config, self._processes, options, self._restarts, stop)
+        options = ElasticOptions(least=run_state.spec.least, hub=line.text() if is_same_line else None, name=self._name)
+        failed, stop = run_state if is_same_line else None, StopRequest().listen()
+        try:
+            return lead(line, command, self._folder.path, config, self._processes, options, self._restarts, stop, failed)
+        finally:
+            self._stop.listen()
+
+
+def _may_be_superseded(ending: Ending, run_state: RunState) -> bool:
+    """Whether this host's workers have ended as they do when another host begins the run again."""
+    return ending.code != FAILED and (DESERTED in ending.reason or any(each.kind == "halt" for each in run_state.notices))
 
 
 def _heirs(run_state: RunState) -> list[str]:

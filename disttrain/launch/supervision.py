@@ -227,6 +227,13 @@ def reason_of(rank: int, code: int, folder: Path) -> str:
     return f"it ended with exit code {code}" + (f": {said[-1]}" if said else "")
 
 
+def public_reason_of(rank: int, code: int, folder: Path) -> str:
+    """Returns a worker's end as other sites may learn it: without a word from its error or its log, and without a path."""
+    if reason := _reports(folder).get(rank, {}).get("public_reason"):
+        return reason
+    return f"it was killed by {signal.Signals(-code).name}" if code < 0 else f"it ended with exit code {code}"
+
+
 def ending_by_signal(name: str, folder: Path, started: float) -> Ending:
     """How the run ended after the signal ``name``: saved and stopped, or the first worker's error.
 

@@ -71,6 +71,9 @@ class Program:
     def kill(self):
         self._process.kill()
 
+    def output_so_far(self):
+        return (self._folder / "out").read_text() if (self._folder / "out").exists() else ""
+
     def errors_so_far(self):
         return (self._folder / "err").read_text() if (self._folder / "err").exists() else ""
 
