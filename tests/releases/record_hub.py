@@ -5,6 +5,7 @@ The secrets and the certificate's key are made for this record, and open nothing
 
 import hashlib
 import json
+import shutil
 import tempfile
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -71,5 +72,6 @@ def record_hub(server, folder, before):
         facts = {"address": hub.address, "line": line.text(), "objects": digests(line)}
         with noting_requests() as requests:
             make_every_request(hub.address)
+    shutil.rmtree(folder / "folder/reserve")  # random bytes, which a hub makes again
     (folder / "hub.json").write_text(json.dumps(facts, indent=1) + "\n")
     (folder / "requests.jsonl").write_text("".join(json.dumps(each) + "\n" for each in requests))

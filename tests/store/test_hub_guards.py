@@ -16,7 +16,7 @@ from dataclasses import replace
 import pytest
 from hypothesis import given, settings, strategies as st
 
-from disttrain.elastic.store import hub_disk
+from disttrain.elastic.store import hub_disk, hub_usage
 from disttrain.elastic.store.base import Damaged, Refused, Unreachable
 from disttrain.elastic.store.hub_requests import ROOT
 from disttrain.elastic.store.hub_server import Limits
@@ -199,7 +199,7 @@ def test_the_limit_on_disk_holds_until_objects_or_runs_are_deleted(scene_with, m
     scene.store.delete("round/")
     assert [path.name for path in scene.objects.iterdir()] == ["run"]
     assert scene.store.create("round/1", bytes(60_000))
-    monkeypatch.setattr(hub_disk, "_RECOUNT_SECONDS", 0)
+    monkeypatch.setattr(hub_usage, "RECOUNT_SECONDS", -60)
     shutil.rmtree(scene.objects)
     with open_store(new_line(scene.hub.address)) as other:
         assert other.create("round/0", bytes(60_000))

@@ -51,7 +51,7 @@ def test_runs_are_listed_with_size_and_age_and_one_is_removed(scene_with, capsys
         "2 runs, 1.0 MB",
     ]
     assert f"{name} is removed, which frees 1.0 MB" in command(capsys, "remove-run", scene.hub.address, name)
-    assert [path.name for path in scene.folder.glob("*/*")] == [empty.secret.run]
+    assert [path.name for path in scene.folder.glob("*/*") if path.parent.name != "reserve"] == [empty.secret.run]
     for call in (lambda: scene.store.get("run"), lambda: scene.store.create("run", b"")):
         with pytest.raises(Refused, match="the run was deleted"):
             call()

@@ -25,6 +25,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import Protocol, Self
 
+from disttrain.elastic.store.hub_requests import Room
+
 MAX_NAME_LENGTH = 200
 MAX_OBJECT_BYTES = 4 * 2**20  # what a caller may pass; sealing adds a few bytes to it
 MAX_WAIT_SECONDS = 20.0  # proxies end requests that are silent for longer
@@ -111,7 +113,7 @@ class Store(ABC):
 
     piece_bytes = 2**20  # the size of object that it carries best
     bills_requests = False  # whether each one costs money, and a ``get`` that waits makes many
-    has_series = False  # whether ``last`` and ``forget`` may be of use
+    has_series = False  # whether ``last``, ``forget`` and ``room`` may be of use
     has_lost = False  # whether it has raised ``Lost``
     is_private = False  # whether each member may write and read only some names: see `access.py`
     site_name: str | None = None  # in a private run, the name under which this site was invited; None for the owner
@@ -151,6 +153,10 @@ class Store(ABC):
 
     def forget(self, name: str) -> None:  # noqa: B027
         """Deletes one object that is not the last of a series, or does nothing."""
+
+    def room(self) -> Room | None:
+        """Returns how much the store can still take, or None if it does not tell."""
+        return None
 
     def close(self) -> None:  # noqa: B027
         """Frees connections and threads. Calls that are under way end soon, and later ones raise ``Refused``."""

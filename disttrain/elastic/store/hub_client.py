@@ -24,9 +24,11 @@ from disttrain.elastic.store.hub_requests import (
     MAX_LISTING_BYTES,
     NO_SUCH_RUN,
     PROGRESS_HEADER,
+    ROOM,
     ROOT,
     START_HEADER,
     KeptRun,
+    Room,
     may_pass,
 )
 from disttrain.elastic.store.places import HubPlace
@@ -133,6 +135,14 @@ class HubStore(Store):
         check_name(name)
         if self._start != ANY_START:
             self._make("DELETE", name, (204,))
+
+    def room(self) -> Room | None:
+        if (data := self.get(ROOM)) is None:
+            return None
+        try:
+            return Room.parse(data.decode())
+        except ValueError:
+            raise Unreachable(f"{self._requests.place} answers with something that does not tell its room") from None
 
     def close(self) -> None:
         self._requests.close()

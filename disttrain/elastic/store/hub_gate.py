@@ -2,15 +2,18 @@
 
 from typing import NamedTuple
 
-from disttrain.elastic.store.access import OF_ANY_MEMBER, Header, access_to, is_from_a_site
+from disttrain.elastic.store.access import OF_A_WORKER, OF_ANY_MEMBER, Header, access_to, is_from_a_site
 from disttrain.elastic.store.hub_disk import Disk
 from disttrain.elastic.store.hub_requests import HAS_REVOKED, NO_SUCH_RUN, USED, Declined
+from disttrain.elastic.store.hub_usage import on_disk
 from disttrain.elastic.store.members import OWNER, Members
 from disttrain.elastic.store.secret import run_of
 from disttrain.elastic.store.signing import body_of
 
 MOST_NOTICE_BYTES = 2**14
 """Every member keeps notices in memory."""
+MOST_FACTS_BYTES = 2**20
+"""So much stays of what revoked sites have written into start/, the oldest first. Newcomers compare themselves with it."""
 
 
 class Caller(NamedTuple):
@@ -70,6 +73,25 @@ class Gate:
                 raise Declined(403, f"{name} lacks this site's signature for that name")
             if OF_ANY_MEMBER.fullmatch(name) and len(data) > MOST_NOTICE_BYTES:
                 raise Declined(413, f"{name} may have {MOST_NOTICE_BYTES} bytes")
+
+    def delete_uploads_of_the_revoked(self) -> None:
+        """Keeps their notices and the spec, which are a part of the log. It reads the disk for long."""
+        revoked = {str(number) for number in self._members.revoked}
+        folders: set[str] = set()
+        facts: list[tuple[float, str, int]] = []
+        for name, file in self._disk.objects(self._run):
+            if (match := OF_A_WORKER.fullmatch(name)) and match["site"] in revoked:
+                if name.startswith(f"{match['folder']}start/"):
+                    facts.append((file.st_mtime, name, on_disk(file.st_size)))
+                else:
+                    folders.add(name[: match.start("rest")])
+        for folder in folders:
+            self._disk.delete(self._run, folder)
+        kept_bytes = 0
+        for _, name, size in sorted(facts):
+            kept_bytes += size
+            if kept_bytes > MOST_FACTS_BYTES:
+                self._disk.forget(self._run, name)
 
     def _allows(self, caller: Caller, method: str, name: str) -> bool:
         if not caller.is_admitted:

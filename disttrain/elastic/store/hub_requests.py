@@ -13,6 +13,8 @@ request                       token of   answer
 ``DELETE RUN/PREFIX/``        the run    204
 ``DELETE RUN/NAME``           the run    204
 ``GET RUN/SERIES/last``       the run    200: the highest number in that folder, or -1
+``GET RUN/room``              the run    200: a ``Room``, as words
+``DELETE RUN/revoked/``       the run    204: the uploads of a private run's revoked sites are gone
 ``GET runs/``                 the hub    200: a ``KeptRun`` in each line, as words
 ``DELETE runs/RUN``           the hub    204: the run and its token are gone. 404: no such run
 ============================  =========  ======================================================
@@ -38,12 +40,16 @@ PROGRESS_HEADER = "Disttrain-Progress"
 START_HEADER = "Disttrain-Start"
 ANY_START = "any"
 LAST = "last"
+ROOM = "room"
+OF_THE_REVOKED = "revoked/"
+"""A hub of an earlier release takes these two for an object and a folder that it does not have."""
 MAX_LISTING_BYTES = 64 * 2**20
 AS_PRIVATE = "private"
 NO_SUCH_RUN = "it has no run with this secret: the line is for another hub, or the run was deleted"
 USED = "this invitation has been used already"
 HAS_REVOKED = "the run's owner has revoked site"
 """Sites recognise these three sentences, so they must stay as they are."""
+MAKE_ROOM = "make room on the hub, by `disttrain remove-run` or a larger --max-disk"
 
 
 class Declined(Exception):
@@ -69,6 +75,25 @@ class KeptRun(NamedTuple):
         """Raises ``ValueError`` if the text is none. Later hubs may add words."""
         name, objects, size, age, idle, *_ = text.split()
         return cls(bytes.fromhex(name).hex(), int(objects), int(size), int(age), int(idle))
+
+
+class Room(NamedTuple):
+    """A hub's disk, as one run sees it. Its ``own_bytes`` are not among the free ones."""
+
+    capacity_bytes: int
+    free_bytes: int
+    own_bytes: int
+    is_full: bool
+    """Whether an upload of this run has just been refused for lack of room. So somebody is alive, and waits."""
+
+    def text(self) -> str:
+        return " ".join(str(int(each)) for each in self)
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        """Raises ``ValueError`` if the text is none. Later hubs may add words."""
+        capacity, free, own, is_full = map(int, text.split()[:4])
+        return cls(capacity, free, own, bool(is_full))
 
 
 def may_pass(status: int) -> bool:

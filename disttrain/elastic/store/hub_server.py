@@ -1,7 +1,6 @@
 """The hub's answers to the requests of ``hub_requests``. It keeps sealed objects, and knows nothing about training."""
 
 import asyncio
-import errno
 import hmac
 import logging
 import re
@@ -26,12 +25,16 @@ from disttrain.elastic.store.hub_requests import (
     AS_PRIVATE,
     HUB_HEADER,
     LAST,
+    MAKE_ROOM,
     NO_SUCH_RUN,
+    OF_THE_REVOKED,
     PROGRESS_HEADER,
+    ROOM,
     ROOT,
     START_HEADER,
     Declined,
 )
+from disttrain.elastic.store.hub_reserve import is_lack_of_room, share_for
 from disttrain.elastic.store.sealing import MAX_SEALED_BYTES
 from disttrain.elastic.store.secret import Secret, run_of
 from disttrain.log import logger
@@ -163,6 +166,8 @@ class HubServer(web.Server):
                 return _response(201 if await self._create(request, run, name, number is not None) else 412)
             case "GET", False if entry and number is None:
                 return _response(200, str(self._disk.last(run, entry["series"])).encode())
+            case "GET", False if name == ROOM:
+                return _response(200, (await asyncio.to_thread(self._disk.room, run)).text().encode())
             case "GET", False:
                 is_past = entry is not None and number is not None and number < self._disk.last(run, entry["series"])
                 data = await self._await_object(run, name, 0.0 if is_past else _wait_of(request))
@@ -171,6 +176,9 @@ class HubServer(web.Server):
                 return _response(410 if is_past else 404) if data is None else _response(200, data)
             case "GET", True:
                 return _response(200, "\n".join(await asyncio.to_thread(self._disk.names, run, name)).encode())
+            case "DELETE", True if name == OF_THE_REVOKED and run in self._gates:
+                await asyncio.to_thread(self._gates[run].delete_uploads_of_the_revoked)
+                return _response(204)
             case "DELETE", True:
                 await asyncio.to_thread(self._disk.delete, run, name)
                 return _response(204)
@@ -212,11 +220,14 @@ class HubServer(web.Server):
 
     async def _create(self, request: web.BaseRequest, run: str, name: str, is_of_a_series: bool) -> bool:
         data = await self._receive(request)
+        member = None
         if gate := self._gates.get(run):
             gate.check_object(_token_of(request), name, data)
+            member = gate.caller(_token_of(request)).number
+        share = share_for(name, len(data), member)
         is_new = False
         try:
-            is_new = await asyncio.to_thread(self._disk.create, run, name, data, is_of_a_series)
+            is_new = await asyncio.to_thread(self._disk.create, run, name, data, is_of_a_series, share)
             return is_new
         finally:
             for appeared in self._waiting.get((run, name), ()):
@@ -268,8 +279,8 @@ class HubServer(web.Server):
         return await asyncio.to_thread(self._disk.read, run, name) if self._disk.may_have(run, name) else None
 
     def _disk_trouble(self, error: OSError) -> str:
-        full = error.errno in (errno.ENOSPC, errno.EDQUOT)
-        reason = f"its disk is full ({error.strerror}): make room there" if full else f"its disk fails ({error.strerror})"
+        cause = error.strerror
+        reason = f"its disk is full ({cause}): {MAKE_ROOM}" if is_lack_of_room(error) else f"its disk fails ({cause})"
         self._warn(reason)
         return reason
 

@@ -12,6 +12,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from disttrain.elastic.store.base import MAX_OBJECT_BYTES, Damaged, Refused, Store, check_name
+from disttrain.elastic.store.hub_requests import Room
 from disttrain.elastic.store.secret import Secret
 
 _VERSION = b"\x01"
@@ -63,6 +64,9 @@ class SealedStore(Store):
 
     def forget(self, name: str) -> None:
         self.inner.forget(name)
+
+    def room(self) -> Room | None:
+        return self.inner.room()
 
     def close(self) -> None:
         self.inner.close()

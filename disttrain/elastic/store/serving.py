@@ -15,7 +15,6 @@ from typing import Self
 
 import psutil
 
-from disttrain.disk import write_atomically
 from disttrain.elastic.store.hub_disk import Disk
 from disttrain.elastic.store.hub_identity import HubIdentity
 from disttrain.elastic.store.hub_server import HubServer, Limits
@@ -60,9 +59,10 @@ class OwnHub:
                 self._identity = HubIdentity(folder)
                 self.disk = Disk(folder, self._limits.disk_bytes)
                 self._listener = stack.enter_context(_listen(host, port, folder / "port"))
+                self.port: int = self._listener.getsockname()[1]
+                self.disk.keep("port", str(self.port))
             except OSError as error:
                 raise UserError(f"the hub cannot keep its files in {folder}: {error.strerror}") from None
-            self.port: int = self._listener.getsockname()[1]
             self.place = proxy or HubPlace(_reachable(host), self.port, pin=self._identity.pin)
             self.local_place = proxy or replace(self.place, host="127.0.0.1" if host in _WILDCARDS else host)
             self.address = HubAddress(self._identity.secret, self.place).text()
@@ -130,7 +130,10 @@ def serve(
         if behind is None:
             logger.info(_who_reaches(hub.place.host))
         logger.info("this address is for --hub; keep it secret, since it lets anybody start runs here:")
-        write_atomically(folder / "address", hub.address + "\n", permissions=0o600)  # for a service, whose output is a log
+        try:
+            hub.disk.keep("address", hub.address + "\n")  # for a service, whose output is a log
+        except OSError as error:
+            logger.warning(f"{folder / 'address'} is not up to date ({error.strerror}): take the address from here")
         print(hub.address, flush=True)
         if meanwhile is not None:
             meanwhile(hub, folder, stop)
@@ -171,15 +174,13 @@ def _listen(host: str, port: int | None, last_port: Path) -> socket.socket:
         with suppress(OSError, ValueError, OverflowError):
             return _bind(host, int(last_port.read_text()))
     try:
-        listener = _bind(host, port or 0)
+        return _bind(host, port or 0)
     except OSError as error:
         reason = error.strerror if isinstance(error, socket.gaierror) else os.strerror(error.errno or 0)
         raise UserError(
             f"cannot listen on {join_host(host, port)}: {reason}; --listen takes an address of this host, or 0.0.0.0 for all "
             "of them, and a port that is free"
         ) from None
-    last_port.write_text(str(listener.getsockname()[1]))
-    return listener
 
 
 def _bind(host: str, port: int) -> socket.socket:
