@@ -15,7 +15,6 @@ from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 
-from disttrain.disk import sync_folder, write_atomically
 from disttrain.elastic.store.lines import JoinLine
 from disttrain.elastic.store.secret import Secret
 from disttrain.elastic.store.serving import OwnHub
@@ -41,8 +40,7 @@ def coordinate_runs(hub: OwnHub, folder: Path, stop: threading.Event) -> None:
         news = "a new run is made" if secret is None else "the run goes on"
         line = JoinLine(secret or Secret.new(), hub.place)
         hub.disk.add_run(line.secret.run)
-        write_atomically(folder / "line", line.text() + "\n", permissions=0o600)
-        sync_folder(folder)
+        hub.disk.keep("line", line.text() + "\n")
         logger.info(f"{news}, {line.secret.run[:8]}; its line is for --hub on the first host, and for join on all others:")
         print(line.text(), flush=True)
         _coordinate(hub, replace(line, place=hub.local_place), stop)
