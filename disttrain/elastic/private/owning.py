@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 
 from disttrain.elastic.names import check_name
@@ -16,6 +16,7 @@ from disttrain.elastic.protocol.messages import RunTerms
 from disttrain.elastic.protocol.run_state import RunState, name_of_spec
 from disttrain.elastic.store.base import Store
 from disttrain.elastic.store.hub_client import HubStore
+from disttrain.elastic.store.hub_requests import OF_THE_REVOKED
 from disttrain.elastic.store.lines import HubAddress, OwnerLine, SiteLine
 from disttrain.elastic.store.members import Identity, Member, Members
 from disttrain.elastic.store.secret import Secret, run_of
@@ -62,7 +63,7 @@ def invite(line: OwnerLine, name: str) -> SiteLine:
 
 
 def revoke(line: OwnerLine, name: str) -> None:
-    """Voids a site's token and invitation, and gives the others a new key. It can be repeated if it has failed."""
+    """Voids a site's token and invitation, gives the others a new key, and deletes its uploads. It can be repeated."""
 
     def remove(members: Members) -> Members:
         if all(site.name != name for site in members.sites.values()):
@@ -75,9 +76,13 @@ def revoke(line: OwnerLine, name: str) -> None:
         connection = Connection(store, BRIEF)
         connection.repeat(partial(ListKeeper(store).change, remove))
         if connection.get(name_of_spec(connection.first_free("attempt/", 0))) is not None:
-            with closing(RunState.open(store, BRIEF, only_reads=True)) as run_state:
+            run_state = RunState.open(store, BRIEF, only_reads=True)
+            try:
                 for worker in sorted(store.revoked_workers(run_state.connection.folder) - run_state.ended.keys()):
                     run_state.post("gone", worker, rules.REVOKED)
+            finally:
+                run_state.stop_following()
+        connection.delete(OF_THE_REVOKED)
 
 
 def declare_over(line: OwnerLine) -> None:

@@ -14,6 +14,7 @@ from disttrain.elastic.private.vetting import VOID, Author, Ledger, is_head_of, 
 from disttrain.elastic.protocol.messages import RunSpec, RunTerms, Summary
 from disttrain.elastic.store.access import HEADER_BYTES, OF_A_WORKER, OF_ANY_MEMBER, Header, access_to, is_from_a_site
 from disttrain.elastic.store.base import Damaged, Gone, KeyChanged, Refused, Store, Unreachable, check_name
+from disttrain.elastic.store.hub_requests import Room
 from disttrain.elastic.store.lines import OwnerLine, SiteLine
 from disttrain.elastic.store.members import OWNER
 from disttrain.elastic.store.secret import Secret
@@ -237,6 +238,9 @@ class PrivateStore(Store):
 
     def forget(self, name: str) -> None:
         self.hub.forget(name)
+
+    def room(self) -> Room | None:
+        return self.hub.room()
 
     def close(self) -> None:
         self.hub.close()
