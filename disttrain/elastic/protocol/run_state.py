@@ -138,6 +138,18 @@ class RunState:
     def is_private(self) -> bool:
         return self.connection.store.is_private
 
+    @property
+    def is_federated(self) -> bool:
+        return bool(self.spec.config) and not self.spec.founders
+
+    @property
+    def step(self) -> int:
+        """The run's step. A federated run counts rounds, also those whose records have no contributor."""
+        newest = self.newest
+        if not self.is_federated:
+            return newest.step
+        return newest.number if newest.stop_at is None else newest.stop_at
+
     def folder_of(self, topic: str, worker: int | None) -> str:
         """Returns the folder into which a worker writes. In a private run, each has its own."""
         return f"{topic}/from/{worker}/" if self.is_private else f"{topic}/"
