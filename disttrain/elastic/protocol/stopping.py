@@ -1,6 +1,7 @@
 """``disttrain stop``: asks all sites of a run to save and stop, from any host that has its line.
 
 The request is a notice. The next record names the tick at which all stop, as after Ctrl-C on the first host.
+A full hub lets no round close. There the command halts the run, and each site saves what it has.
 """
 
 import socket
@@ -8,7 +9,7 @@ from contextlib import closing
 from dataclasses import replace
 from typing import NamedTuple
 
-from disttrain.elastic.protocol import rules, sites
+from disttrain.elastic.protocol import room, rules, sites
 from disttrain.elastic.protocol.clock import Clock
 from disttrain.elastic.protocol.connection import Cancelled, Patience, as_user_errors
 from disttrain.elastic.protocol.run_state import RunState, has_begun
@@ -95,7 +96,13 @@ def _wait(run_state: RunState) -> Stopped | None:
     if run_state.spec.serves_hub:  # that hub ends with the last site, perhaps before its notice has arrived here
         connection.patience = replace(connection.patience, refused=connection.patience.beat / 4)
     try:
-        run_state.wait_while_anybody_lives(lambda: run_state.is_abandoned or not _awaited(run_state), SILENCES_TO_WAIT)
+        with room.watching(run_state) as is_stuck:
+            run_state.wait_while_anybody_lives(
+                lambda: run_state.is_abandoned or not _awaited(run_state) or is_stuck(), SILENCES_TO_WAIT
+            )
+        if is_stuck() and not run_state.is_over:
+            run_state.post("halt", text=room.HALTED)
+            return Stopped(f"The run {_how_it_ended(run_state)}. {_what_is_saved(run_state)}")
     except Cancelled as error:
         if run_state.is_over:
             return Stopped(f"The run {_how_it_ended(run_state)}.")
@@ -105,8 +112,16 @@ def _wait(run_state: RunState) -> Stopped | None:
     return None
 
 
+def _what_is_saved(run_state: RunState) -> str:
+    if run_state.is_federated:
+        return "The owner's folder has the model."
+    return "Each site ends with the model that it has, so the sites' models and steps may differ."
+
+
 def _how_it_ended(run_state: RunState) -> str:
     newest = run_state.newest
+    if room.has_halted(run_state):
+        return f"was stopped at step {run_state.step:,} without a last round, because its hub is full"
     step = max(newest.step, newest.stop_at or 0)
     is_halted = not any(notice.kind == "done" for notice in run_state.notices)
     is_early = newest.stop_at is not None and not newest.finished and not 0 < newest.steps <= step
