@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from disttrain.elastic.protocol import guards, rules, thinning
+from disttrain.elastic.protocol import guards, room, rules, thinning
 from disttrain.elastic.protocol.cleaning import clean_up, forget_meeting
 from disttrain.elastic.protocol.connection import Cancelled, Patience
 from disttrain.elastic.protocol.gathering import Gathering, OutOfStep
@@ -83,6 +83,7 @@ class Log:
         self._lags: deque[int] = deque(maxlen=ROUNDS_TO_GAIN)
         self._agreed: deque[tuple[int, str]] = deque()  # its own records of exchanges aside, with the round of their time
         self._teller = Teller(run_state, worker)
+        self._needs = room.Needs(run_state, worker)
         run_state.is_far_behind = lambda: run_state.newest.number > self.last.number + 1
         run_state.answers_for = run_state.answers_for | {worker}
         run_state.worker = worker
@@ -113,6 +114,8 @@ class Log:
             self.connection.give_up("the run's first host is lost, and its hub with it")
         if (ending := self.run_state.ended.get(self.worker)) and ending.text == rules.REPLACED:
             self.connection.give_up("another process has taken this site's place")
+        if room.has_halted(self.run_state):
+            self.connection.give_up(f"the run has {room.HALTED}")
 
     # --- rounds ------------------------------------------------------------------------------------------------------
 
@@ -145,6 +148,7 @@ class Log:
         if newest.number < number:
             self.last_sent = number
             own = own.model_copy(update={"order": self._order(len(payload), guard, recipe)})
+            self._needs.note_round(len(payload), recipe.mean_bytes if own.order and recipe else None, self.state_bytes)
             return Gathering(self.run_state, Venue.of_round(number, self._routes), own, payload, self.note_progress, recipe)
         round_bytes = len(payload) * len(newest.members) if newest.mean is None else newest.mean.size
         rounds = min(ROUNDS_AHEAD, BYTES_AHEAD // max(1, round_bytes))
