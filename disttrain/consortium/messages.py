@@ -101,8 +101,8 @@ def folder_of(round: int, mean: Mean) -> str:
     return f"round/{round}/mean/{mean.by}-{mean.tag}/"
 
 
-def upload(streams: Streams, folder: str, payload: Tensor, head: bytes = b"", unless: Condition = never) -> None:
-    """Stores a tensor in pieces. A ``head`` stands before the first, and gives it its name."""
+def upload(streams: Streams, folder: str, payload: Tensor, head: bytes = b"", unless: Condition = never) -> bool:
+    """Stores a tensor in pieces. A ``head`` stands before the first, and gives it its name. Returns whether all are up."""
     data = payload.contiguous().view(torch.uint8).flatten().numpy().data
 
     def send(number: int, place: slice) -> bool:
@@ -110,7 +110,7 @@ def upload(streams: Streams, folder: str, payload: Tensor, head: bytes = b"", un
         streams.connection.create(f"{folder}{name}", before + data[place], unless)
         return True
 
-    _complete(streams, Transfer(streams, len(data), send))
+    return _complete(streams, Transfer(streams, len(data), send))
 
 
 def download(streams: Streams, folder: str, size: int) -> Tensor | None:

@@ -22,7 +22,7 @@ from disttrain.consortium.server import Server
 from disttrain.consortium.standing import standing
 from disttrain.consortium.states import States, Version
 from disttrain.data.base import ClassificationTask
-from disttrain.elastic.protocol import figures, rules
+from disttrain.elastic.protocol import figures, room, rules
 from disttrain.elastic.protocol.cleaning import clean_up
 from disttrain.elastic.protocol.connection import Connection
 from disttrain.elastic.protocol.messages import Contribution, Mean, Record, Refusal, SnapshotHead
@@ -42,6 +42,10 @@ FEWEST_KEPT = 2
 """The hub keeps the means of so many rounds. A site may still fetch the one before the newest."""
 CALLS_KEPT = 64
 NO_QUORUM = "in a round without a quorum of sound updates"
+
+
+class _Halted(Exception):
+    """The run was stopped on a full hub, so its open round cannot close."""
 
 
 class Owner:
@@ -80,6 +84,8 @@ class Owner:
                 self._roll.await_return(facts.get("present", self._roll.names))
             while record.stop_at is None:
                 record = self._close_the_round_after(record)
+        except _Halted:
+            self._go_back_to(record)
         finally:
             self._books.display.close()
             self._kept_model.write()
@@ -130,6 +136,7 @@ class Owner:
         if not self._folder.weights.exists():
             self._kept_model.note(server.x.clone())
             self._kept_model.write()
+        self._check_the_hubs_room()
         unit = self._config.objective.unit("sample" if isinstance(task, ClassificationTask) else "token")
         self._books = Books(self._config, self._folder, server.round, self._units, unit)
         self._books.display.announce({
@@ -137,6 +144,22 @@ class Owner:
             "model": f"{self._config.model.description}, {len(server.x):,} trainable parameters",
             "algorithm": f"{self._section.algorithm.name}, with {self._section.mean} and a quorum of {self._section.quorum}",
         })  # fmt: skip
+
+    def _check_the_hubs_room(self) -> None:
+        """A round's replies are deleted only once its mean is up, and so is the oldest of the kept means."""
+        server, cohort, rounds = self._server, self._section.cohort_size, self._section.rounds - self._server.round
+        if rounds <= 0 or self._roll.is_to_stop:
+            return
+        stored, means = partial(room.stored_bytes, self._connection), min(self._kept_rounds + 1, rounds)
+        mean = stored(server.downlink.payload_bytes(server.held))
+        at_the_end = min(self._kept_rounds, rounds) * mean + stored(server.x.nbytes)
+
+        def need(reply_bytes: int) -> int:
+            return max(means * mean + cohort * stored(reply_bytes), at_the_end) + room.log_bytes(rounds)
+
+        what = f"the replies of {cohort} sites and the means of {means} rounds"
+        smaller = "begin a run with a smaller federated.cohort, or compress by federated.up"
+        room.check_fit(self._connection, need(self._format.least_bytes), need(self._format.most_bytes), what, smaller)
 
     def _module_at(self, x: Tensor) -> nn.Module:
         self._flat.x[0].copy_(x)
@@ -200,13 +223,22 @@ class Owner:
             loss = statistics.median_low([each["loss"] for each in server.present_figures] or [server.loss])
             if server.losses.is_far_too_high(loss):
                 self._end_as_diverged(loss)
-            upload(self._routes.up, f"result/{server.round}/", server.x)
+            self._publish_the_result()
             ending = {"stop_at": server.round, "finished": server.round >= self._section.rounds}
             return self._commit(previous, self._record(previous, round, heads, {}, None).model_copy(update=ending))
+        if room.has_halted(self._run_state):
+            raise _Halted
         reasons = self._step(answers, round.asked)
         if server.losses.has_diverged:
             self._end_as_diverged(server.loss)
         return self._commit(previous, self._record(previous, round, heads, reasons, self._publish(round.venue)))
+
+    def _go_back_to(self, record: Record) -> None:
+        """Takes back the step of a round that has no record."""
+        version = standing(self._states, self._run_state.spec, record)
+        assert version is not None
+        self._server.load(*self._states.load(version))
+        logger.info(f"the run has {room.HALTED}")
 
     def _end_as_diverged(self, loss: float) -> NoReturn:
         words = self._server.losses.words(loss, self._server.round)
@@ -249,8 +281,24 @@ class Owner:
         if payload is None:
             return None
         mean = Mean(by=self._number, size=payload.nbytes, tag=secrets.token_hex(16))
-        upload(self._routes.up, folder_of(venue.number, mean), payload)
+        if not upload(self._routes.up, folder_of(venue.number, mean), payload, unless=partial(room.has_halted, self._run_state)):
+            raise _Halted
         return mean
+
+    def _publish_the_result(self) -> None:
+        """Waits for room on the hub only if the sites hold a compressed copy, and so lack the result."""
+        server, run_state, folder = self._server, self._run_state, f"result/{self._server.round}/"
+        self._kept_model.note(server.x)
+        self._kept_model.write()
+        with room.watching(run_state) as is_stuck:
+
+            def is_in_vain() -> bool:
+                return room.has_halted(run_state) or (is_stuck() and not compresses(self._section.down))
+
+            if upload(self._routes.up, folder, server.x, unless=is_in_vain):
+                return
+        self._connection.delete(folder)
+        logger.warning(f"the hub has no room for the result: give {self._folder.weights} to the sites that lack it")
 
     def _absent(self, round: OpenRound) -> dict[int, str]:
         """Returns whom later rounds do not ask. A deadline may be too short to tell a dead site from a slow one."""

@@ -44,6 +44,7 @@ class ReplyFormat:
         self._compressor = compressor if compresses(compressor) else None
         self._numbers = struct.Struct(f"<{NUM_FIGURES + len(self.names)}d")
         self._vector_bytes = compressor.payload_bytes(len(x)) if self._compressor else x.nbytes
+        self.least_bytes = self._numbers.size + self._vector_bytes
         self.most_bytes = self._numbers.size + len(self.names) * self._vector_bytes
 
     def encode(self, answer: Answer) -> Tensor:

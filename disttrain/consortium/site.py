@@ -238,7 +238,9 @@ class Site:
         progress = Progress(tokens=tokens, loss=self._loss, validation=figure)  # JSON has null for what is not finite
         head = Contribution(worker=self._worker, step=call.step, size=len(payload), progress=progress).head()
         folder = f"round/{call.round}/from/{self._worker}/"
-        upload(self._streams, folder, payload, head, lambda: self._run_state.newest.number >= call.round)
+        upload(
+            self._streams, folder, payload, head, lambda: self._run_state.newest.number >= call.round or self._run_state.is_over
+        )
 
     # --- records -----------------------------------------------------------------------------------------------------
 
