@@ -4,7 +4,7 @@ The order of calls: ``prepare``, ``begin``, ``record`` after each step, ``merge`
 """
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any
@@ -88,6 +88,7 @@ class Session:
         self._merged_with_others = self._is_closed = False
         self._recorded = 0
         self.site_rows: dict[int, Tensor] = {}  # each site's last validation on its own data
+        self.scores: dict[str, float] = {}  # the metrics of all these rows, which choose the best weights
         self.num_sharing_data = 1  # the workers that have this one's own data, which count once
         self.precision = config.precision_on(self.device)
         self.scaler = torch.amp.GradScaler("cpu", enabled=False)
@@ -225,7 +226,7 @@ class Session:
             raise UserError(f"record() ends a step: call it once after each optimizer.step() (step {step} was recorded already)")
         self.attached.balancer.refuse_given_shares("the script has batches of its own: give run.shard() a data set with a length")
         results.metrics |= numbers(metrics)
-        if results.best.beaten_by(results.metrics.get(results.best.metric), step) and results.recorder is not None:
+        if self._is_the_best(results.metrics) and results.recorder is not None:
             with self.evaluating() as module:
                 self._export(module, self.folder.best_weights)
         if isinstance(loss, Tensor):
@@ -269,6 +270,10 @@ class Session:
         self.should_stop = step >= self.stopping.at
         if self.should_stop and not self.stopping.lockstep:
             saving.wait_for_the_others(step)
+
+    def _is_the_best(self, metrics: Mapping[str, Any]) -> bool:
+        best = self._results.best
+        return best.metric in metrics and best.beaten_by(self.scores.get(best.metric, metrics[best.metric]), self.step)
 
     def forget_the_best(self) -> None:
         self._results.best.found = {}
@@ -342,7 +347,7 @@ class Session:
         if recorder.last.get("step") != self.step:
             results.log(account)
         self.stopping.over()
-        if results.best.beaten_by(recorder.last.get(results.best.metric), self.step):
+        if self._is_the_best(recorder.last):
             self._export(module, self.folder.best_weights)
         digest = None if self.emulated else self._sha256_of(module)
         summary = account.summary(self.completed, self.step, recorder.last) | results.facts()

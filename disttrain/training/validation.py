@@ -1,6 +1,6 @@
 """Validates the model that the strategy would export now, for disttrain's own loop."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import torch
 from torch import Tensor
@@ -25,6 +25,7 @@ def validate(session: Session, dataset: Dataset, objective: Objective) -> dict[s
     measured, row = _measure(session, dataset, objective, own or whole)
     if session.config.training.own_data:
         totals = of_all_sites(session, row, measured["loss"], sum(map(len, whole)))
+        session.scores = _metrics(measured, _sum_of(session.site_rows)) if totals.isfinite().all() else {}
     elif _validates_alone(session):
         totals = row[0]
     elif session.world.elastic and session.strategy.lockstep:
@@ -33,11 +34,19 @@ def validate(session: Session, dataset: Dataset, objective: Objective) -> dict[s
         totals = _measure(session, dataset, objective, whole)[1][0] if lacks_a_share else rank_ordered_mean(rows)
     else:
         totals = session.strategy.agree(row)[0]
-    means = (totals[:-1] / totals[-1]).tolist()
-    metrics = {f"validation_{name}": mean for name, mean in zip(measured, means, strict=True)}
+    metrics = _metrics(measured, totals)
     if not session.config.training.own_data:
         session.account.show_validation(metrics["validation_loss"])
     return metrics
+
+
+def _metrics(names: Iterable[str], totals: Tensor) -> dict[str, float]:
+    means = (totals[:-1] / totals[-1]).tolist()
+    return {f"validation_{name}": mean for name, mean in zip(names, means, strict=True)}
+
+
+def _sum_of(rows: Mapping[int, Tensor]) -> Tensor:
+    return torch.stack([each for _, each in sorted(rows.items())]).sum(0)
 
 
 def _measure(session: Session, dataset: Dataset, objective: Objective, batches: list[Tensor]) -> tuple[dict[str, float], Tensor]:
@@ -86,9 +95,10 @@ def _own_shares(session: Session, batches: list[Tensor], members: Sequence[int])
 
 
 def of_all_sites(session: Session, row: Tensor, loss: float, samples: int) -> Tensor:
-    """Tells every site's figure, and returns the sum of their rows ``[1, k]``. One that is not finite spoils no other.
+    """Tells every site's figure, and returns the sum of the rows ``[1, k]`` of those that are there and finite.
 
-    An absent site counts with its last row, and a new one begins the search for the best anew. So the sums can be compared.
+    The search for the best weights needs sums that can be compared. Only there an absent site counts, with its last row, and a
+    new one begins it anew.
     """
     account, world = session.account, session.world
     account.note_validation(loss, samples)
@@ -104,4 +114,4 @@ def of_all_sites(session: Session, row: Tensor, loss: float, samples: int) -> Te
     if session.site_rows and heard.keys() - session.site_rows.keys():
         session.forget_the_best()
     session.site_rows |= heard
-    return torch.stack([each for _, each in sorted(session.site_rows.items())]).sum(0) if heard else row[0]
+    return _sum_of(heard) if heard else row[0]

@@ -61,6 +61,20 @@ def test_hosts_count_by_their_samples_and_all_have_every_figure(launched, hosts,
     assert f"validation at    worker 1: loss {figures[1]['loss']:.4f} on {held_out[1]} samples" in summary_lines(summary, "byte")
 
 
+def after_a_site_has_left(folder):
+    def remember_it(session):
+        session.site_rows[7] = torch.tensor([1e9, 1e9], dtype=torch.float64)
+
+    settings = (f"data.paths=[{folder}/0.jsonl]", "checkpoint.best=validation_loss", "training.validate_every=0")
+    return train(folder / "run.yaml", folder / "run", *settings, before_fit=remember_it)[1]
+
+
+def test_an_absent_sites_figure_stays_out_of_the_result_and_only_keeps_the_best_comparable(launched, hosts):
+    (summary,) = launched(1, after_a_site_has_left, hosts)
+    assert summary["validation_loss"] == pytest.approx(summary["site_validation"][0]["loss"])
+    assert summary["best"]["value"] == pytest.approx(1.0, abs=1e-4)
+
+
 def with_two_workers_on_the_second_host(folder):
     rank = int(os.environ["RANK"])
     paths = f"data.paths=[{folder / str(min(rank, 1))}.jsonl]"
