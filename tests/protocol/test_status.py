@@ -196,6 +196,24 @@ def test_the_runs_validation_loss_is_that_of_all_samples(samples, pooled):
     assert [site.validation_loss for site in view.sites] == [1.0, 2.0, None]
 
 
+@pytest.mark.parametrize(("config", "loss", "sites"), [("", 2.5, 2), ("model: {}", 2.0, 1)], ids=["scripts", "a config"])
+def test_the_figure_of_an_absent_site_stays_out_of_the_runs(config, loss, sites):
+    """Site 0 leaves. Site 2 stays with its old figure, as a script may that validates seldom."""
+
+    def record(number, figures):
+        rides = {worker: Validation(step=step, samples=10, loss=loss) for worker, (step, loss) in figures.items()}
+        parts = [Contribution(worker=w, step=8 * number, size=0, progress=Progress(validation=v)) for w, v in rides.items()]
+        return Record(number=number, contributions=parts)
+
+    store = written([("done", 0, "")])
+    store.shared.objects["run"] = RunSpec(protocol=PROTOCOL, founders=3, place="p", host="office", config=config).encode()
+    records = [record(1, {0: (8, 9.0), 1: (8, 3.0), 2: (8, 3.0)}), record(2, {1: (16, 2.0), 2: (8, 3.0)})]
+    view = look(MemoryStore(with_records(store, records).shared), QUICK)
+    assert (view.validation_loss, view.validation_sites, view.curves.validation) == (loss, sites, [(8, 5.0), (16, loss)])
+    assert view.sites[0].validation_loss == 9.0
+    assert f"validation loss {loss:.4f} at step 16 by {sites} of 3 sites" in status(store, QUICK)
+
+
 def command(capsys, *arguments):
     with pytest.raises(SystemExit) as end:
         main(["status", *arguments])

@@ -52,6 +52,20 @@ def make_run(path, records, config="strategy: {name: ddp}\n", **summary):
     return path
 
 
+def test_a_stopped_elastic_run_says_what_each_of_its_figures_measures(tmp_path, monkeypatch):
+    """The live page has all sites, payloads, and the step of its validation. These must not be taken for the report's."""
+    monkeypatch.setattr(reading, "MOST_RECORDS", 4)
+    run = read_run(make_run(tmp_path / "north", records(1000, steps=27), status="stopped", num_sites=3, lost_workers={"2": ""}))
+    (cells,), headlines = summary_table([run])
+    shown = {cell.title: cell.text for cell in cells}
+    assert [shown[title] for title in ("Sites", "Sites at the end", "Steps", "Validated at step")] == ["3", "2", "27", "20"]
+    assert not {"Workers", "Sent per worker"} & shown.keys()
+    assert headlines[0] == ("Validation loss", "2.1000", "at step 20")
+    assert headlines[1][:2] == ("Sent by this site", "27.0 kB")
+    assert headlines[1].more.startswith("with headers and snapshots")
+    assert "validated_at_step" not in render([run])
+
+
 @pytest.fixture(scope="module")
 def three(tmp_path_factory):
     folder = tmp_path_factory.mktemp("three")

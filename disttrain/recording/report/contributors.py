@@ -21,13 +21,13 @@ def contributor_figures(runs: Sequence[RunRecord]) -> list[Figure]:
         if not run.rounds.contributors:
             continue
         shown = sorted(sorted(run.rounds.contributors, key=lambda each: -each.rounds)[:MOST_ROWS], key=lambda each: each.worker)
-        note = f"Each worker's share of {run.rounds.count:,} exchanges. If the model travels in fragments, each is an exchange."
+        note = f"Each site's share of {run.rounds.count:,} exchanges. If the model travels in fragments, each is an exchange."
         if run.federated:
             note = f"Each site's share of {run.rounds.count:,} rounds."
         if run.rounds.unseen:
             note += " Grey: exchanges that this host has not seen."
         if hidden := len(run.rounds.contributors) - len(shown):
-            note += f" {hidden} workers with fewer exchanges are not drawn."
+            note += f" {hidden} sites with fewer exchanges are not drawn."
         svg = to_svg(partial(_draw, run, shown, COLOURS[index % len(COLOURS)]), (INCHES[0], max(1.6, 0.8 + 0.3 * len(shown))))
         figures.append(Figure("Contributors" if len(runs) == 1 else f"Contributors of {run.name}", svg, note))
     return figures

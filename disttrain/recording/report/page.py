@@ -11,7 +11,7 @@ from disttrain.recording.output import RunFolder, write_atomically
 from disttrain.recording.report import figures
 from disttrain.recording.report.contributors import contributor_figures
 from disttrain.recording.report.figures import COLOURS
-from disttrain.recording.report.reading import RunRecord, read_run, read_runs
+from disttrain.recording.report.reading import VALIDATED_AT, RunRecord, read_run, read_runs
 from disttrain.recording.report.sites import site_table
 from disttrain.recording.speeds import worker_rows
 
@@ -68,10 +68,13 @@ COLUMNS = (
     Column("Data", lambda run: run.text("own_data") or None),
     Column("Strategy", lambda run: run.config.get("federated.algorithm.name") or _setting(run, "strategy")),
     Column("Optimizer", lambda run: None if run.federated else _setting(run, "optimizer")),
-    Column("Workers", lambda run: run.number("workers")),
+    Column("Workers", lambda run: None if run.elastic else run.number("workers")),
+    Column("Sites", lambda run: run.number("num_sites")),
+    Column("Sites at the end", lambda run: run.number("workers") if run.elastic else None),
     Column("Steps", lambda run: run.number("steps", "step")),
     Column("Training loss", lambda run: run.number("final_loss", "loss"), "{:.4f}".format, min, judges_quality=True),
     Column("Validation loss", lambda run: run.number("validation_loss"), "{:.4f}".format, min, "Lowest validation loss", True),
+    Column("Validated at step", lambda run: None if run.validation_step == run.number("steps", "step") else run.validation_step),
     Column("Accuracy", lambda run: run.number("validation_accuracy"), _percent, max, "Highest accuracy", True),
     Column("Sent per worker", lambda run: run.number("wire_bytes"), readable_bytes, min, "Fewest bytes"),
     Column("Of torch DDP’s", lambda run: _ratio(run, "wire_bytes", "ddp_wire_bytes"), _percent, min),
@@ -96,6 +99,8 @@ def summary_table(runs: Sequence[RunRecord]) -> tuple[list[list[Cell]], list[Hea
         ranked = column.best is not None and len(numbers) > 1 and (comparable or not column.judges_quality)
         best = column.best(numbers) if column.best and ranked else None
         title = column.title
+        if title == "Sent per worker" and all(run.elastic for run in runs):
+            title = "Sent by this site"
         if title == "Tokens/s":
             title = f"{counted_things(runs[0].text('unit')).capitalize()}/s"
         texts = ["–" if value is None else value if isinstance(value, str) else column.show(value) for value in values]
@@ -104,13 +109,20 @@ def summary_table(runs: Sequence[RunRecord]) -> tuple[list[list[Cell]], list[Hea
         if column.verdict and best is not None:
             headlines.append(_winner(column, runs[values.index(best)], texts[values.index(best)]))
         elif column.verdict and len(runs) == 1:
-            headlines.append(Headline(title, texts[0], _share_of_ddp(column, runs[0])))
+            headlines.append(Headline(title, texts[0], _remark(column, runs[0])))
     return [list(row) for row in zip(*columns, strict=True)], headlines
 
 
 def _winner(column: Column, run: RunRecord, text: str) -> Headline:
     share = _share_of_ddp(column, run)
     return Headline(column.verdict, run.name, f"{text}, {share}" if share else text)
+
+
+def _remark(column: Column, run: RunRecord) -> str:
+    if column.title == "Validation loss" and run.validation_step is not None:
+        return f"at step {run.validation_step:,.0f}"
+    counted = "with headers and snapshots" if run.elastic and column.title == "Sent per worker" else ""
+    return ", ".join(filter(None, (counted, _share_of_ddp(column, run))))
 
 
 def _share_of_ddp(column: Column, run: RunRecord) -> str:
@@ -136,7 +148,7 @@ OF_SEVERAL = Path("runs/report.html")
 IN_OTHER_FIGURES = {
     *("step", "tokens", "loss", "validation_loss", "seconds", "payload_bytes", "wire_bytes", "exposed_seconds"),
     *("optimizer_seconds", "evaluation_seconds", "checkpoint_seconds", "bytes_up", "bytes_down"),
-    *("gradient_evaluations", "samples_scored", "virtual_seconds"),
+    *("gradient_evaluations", "samples_scored", "virtual_seconds", VALIDATED_AT),
 }
 OF_EVERY_RUN = ("learning_rate", "gradient_norm", "tokens_per_second", "skipped_steps")
 """Keys of records that do not come from the strategy."""
@@ -202,6 +214,7 @@ def _contents(runs: Sequence[RunRecord]) -> dict[str, Any]:
         "chips": chips,
         "unfinished": [(run.name, run.text("status", "not finished")) for run in runs if run.text("status") != "finished"],
         "emulated": [run.name for run in runs if run.text("compute") == "emulated"],
+        "elastic": any(run.elastic for run in runs),
         "comparable": same_task(runs),
         "headlines": headlines,
         "rows": list(zip(chips, rows, strict=True)),

@@ -19,6 +19,8 @@ from disttrain.recording.report.rounds import Rounds, read_rounds
 
 MOST_RECORDS = 300
 """The maximum number of a run's records, and so of a curve's points. More would be invisible and make the page large."""
+VALIDATED_AT = "validated_at_step"
+"""Added to a record that has a validation, so that it keeps its step if it is joined with later ones."""
 
 
 @dataclass(frozen=True)
@@ -56,6 +58,16 @@ class RunRecord:
         return any("bytes_up" in record for record in self.records)
 
     @property
+    def elastic(self) -> bool:
+        """Whether this is one site's folder of an elastic run."""
+        return not self.federated and ("lost_workers" in self.summary or bool(self.rounds.count))
+
+    @property
+    def validation_step(self) -> float | None:
+        """The step of the validation that :meth:`number` finds. A run that was stopped may have had none at its last step."""
+        return self.number("steps") if _finite(self.summary.get("validation_loss")) is not None else self.number(VALIDATED_AT)
+
+    @property
     def loss_label(self) -> str:
         unit = self.text("unit")
         return f"loss (nats per {unit})" if unit else "loss"
@@ -90,6 +102,7 @@ def read_records(path: Path) -> Iterator[dict[str, float]]:
     with path.open("rb") as file:
         together = -(-sum(1 for _ in file) // MOST_RECORDS)
     records = (numbers for record in read_metrics(path) if "step" in (numbers := _numbers(record)))
+    records = (each | {VALIDATED_AT: each["step"]} if "validation_loss" in each else each for each in records)
     while some := list(islice(records, together)):
         losses = [record["loss"] for record in some if "loss" in record]
         yield reduce(or_, some) | ({"loss": fmean(losses)} if losses else {})

@@ -32,7 +32,7 @@ def curve_figures(view: RunView) -> list[Figure]:
         figures.append(Figure("Training loss", svg, own or "Dark: the run. Thin: each site."))
     if view.curves.validation:
         svg = to_svg(partial(_draw_losses, view, "validation", lambda curves: curves.validation))
-        figures.append(Figure("Validation loss", svg, own or "Dark: all held-out samples together. Thin: each site."))
+        figures.append(Figure("Validation loss", svg, own or "Dark: the sites that were there, together. Thin: each site."))
     if any(size for _, size in view.curves.sent):
         figures.append(Figure("Bytes", to_svg(partial(_draw_bytes, view)), "The payloads of one site in one exchange."))
     return figures

@@ -2,7 +2,7 @@
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
@@ -58,17 +58,36 @@ def finite(value: float | None) -> float | None:
     return value if value is not None and math.isfinite(value) else None
 
 
-def pooled(figures: Iterable[Validation]) -> tuple[int, float] | None:
-    """Returns the newest step of the sites' figures, and the loss of all their held-out samples together.
+class Heard(NamedTuple):
+    """A site's figure, and the run's step at the last exchange that has brought it."""
 
-    A figure without samples was measured on data that all sites share. Of these, only the newest count.
+    figure: Validation
+    step: int
+
+
+class Pooled(NamedTuple):
+    """The loss of the held-out samples of so many sites together, and the step of the newest of their figures."""
+
+    step: int
+    loss: float
+    num_sites: int
+
+
+def pooled(heard: Collection[Heard], validate_together: bool) -> Pooled | None:
+    """Pools the figures that say something about the newest model that was validated.
+
+    These are the ones of its step, if sites ``validate_together`` or share their data, so that figures have no samples. Scripts
+    validate when they like. There an earlier figure counts too, if its site was still there at that step.
     """
-    known = [(each.step, each.samples, each.loss) for each in figures if each.loss is not None]
-    if not known:
+    if not heard:
         return None
-    newest = max(step for step, _, _ in known)
-    parts = [(samples, loss) for _, samples, loss in known if samples] or [(1, loss) for step, _, loss in known if step == newest]
-    return newest, sum(weight * loss for weight, loss in parts) / sum(weight for weight, _ in parts)
+    newest = max(each.figure.step for each in heard)
+    counting = [
+        figure for figure, step in heard if figure.step == newest or (figure.samples and step >= newest and not validate_together)
+    ]
+    known = [(each.samples, each.loss) for each in counting if each.loss is not None]
+    parts = [(samples, loss) for samples, loss in known if samples] or [(1, loss) for _, loss in known]
+    return Pooled(newest, sum(weight * loss for weight, loss in parts) / sum(weight for weight, _ in parts), len(parts))
 
 
 @dataclass
@@ -78,23 +97,23 @@ class _Stretch:
     step: int = 0
     sums: dict[tuple[str, int | None], float] = field(default_factory=dict)
     counts: Counter[tuple[str, int | None]] = field(default_factory=Counter)
-    figures: dict[int, Validation] = field(default_factory=dict)
+    figures: dict[int, Heard] = field(default_factory=dict)
 
     def add(self, name: str, site: int | None, value: float | None, weight: int) -> None:
         if value is not None:
             self.sums[name, site] = self.sums.get((name, site), 0.0) + weight * value
             self.counts[name, site] += weight
 
-    def note(self, site: int, figure: Validation) -> None:
-        if site not in self.figures or self.figures[site].step <= figure.step:
-            self.figures[site] = figure
+    def note(self, site: int, heard: Heard) -> None:
+        known = self.figures.get(site, heard)
+        self.figures[site] = max(heard, known, key=lambda each: (each.figure.step, each.step))
 
     def absorb(self, other: "_Stretch") -> None:
         self.step = max(self.step, other.step)
         for key, count in other.counts.items():
             self.add(*key, other.sums[key] / count, count)
-        for site, figure in other.figures.items():
-            self.note(site, figure)
+        for site, heard in other.figures.items():
+            self.note(site, heard)
 
     def part_of(self, site: int) -> Part | None:
         """Returns the site's usual part; None if that is absence. Being left out is rare and grave, so it always shows."""
@@ -107,7 +126,7 @@ class _Stretch:
 
 
 class History:
-    """Takes records in any order, each once.
+    """Takes records in any order, each once. Sites ``validate_together`` if the run has a config.
 
     Attributes:
         num_read: the records so far.
@@ -116,7 +135,8 @@ class History:
         sent_bytes, received_bytes: each site's totals.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, validate_together: bool = False) -> None:
+        self._validate_together = validate_together
         self.num_read = 0
         self.width = 1
         self.recent: dict[int, Record] = {}
@@ -144,7 +164,7 @@ class History:
                 stretch.add("sent", None, share.sent_bytes, weight)
                 stretch.add("received", None, share.received_bytes, weight)
             if share.validation is not None:
-                stretch.note(site, share.validation)
+                stretch.note(site, Heard(share.validation, record.step))
 
     def _stretch_of(self, number: int) -> _Stretch:
         while number > self.width * MOST_STRETCHES:
@@ -162,18 +182,25 @@ class History:
         return [(each.step, each.sums[key] / each.counts[key]) for each in self._in_order() if key in each.sums]
 
     def validation_curve(self, site: int | None = None) -> Points:
-        """Returns a site's curve, or the run's. There, an absent site counts with its last figure."""
-        latest: dict[int, Validation] = {}
+        """Returns a site's curve, or the run's."""
+        latest: dict[int, Heard] = {}
         points: dict[int, float] = {}
         for stretch in self._in_order():
             latest |= stretch.figures if site is None else {site: stretch.figures[site]} if site in stretch.figures else {}
-            if point := pooled(latest.values()):
-                points[point[0]] = point[1]
+            if point := pooled(latest.values(), self._validate_together):
+                points[point.step] = point.loss
         return sorted(points.items())
 
     def figures(self) -> Mapping[int, Validation]:
         """Returns each site's latest validation."""
-        return {site: figure for stretch in self._in_order() for site, figure in stretch.figures.items()}
+        return {site: heard.figure for site, heard in self._latest().items()}
+
+    def validation(self) -> Pooled | None:
+        """Returns the run's latest."""
+        return pooled(self._latest().values(), self._validate_together)
+
+    def _latest(self) -> dict[int, Heard]:
+        return {site: heard for stretch in self._in_order() for site, heard in stretch.figures.items()}
 
     def spans(self, site: int) -> list[Span]:
         """Returns the steps in which a site has had a part."""

@@ -12,7 +12,7 @@ from disttrain.recording.watching.view import RunView
 TONES = {
     "good": ("training", "finished", "done"),
     "warning": ("waiting", "stopping", "unreachable", "late", "silent"),
-    "bad": ("abandoned", "left_out", "lost", "gone"),
+    "bad": ("hub_full", "abandoned", "left_out", "lost", "gone"),
 }
 """The colours of the run's and the sites' states. Others are grey."""
 MOST_NAMED = 4
@@ -82,14 +82,16 @@ def _headlines(view: RunView) -> list[Headline]:
     sites = Headline("Sites", f"{taking_part} of {len(view.sites)}", "take part")
     sent, received = view.sent_bytes_per_exchange or 0, view.received_bytes_per_exchange or 0
     left = "–" if view.seconds_left is None else readable_seconds(view.seconds_left)
-    validated = "no site has sent one" if view.validation_step is None else f"at step {view.validation_step:,}"
+    validated = "no site has sent one" if view.validation_step is None else text.validated_text(view)
     return [
         Headline("Step", f"{view.step:,}", f"of {view.steps:,}" if view.steps else ""),
         Headline("Time left", left, "" if view.seconds_left is None else "at the recent pace"),
         Headline("Training loss", _loss(view.loss), f"after {view.exchanges:,} exchanges"),
         Headline("Validation loss", _loss(view.validation_loss), validated),
-        Headline("Sites", str(len(view.sites)), "") if view.is_over or view.state == "unreachable" else sites,
-        Headline("Sent per exchange", readable_bytes(sent), f"{readable_bytes(received)} received"),
+        Headline("Sites", str(len(view.sites)), "in the whole run")
+        if view.is_over or view.state in ("hub_full", "unreachable")
+        else sites,
+        Headline("Payload per exchange", readable_bytes(sent), f"sent; {readable_bytes(received)} received"),
     ]
 
 

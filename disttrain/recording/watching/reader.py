@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import pairwise
 
-from disttrain.elastic.protocol import figures, thinning
+from disttrain.elastic.protocol import figures, room, thinning
 from disttrain.elastic.protocol.connection import Forgotten
 from disttrain.elastic.protocol.messages import Record
 from disttrain.elastic.protocol.pieces import STREAMS
@@ -23,14 +23,16 @@ class Reader:
 
     Attributes:
         is_alive: whether rounds close or some worker beats; None until that is known.
+        is_full: whether no round has closed in the last look, while the hub refuses the run's uploads.
         silent: the workers that have not beaten for the time after which they count as lost.
         num_backlogs: how many batches of earlier records are being read.
     """
 
     def __init__(self, run_state: RunState, most_earlier: int) -> None:
         self.run_state, self.connection = run_state, run_state.connection
-        self.history = History()
+        self.history = History(validate_together=bool(run_state.spec.config))
         self.is_alive: bool | None = None
+        self.is_full = False
         self.silent: set[int] = set()
         self.num_backlogs = 0
         self._most_earlier = most_earlier
@@ -130,7 +132,11 @@ class Reader:
         if run_state.newest.number >= self._round:
             self._round = run_state.newest.number + 1
             self._beats, self._quiet_seconds = {}, {}
-            self.is_alive, self.silent = True, set()
+            self.is_alive, self.is_full, self.silent = True, False, set()
+            return
+        self.is_full = not run_state.is_over and room.is_full(self.connection)
+        if self.is_full:  # it may refuse beats too, so their absence says nothing
+            self._quiet_seconds, self.silent = {}, set()
             return
         workers = set() if run_state.is_over else set(range(len(run_state.seats))) - run_state.ended.keys()
         beaten: list[int] = []

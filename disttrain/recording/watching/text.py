@@ -40,6 +40,12 @@ def validation_text(site: SiteView) -> str:
     return f"{site.validation_loss:.4f}{samples}, at step {site.validation_step:,}"
 
 
+def validated_text(view: RunView) -> str:
+    """Says what the run's validation loss has measured. A report may have that of another step."""
+    is_partial = view.seen_by is None and view.validation_sites != len(view.sites)
+    return f"at step {view.validation_step:,}" + f" by {view.validation_sites} of {len(view.sites)} sites" * is_partial
+
+
 def _progress(view: RunView) -> str:
     if not view.exchanges:
         return "Nothing has been exchanged yet."
@@ -48,7 +54,7 @@ def _progress(view: RunView) -> str:
     if view.loss is not None:
         facts.append(f"loss {view.loss:.4f}")
     if view.validation_loss is not None:
-        facts.append(f"validation loss {view.validation_loss:.4f}")
+        facts.append(f"validation loss {view.validation_loss:.4f} {validated_text(view)}")
     if view.seconds_left is not None:
         facts.append(f"about {readable_seconds(view.seconds_left)} left")
     return ", ".join(facts) + "."

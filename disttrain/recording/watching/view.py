@@ -11,11 +11,11 @@ from pydantic import BaseModel, ConfigDict, Field, computed_field
 from disttrain.elastic.protocol import rules, sites
 from disttrain.elastic.protocol.messages import Record
 from disttrain.elastic.protocol.run_state import RunState
-from disttrain.recording.watching.history import Points, Share, Span, finite, pooled, shares_of
+from disttrain.recording.watching.history import Points, Share, Span, finite, shares_of
 from disttrain.recording.watching.reader import Reader
 
 RunCondition = Literal[
-    "not_begun", "unknown", "waiting", "training", "stopping", "silent", "unreachable",
+    "not_begun", "unknown", "waiting", "training", "stopping", "silent", "hub_full", "unreachable",
     "finished", "stopped", "abandoned", "hub_gone",
 ]  # fmt: skip
 SiteCondition = Literal[
@@ -28,6 +28,10 @@ SENTENCES: dict[RunCondition, str] = {
     "training": "The run is training.",
     "stopping": "The run is stopping.",
     "silent": "No worker shows life. Workers that are starting, asleep or cut off may still come.",
+    "hub_full": (
+        "The hub's disk is full. Sites are alive, but no round closes until their uploads fit. Make room by `disttrain "
+        "remove-run` or a larger --max-disk, and the run goes on by itself. `disttrain stop` and `revoke` still work."
+    ),
     "finished": "The run has finished.",
     "stopped": "The run was stopped.",
     "abandoned": "The run's first host has died. Another may continue the run, with a new line.",
@@ -87,6 +91,7 @@ class RunView(_Frozen):
     loss: float | None = None
     validation_loss: float | None = None
     validation_step: int | None = None
+    validation_sites: int | None = None
     tokens: int = 0
     exchanges: int = 0
     exchanges_read: int = 0
@@ -123,6 +128,8 @@ def state_of(reader: Reader) -> RunCondition:
         return "stopped" if is_cut_short or "halt" in kinds else "finished"
     if run_state.is_abandoned:
         return "abandoned"
+    if reader.is_full:
+        return "hub_full"
     if _gathers_its_sites(run_state) and not reader.is_alive:
         return "waiting"
     if not reader.is_alive:
@@ -152,17 +159,18 @@ def view_of(reader: Reader, state: RunCondition, says: str = "") -> RunView:
     recent = [record for _, record in sorted(history.recent.items())]
     shares = [share for record in recent for share in shares_of(record)]
     counted = [share for share in shares if share.part == "counted"]
-    validation_step, validation_loss = pooled(history.figures().values()) or (None, None)
+    validation_step, validation_loss, validation_sites = history.validation() or (None, None, None)
     coordinator, stopper = run_state.coordinator, rules.stopper(run_state.notices)
     return RunView(
         state=state,
         says=says or SENTENCES.get(state) or _what_it_waits_for(run_state),
-        step=max(newest.step, run_state.spec.start),
+        step=max(run_state.step, run_state.spec.start),
         steps=newest.steps or None,
         seconds_left=_seconds_left(recent) if state == "training" else None,
         loss=next((loss for record in reversed(recent) if (loss := finite(record.loss)) is not None), None),
         validation_loss=validation_loss,
         validation_step=validation_step,
+        validation_sites=validation_sites,
         tokens=newest.tokens,
         exchanges=newest.number,
         exchanges_read=history.num_read,
@@ -240,7 +248,7 @@ def _member_state(reader: Reader, worker: int, run: RunCondition) -> tuple[SiteC
     newest = reader.run_state.newest
     if run in ("finished", "stopped"):
         return "ending", "ending"
-    if run in ("unreachable", *OVER):
+    if run in ("hub_full", "unreachable", *OVER):
         return "unknown", "trained when last seen"
     if run == "silent" or worker in reader.silent:
         return "silent", "silent"

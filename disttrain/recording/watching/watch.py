@@ -9,6 +9,7 @@ from disttrain.elastic.protocol.clock import Clock
 from disttrain.elastic.protocol.connection import Cancelled, Connection, Patience, as_user_errors, never
 from disttrain.elastic.protocol.run_state import RunState, has_begun, name_of_spec, read_spec
 from disttrain.elastic.store.base import Gone, NobodyListens, Refused, Store, Unreachable
+from disttrain.elastic.store.hub_requests import ROOM, Room
 from disttrain.errors import UserError
 from disttrain.recording.watching.reader import Reader
 from disttrain.recording.watching.view import OVER, SENTENCES, RunView, plain, state_of, view_of
@@ -131,10 +132,9 @@ class Watch:
         reader = self._reader or self._read(EARLIER_FOR_A_PAGE)
         while state_of(reader) not in OVER:
             reader.look_for_life(self._patience.beat)
-            if (
-                not reader.is_alive
-                and (ended := self._root.first_free("attempt/", self._failed_attempts)) > self._failed_attempts
-            ):
+            if (reader.is_full or not reader.is_alive) and (
+                ended := self._root.first_free("attempt/", self._failed_attempts)
+            ) > self._failed_attempts:
                 self._root.await_object(name_of_spec(ended))
                 reader = self._read(EARLIER_FOR_A_PAGE)
         reader.connection.wait_for(never, SILENCES_AFTER_THE_END * self._patience.silence)
@@ -164,6 +164,10 @@ class _Heeded(Store):
     def last(self, series: str) -> int | None:
         with self._heeding(series):
             return self._inner.last(series)
+
+    def room(self) -> Room | None:
+        with self._heeding(ROOM):
+            return self._inner.room()
 
     @contextmanager
     def _heeding(self, name: str) -> Iterator[None]:
