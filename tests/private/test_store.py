@@ -112,6 +112,7 @@ def test_a_revoked_site_has_neither_token_nor_key(study, monkeypatch):
     north, south = study.begin("north", "south")
     study.owner.create("round/1/mean/0/0", b"before")
     north.create(PIECE, b"left for later")
+    left = study.file(north.name_at_the_hub(PIECE)).read_bytes()
     with ThreadPoolExecutor() as pool:
         waiting = pool.submit(north.get, "round/2/mean/0/0", 10)
         revoke(study.line, "north")
@@ -121,6 +122,8 @@ def test_a_revoked_site_has_neither_token_nor_key(study, monkeypatch):
     assert Header.of(study.file("round/2/alive/1-2/0").read_bytes()).epoch == 1
     with pytest.raises(Refused, match="revoked"):
         north.create("round/2/from/0/1", b"")
+    assert study.owner.get(PIECE) is None
+    study.file(north.name_at_the_hub(PIECE)).write_bytes(left)  # a hub of an earlier release keeps it
     with pytest.raises(Damaged, match="revoked"):
         study.owner.get(PIECE)
     assert south.keyring().run_keys[1] not in north.keyring().run_keys
