@@ -4,8 +4,6 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
-from disttrain.errors import UserError
-
 Owner = Annotated[str, Parameter(name="OWNER")]
 Name = Annotated[str, Parameter(name="NAME")]
 
@@ -20,11 +18,10 @@ def invite(owner: Owner, name: Name, /) -> None:
         owner: The line that begins with owner-, or env:NAME or @FILE that holds it.
         name: The site's name, which the hub and all members see.
     """
-    from disttrain.elastic.names import normal_name
     from disttrain.elastic.private import owning
     from disttrain.elastic.store.lines import parse_owner
 
-    print(owning.invite(parse_owner(owner), normal_name(name)).text())
+    print(owning.invite(parse_owner(owner), name).text())
 
 
 def revoke(owner: Owner, name: Name, /) -> None:
@@ -36,15 +33,8 @@ def revoke(owner: Owner, name: Name, /) -> None:
         owner: The line that begins with owner-, or env:NAME or @FILE that holds it.
         name: The name under which the site was invited.
     """
-    from disttrain.elastic.names import normal_name
     from disttrain.elastic.private import owning
     from disttrain.elastic.store.lines import parse_owner
 
-    line = parse_owner(owner)
-    try:
-        owning.revoke(line, name)  # earlier releases have stored a name as it was typed
-    except UserError:
-        if normal_name(name) == name:
-            raise
-        owning.revoke(line, normal_name(name))
+    owning.revoke(parse_owner(owner), name)
     print(f"Site {name} is revoked. It can neither write to the run nor read its later rounds.")

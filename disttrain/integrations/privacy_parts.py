@@ -6,6 +6,7 @@ numbers, and ask the loader's iterator which part the loop has. Its worker proce
 """
 
 import sys
+from collections import deque
 from types import FrameType
 from typing import Any, Literal
 
@@ -30,10 +31,13 @@ class Parts:
         self._pass: object = None
         self._drawn: dict[int, Part] = {}
         self._num_stepped = 0
+        self._by_hand: deque[Part] = deque()  # the signals of a loop that divides its batches itself
 
     def note_signal(self, do_skip: bool = True) -> None:
         """Takes the place of the optimizer's ``signal_skip_step``."""
-        iterator = _drawing_iterator()
+        if (iterator := _drawing_iterator()) is None:
+            self._by_hand.append("earlier" if do_skip else "last")
+            return
         if iterator._sampler_iter is not self._pass:  # with persistent workers, one iterator makes all passes
             if self.is_in_a_batch:
                 raise UserError(f"{ONE_BATCH}, and the loop has begun a new pass in the middle of a divided batch: take all "
@@ -48,7 +52,7 @@ class Parts:
         """Returns the part that the loop has got since its last step, if it has got one."""
         num_new = 0 if self._iterator is None else self._iterator._num_yielded - self._num_stepped
         if not num_new:
-            return None
+            return self._next_by_hand()
         if num_new != 1 or self._num_stepped not in self._drawn:
             raise UserError(f"{ONE_BATCH}, and cannot tell to which batch this step belongs: call optimizer.step() for every "
                             "part of BatchMemoryManager before you take the next, also for one that is not trained")  # fmt: skip
@@ -57,12 +61,20 @@ class Parts:
         self.is_in_a_batch = part == "earlier"
         return part
 
+    def _next_by_hand(self) -> Part | None:
+        """As in Opacus, a step without a signal ends a batch that such a loop has begun."""
+        if not self._by_hand and not (self.is_in_a_batch and self._iterator is None):
+            return None
+        part = self._by_hand.popleft() if self._by_hand else "last"
+        self.is_in_a_batch = part == "earlier"
+        return part
+
 
 def _drawing_iterator() -> Any:
-    """Returns the DataLoader's iterator from which this call has come. Neither torch nor Opacus has a hook that tells it."""
+    """Returns the DataLoader's iterator from which this call has come, if any. Neither torch nor Opacus has a hook for that."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         if isinstance(caller := frame.f_locals.get("self"), _BaseDataLoaderIter):
             return caller
         frame = frame.f_back
-    raise UserError(f"{ONE_BATCH}: divide a large one by Opacus's BatchMemoryManager, and not by signal_skip_step()")
+    return None

@@ -36,6 +36,8 @@ from disttrain.simulation.in_process import Diverged
 
 SECONDS_BETWEEN_LOOKS = 0.2
 """A signal's handler cannot wake a thread."""
+LONGEST_STEM_BYTES = 250
+"""A folder's name has at most 255 bytes, and may get a number."""
 NEW_LOG = "the owner has begun a new log"
 TO_CONTINUE = "The same command continues it"
 FOR_THE_OWNER = f"{TO_CONTINUE}, also on a hub that is new or has another address"
@@ -130,7 +132,8 @@ def take_part(line: JoinLine, run_state: RunState, overrides: Sequence[str], als
     config = terms.at_a_site(run_state.spec.config, overrides)
     config.check_data()
     device, patience = _start_device(config), Patience.from_timeout(config.launch.timeout)
-    identity, stem = {"run": line.run, "site": name}, f"{config.run.name}-{name}"
+    identity = {"run": line.run, "site": name}
+    stem = f"{config.run.name}-{name}".encode()[:LONGEST_STEM_BYTES].decode(errors="ignore")
     folder = folders.earlier(config, stem, identity) or folders.new(config, stem, identity)
     with folders.locked(folder):
         site = Site(config, folder, name, device, run_state.newest.number)

@@ -279,6 +279,21 @@ def test_steps_without_a_part_and_passes_without_steps_shift_nothing(line, batch
     assert counted() == len(batches)
 
 
+@pytest.mark.parametrize("signals_the_last", [True, False])
+def test_a_loop_may_divide_its_batches_by_hand(line, signals_the_last):
+    loop = Loop().guarded(line)
+    for number in range(2):
+        before, (*earlier, last) = loop.weights, loop.draw().chunk(3)
+        for part in earlier:
+            loop.optimizer.signal_skip_step(True)
+            loop.step(part)
+        assert (counted(), torch.equal(loop.weights, before)) == (number, True)
+        if signals_the_last:
+            loop.optimizer.signal_skip_step(False)
+        loop.step(last)
+        assert (counted(), torch.equal(loop.weights, before)) == (number + 1, False)
+
+
 @pytest.mark.parametrize("loader", LOADERS[:2])
 @pytest.mark.parametrize(
     ("taken", "message"),
@@ -287,7 +302,6 @@ def test_steps_without_a_part_and_passes_without_steps_shift_nothing(line, batch
         (lambda loop: list(loop.parts), "for every part"),
         (lambda loop: (next(iter(loop.parts)) for _ in range(3)), "a new pass in the middle"),
         (lambda loop: [next(iter(loop.parts)), next(iter(loop.loader))], "is not complete"),
-        (lambda loop: loop.optimizer.signal_skip_step(), "not by signal_skip_step"),
     ],
 )
 def test_a_loop_that_could_mix_two_batches_is_refused_before_it_does(line, batches, loader, taken, message):

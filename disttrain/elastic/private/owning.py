@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 
-from disttrain.elastic.names import check_name
+from disttrain.elastic.names import check_name, normal_name, spelled_as_in
 from disttrain.elastic.private.keeping import OwnersCopy, joined
 from disttrain.elastic.private.keys import with_keys
 from disttrain.elastic.private.roster import Version
@@ -45,6 +45,7 @@ def new_run(address: HubAddress, least: int) -> OwnerLine:
 def invite(line: OwnerLine, name: str) -> SiteLine:
     """Puts a site on the list, and returns the line with which it joins."""
     check_name(name)
+    name = normal_name(name)
     secret = Secret.new()
     invited = Member(name=name, invitation_key=Signer(secret, line.run).public_key, invitation_hash=run_of(secret.token))
 
@@ -53,7 +54,7 @@ def invite(line: OwnerLine, name: str) -> SiteLine:
             return members
         if members.is_over:
             raise UserError("the run is over, so it takes no more sites")
-        if any(site.name == name for site in members.current.values()):
+        if any(normal_name(site.name) == name for site in members.current.values()):
             raise UserError(f"site {name} is invited already: choose another name, or first `disttrain revoke OWNER {name}`")
         return members.with_site(len(members.sites) + 1, invited)
 
@@ -66,10 +67,11 @@ def revoke(line: OwnerLine, name: str) -> None:
     """Voids a site's token and invitation, gives the others a new key, and deletes its uploads. It can be repeated."""
 
     def remove(members: Members) -> Members:
-        if all(site.name != name for site in members.sites.values()):
+        spelled = spelled_as_in([site.name for site in reversed(members.sites.values())], name)
+        if all(site.name != spelled for site in members.sites.values()):
             known = ", ".join(site.name for site in members.current.values()) or "none"
             raise UserError(f"the run has no site {name!r:.80}; it has {known}")
-        numbers = [number for number, site in members.current.items() if site.name == name]
+        numbers = [number for number, site in members.current.items() if site.name == spelled]
         return members.model_copy(update={"revoked": (*members.revoked, *numbers)})
 
     with as_user_errors(), open_as_owner(line) as store:

@@ -60,7 +60,7 @@ class Ledger:
         earlier = len(self.workers) - len(self._hellos) + bisect_left(self._hellos, number)
         own = [worker for worker in self.workers_of(author.name) if worker < earlier]
         with suppress(Refused):
-            if _is_its_own_affair(author, own, notice := Notice.decode(data)) and notice.text.isprintable():
+            if _is_its_own_affair(author, own, notice := Notice.decode(data)):
                 return notice
         return VOID
 
