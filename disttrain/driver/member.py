@@ -162,6 +162,8 @@ class ElasticMember(Participant):
             self._join(has_origin=len(origins) > 1 and origins[0] == origins[-1])
         elif self.step and self._timeline is not None:
             self._timeline.end_with("it was resumed from a checkpoint")
+        if log.worker == 0 and snapshots.awaits_newcomers(log):
+            snapshots.offer_first_state(log, self._packed_state())
         if self.ticks is not None:
             self.ticks.follow_the_runs_step()
         self._bill.begin()
@@ -270,13 +272,16 @@ class ElasticMember(Participant):
 
     def _write_snapshot(self) -> None:
         self._steps_with_order = 0
+        data = self._packed_state()
+        if not self.log.is_cut_off:
+            snapshots.write(self.log, data)
+
+    def _packed_state(self) -> bytes:
         with self.attached.live():
             state = self._state()
             speeds = {"pace": self.attached.balancer.state(), "efforts": list(self.status.efforts)}
             more = None if self._extras is None else self._extras.capture_extras()
-            data = pack({"state": state, "counts": asdict(self.attached.counts), "tick": self.tick, "more": more} | speeds)
-        if not self.log.is_cut_off:
-            snapshots.write(self.log, data)
+            return pack({"state": state, "counts": asdict(self.attached.counts), "tick": self.tick, "more": more} | speeds)
 
     def _load(self) -> None:
         live, traffic = self._state(), self.world.traffic
@@ -302,7 +307,8 @@ class ElasticMember(Participant):
             self.attached.keep_shared_state(live)
             if not (may_keep and self._strategy.rejoin()):
                 self._strategy.join()
-                self.attached.fresh_steps = 0
+                if received["counts"]["steps"]:  # before the first step, all optimizers are fresh
+                    self.attached.fresh_steps = 0
                 self.status.forget()
             return self._strategy.x
 
@@ -312,7 +318,7 @@ class ElasticMember(Participant):
             self.attached.counts.restore(received["counts"])
         if backlog is not None:
             backlog.late = self.step - received["tick"]
-        if self._timeline is not None:
+        if self._timeline is not None and self.step:
             self._timeline.note_jump(Jump(from_tick=tick, from_step=step, to_tick=self.tick, to_step=self.step))
         self._strategy.soundness.forget_steps()
         self.attached.balancer.restore(received["pace"], of_this_run=True)
@@ -365,6 +371,7 @@ class ElasticMember(Participant):
             "recoveries": self.recovery.count,
             "waits": dict(self.world.traffic.causes),
             "late_steps": self._strategy.steps_late,
+            **({"discarded_steps": steps} if (steps := self.log.last.discarded.steps) else {}),
         }
 
     def say_goodbye(self, is_done: bool) -> None:

@@ -32,7 +32,11 @@ def summary_of(completed: bool, step: int, last: Mapping[str, Any], module: nn.M
 def summary_lines(summary: dict[str, Any], unit: str | None) -> list[str]:
     seconds, things = summary["seconds"], "rounds" if "bytes_up" in summary else "steps"
     tokens = f", {summary['tokens']:,} {counted_things(unit)}" if summary["tokens"] else ""
-    lines = [f"{summary['status']:<16} {summary['steps']} {things}{tokens} in {readable_seconds(seconds)}"]
+    discarded = summary.get("discarded_steps", 0)
+    steps = f"{summary['steps'] - discarded} of {summary['steps']}" if discarded else summary["steps"]
+    lines = [f"{summary['status']:<16} {steps} {things}{tokens} in {readable_seconds(seconds)}"]
+    if discarded:
+        lines.append(f"discarded        {discarded:,} step{'s' * (discarded > 1)}, in rounds that had too few sound updates")
     if summary.get("ended_early"):
         lines.append(f"ended early      {summary['ended_early']}")
     if summary.get("cut_off"):

@@ -2,6 +2,8 @@
 
 A round waits for every member that shows life. Among many, somebody is always late. So there it has a deadline, which begins once
 a quorum has arrived. Whoever misses it stays a member, and the next round of that fragment waits for its work.
+
+A round that lacks the least number of workers also waits for those that are catching up, unless they need it to close.
 """
 
 from collections.abc import Callable, Sequence
@@ -165,14 +167,45 @@ class Arrivals:
         awaited = rules.awaited(self._terms.previous, self._run_state.notices, also_paused=not self.venue.number)
         return [worker for worker in awaited if worker in self._parcels and not self._is_whole(worker) and self._may_come(worker)]
 
-    def _may_come(self, worker: int) -> bool:
+    def _is_of_no_use(self, worker: int) -> bool:
         parcel = self._parcels[worker]
-        if parcel.failed or parcel.will_not_come or (parcel.head is not None and not self._fits(parcel.head)):
-            return False
-        return self._terms.waits_for_silent or parcel.quiet_looks < LOOKS
+        return parcel.failed or parcel.will_not_come or (parcel.head is not None and not self._fits(parcel.head))
+
+    def _may_come(self, worker: int) -> bool:
+        return not self._is_of_no_use(worker) and (self._terms.waits_for_silent or self._parcels[worker].quiet_looks < LOOKS)
 
     def _headcount(self) -> int:
-        return rules.headcount(self._terms.previous, self._run_state.notices, [*self._own_workers, *self._whole()])
+        """Also counts a newcomer whose payload is of no use. Only a record can tell it so."""
+        previous, notices, whole = self._terms.previous, self._run_state.notices, self._whole()
+        heads = [*whole.values(), *([self._pattern] if self._pattern else [])]
+        taken = {order for head in heads for order in head.snapshots}
+        loading = rules.needing_a_round(self._run_state.spec, previous, notices, taken)
+        ready = rules.having_posted("ready", previous, notices)
+        misfits = [worker for worker in ready if worker in self._parcels and self._is_of_no_use(worker)]
+        return rules.headcount(previous, notices, [*self._own_workers, *whole, *loading, *misfits])
+
+    def _needed_newcomers(self) -> list[int]:
+        """Returns the workers that have caught up and are not expected yet, if the round lacks workers."""
+        ready = rules.having_posted("ready", self._terms.previous, self._run_state.notices)
+        unexpected = [worker for worker in ready if worker not in self._parcels and worker not in self._own_workers]
+        is_short = unexpected and (len(self._run_state.present) < self._terms.least or self._lacks_workers())
+        return unexpected if is_short else []
+
+    def _wait_a_beat_for(self, condition: Callable[[], bool]) -> bool:
+        """Returns whether ``condition`` has come true. Meanwhile it begins to fetch from newcomers that the round needs."""
+        connection = self._connection
+        deadline = connection.clock.monotonic() + connection.patience.beat
+        while connection.wait_for(lambda: condition() or self._needed_newcomers(), deadline - connection.clock.monotonic()):
+            if condition():
+                return True
+            self._expect(self._needed_newcomers())
+        return False
+
+    @property
+    def silent(self) -> list[int]:
+        """The members that this process has waited for in vain."""
+        quiet = (worker for worker, parcel in list(self._parcels.items()) if parcel.quiet_looks >= LOOKS)
+        return [worker for worker in quiet if not self._is_whole(worker)]
 
     def _lacks_workers(self) -> bool:
         return not self._missing() and self._headcount() < self._terms.least

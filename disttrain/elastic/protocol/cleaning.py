@@ -15,6 +15,8 @@ def clean_up(run_state: RunState, previous: Record, record: Record) -> None:
     """Keeps all records in a bucket, where a worker that wakes up could create a deleted one anew."""
     connection, start = run_state.connection, run_state.spec.start
     _delete_payloads(connection, previous, record)
+    if previous.number == start and run_state.spec.least > run_state.spec.founders:
+        connection.delete(f"snapshot/{start}/")
     if connection.store.has_series:
         for index in thinning.needless(thinning.past_of(previous, start), thinning.past_of(record, start)):
             _forget_record(connection, start + 1 + index)

@@ -262,10 +262,9 @@ class Round(Arrivals):
 
     def _wait_for(self, condition: Callable[[], bool], after_a_beat: Callable[[], None] = lambda: None) -> None:
         """Also looks for workers that are no members, if the round is open for long. One of them may be all that is left."""
-        run_state, connection = self._run_state, self._connection
-        while not connection.wait_for(lambda: self._is_closed() or condition(), connection.patience.beat):
+        while not self._wait_a_beat_for(lambda: self._is_closed() or condition()):
             after_a_beat()
-            self._expect(run_state.living)
+            self._expect(self._run_state.living)
 
     def _take_head(self, worker: int, head: Contribution) -> None:
         with self._connection.changed:

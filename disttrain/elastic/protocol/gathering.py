@@ -190,8 +190,7 @@ class Gathering(Arrivals):
         return False
 
     def _are_too_few(self) -> bool:
-        there = [self.own.worker, *self._run_state.present]
-        return rules.headcount(self._terms.previous, self._run_state.notices, there) < self._terms.least
+        return self._terms.least > 1 and rules.are_too_few(self._run_state.spec, self._terms.previous, self._run_state.notices)
 
     def _await_the_coordinator(self) -> None:
         """Returns when the round has closed. A site of a private run cannot gather, so it waits for as long as that takes."""
@@ -219,9 +218,9 @@ class Gathering(Arrivals):
         seen = {worker: self._signs(worker) for worker in members if worker != self.own.worker}
         if self._lacks_workers():
             self.held_up_by = Cause.TOO_FEW
-        if not connection.wait_for(self._may_close, connection.patience.beat):
+        if not self._wait_a_beat_for(self._may_close):
             self._listen_to(seen)
-            while not connection.wait_for(self._may_close, connection.patience.beat):
+            while not self._wait_a_beat_for(self._may_close):
                 if self._lacks_workers():
                     self._wait_for_more_workers()
                 elif self._headcount() < self._terms.least:

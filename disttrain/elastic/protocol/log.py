@@ -57,6 +57,8 @@ class Log:
         has_strayed: whether that is because its anchor has drifted away. Its own model is then not to be trusted.
         last_sent: the last round for which it has begun an upload. It can never send another payload for that round.
         orders: the rounds that have ordered a snapshot from this worker, which is still to be written.
+        snapshots_taken: the orders that it has carried out, as long as somebody may load them.
+        last_order: the order of the last snapshot that it has tried to load, until it has been in a round again.
         state_bytes: about the size of a snapshot.
         total_steps: the length of the run, for ``disttrain status``; 0 if it is unknown.
         step_seconds: the usual time of a step, if this worker trains on while rounds are late.
@@ -74,6 +76,9 @@ class Log:
         self._ahead: dict[int, Gathering] = {}
         self._routes = Routes(self.connection)
         self.orders: deque[int] = deque()
+        self.snapshots_taken: tuple[int, ...] = ()
+        self.last_order: int | None = None
+        self._is_too_slow = False  # whether it catches up only because the others wait
         self.state_bytes = self.total_steps = 0
         self.step_seconds = 0.0
         self.next_meeting = Meeting()
@@ -102,9 +107,9 @@ class Log:
 
     @property
     def lacks_workers(self) -> bool:
-        """Whether no round can close until more workers have come."""
+        """Whether training waits until more workers have the run's state."""
         run_state = self.run_state
-        return rules.headcount(run_state.newest, run_state.notices, [self.worker, *run_state.present]) < run_state.spec.least
+        return run_state.spec.least > 1 and rules.are_too_few(run_state.spec, run_state.newest, run_state.notices)
 
     def note_progress(self) -> None:
         self._progress_at = self.connection.clock.monotonic()
@@ -147,7 +152,7 @@ class Log:
         own = self._contribution(step, payload, progress or Progress(), late)
         if newest.number < number:
             self.last_sent = number
-            own = own.model_copy(update={"order": self._order(len(payload), guard, recipe)})
+            own = own.model_copy(update={"order": self._order(len(payload), guard, recipe), "snapshots": self._on_offer()})
             self._needs.note_round(len(payload), recipe.mean_bytes if own.order and recipe else None, self.state_bytes)
             return Gathering(self.run_state, Venue.of_round(number, self._routes), own, payload, self.note_progress, recipe)
         round_bytes = len(payload) * len(newest.members) if newest.mean is None else newest.mean.size
@@ -159,6 +164,17 @@ class Log:
         round = self._ahead.pop(number)
         round.own = own
         return round
+
+    def _on_offer(self) -> tuple[int, ...]:
+        return tuple(order for order in self.snapshots_taken if self.is_wanted(order))
+
+    def is_wanted(self, order: int) -> bool:
+        """Returns whether somebody may still load the snapshot of an order. The first state serves until a round closes."""
+        newest = self.run_state.newest
+        return order in newest.loading.values() or order == newest.number == self.run_state.spec.start
+
+    def note_snapshot(self, order: int) -> None:
+        self.snapshots_taken = (*self._on_offer(), order)
 
     def _order(self, size: int, guard: Guard | None, recipe: Recipe | None) -> Order | None:
         is_private = self.run_state.is_private
@@ -244,10 +260,8 @@ class Log:
             return Record(number=0, author=self.worker, contributions=tuple(sorted(parts, key=lambda each: each.worker)))
 
         venue = Venue(f"aside/{name}/", f"agreed/{name}", Routes(self.connection))
-        newest = self.run_state.newest  # a worker may have paused for this very exchange
-        terms = Terms(
-            newest.model_copy(update={"members": (*newest.members, *newest.paused)}), propose, waits_for_silent=needs_all
-        )
+        newest = self.run_state.newest
+        terms = Terms(_with_the_paused(newest), propose, waits_for_silent=needs_all)
         if not needs_all:
             terms = replace(terms, has_moved_on=partial(self._is_beyond, step))
         own = self._contribution(step, payload, Progress())
@@ -257,9 +271,17 @@ class Log:
         record, payloads = self._gather(meeting, terms)
         if record is not None and record.author == self.worker:
             self._agreed.append((newest.number, name))
+            for worker in () if needs_all else meeting.silent:
+                self.connection.spawn(self._report_silence, worker)
             if len(payload) <= INLINE_BYTES:
                 self.connection.spawn(self.connection.delete, venue.folder)
         return None if record is None or payloads is None else Outcome(record.contributors, payloads)
+
+    def _report_silence(self, worker: int) -> None:
+        """Spares later exchanges, and the open round, the wait for a worker."""
+        newest = self.run_state.newest
+        if worker in rules.awaited(_with_the_paused(newest), self.run_state.notices, also_paused=True):
+            self.run_state.post("silent", worker)
 
     def _is_beyond(self, step: int, worker: int) -> bool:
         newest = self.run_state.newest
@@ -305,6 +327,8 @@ class Log:
 
     def _pass(self, previous: Record, record: Record) -> None:
         self.last = record
+        if self.worker in record.contributors or record.refusal_of(self.worker):
+            self.last_order, self._is_too_slow = None, False
         if record.snapshot_by == self.worker:
             self.orders.append(record.number)
         if record.author == self.worker:
@@ -342,9 +366,22 @@ class Log:
             return
         self._lags.append(newest.number - self.last.number)
         gains_nothing = len(self._lags) == ROUNDS_TO_GAIN and self._lags[-1] >= self._lags[0]
-        if self._lags[-1] <= 1 or gains_nothing:
+        self._is_too_slow |= gains_nothing
+        if self._lags[-1] <= 1 or self._is_too_slow:
             self._ready_notice = float("inf")
             self.connection.spawn(self._post_ready)
+
+    def ask_for_a_snapshot(self) -> int:
+        """Returns the number of the notice. Nobody waits for this worker from then on."""
+        self._is_too_slow = False
+        return self.run_state.post("load", self.worker)
+
+    def hold_the_run(self) -> None:
+        """Lets rounds wait for this worker while it loads a snapshot that has been taken, and replays what follows."""
+        logger.info(f"{self.run_state.seats[self.worker].own_label} is too slow to catch up, so the others' rounds wait for it")
+        self._is_too_slow = True
+        self.note_progress()
+        self._post_ready()
 
     def _post_ready(self) -> None:
         self._ready_notice = self.run_state.post("ready", self.worker)
@@ -358,17 +395,27 @@ class Log:
     def _beat_in(self, round: int, patience: Patience) -> None:
         connection, beats, looks = self.connection, 0, 0
         while not connection.wait_for(lambda: self.run_state.newest.number >= round, patience.beat):
-            if not self.has_lost_track and connection.clock.monotonic() - self._progress_at < patience.stuck:
+            is_coming = self._is_too_slow or not self.has_lost_track
+            if is_coming and connection.clock.monotonic() - self._progress_at < patience.stuck:
                 beat = self.next_meeting.encode() if connection.trains_on else b""
                 connection.create(f"round/{round}/alive/{self.worker}/{beats}", beat)
                 beats += 1
+                if self._is_taken_for_silent(round):
+                    self._post_ready()
                 looks = looks + 1 if connection.trains_on and self._holds_up(round) else 0
                 if looks > 1:
                     self.run_state.post("pause", self.worker)
                     self._ready_notice = -1
 
+    def _is_taken_for_silent(self, round: int) -> bool:
+        """Returns whether an exchange aside has given up on this worker, which can still come to the open round."""
+        silent = rules.having_posted("silent", self.run_state.newest, self.run_state.notices)
+        return self.worker in silent and round == self.run_state.newest.number + 1
+
     def _holds_up(self, round: int) -> bool:
         """Returns whether this worker's loop stands still, while another that has steps left has come to a round."""
+        if self._is_too_slow:  # after a pause, it would be further behind
+            return False
         present, connection = self.run_state.present, self.connection
         if self._last_opened >= round or self.worker not in present or self.run_state.newest.is_near_the_end:
             return False
@@ -379,3 +426,8 @@ class Log:
             return acting is not None and self.run_state.count_beats(round, beats_of(acting)) > 0
         steps = (self._step_in(round, worker) for worker in present if worker != self.worker)
         return any(0 < step != self.total_steps for step in steps)
+
+
+def _with_the_paused(record: Record) -> Record:
+    """Returns a record whose members are those of an exchange aside. A worker may have paused for that very exchange."""
+    return record.model_copy(update={"members": (*record.members, *record.paused)})

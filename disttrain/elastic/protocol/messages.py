@@ -18,7 +18,7 @@
     record/R                    Record         closes round R; a hub keeps only a sample of the old ones
     aside/NAME/from/W/...                      as in a round, for numbers that do not enter the model
     agreed/NAME                 Record         closes that exchange
-    snapshot/R/head             SnapshotHead   the state that record R has ordered
+    snapshot/R/head             SnapshotHead   the state that record R has ordered; R = 0: the one before the first round
     snapshot/R/I                bytes          its piece I; deflated if that is shorter
     figures/R-DIGEST            Figures        in a private run, what its record R leaves out
 
@@ -86,7 +86,7 @@ class RunSpec(WireMessage):
     config: str = ""
     """The YAML that ``disttrain join`` runs; empty if every site has a script of its own."""
     least: PositiveInt = 1
-    """No round closes with fewer workers. Those that are catching up count."""
+    """No round closes with fewer workers. Those that pause count, and those whose snapshot needs the round."""
     stops: bool = False
     """Whether the run stops once no worker of the first host is left."""
     serves_hub: bool = False
@@ -111,6 +111,7 @@ class Notice(WireMessage):
     - load: it needs a snapshot, and nobody should wait for it.
     - pause: its loop makes no steps for now, because it evaluates, say. Nobody should wait for it.
     - ready: it has caught up, and the others should wait for it again.
+    - silent: an exchange aside has waited for it in vain, so nobody should do so again. Another worker posts this.
     - gone: its process has ended before the run, for the reason in ``text``.
     - done: it has reached the run's end, or the step at which all have agreed to stop.
     - halt: it has stopped the whole run, without time to agree on a step.
@@ -125,7 +126,7 @@ class Notice(WireMessage):
 
     kind: Literal[
         "hello", "load", "pause", "ready", "gone", "done", "halt", "call", "here", "heir", "abandoned",
-        "stop", "coordinates", "resigns", "void",
+        "stop", "coordinates", "resigns", "void", "silent",
     ]  # fmt: skip
     nonce: str
     """Tells its author that it is its own, after a lost answer."""
@@ -253,6 +254,8 @@ class Contribution(WireMessage):
     progress: Progress = Progress()
     order: Order | None = None
     """Only in a head, never in a record."""
+    snapshots: tuple[NonNegativeInt, ...] = ()
+    """Only in a head: the orders for which this worker has taken a snapshot before this round, which may so wait for them."""
 
     @property
     def tick(self) -> int:
@@ -285,6 +288,13 @@ class Usual(NamedTuple):
     norm: float
     steps: int
     peak: float
+
+
+class Discarded(NamedTuple):
+    """The steps whose work is lost because too few updates were sound or there, and the tick of the last one."""
+
+    steps: int = 0
+    until: int = 0
 
 
 class Record(WireMessage):
@@ -323,6 +333,8 @@ class Record(WireMessage):
     """The payloads of earlier rounds may have been deleted."""
     tokens: NonNegativeInt = 0
     """The tokens of all contributions so far."""
+    discarded: Discarded = Discarded()
+    """Of all rounds so far."""
     held_out: dict[int, int] = {}
     """The validation samples of every site that has had some, by the site's number."""
     steps: NonNegativeInt = 0

@@ -7,7 +7,7 @@ from disttrain.elastic.protocol.messages import Notice, Summary
 
 def _topic(notice: Notice) -> Hashable | None:
     """Returns what is equal for notices that repeat each other; None for one that is always kept."""
-    if notice.kind in ("load", "pause", "ready"):
+    if notice.kind in ("load", "pause", "ready", "silent"):
         return notice.kind, notice.worker
     return (notice.kind, notice.text) if notice.kind in ("call", "here", "void") else None
 

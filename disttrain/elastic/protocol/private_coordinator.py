@@ -102,7 +102,7 @@ class PrivateCoordinator(Coordinator):
             return guards.Verdict((), previous.usual), Mean(by=round.coordinator, size=0)
 
     def _mean(self, round: Round, averager: Averager, payloads: Sequence[Payload]) -> Mean:
-        """Withholds a mean of fewer updates than the run's least. The round must close, or no newcomer could get in."""
+        """Withholds a mean of fewer updates than the run's least. Such a round has refused some, or a snapshot needs it."""
         data, work = averager.mean(payloads)
         if (sum(map(bool, work or ())) or len(payloads)) < self.run_state.spec.least:
             return Mean(by=round.coordinator, size=0)

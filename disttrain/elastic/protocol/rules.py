@@ -7,7 +7,7 @@ import sys
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from disttrain.elastic.protocol import sites
-from disttrain.elastic.protocol.messages import Contribution, Mean, Notice, Record, Refusal, RunSpec, Usual, Validation
+from disttrain.elastic.protocol.messages import Contribution, Discarded, Mean, Notice, Record, Refusal, RunSpec, Usual, Validation
 from disttrain.elastic.protocol.notices import Notices
 
 FEWEST_KEPT, MOST_KEPT = 8, 512
@@ -78,9 +78,8 @@ def lost(spec: RunSpec, record: Record, notices: Notices) -> dict[int, str]:
     earlier = notices.before(record.notices)
     last = {each.worker: each for each in earlier if each.worker is not None}
     there = {*record.members, *record.paused, *record.loading}
-    silent = [
-        worker for worker in (*range(spec.founders), *last) if worker not in last or last[worker].kind in ("pause", "ready")
-    ]
+    trained = ("pause", "ready", "silent")
+    silent = [worker for worker in (*range(spec.founders), *last) if worker not in last or last[worker].kind in trained]
     reasons = dict.fromkeys(silent, SILENT) | {worker: each.text for worker, each in last.items() if each.kind == "gone"}
     return {worker: reason for worker, reason in reasons.items() if worker not in there} | record.lost
 
@@ -104,17 +103,44 @@ def may_miss(previous: Record, worker: int, part: Contribution) -> bool:
     return not previous.is_near_the_end and part.progress.fragment not in previous.late.get(worker, ())
 
 
-def headcount(previous: Record, notices: Notices, contributors: Sequence[int]) -> int:
-    """Counts contributors, and workers that pause or are catching up. These need further rounds to get in.
+def having_posted(kind: str, previous: Record, notices: Notices) -> list[int]:
+    """Returns the workers whose last notice since ``previous`` is of that kind."""
+    return [worker for worker, notice in news(previous, notices).items() if notice.kind == kind]
+
+
+def needing_a_round(spec: RunSpec, previous: Record, notices: Notices, taken: Collection[int]) -> list[int]:
+    """Returns the workers that get no snapshot unless the open round closes. ``taken`` has the orders that are carried out.
+
+    A record orders a snapshot, and its writer needs the rounds that it has begun. Only the first state needs no order.
+    """
+    last = news(previous, notices)
+    asking = having_posted("load", previous, notices)
+    if previous.number == spec.start and spec.start in taken:
+        return [worker for worker in asking if not _is_first_try(worker, notices)]
+    waiting = (worker for worker, order in previous.loading.items() if order not in taken)
+    return [*asking, *(worker for worker in waiting if worker not in last and worker not in previous.members)]
+
+
+def _is_first_try(worker: int, notices: Notices) -> bool:
+    return sum(each.worker == worker for each in notices) == 1
+
+
+def are_too_few(spec: RunSpec, previous: Record, notices: Notices) -> bool:
+    """Returns whether fewer workers than the least have the run's state."""
+    there = [*awaited(previous, notices), *having_posted("ready", previous, notices)]
+    return headcount(previous, notices, there) < spec.least
+
+
+def headcount(previous: Record, notices: Notices, workers: Sequence[int]) -> int:
+    """Counts ``workers``, and those that pause.
 
     A run that is asked to stop has enough workers, however few they are: it needs some rounds to agree on its last step.
     """
     if stopper(notices) is not None:
         return sys.maxsize
     last = news(previous, notices)
-    known = (*previous.loading, *previous.paused, *last)
-    coming = {worker for worker in known if worker not in last or last[worker].kind in ("load", "pause", "ready")}
-    return len(coming | set(contributors))
+    pausing = {worker for worker in (*previous.paused, *last) if worker not in last or last[worker].kind == "pause"}
+    return len(pausing | set(workers))
 
 
 def stray_from(previous: Record, record: Record, own: Contribution) -> int | None:
@@ -149,9 +175,9 @@ def next_record(
     deadline. A coordinator is no ``author``, and has made a ``mean``.
     """
     number, last = previous.number + 1, news(previous, notices)
-    parts = sorted((each.model_copy(update={"order": None}) for each in parts), key=lambda each: each.worker)
+    parts = sorted((each.model_copy(update={"order": None, "snapshots": ()}) for each in parts), key=lambda each: each.worker)
     contributors = [each.worker for each in parts]
-    ready = [worker for worker, notice in last.items() if notice.kind == "ready"]
+    ready = having_posted("ready", previous, notices)
     staying = {*contributors, *late}
     candidates = dict.fromkeys([*(worker for worker in previous.members if worker in staying), *contributors, *ready])
     members = tuple(worker for worker in candidates if worker not in last or worker in ready)
@@ -164,6 +190,7 @@ def next_record(
         members, paused = (*members, *paused), {}
 
     silent = [*(worker for worker in previous.members if worker not in last), *overdue]
+    silent += having_posted("silent", previous, notices)
 
     asking = {worker: _snapshot_for(worker, spec, previous, notices, kept) for worker in last if last[worker].kind == "load"}
     loading = {worker: since for worker, since in previous.loading.items() if number - since < LOADING_FACTOR * kept}
@@ -176,6 +203,8 @@ def next_record(
     held_out = previous.held_out | {site: each.samples for site, each in figures.items() if each.samples}
     stop_at, finished = _ending(spec, previous, notices, parts, [*members, *paused], _has_learned_enough(figures, held_out))
     sound = [each for each in parts if each.worker not in {refusal.worker for refusal in refused}]
+    is_withheld = mean is not None and not mean.size
+    is_discarded = not sound or (is_withheld and not all(each.progress.may_be_late for each in sound))
     return Record(
         number=number,
         author=author,
@@ -193,19 +222,26 @@ def next_record(
         paused=paused,
         snapshot_by=writer if number in asking.values() else None,
         kept_from=max(previous.kept_from, min([number + 1 - kept, *loading.values(), *previous.paused.values()])),
-        tokens=previous.tokens + sum(each.progress.tokens for each in sound),
+        tokens=previous.tokens + sum(each.progress.tokens for each in sound if not is_withheld),
+        discarded=_with_discarded(previous.discarded, parts) if is_discarded else previous.discarded,
         held_out=held_out,
         stop_at=stop_at,
         finished=finished,
     )
 
 
+def _with_discarded(before: Discarded, parts: Sequence[Contribution]) -> Discarded:
+    """Adds the steps of a round. Those of several fragments overlap, and count once."""
+    tick, span = parts[0].tick, max(each.progress.span for each in parts)
+    steps = min(span, tick - before.until)
+    return Discarded(before.steps + steps, tick) if steps > 0 else before
+
+
 def _snapshot_for(worker: int, spec: RunSpec, previous: Record, notices: Notices, kept: int) -> int:
     """Returns the round that orders it. A newcomer shares a recent one that others still load, unless it has tried one before."""
     number, shared = previous.number + 1, max(previous.loading.values(), default=None)
     is_new = worker >= spec.founders and worker not in {*previous.members, *previous.lost, *previous.paused}
-    is_first_try = sum(each.worker == worker for each in notices) == 1
-    return shared if shared is not None and number - shared < kept and is_new and is_first_try else number
+    return shared if shared is not None and number - shared < kept and is_new and _is_first_try(worker, notices) else number
 
 
 def _missed(

@@ -2,6 +2,9 @@
 
 The worker posts a notice. The next record orders a snapshot from the longest-serving member, and keeps all later payloads. The
 worker fetches the snapshot while it is uploaded, and replays the rounds since. Newcomers that ask meanwhile get the same one.
+
+If the first round waits for newcomers, no record can order anything. So the first worker keeps its first state ready for them.
+A worker that the run has outrun once makes the rounds wait for it in its next try.
 """
 
 import zlib
@@ -32,7 +35,27 @@ def write(log: Log, state: bytes) -> None:
     """Starts to upload ``state``, which is this worker's after ``log.last``, for every open order."""
     head = SnapshotHead(after_round=log.last.number, size=len(state))
     while log.orders:
-        log.connection.spawn(_upload, log, log.orders.popleft(), head, state)
+        log.note_snapshot(order := log.orders.popleft())
+        log.connection.spawn(_upload, log, order, head, state)
+
+
+def awaits_newcomers(log: Log) -> bool:
+    """Returns whether the first round is open, and needs more workers than have begun the run."""
+    spec = log.run_state.spec
+    return log.run_state.newest.number == spec.start and spec.least > spec.founders
+
+
+def offer_first_state(log: Log, state: bytes) -> None:
+    """Keeps the first worker's ``state`` until the first round has closed, and uploads it once a newcomer asks."""
+    run_state, start = log.run_state, log.run_state.spec.start
+
+    def upload_if_asked() -> None:
+        log.connection.wait_for(lambda: not log.is_wanted(start) or any(each.kind == "load" for each in run_state.notices))
+        if log.is_wanted(start):
+            _upload(log, start, SnapshotHead(after_round=start, size=len(state)), state)
+
+    log.note_snapshot(start)
+    log.connection.spawn(upload_if_asked)
 
 
 def _upload(log: Log, order: int, head: SnapshotHead, state: bytes) -> None:
@@ -40,7 +63,7 @@ def _upload(log: Log, order: int, head: SnapshotHead, state: bytes) -> None:
     folder = log.run_state.folder_of(f"snapshot/{order}", log.worker)
 
     def is_needless() -> bool:
-        return order not in log.run_state.newest.loading.values()
+        return not log.is_wanted(order)
 
     def send(number: int, place: slice) -> bool:
         connection.create(f"{folder}{number}", _packed(state[place]), is_needless)
@@ -84,7 +107,7 @@ def load(log: Log) -> bytearray:
         try:
             while not loaded:
                 with suppress(Forgotten):  # it has slept for very long meanwhile
-                    if found := _download(log, _order(log)):
+                    if found := _try_to_load(log):
                         loaded.append(found)
         except NobodyLeft as error:
             loaded.append(error)
@@ -98,11 +121,24 @@ def load(log: Log) -> bytearray:
     return state
 
 
-def _order(log: Log) -> Record:
-    """Asks for a snapshot; returns the record that orders it, which may have done so for others."""
+def _try_to_load(log: Log) -> tuple[Record, bytearray] | None:
     run_state = log.run_state
-    record = run_state.newest
-    notice = run_state.post("load", log.worker)
+    record, tried = run_state.newest, log.last_order
+    notice = log.ask_for_a_snapshot()
+    if tried is None and awaits_newcomers(log) and not log.last_sent:
+        log.last_order = run_state.spec.start
+        found = _download(log, rules.first_record(run_state.spec).model_copy(update={"snapshot_by": 0}))
+        if found or awaits_newcomers(log):  # only a second request lets that round close
+            return found
+    order = _order(log, record, notice)
+    log.last_order = order.number
+    was_outrun = tried is not None and record.loading.get(log.worker) != tried and record.kept_from > tried + 1
+    return _download(log, order, holds_the_run=was_outrun)
+
+
+def _order(log: Log, record: Record, notice: int) -> Record:
+    """Returns the record that answers a request, which came after ``record``. It may have ordered a snapshot for others."""
+    run_state = log.run_state
     while record.notices <= notice:
         _await_round(log, record.number + 1)
         record = run_state.record(max(record.number + 1, run_state.newest.loading.get(log.worker, 0)))
@@ -123,7 +159,7 @@ def _await_round(log: Log, number: int) -> None:
         raise NobodyLeft("the run has ended" if run_state.is_over else FAILED_EARLY if run_state.may_begin_again else deserted)
 
 
-def _download(log: Log, order: Record) -> tuple[Record, bytearray] | None:
+def _download(log: Log, order: Record, holds_the_run: bool = False) -> tuple[Record, bytearray] | None:
     """Returns the snapshot, and the record after which it was taken; None if it will not come."""
     data = _await_part(log, order, "head")
     if data is None:
@@ -131,6 +167,8 @@ def _download(log: Log, order: Record) -> tuple[Record, bytearray] | None:
     head = SnapshotHead.decode(data)
     if head.after_round < log.last_sent:
         return None  # the worker would go through a round again in which the others may count its old payload
+    if holds_the_run:
+        log.hold_the_run()
     state = bytearray(head.size)
     transfer = Transfer(Streams(log.connection), head.size, partial(_fetch_piece, log, order, state))
     log.connection.wait_for(lambda: transfer.complete or transfer.failed)
@@ -142,6 +180,7 @@ def _fetch_piece(log: Log, order: Record, state: bytearray, number: int, place: 
     piece = None if data is None else _unpacked(data, place.stop - place.start)
     if piece is not None:
         state[place] = piece
+        log.note_progress()
     return piece is not None
 
 
@@ -159,7 +198,8 @@ def _await_part(log: Log, order: Record, part: int | str) -> bytes | None:
             return data
         newest, writer = run_state.newest, order.snapshot_by
         excused = rules.news(order, run_state.notices)
-        if writer is None or writer not in newest.members or writer in excused or newest.loading.get(log.worker) != order.number:
+        is_kept = newest.loading.get(log.worker, run_state.spec.start) == order.number and log.is_wanted(order.number)
+        if writer is None or writer not in newest.members or writer in excused or not is_kept:
             return None
         now = (newest.number, run_state.count_beats(newest.number + 1, writer), connection.lasting_failures)
         quiet_looks = quiet_looks + 1 if now == signs else 0
