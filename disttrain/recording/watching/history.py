@@ -49,7 +49,8 @@ def shares_of(record: Record) -> Iterator[Share]:
     for each in record.contributions:
         figure = each.progress.validation
         has_figure = figure is not None and finite(figure.loss) is not None
-        yield share(each.worker, "counted")._replace(loss=finite(each.progress.loss), validation=figure if has_figure else None)
+        part: Part = "left_out" if record.is_withheld else "counted"
+        yield share(each.worker, part)._replace(loss=finite(each.progress.loss), validation=figure if has_figure else None)
     yield from (share(each.worker, "left_out") for each in record.refused)
     yield from (share(worker, "late") for worker in record.late.keys() - set(senders))
 

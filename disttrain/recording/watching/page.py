@@ -78,13 +78,15 @@ def _draw(view: RunView) -> dict[str, str]:
 def _headlines(view: RunView) -> list[Headline]:
     if not view.sites:
         return []
+    total = f"of {view.steps:,}" if view.steps else ""
+    discarded = f"{view.discarded_steps:,} discarded" if view.discarded_steps else ""
     taking_part = sum(site.state in ("training", "late", "left_out") for site in view.sites)
     sites = Headline("Sites", f"{taking_part} of {len(view.sites)}", "take part")
     sent, received = view.sent_bytes_per_exchange or 0, view.received_bytes_per_exchange or 0
     left = "–" if view.seconds_left is None else readable_seconds(view.seconds_left)
     validated = "no site has sent one" if view.validation_step is None else text.validated_text(view)
     return [
-        Headline("Step", f"{view.step:,}", f"of {view.steps:,}" if view.steps else ""),
+        Headline("Step", f"{view.step:,}", ", ".join(filter(None, [total, discarded]))),
         Headline("Time left", left, "" if view.seconds_left is None else "at the recent pace"),
         Headline("Training loss", _loss(view.loss), f"after {view.exchanges:,} exchanges"),
         Headline("Validation loss", _loss(view.validation_loss), validated),

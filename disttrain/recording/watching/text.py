@@ -51,6 +51,8 @@ def _progress(view: RunView) -> str:
         return "Nothing has been exchanged yet."
     total = f" of {view.steps:,}" if view.steps else ""
     facts = [f"Step {view.step:,}{total}", f"{view.exchanges:,} exchanges"]
+    if view.discarded_steps:
+        facts.insert(1, f"{view.discarded_steps:,} of them discarded")
     if view.loss is not None:
         facts.append(f"loss {view.loss:.4f}")
     if view.validation_loss is not None:

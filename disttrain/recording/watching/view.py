@@ -87,6 +87,7 @@ class RunView(_Frozen):
     says: str
     step: int = 0
     steps: int | None = None
+    discarded_steps: int = 0
     seconds_left: float | None = None
     loss: float | None = None
     validation_loss: float | None = None
@@ -136,7 +137,7 @@ def state_of(reader: Reader) -> RunCondition:
         return "unknown" if reader.is_alive is None else "silent"
     if is_cut_short or ("stop" in kinds and not newest.is_near_the_end):
         return "stopping"
-    return "waiting" if rules.headcount(newest, run_state.notices, run_state.present) < run_state.spec.least else "training"
+    return "waiting" if rules.are_too_few(run_state.spec, newest, run_state.notices) else "training"
 
 
 def _gathers_its_sites(run_state: RunState) -> bool:
@@ -166,6 +167,7 @@ def view_of(reader: Reader, state: RunCondition, says: str = "") -> RunView:
         says=says or SENTENCES.get(state) or _what_it_waits_for(run_state),
         step=max(run_state.step, run_state.spec.start),
         steps=newest.steps or None,
+        discarded_steps=newest.discarded.steps,
         seconds_left=_seconds_left(recent) if state == "training" else None,
         loss=next((loss for record in reversed(recent) if (loss := finite(record.loss)) is not None), None),
         validation_loss=validation_loss,
@@ -267,6 +269,8 @@ def _outsider_state(run_state: RunState, worker: int) -> tuple[SiteCondition, st
         return "loading", "loads a snapshot"
     if news.kind == "pause" if news else worker in newest.paused:
         return "paused", "pauses"
+    if news and news.kind == "silent":
+        return "lost", f"lost: {rules.SILENT}"
     if news:
         return "ready", "is ready for the next round"
     lost = run_state.lost_by(newest)
