@@ -106,7 +106,8 @@ def disconnect():
     """Ends the lanes and process groups. So the peers learn of this worker's end as if its process had ended."""
     lanes = [thread for thread in threading.enumerate() if isinstance(thread, LaneThread)]
     for thread in lanes:
-        thread._target.__self__._jobs.put(_LastJob())
+        with suppress(AttributeError):  # it has just ended
+            thread._target.__self__._jobs.put(_LastJob())
     for thread in lanes:
         thread.join(THREADS_SECONDS)
     for thread in _wait_watchers():
@@ -126,7 +127,7 @@ def _wait_watchers():
 
 
 class _LastJob:
-    """Ends the thread of a lane, which otherwise lasts as long as its process."""
+    """Ends the thread of a lane, which otherwise waits a while for another job."""
 
     @property
     def job(self):

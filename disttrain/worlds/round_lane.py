@@ -97,7 +97,7 @@ class RoundLane(GatheringWorld, TorchLane):
         round.is_beside, round.has_sent = is_beside, threading.Event()
         round.due_tick = tick + round.progress.lag
         self._started.append(round)
-        self._jobs.put(round)
+        self._enqueue(round)
         return round
 
     def wait_for_rounds(self, up_to_tick: int) -> None:

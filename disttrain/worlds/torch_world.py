@@ -26,6 +26,8 @@ from disttrain.worlds.world import CPU, InFlight, Lane, LaneThread, World, membe
 
 _all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor  # its name before torch 2.13
 DESCRIPTION_BYTES = 256
+IDLE_SECONDS = 2.0
+"""A lane's thread ends after so long without a job, or it would keep a finished run in memory. The next job starts another."""
 
 
 class TorchWorld(World):
@@ -225,8 +227,7 @@ class TorchLane(TorchWorld, Lane):
         self._running, self._worker = "", 0
         self._broken: BaseException | None = None
         self._at_once = runs_at_once(self)
-        if not self._at_once:
-            LaneThread(target=self._work, name=self.name, daemon=True).start()
+        self._has_a_thread, self._queueing = False, threading.Lock()
 
     def start(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
         if self._is_inside:
@@ -235,12 +236,30 @@ class TorchLane(TorchWorld, Lane):
         if self._at_once:
             self._run(in_flight)
         else:
-            self._jobs.put(in_flight)
+            self._enqueue(in_flight)
         return in_flight
 
+    def _enqueue(self, in_flight: InFlight) -> None:
+        with self._queueing:
+            self._jobs.put(in_flight)
+            if not self._has_a_thread:
+                LaneThread(target=self._work, name=self.name, daemon=True).start()
+                self._has_a_thread = True
+
     def _work(self) -> None:
-        while True:
-            self._run(self._jobs.get())
+        while self._run_the_next():
+            pass
+
+    def _run_the_next(self) -> bool:
+        """Returns False if the thread is to end."""
+        try:
+            in_flight = self._jobs.get(timeout=IDLE_SECONDS)
+        except queue.Empty:
+            with self._queueing:
+                self._has_a_thread = not self._jobs.empty()
+                return self._has_a_thread
+        self._run(in_flight)
+        return True
 
     def _run(self, in_flight: InFlight) -> None:
         self._running, self._worker = name_of(in_flight.job), threading.get_ident()
