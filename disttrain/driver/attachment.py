@@ -18,6 +18,7 @@ from disttrain.driver.copies import merge_average
 from disttrain.driver.ddp_hook import in_ddp
 from disttrain.driver.ddp_join import CatchUpHook
 from disttrain.driver.ddp_switches import check_own_exchanges, own_hook_of
+from disttrain.driver.lineage import Lineage
 from disttrain.driver.rates import WARM_UP_STEPS as WARM_UP_STEPS
 from disttrain.driver.stepping import PassesMissing as PassesMissing, StepCounts as StepCounts, Stepping, followed as followed
 from disttrain.driver.trained import in_16_bits, is_quantized, rounding_warning
@@ -36,6 +37,8 @@ class Attachment(Stepping):
     """A strategy at work on a module, and on the optimizer that :meth:`follow` is given."""
 
     _has_told_of_own_models = False
+    lineage: Lineage | None = None
+    """Only a member of an elastic run has one."""
 
     def allow_uneven_ends(self, also_meets: Callable[[int], bool] = lambda step: False) -> None:
         """Lets workers end after different numbers of steps, and load different weights. All must call it, before training.
@@ -211,7 +214,10 @@ class Attachment(Stepping):
     def own_state(self) -> dict[str, Any]:
         """Returns what the driver itself must remember. :meth:`make_room` and :meth:`restore_own` take it."""
         weights = {} if self._weights is None else self._weights.state(self._num_first_groups)
-        return weights | {
+        lineage = {} if self.lineage is None else self.lineage.state()
+        return {
+            **weights,
+            **lineage,
             "rate_factors": self._rates.state(),
             "pace": self.balancer.state(),
             "backlog": self.strategy.backlog_state(),
@@ -227,6 +233,8 @@ class Attachment(Stepping):
         self._rates.restore(saved.get("rate_factors", []))
         if self._weights is not None:
             self._weights.restore(saved)
+        if self.lineage is not None:
+            self.lineage.restore(saved)
         self.strategy.restore_backlog(saved.get("backlog"))
         self.status.forget()
         self.balancer.restore(saved.get("pace"))

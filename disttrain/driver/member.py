@@ -19,6 +19,7 @@ from torch import Tensor
 from disttrain.compression.power_sgd import PowerSGD
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.bucket_bill import BucketBill
+from disttrain.driver.lineage import CommonRound, Lineage
 from disttrain.driver.packing import pack, unpack
 from disttrain.driver.rates import WARM_UP_STEPS
 from disttrain.driver.recovery import Recovery
@@ -38,6 +39,7 @@ from disttrain.recording.output import RunFolder
 from disttrain.recording.rounds import RoundsFile
 from disttrain.recording.timeline import Head, Jump, Step, TimelineFile
 from disttrain.strategies.base import Strategy
+from disttrain.strategies.rounds import InRounds
 from disttrain.waits import Cause
 from disttrain.worlds.by_value import has_the_first_ones_base
 from disttrain.worlds.elastic_world import LEFT, ElasticWorld
@@ -72,6 +74,7 @@ class ElasticMember(Participant):
         self.attached, self.world, self.log = attached, world, world.log
         self.status = attached.status
         self.recovery = Recovery(attached)
+        self.lineage = attached.lineage = Lineage(self.log)
         self.figures: dict[int, Validation] = {}  # each site's latest
         self._strategy = attached.strategy
         if world.is_private and not _needs_only_means(self._strategy):
@@ -157,17 +160,32 @@ class ElasticMember(Participant):
         log.total_steps = self._strategy.total_steps or 0
         log.state_bytes = self.attached.shared_bytes + x.nbytes * (not self._strategy.one_result)
         refuse_differences(world, "model", self._model_facts(), "Load the same model on every host, and train the same part")
-        origins = world.exchange_facts({"origin": self.attached.sha256_of_the_vector() if self.step == 0 else ""})
+        origin = self.attached.sha256_of_the_vector() if self.step == 0 else ""
+        starts = world.exchange_facts({"origin": origin, "common": list(self.lineage.start or (self.tick, self.step))})
+        has_heard_the_first = log.is_founder or len(starts) > 1
+        if has_heard_the_first:
+            self.lineage.begin(CommonRound(*starts[0]["common"]))
         if not log.is_founder:
-            self._join(has_origin=len(origins) > 1 and origins[0] == origins[-1])
+            self._join(has_origin=has_heard_the_first and starts[0]["origin"] == origin)
         elif self.step and self._timeline is not None:
             self._timeline.end_with("it was resumed from a checkpoint")
         if log.worker == 0 and snapshots.awaits_newcomers(log):
-            snapshots.offer_first_state(log, self._packed_state())
+            self._offer_the_first_state()
         if self.ticks is not None:
             self.ticks.follow_the_runs_step()
         self._bill.begin()
         log.note_progress()
+
+    def _offer_the_first_state(self) -> None:
+        strategy = self._strategy
+
+        def open_the_first_round() -> Tensor:
+            if isinstance(strategy, InRounds) and not strategy.steps:  # a script may have loaded weights since it has begun
+                strategy.open()
+            return strategy.x
+
+        self.attached.take(open_the_first_round)
+        snapshots.offer_first_state(self.log, self._packed_state())
 
     def _model_facts(self) -> dict[str, str]:
         units = self._strategy.layout.units

@@ -223,9 +223,13 @@ class Handle:
         return self.attached.state_dict()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restores what ``state_dict()`` has returned. A site that has joined a run keeps the run's state, which is newer."""
+        """Restores what ``state_dict()`` has returned. A site that has joined a run keeps the run's state.
+
+        If that lacks rounds which ``state_dict`` has, the site of a private run raises a UserError, and any other warns.
+        """
         site = self._started().site
         if site is not None and site.is_newcomer:
+            site.set_aside(state_dict)
             return
         self.attached.load_state_dict(state_dict)
         if site is not None:

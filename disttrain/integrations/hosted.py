@@ -1,7 +1,7 @@
 """Code that the Trainers of transformers and of Lightning share: evaluations, checkpoints, resuming and records."""
 
 import shlex
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, Literal
@@ -163,11 +163,12 @@ class HostedTraining(Training):
         if self.weights_step < self.step and speaks(self.world):
             logger.info("the model in %s has the weights of step %d", name, self.weights_step)
 
-    def resume(self, saved: Saved) -> None:
-        """Restores what :func:`worker_files.agree` has returned, after the trainer has loaded its own checkpoint."""
+    def resume(self, saved: Saved, files: Sequence[Path] = ()) -> None:
+        """Restores what :func:`worker_files.agree` has returned, after the trainer has loaded its checkpoint from ``files``."""
         strategy = self.attached.strategy
         if self.site is not None and self.site.is_newcomer:
-            return  # it gets the run's state, which is newer
+            self.site.set_aside(saved.state, files)  # it gets the run's state
+            return
         if saved.state:
             self._load(saved.state)
         elif saved.missing and (not strategy.replicated or strategy.local or strategy.shared) and speaks(self.world):

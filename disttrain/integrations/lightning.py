@@ -136,7 +136,7 @@ class LightningHooks:
         self._trains = True
         self._in_last_batch = self._has_saved_the_stop = False
         self._logged_step = trainer.global_step
-        training.resume(saved)
+        training.resume(saved, _files_of(trainer.ckpt_path))
         self._skips = LightningSkips(trainer, training)
         self._averages = Averages(trainer.callbacks, training)
         if output is not None and "://" not in str(output) and trainer.is_global_zero:
@@ -342,6 +342,13 @@ def _callback_class(package: str) -> type[LightningHooks]:
 
 def _file(checkpoint: str, trainer: Any) -> str:
     return f"{checkpoint}.exchange_{trainer.global_rank}.pt"
+
+
+def _files_of(checkpoint: str | Path | None) -> list[Path]:
+    """Returns a checkpoint on a local disk, and the workers' files beside it."""
+    if not checkpoint or not (path := Path(checkpoint)).exists():
+        return []
+    return [each for each in path.parent.iterdir() if each.name == path.name or each.name.startswith(f"{path.name}.exchange_")]
 
 
 def _loss(outputs: Any, passes: int) -> dict[str, float]:

@@ -7,6 +7,7 @@ Under FSDP, the others take their share of its work instead: see `driver/sharded
 
 import atexit
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -162,6 +163,10 @@ class Site:
     def _member(self) -> ElasticMember | None:
         """None in a site's further processes."""
         return self._account.member
+
+    def set_aside(self, state: Mapping[str, Any], files: Sequence[Path] = ()) -> None:
+        """Takes a state that a newcomer does not resume. The user is told if it has rounds that the run lacks."""
+        self._on_the_first(lambda: self._member and self._member.lineage.set_aside(state.get("driver", {}), files))
 
     def start(self, step: int | None = None) -> None:
         """Takes this site's place in the run. ``step`` is where the loop believes itself, if it has resumed.

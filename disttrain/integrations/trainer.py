@@ -164,7 +164,7 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
         self._training = self.handle.training = HostedTraining(account, lambda: state.global_step, self._site)
         self._undo.callback(self._training.close)
         self._between_steps = False
-        self._training.resume(saved)
+        self._training.resume(saved, [resumed])
         self._validation = None if self._site is None else TrainerValidation(trainer, self._training, self._site, output)
         self._wrap_methods()
         self._skips = TrainerSkips(trainer, self._training)

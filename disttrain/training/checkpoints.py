@@ -1,5 +1,6 @@
 """A session's part of checkpoints and of snapshots, beyond model, optimizer and strategy."""
 
+from contextlib import suppress
 from typing import Any
 
 import torch
@@ -8,7 +9,7 @@ from disttrain.checkpoint.resume import keeps_its_own, newest_agreed, refuse_oth
 from disttrain.checkpoint.saving import Saving
 from disttrain.checkpoint.state import KeptObjects, TrainingState
 from disttrain.checkpoint.stopping import Stopping
-from disttrain.checkpoint.store import CheckpointError, CheckpointStore, Snapshot
+from disttrain.checkpoint.store import CheckpointError, CheckpointStore, Manifest, Snapshot
 from disttrain.compression.base import all_finite
 from disttrain.config.load import with_defaults
 from disttrain.errors import UserError
@@ -104,6 +105,15 @@ class Checkpoints:
         # Workers without lockstep may have stopped at different steps.
         self.saving.not_until = int(self._world.gather(torch.tensor([[self._account.step]], device="cpu")).max())
         self._results.say(f"continuing from step {step} of {self._store.directory}")
+
+    def set_aside(self) -> None:
+        """Shows a newcomer's lineage the newest checkpoint in its folder, which those of this run will replace."""
+        member, store = self._account.member, self._store
+        if member is not None and store.leads and (steps := store.steps()):
+            with suppress(CheckpointError):  # a damaged one has nothing to lose
+                manifest = Manifest.read(store.path(steps[0]))
+                own = manifest.content(manifest.own_file(store.rank), lazily=True)
+                member.lineage.set_aside(own.get("driver", {}), [manifest.folder])
 
     def _restore_training(self, snapshot: Snapshot, step: int) -> None:
         config, settings, strategy, world = self._config, self._results.settings, self._attached.strategy, self._world

@@ -167,7 +167,9 @@ class Session:
     def begin(self) -> None:
         """Resumes from the newest complete checkpoint, if the run is to be continued, and opens the records."""
         account, member = self.account, self.account.member
-        if self._resumes and (member is None or member.log.is_founder):
+        if member is not None and not member.log.is_founder:
+            self._checkpoints.set_aside()
+        elif self._resumes:
             self._checkpoints.resume()
         self._join()
         self._recorded = self.step
