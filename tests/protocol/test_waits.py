@@ -64,6 +64,14 @@ def test_the_first_round_has_the_least_number_of_workers(kind, has_a_coordinator
     assert not [name for name in run.shared.objects if name.startswith("snapshot/")]
 
 
+def test_the_first_worker_does_not_pause_in_the_first_round():
+    run = Run(1, rounds=2, patience=PATIENCE, least=2)
+    on_start(run.workers[0], lambda log: setattr(log.connection, "trains_on", True))
+    run.workers[0].before_round = lambda round: run.clock.sleep(30 * (round == 1))
+    join(run.start(), has_the_first_weights)
+    assert sizes(records_of(run)) == [2, 2]
+
+
 def test_a_newcomer_that_cannot_load_the_first_state_gets_a_later_one():
     run = Run(1, rounds=4, patience=PATIENCE, least=2)
     on_start(run.workers[0], offer)
@@ -175,6 +183,14 @@ def test_a_worker_that_has_missed_a_validation_is_awaited_again_once_it_is_back(
     heard = validating(run, round=2, times=20, before=sleep)
     assert sizes(records_of(run.start())) == [2, 2, 2]
     assert (heard[0], heard[-1]) == ([0], [0, 1])
+
+
+def test_a_validation_does_not_take_a_worker_for_lost_whose_rounds_close_quickly():
+    run = Run(2, rounds=20, patience=PATIENCE)
+    validating(run, round=2, times=1, before=lambda worker: worker.log.run_state.post("pause", 0))
+    run.workers[1].before_round = lambda _: run.clock.sleep(1)
+    on_start(run.workers[0], lambda log: setattr(log, "_is_beyond", lambda step, worker: False))
+    assert not any(each.lost for each in records_of(run.start()))
 
 
 # --- a slow newcomer -------------------------------------------------------------------------------------------------

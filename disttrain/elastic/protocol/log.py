@@ -8,7 +8,7 @@ from functools import partial
 
 from disttrain.elastic.protocol import guards, room, rules, thinning
 from disttrain.elastic.protocol.cleaning import clean_up, forget_meeting
-from disttrain.elastic.protocol.connection import Cancelled, Patience
+from disttrain.elastic.protocol.connection import LOOKS, Cancelled, Patience
 from disttrain.elastic.protocol.gathering import Gathering, OutOfStep
 from disttrain.elastic.protocol.guards import Guard, Payload
 from disttrain.elastic.protocol.messages import INLINE_BYTES, Contribution, Mean, Meeting, Order, Progress, Recipe, Record
@@ -85,6 +85,7 @@ class Log:
         self.on_record: Callable[[Record], None] = lambda _: None
         self._progress_at = self.connection.clock.monotonic()
         self._ready_notice: float = -1  # the number of this worker's last "ready"; infinite while that is under way
+        self._long_open = 0  # the last round in which every living worker has had the time to beat
         self._lags: deque[int] = deque(maxlen=ROUNDS_TO_GAIN)
         self._agreed: deque[tuple[int, str]] = deque()  # its own records of exchanges aside, with the round of their time
         self._teller = Teller(run_state, worker)
@@ -278,9 +279,10 @@ class Log:
         return None if record is None or payloads is None else Outcome(record.contributors, payloads)
 
     def _report_silence(self, worker: int) -> None:
-        """Spares later exchanges, and the open round, the wait for a worker."""
+        """Spares later exchanges, and the open round, the wait for a worker. While rounds close quickly, nobody beats."""
         newest = self.run_state.newest
-        if worker in rules.awaited(_with_the_paused(newest), self.run_state.notices, also_paused=True):
+        is_awaited = worker in rules.awaited(_with_the_paused(newest), self.run_state.notices, also_paused=True)
+        if is_awaited and self._long_open == newest.number + 1:
             self.run_state.post("silent", worker)
 
     def _is_beyond(self, step: int, worker: int) -> bool:
@@ -400,9 +402,11 @@ class Log:
                 beat = self.next_meeting.encode() if connection.trains_on else b""
                 connection.create(f"round/{round}/alive/{self.worker}/{beats}", beat)
                 beats += 1
+                if beats == LOOKS - 1:
+                    self._long_open = round
                 if self._is_taken_for_silent(round):
                     self._post_ready()
-                looks = looks + 1 if connection.trains_on and self._holds_up(round) else 0
+                looks = looks + 1 if self._may_pause(round) and self._holds_up(round) else 0
                 if looks > 1:
                     self.run_state.post("pause", self.worker)
                     self._ready_notice = -1
@@ -412,10 +416,15 @@ class Log:
         silent = rules.having_posted("silent", self.run_state.newest, self.run_state.notices)
         return self.worker in silent and round == self.run_state.newest.number + 1
 
+    def _may_pause(self, round: int) -> bool:
+        """A pause would put a slow worker further behind. And some rounds must not close with fewer than the least."""
+        run_state, spec = self.run_state, self.run_state.spec
+        needs_the_least = spec.least > 1 and (run_state.is_private or round == spec.start + 1)
+        is_needed = needs_the_least and len(run_state.present) <= spec.least
+        return self.connection.trains_on and not self._is_too_slow and not is_needed
+
     def _holds_up(self, round: int) -> bool:
         """Returns whether this worker's loop stands still, while another that has steps left has come to a round."""
-        if self._is_too_slow:  # after a pause, it would be further behind
-            return False
         present, connection = self.run_state.present, self.connection
         if self._last_opened >= round or self.worker not in present or self.run_state.newest.is_near_the_end:
             return False
