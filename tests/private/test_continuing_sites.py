@@ -8,7 +8,6 @@ import torch
 
 from disttrain import coordinating
 from disttrain.elastic.private.continuing import continue_scripts
-from disttrain.elastic.private.owning import invite
 from disttrain.elastic.store.joining import OwnHub
 from disttrain.elastic.store.lines import parse_private_hub
 from disttrain.errors import UserError
@@ -19,7 +18,7 @@ from disttrain.recording.watching.watch import look
 from tests.integrations import sites as threads
 from tests.integrations.sites import Site
 from tests.integrations.test_broken_sites import noise
-from tests.private.test_sites import FEDAVG, NAMES, coordinator, enter_all, started, three, train  # noqa: F401
+from tests.private.test_sites import FEDAVG, coordinator, enter_all, started, three, train  # noqa: F401
 
 SHORT = FEDAVG | {"steps": 16}
 
@@ -126,9 +125,8 @@ def test_sites_go_on_from_the_first_ones_checkpoint(study, coordinator, settings
     coordinator.result(30)
 
 
-@pytest.mark.parametrize("study", [1, pytest.param(3, marks=pytest.mark.slow)], indirect=True)
+@three
 def test_a_site_with_later_rounds_is_refused_until_it_is_the_first(study, coordinator):  # noqa: F811
-    study.lines |= {name: invite(study.line, name) for name in NAMES}
     states = states_at(enter_all(study, SHORT), 4, 12)
     coordinator.result(30)
     coordinator = continue_on_a_new_hub(study)
@@ -136,7 +134,8 @@ def test_a_site_with_later_rounds_is_refused_until_it_is_the_first(study, coordi
     for _ in range(2):  # as a service that is started again
         with pytest.raises(UserError, match=r"up to step 12, but site north .* step 4\. .*continue-run"):
             resume(study, "south", states["south", 12])
-    first.exchange.training.site.close()
+    assert_one_model(train([first, *(resume(study, name, states[name, 4]) for name in ("south", "west"))]), 16)
+    coordinator.result(30)
     coordinator = continue_again(study)
     sites = [resume(study, name, states[name, step]) for name, step in (("south", 12), ("north", 4), ("west", 12))]
     assert [each.step for each in sites] == [12, 12, 12]
