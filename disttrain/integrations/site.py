@@ -166,7 +166,12 @@ class Site:
 
     def set_aside(self, state: Mapping[str, Any], files: Sequence[Path] = ()) -> None:
         """Takes a state that a newcomer does not resume. The user is told if it has rounds that the run lacks."""
-        self._on_the_first(lambda: self._member and self._member.lineage.set_aside(state.get("driver", {}), files))
+
+        def compare() -> None:
+            assert self._member is not None
+            self._member.lineage.set_aside(state.get("driver", {}), files)
+
+        self._on_the_first(compare)
 
     def start(self, step: int | None = None) -> None:
         """Takes this site's place in the run. ``step`` is where the loop believes itself, if it has resumed.
