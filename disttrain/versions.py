@@ -60,7 +60,7 @@ class Format:
 CHECKPOINT = Format("checkpoint", 12)
 CONFIG = Format("config", 9)
 """A run's ``config.yaml``, and the copy in its checkpoints."""
-ATTACH_STATE = Format("attach state", 5)
+ATTACH_STATE = Format("attach state", 6)
 """The ``state_dict`` of ``attach``, also inside the checkpoints of Trainer and Lightning."""
 FEDERATED_STATE = Format("federated state", 2)
 """The state of a federated run's owner or site, and the ``federated.json`` in its folder."""

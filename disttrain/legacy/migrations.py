@@ -163,6 +163,7 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (ATTACH_STATE, 2): (3, _attach_state_of_0_3),
     (ATTACH_STATE, 3): (4, _unchanged),  # without a backlog, no round was late
     (ATTACH_STATE, 4): (5, _auto_without_refining),
+    (ATTACH_STATE, 5): (6, _unchanged),  # without a lineage, nothing says that it is ahead of a run
     (FEDERATED_STATE, 1): (2, _unchanged),  # an owner finds what it lacks in its rounds.jsonl, and hears it from the sites
     (MEMBERS, 1): (2, _keys_by_number),
     (TOKENS, 1): (2, _unchanged),
