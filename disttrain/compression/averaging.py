@@ -18,8 +18,9 @@ from disttrain.compression.quantize import Int8, LowBit
 from disttrain.compression.robust import PLAIN, MeanConfig, norms_of
 from disttrain.elastic.protocol.guards import Payload
 from disttrain.elastic.protocol.messages import Recipe
-from disttrain.worlds.weighing import Weighing, norm_beside_work
-from disttrain.worlds.world import CPU, length_of
+from disttrain.worlds.messages import length_of
+from disttrain.worlds.weighing import Weights, norm_beside_work, without_work
+from disttrain.worlds.world import CPU
 
 OF_MEANS = (LowBit(bits=4), Int8(), Cast(dtype="bf16"), Cast(dtype="fp32"), Cast(dtype="fp64"))
 A_LARGE_VECTOR = 2**20
@@ -81,16 +82,16 @@ class Averager:
         return math.hypot(*(self._compressors[0].norm_of(part[:, 0], size) for part, (_, size) in parts))
 
     def mean(self, payloads: Sequence[Payload]) -> tuple[Payload, Sequence[float] | None]:
-        rows, weighing = self._rows(payloads), Weighing()
+        rows, work = self._rows(payloads), None
         if self._recipe.has_work:
-            rows = weighing.take_work(rows)
-        work = weighing.everybodys_work
+            rows, work = without_work(rows)
+        weights = Weights(len(rows)) if work is None else Weights.of(work)
         if not self._config.is_plain:
             mean = self._robust_mean(rows, work if work and any(work) else [1.0] * len(rows))
         elif self._compressors is None:
-            mean = weighing.mean_of(rows)
+            mean = weights.mean_of(rows)
         else:
-            mean = self._compressed(self._plain_means(rows, weighing.weights))
+            mean = self._compressed(self._plain_means(rows, weights.shares))
         return mean.flatten().view(torch.uint8).numpy().data, work and self._config.limited(work)
 
     def commit(self) -> None:

@@ -7,17 +7,15 @@ part, and sees all of its terms. That sends as much as an all-reduce of a vector
 from torch import Tensor
 
 from disttrain.compression.reducers import cut
-from disttrain.worlds.stacked_world import rank_ordered_mean
-from disttrain.worlds.weighing import EQUAL
+from disttrain.worlds.messages import PLAIN, Floats, Header, Message
+from disttrain.worlds.weighing import rank_ordered_mean
 from disttrain.worlds.world import World
 
 
 def bounded_mean(world: World, x: Tensor, weights: Tensor | None = None) -> Tensor:
     """Averages ``x [L, d]`` over all workers to ``[1, d]``; with ``weights [L, 1]``, these are relative to each other."""
-    if world.is_private and weights is None:  # its coordinator rounds far below the last bit of narrower floats
-        return EQUAL.mean(world, x.double()).to(x.dtype)
-    if world.elastic and weights is None:  # its workers cannot divide work among them
-        return mean_between(world.gather(x)[0])
+    if world.elastic and weights is None:
+        return guarded_mean(world, x, PLAIN, otherwise=x)
     if weights is None and _is_all_reduced(x.shape[1], world.size):
         return world.mean(x)
     terms = world.transpose(cut(x, world.size)).transpose(0, 1)  # [size, L, part]
@@ -28,6 +26,18 @@ def bounded_mean(world: World, x: Tensor, weights: Tensor | None = None) -> Tens
         mean = rank_ordered_mean((terms * everybodys).to(wide)) / rank_ordered_mean(everybodys.to(wide))
     mean = mean.to(x.dtype).clamp_(terms.amin(0), terms.amax(0))
     return world.gather(mean).flatten(1)[:, : x.shape[1]].contiguous()
+
+
+def guarded_mean(world: World, x: Tensor, header: Header, otherwise: Tensor) -> Tensor:
+    """Like :func:`bounded_mean`, but an elastic run may leave workers out. If it leaves out all, the result is ``otherwise``."""
+    if not world.elastic:
+        return bounded_mean(world, x)
+    # Such workers cannot divide work among them. A coordinator rounds far below the last bit of narrower floats.
+    message = Message(x.double(), Floats(), header) if world.is_private else Message(x, header=header)
+    rows, is_mean, attendance = world.exchange_update(message)
+    if not attendance.contributors:
+        return otherwise.clone()
+    return rows.to(x.dtype) if is_mean else mean_between(rows)
 
 
 def mean_between(rows: Tensor) -> Tensor:

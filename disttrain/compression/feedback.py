@@ -19,6 +19,7 @@ from disttrain.component import ComponentConfig, Registry
 from disttrain.compression.base import Compressor, Contraction
 from disttrain.compression.quantize import LowBit
 from disttrain.compression.sweeps import in_pieces
+from disttrain.worlds.messages import Attendance
 
 State = Mapping[str, Tensor]
 
@@ -33,6 +34,8 @@ class Exchanged:
     """A boolean, equal on all workers: whether everybody's vector was finite."""
     add_own_: Callable[..., None]
     """``add_own_(out, scale=scale)`` adds ``scale ·`` the decoded payloads of this process's own workers to ``out [c, L, d]``."""
+    attendance: Attendance | None = None
+    """Who has counted; None stands for all workers, equally."""
 
 
 class Feedback(ComponentConfig):

@@ -1,6 +1,6 @@
 """The workers' mean, compressed, with error feedback: for gradients in every step, or for deltas after a round.
 
-Three independent parts meet in :meth:`CompressedMean.compress`. The feedback adds to a vector what was left out before. The
+Three independent parts meet in a :class:`CompressedMean`. The feedback adds to a vector what was left out before. The
 exchange lets the compressor encode it, sends the payload, and averages all workers' payloads. Then the feedback keeps what the
 payload left out. Every worker sees the same payloads or means, so the results are bitwise equal on all workers without any
 comparison.
@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import accumulate
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import torch
 from pydantic import ValidationInfo, field_validator
@@ -23,6 +23,7 @@ from torch import Tensor
 from disttrain import random
 from disttrain.component import Config
 from disttrain.compression.base import Compressor
+from disttrain.compression.codecs import by_shape
 from disttrain.compression.feedback import EF14, Exchanged, Feedback, NoFeedback
 from disttrain.compression.power_sgd import PowerSGD
 from disttrain.compression.quantize import Int8
@@ -30,13 +31,24 @@ from disttrain.compression.reducers import SERVER_ERROR, AllReduce, Exchange, Ga
 from disttrain.compression.sweeps import fill_, fresh_zeros, in_pieces, is_at_least, is_zero, piece_entries
 from disttrain.compression.zeros import at_rest
 from disttrain.parameters import Layout, Unit
-from disttrain.worlds.weighing import EQUAL, Weighing, times
+from disttrain.worlds.messages import PLAIN, Attendance, Header
+from disttrain.worlds.weighing import Weights
 from disttrain.worlds.world import World
 
 ReducerName = Literal["auto", "gather", "two_phase", "all_reduce"]
 States = dict[str, Tensor]
 CHANGED = 2.0**-100
 """An error that is lost in every sum but that with zero. It marks an entry that has changed, and may be back where it was."""
+
+
+class Means(NamedTuple):
+    """The result of a compressed exchange."""
+
+    vectors: list[Tensor]
+    """``[1, d_unit]`` for each parameter."""
+    finite: Tensor
+    """A boolean: whether all vectors on all workers were finite."""
+    attendance: Attendance
 
 
 class Memory:
@@ -164,26 +176,39 @@ class CompressedMean:
         vectors: Sequence[Tensor],
         may_be_unused: bool = False,
         into: Tensor | None = None,
-        weighing: Weighing = EQUAL,
     ) -> tuple[list[Tensor], Tensor]:
-        """The compressed means ``[1, d_unit]`` of ``vectors [L, d_unit]``, and whether all vectors on all workers were finite.
+        """Returns the means of vectors that count equally, and whether all were finite: see :meth:`exchange_update`."""
+        return self.exchange_update(lane, units, vectors, PLAIN, may_be_unused, into)[:2]
+
+    def exchange_update(
+        self,
+        lane: World,
+        units: Sequence[Unit],
+        vectors: Sequence[Tensor],
+        header: Header = PLAIN,
+        may_be_unused: bool = False,
+        into: Tensor | None = None,
+    ) -> Means:
+        """Returns the compressed means of ``vectors [L, d_unit]``. The states change when :meth:`advance` is called.
 
         With ``into [1, d]``, which is zero, the means are written to their units' places there. That saves memory.
 
-        The states change when :meth:`advance` is called. With ``may_be_unused``, a parameter whose vectors are zero on all
-        workers gets a mean of zero, and its states stay as they are: DDP gives it no gradient, so the optimizer would never see
-        what was sent.
+        With ``may_be_unused``, a parameter whose vectors are zero on all workers gets a mean of zero, and its states stay as they
+        are: DDP gives it no gradient, so the optimizer would never see what was sent.
         """
+        scales = None
         if not self._lets_work_ride:
-            factors, weighing = weighing.factors(lane), EQUAL
-            vectors = [times(x, factors) for x in vectors]
+            scales, header = lane.weigh(header.work), header._replace(work=None)
+            vectors = [scales.scaled(x, lane.positions) for x in vectors]
         groups = alike(units, vectors)
         used = _are_used(lane, groups) if may_be_unused else {}
         proposals = [self._propose(*group, into) for group in groups]
-        exchanged = self.exchange.run(lane, proposals, weighing)
-        means, finite = dict[str, Tensor](), []
-        for (together, x), proposal, result in zip(groups, proposals, exchanged, strict=True):
-            if idle := weighing.idle_rows:
+        means, finite, attendance = dict[str, Tensor](), [], lane.everybody(Weights(lane.size))
+        for (together, x), proposal, result in zip(groups, proposals, self.exchange.run(lane, proposals, header), strict=True):
+            attendance = result.attendance or attendance
+            if not attendance.contributors:
+                return self._without_a_mean(vectors, attendance)
+            if idle := attendance.weights.idle_rows(header.work):
                 result = _without_idle(result, x, idle)
             mean = self.feedback.commit(result, proposal.old, proposal.new)
             self.memory.write(together, proposal.new)
@@ -194,7 +219,13 @@ class CompressedMean:
             if not used.get(unit.name, True):
                 self.memory.keep(unit)
                 means[unit.name].zero_()
-        return [means[unit.name] for unit in units], torch.stack(finite).all()
+        attendance = attendance if scales is None else replace(attendance, weights=scales)
+        return Means([means[unit.name] for unit in units], torch.stack(finite).all(), attendance)
+
+    def _without_a_mean(self, vectors: Sequence[Tensor], attendance: Attendance) -> Means:
+        """Ends an exchange in which nobody has counted, so that :meth:`advance` changes no state."""
+        self.memory.keep_kinds(list(self.memory.now))
+        return Means([fresh_zeros(x[:1]) for x in vectors], torch.tensor(True, device="cpu"), attendance)
 
     @property
     def _lets_work_ride(self) -> bool:
@@ -216,10 +247,6 @@ class CompressedMean:
             self.memory.keep_kinds(self.local_kinds, rows)
         self.memory.advance()
         self.exchanges += 1
-
-    def cancel(self) -> None:
-        """Makes :meth:`advance` change no state, after an exchange that has ended without a mean."""
-        self.memory.keep_kinds(list(self.memory.now))
 
     @property
     def shows_deltas(self) -> bool:
@@ -303,14 +330,6 @@ ALONE = {"cpu": 2**16}
 """Parameters with more entries are compressed alone. A copy into a stack would take longer than it saves; not so on a GPU."""
 Group = tuple[list[Unit], Tensor]
 """c parameters of one shape, and their vectors ``[c, L, d]``."""
-
-
-def by_shape(units: Sequence[Unit]) -> list[list[int]]:
-    """Groups the numbers of parameters by shape. Their order is that of a message, and so the same on every device."""
-    numbers: dict[tuple[int, ...], list[int]] = {}
-    for number, unit in enumerate(units):
-        numbers.setdefault(unit.shape, []).append(number)
-    return list(numbers.values())
 
 
 def alike(units: Sequence[Unit], vectors: Sequence[Tensor]) -> list[Group]:

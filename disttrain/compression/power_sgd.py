@@ -15,6 +15,7 @@ has some sends infinity in place of its first factor. All then exchange one bit 
 """
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial, reduce
 from math import prod, sqrt
 from typing import ClassVar, Literal
@@ -25,13 +26,14 @@ from torch import Tensor
 
 from disttrain.compression.base import Bound, Compressor, Contraction, compressors, pack, unpack
 from disttrain.compression.feedback import Exchanged
-from disttrain.compression.reducers import Exchange, Proposal, all_reduced, as_sent, cut
+from disttrain.compression.reducers import Exchange, Proposal, as_sent, averaged, cut
 from disttrain.compression.zeros import may_have_zeros
 from disttrain.parameters import Unit
 from disttrain.products import product
 from disttrain.random import Stream, generator
+from disttrain.worlds.messages import PLAIN, Attendance, Header, Message
 from disttrain.worlds.traffic import all_reduce_wire_bytes
-from disttrain.worlds.weighing import EQUAL, Weighing
+from disttrain.worlds.weighing import Weights
 from disttrain.worlds.world import World
 
 
@@ -67,27 +69,31 @@ class PowerSGD(Compressor, Exchange):
         second = sum(each[1] * each[2] for each in factors if each is not None)
         return all_reduce_wire_bytes(4 * first, num_workers) + all_reduce_wire_bytes(4 * second, num_workers)
 
-    def run(self, world: World, proposals: Sequence[Proposal], weighing: Weighing = EQUAL) -> list[Exchanged]:
+    def run(self, world: World, proposals: Sequence[Proposal], header: Header = PLAIN) -> list[Exchanged]:
         firsts = [self._first(each) for each in proposals]
         matrices = [number for number, each in enumerate(proposals) if self._factors(each.unit) is not None]
         announced = [_announce(proposals[number], first) if number in matrices else first for number, first in enumerate(firsts)]
-        means = all_reduced(world, announced, weighing)
+        means, attendance = averaged(world, announced, header)
         exchanged = [as_sent(mean, first) for mean, first in zip(means, firsts, strict=True)]  # right for vectors
-        if not matrices:
-            return exchanged
         unchanged: dict[int, Tensor] = {}
-        signals = torch.stack([means[number][..., 0].isposinf().any() for number in matrices]).tolist()
+        signals = torch.stack([means[number][..., 0].isposinf().any() for number in matrices]).tolist() if matrices else []
         if again := [number for number, signal in zip(matrices, signals, strict=True) if signal]:
-            for number, mean in zip(again, all_reduced(world, [firsts[number] for number in again], weighing), strict=True):
-                means[number] = mean
-                unchanged[number] = _zero_on_all(world, proposals[number].x)
-        pairs = [self._second(proposals[number], means[number]) for number in matrices]
-        factors = all_reduced(world, [own for _, own in pairs], weighing)
-        for number, (p, own), factor in zip(matrices, pairs, factors, strict=True):
-            proposals[number].new["factor"].copy_(factor)
-            mean = _product(p, factor, unchanged.get(number))
-            exchanged[number] = Exchanged(mean, mean.isfinite().all(), partial(_add_product_, p, own, unchanged.get(number)))
-        return exchanged
+            seconds, latest = averaged(world, [firsts[number] for number in again], header)
+            attendance = latest.after(attendance)
+            for number, mean in zip(again, seconds, strict=True):
+                if attendance.contributors:
+                    means[number] = mean
+                    unchanged[number], latest = _zero_on_all(world, proposals[number].x, header)
+                    attendance = latest.after(attendance)
+        if matrices and attendance.contributors:
+            pairs = [self._second(proposals[number], means[number]) for number in matrices]
+            factors, latest = averaged(world, [own for _, own in pairs], header)
+            attendance = latest.after(attendance)
+            for number, (p, own), factor in zip(matrices, pairs, factors, strict=True):
+                proposals[number].new["factor"].copy_(factor)
+                mean = _product(p, factor, unchanged.get(number))
+                exchanged[number] = Exchanged(mean, mean.isfinite().all(), partial(_add_product_, p, own, unchanged.get(number)))
+        return [replace(each, attendance=attendance) for each in exchanged]
 
     def _factors(self, unit: Unit) -> tuple[int, int, int] | None:
         """Rows, columns and rank of a parameter as a matrix; None if it is sent as it is."""
@@ -127,16 +133,17 @@ def _announce(each: Proposal, first: Tensor) -> Tensor:
     return first.masked_fill(scattered.flatten(-2).any(-1, keepdim=True), torch.inf)
 
 
-def _zero_on_all(world: World, x: Tensor) -> Tensor:
+def _zero_on_all(world: World, x: Tensor, header: Header) -> tuple[Tensor, Attendance]:
     """Finds the entries of ``x [c, L, d]`` that are zero on all workers, ``[c, 1, d]``. Each worker compares one part."""
     bits = pack((x == 0).transpose(0, 1).flatten(1), 1)
     if world.elastic:  # its workers cannot divide work among them
-        common_bits = reduce(torch.bitwise_and, world.gather(bits).unbind(1))
+        rows, _, attendance = world.exchange_update(Message(bits, header=header._replace(work=None)))
+        common_bits = reduce(torch.bitwise_and, rows, torch.full_like(bits[0], 0xFF))[None]
     else:
         own_part = reduce(torch.bitwise_and, world.transpose(cut(bits, world.size)).unbind(1))
-        common_bits = world.gather(own_part).flatten(1)
+        common_bits, attendance = world.gather(own_part).flatten(1), world.everybody(Weights(world.size))
     common = unpack(common_bits, x[:, 0].numel(), 1)
-    return common.view(len(x), 1, -1).bool()
+    return common.view(len(x), 1, -1).bool(), attendance
 
 
 def _product(p: Tensor, factor: Tensor, unchanged: Tensor | None) -> Tensor:

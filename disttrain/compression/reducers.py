@@ -5,7 +5,6 @@ but each is compressed alone, so results do not depend on the buckets. Parameter
 compressed by the same kernels.
 """
 
-import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -16,14 +15,14 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from disttrain import random
-from disttrain.compression.averaging import by_vectors, compressor_of_mean, recipe_for
 from disttrain.compression.base import Compressor, is_finite
+from disttrain.compression.codecs import Encoded, PackedFloats
 from disttrain.compression.feedback import Exchanged, State
 from disttrain.compression.quantize import OddLevels
 from disttrain.compression.zeros import TINY
 from disttrain.parameters import Unit
+from disttrain.worlds.messages import PLAIN, Attendance, Header, Message
 from disttrain.worlds.traffic import all_gather_wire_bytes, all_reduce_wire_bytes, transpose_wire_bytes
-from disttrain.worlds.weighing import EQUAL, Weighing
 from disttrain.worlds.world import World
 
 SERVER_ERROR = "server_error"
@@ -70,8 +69,8 @@ class Exchange:
     def wire_bytes(self, units: Sequence[Unit], num_workers: int) -> int:
         raise NotImplementedError
 
-    def run(self, world: World, proposals: Sequence[Proposal], weighing: Weighing = EQUAL) -> Iterable[Exchanged]:
-        """Averages the proposals, of the same parameters on all workers. The work of ``weighing`` rides with the messages."""
+    def run(self, world: World, proposals: Sequence[Proposal], header: Header = PLAIN) -> Iterable[Exchanged]:
+        """Averages the proposals, of the same parameters on all workers. Each message has the ``header``."""
         raise NotImplementedError
 
 
@@ -88,29 +87,22 @@ class Gather(Exchange):
     def wire_bytes(self, units: Sequence[Unit], num_workers: int) -> int:
         return all_gather_wire_bytes(sum(self.compressor.payload_bytes(unit.numel) for unit in units), num_workers)
 
-    def run(self, world: World, proposals: Sequence[Proposal], weighing: Weighing = EQUAL) -> Iterator[Exchanged]:
+    def run(self, world: World, proposals: Sequence[Proposal], header: Header = PLAIN) -> Iterator[Exchanged]:
         """Decodes a payload when it is asked for, so that not all vectors need memory at once."""
         payloads = [self.compressor.encode(each.to_send(), each.keys) for each in proposals]
         message = as_message(payloads)
         payloads = taken_apart(message, payloads)  # now they are views, and need no memory of their own
 
-        def norm_of(heard: Tensor) -> float:
-            parts = zip(taken_apart(heard, payloads), proposals, strict=True)
-            return math.hypot(*(self.compressor.norm_of(part, each.unit.numel) for part, each in parts))
-
-        sizes = [each.unit.numel for each in proposals for _ in range(len(each.x))]
-        recipe = recipe_for(self.compressor, sizes, proposals[0].sum_dtype) if world.elastic else None
-        answer = weighing.hear(world, message, norm_of, recipe)
-        decoder = compressor_of_mean(self.compressor) if answer.is_mean else self.compressor
-        runs = [(len(each.x), each.unit.numel) for each in proposals]
-        everybodys = by_vectors(answer.rows, runs, decoder) if answer.is_mean else taken_apart(answer.rows, payloads)
-        is_plain = answer.is_mean or weighing.weights is None
-        weights = () if is_plain else (weighing.weights,)  # a user's compressor may know nothing of them
+        codec = Encoded(self.compressor, [(len(each.x), each.unit.numel) for each in proposals], proposals[0].sum_dtype)
+        rows, is_mean, attendance = world.exchange_update(Message(message, codec, header))
+        codec, shares = codec.of_the_mean if is_mean else codec, attendance.weights.shares
+        weights = () if is_mean or shares is None else (shares,)  # a user's compressor may know nothing of them
         # ``own`` need not be among what is heard: a round of an elastic run may close without it.
-        for each, own, heard in zip(proposals, payloads, everybodys, strict=True):
+        for each, own, heard in zip(proposals, payloads, codec.split(rows), strict=True):
             mean = each.x.new_zeros(len(each.x), 1, each.unit.numel, dtype=each.sum_dtype) if each.into is None else each.into
-            decoder.add_decoded_mean_(mean[:, 0], heard, *weights)
-            yield Exchanged(mean, is_finite(heard).all(), partial(self.compressor.add_decoded_, payload=own))
+            if attendance.contributors:
+                codec.compressor.add_decoded_mean_(mean[:, 0], heard, *weights)
+            yield Exchanged(mean, is_finite(heard).all(), partial(self.compressor.add_decoded_, payload=own), attendance)
 
 
 @dataclass(frozen=True)
@@ -138,8 +130,8 @@ class TwoPhase(Exchange):
         part, mean = (sum(map(each.payload_bytes, sizes)) for each in (self.compressor, self.mean_compressor))
         return transpose_wire_bytes(num_workers * part, num_workers) + all_gather_wire_bytes(mean, num_workers)
 
-    def run(self, world: World, proposals: Sequence[Proposal], weighing: Weighing = EQUAL) -> Iterator[Exchanged]:
-        assert weighing.work is None, "vectors are scaled before two phases"
+    def run(self, world: World, proposals: Sequence[Proposal], header: Header = PLAIN) -> Iterator[Exchanged]:
+        assert header.work is None, "vectors are scaled before two phases"
         firsts = [self._for_servers(each, world.size) for each in proposals]
         parts = zip(proposals, taken_apart(world.transpose(as_message(firsts)), firsts), strict=True)
         means = [self._as_server(each, part, world) for each, part in parts]
@@ -189,18 +181,20 @@ class AllReduce(Exchange):
     def wire_bytes(self, units: Sequence[Unit], num_workers: int) -> int:
         return all_reduce_wire_bytes(4 * sum(unit.numel for unit in units), num_workers)
 
-    def run(self, world: World, proposals: Sequence[Proposal], weighing: Weighing = EQUAL) -> list[Exchanged]:
+    def run(self, world: World, proposals: Sequence[Proposal], header: Header = PLAIN) -> list[Exchanged]:
         own = [each.to_send().to(each.sum_dtype, copy=True) for each in proposals]
-        return [as_sent(mean, each) for mean, each in zip(all_reduced(world, own, weighing), own, strict=True)]
+        means, attendance = averaged(world, own, header)
+        return [as_sent(mean, each, attendance) for mean, each in zip(means, own, strict=True)]
 
 
-def all_reduced(world: World, parts: Sequence[Tensor], weighing: Weighing = EQUAL) -> list[Tensor]:
-    """The means ``[c, 1, d]`` of parts ``[c, L, d]``, by one all-reduce."""
-    return taken_apart(weighing.mean(world, as_message(parts)), parts)
+def averaged(world: World, parts: Sequence[Tensor], header: Header) -> tuple[list[Tensor], Attendance]:
+    """Returns the means ``[c, 1, d]`` of parts ``[c, L, d]``, which travel in one message."""
+    result = world.exchange_update(Message(as_message(parts), PackedFloats(), header))
+    return taken_apart(result.rows, parts), result.attendance
 
 
-def as_sent(mean: Tensor, own: Tensor) -> Exchanged:
-    return Exchanged(mean, mean.isfinite().all(), lambda out, scale: out.add_(own, alpha=scale))
+def as_sent(mean: Tensor, own: Tensor, attendance: Attendance | None = None) -> Exchanged:
+    return Exchanged(mean, mean.isfinite().all(), lambda out, scale: out.add_(own, alpha=scale), attendance)
 
 
 def as_message(parts: Sequence[Tensor]) -> Tensor:

@@ -13,11 +13,12 @@ import torch
 from torch import Tensor
 
 from disttrain.compression.base import pack, unpack
-from disttrain.compression.bounded_mean import bounded_mean
+from disttrain.compression.bounded_mean import guarded_mean
 from disttrain.elastic.protocol.guards import scale_of
 from disttrain.parameters import Unit
 from disttrain.strategies.base import Strategy
-from disttrain.worlds.world import Lane, NothingSound, Update, World, length_of
+from disttrain.worlds.messages import NO_FRAGMENT, Header, Update, length_of
+from disttrain.worlds.world import Lane, World
 
 BLOCK = 1024
 """Entries with one checksum. Blocks need one kernel for the whole model, where parameters would need one each."""
@@ -87,11 +88,8 @@ def means_of(written: Sequence[Unit], lane: Lane, held: Tensor, common: Tensor) 
 
 def _sound_mean(lane: World, held: Tensor, common: Tensor) -> Tensor:
     """Averages weights that the workers hold, without those that have run away from the ``common`` ones."""
-    lane.guard(Update(fragment=-1, steps=0, scale=scale_of(length_of(common), common.numel()), leeway=1.0))
-    try:
-        return bounded_mean(lane, held)
-    except NothingSound:
-        return common.clone()
+    update = Update(steps=0, scale=scale_of(length_of(common), common.numel()), leeway=1.0)
+    return guarded_mean(lane, held, Header(NO_FRAGMENT, update=update), otherwise=common)
 
 
 def block_sums(x: Tensor) -> Tensor:

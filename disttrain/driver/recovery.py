@@ -5,7 +5,7 @@ from torch import Tensor
 from disttrain.driver.attachment import Attachment
 from disttrain.elastic.protocol.guards import NOT_FINITE
 from disttrain.log import logger
-from disttrain.worlds.world import Refusal
+from disttrain.worlds.messages import Refusal
 
 MOST_RECOVERIES = 2
 """A site that needs more in a row ends."""

@@ -7,8 +7,10 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 from pydantic import BeforeValidator
+from torch import Tensor
 
 from disttrain.compression import EF21, Compressor
+from disttrain.compression.reducers import averaged
 from disttrain.compression.sparse import VALUES, Sparsifier
 from disttrain.legacy.old_optimizers import NO_DECAY as NO_DECAY, Decay as Decay
 from disttrain.legacy.variants import variant
@@ -16,6 +18,8 @@ from disttrain.optim import WSDConfig
 from disttrain.planning.memory import of_a_trial
 from disttrain.planning.trial import Trial
 from disttrain.recording.report import reading
+from disttrain.worlds.messages import PLAIN
+from disttrain.worlds.world import World
 
 INSTEAD = {
     "Compose": 'name the quantizer in the sparsifier, as in TopK(values="int8")',
@@ -23,6 +27,7 @@ INSTEAD = {
     "ef21_step_size": "copy the formula from disttrain/legacy/api_components.py",
     "Decay NO_DECAY ParameterGroup": "build_param_groups() returns torch's dicts, in which weight_decay can be set",
     "WSDCConfig": "write WSDConfig(constant_ratio=0.1, minimum_lr_ratio=0.1)",
+    "all_reduced": "call world.mean() with the parts in one tensor",
     "memory_bytes": "read the memory that `disttrain plan` prints",
     "RunRecord": "write `from disttrain.recording.report.reading import RunRecord`, which has no path",
 }
@@ -91,3 +96,7 @@ class RunRecord(reading.RunRecord):
     def __init__(self, name: str, path: Path, records: Any, summary: Any = None, config: Any = None) -> None:
         super().__init__(name, records, summary or {}, config or {})
         object.__setattr__(self, "path", path)
+
+
+def all_reduced(world: World, parts: Sequence[Tensor]) -> list[Tensor]:
+    return averaged(world, parts, PLAIN)[0]

@@ -26,6 +26,7 @@ from disttrain.legacy import deprecated
 from disttrain.legacy.api_meeting import Membership
 from disttrain.worlds.elastic_world import ElasticWorld
 from disttrain.worlds.gathering_world import Participant
+from disttrain.worlds.messages import Message
 from disttrain.worlds.round_lane import RoundLane
 from disttrain.worlds.rules import LaneError
 from disttrain.worlds.world import InFlight, Lane, name_of
@@ -69,7 +70,7 @@ class _WithJobs(ElasticWorld):
             self._job.members = None
         return in_flight
 
-    def _meet(self, payload: memoryview) -> Outcome | None:
+    def _meet(self, payload: memoryview, message: Message | None = None) -> Outcome | None:
         if (members := self._job.members) is None:
             return super()._meet(payload)
         self._job.members = None  # the log's callbacks need this worker's own number

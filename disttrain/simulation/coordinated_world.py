@@ -1,15 +1,16 @@
 """A recorded world in which coordinators have closed some rounds. It makes their means with the class that they run."""
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from disttrain.compression.averaging import Averager
-from disttrain.elastic.protocol.messages import Recipe
+from disttrain.worlds.messages import Attendance, Message, Result
 from disttrain.worlds.recorded_world import RecordedWorld
-from disttrain.worlds.world import Heard, NormOf
+from disttrain.worlds.weighing import Weights
 
 
 class Closed(NamedTuple):
@@ -32,13 +33,14 @@ class CoordinatedWorld(RecordedWorld):
         rows, self._coordinator = self._next_round(fragment)
         return rows
 
-    def hear_deltas(self, x: Tensor, norm_of: NormOf, recipe: Recipe | None) -> Heard:
-        heard = super().hear_deltas(x, norm_of, recipe)
-        if recipe is None or self._update is None or self._coordinator is None:
-            return heard
-        key = self._coordinator, self._update.fragment, recipe.encode()
+    def _close(self, message: Message, payloads: Tensor, attendance: Attendance) -> Result:
+        fragment, _, update = message.header
+        if update is None or self._coordinator is None or (recipe := message.recipe()) is None:
+            return super()._close(message, payloads, attendance)
+        key = self._coordinator, fragment, recipe.encode()
         if key not in self._averagers:
             self._averagers[key] = Averager(recipe)
-        mean, work = self._averagers[key].mean([row.view(torch.uint8).numpy().data for row in heard.rows])
+        mean, work = self._averagers[key].mean([row.view(torch.uint8).numpy().data for row in payloads])
         self._averagers[key].commit()
-        return Heard(torch.frombuffer(mean, dtype=x.dtype)[None], True, work)
+        attendance = replace(attendance, weights=attendance.weights if work is None else Weights.of(work))
+        return Result(torch.frombuffer(mean, dtype=payloads.dtype)[None], True, attendance)

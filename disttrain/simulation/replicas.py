@@ -10,7 +10,7 @@ from disttrain.data import Dataset
 from disttrain.frozen import copy_sharing_base
 from disttrain.objectives import Objective
 from disttrain.parameters import FlatParameters, Layout, training_mode
-from disttrain.worlds.stacked_world import rank_ordered_mean
+from disttrain.worlds.weighing import rank_ordered_mean
 
 
 class Replicas:

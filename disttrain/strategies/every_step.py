@@ -16,7 +16,7 @@ from disttrain.compression.mean import CompressedMean, CompressedMeanConfig
 from disttrain.compression.reducers import cut
 from disttrain.parameters import Layout, Unit
 from disttrain.strategies.base import Strategy, StrategyConfig, strategies
-from disttrain.worlds.stacked_world import rank_ordered_mean
+from disttrain.worlds.weighing import rank_ordered_mean
 from disttrain.worlds.world import World
 
 

@@ -24,7 +24,7 @@ from torch.optim import SGD, Optimizer
 from disttrain.parameters import Layout
 from disttrain.random import Stream, bits, key
 from disttrain.strategies.base import Strategy, StrategyConfig, strategies
-from disttrain.worlds.weighing import Weighing
+from disttrain.worlds.messages import Header, Message
 from disttrain.worlds.world import World
 
 BYTE = torch.float8_e5m2
@@ -75,12 +75,13 @@ class OneByte(Strategy):
 
     def before_step(self) -> bool:
         counts = not self.world.elastic or bool(self._own.view(BYTE).float().isfinite())  # one site must not stop all others
-        weighing = Weighing(None if self.work is None else self.work * counts)
-        heard = weighing.gather(self._slopes, self._own).view(BYTE).double().flatten().tolist()
-        if weighing.weights is None:
+        header = Header(work=None if self.work is None else self.work * counts)
+        rows, _, attendance = self._slopes.exchange_update(Message(self._own, header=header))
+        heard = rows.view(BYTE).double().flatten().tolist()
+        if (shares := attendance.weights.shares) is None:
             self.slope = sum(heard) / len(heard)
         else:
-            self.slope = sum(weight * slope for weight, slope in zip(weighing.weights, heard, strict=True) if weight)
+            self.slope = sum(weight * slope for weight, slope in zip(shares, heard, strict=True) if weight)
         return abs(self.slope) < float("inf")
 
     def after_step(self) -> None:

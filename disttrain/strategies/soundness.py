@@ -8,7 +8,7 @@ from torch import Tensor
 
 from disttrain.elastic.protocol.guards import BOUND_STEPS, bound_for, scale_of
 from disttrain.strategies.optimizer_kind import OptimizerKind, Steps
-from disttrain.worlds.world import Refusal, Update, length_of
+from disttrain.worlds.messages import Refusal, Update, length_of
 
 LEEWAY_OF_SGD = 1000.0
 """Steps that follow the gradient may be long and yet stable. Unstable ones grow so fast that they pass any bound."""
@@ -48,7 +48,7 @@ class Soundness:
         before = self._counts_at_last_delta.get(fragment, (0, 0))
         self._counts_at_last_delta[fragment] = self._finite, self.non_finite
         finite, non_finite = self._finite - before[0], self.non_finite - before[1]
-        update = Update(fragment, finite, self._scale(fragment, common), self._leeway)
+        update = Update(finite, self._scale(fragment, common), self._leeway)
         return update, finite / (finite + non_finite) if non_finite else 1.0
 
     def forget_steps(self) -> None:

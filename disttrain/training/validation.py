@@ -11,7 +11,7 @@ from disttrain.objectives.base import Objective
 from disttrain.recording.sites import figures_text
 from disttrain.training.reading import to_device
 from disttrain.training.session import Session
-from disttrain.worlds.stacked_world import rank_ordered_mean
+from disttrain.worlds.weighing import rank_ordered_mean
 
 
 def validate(session: Session, dataset: Dataset, objective: Objective) -> dict[str, float]:

@@ -29,6 +29,7 @@ from disttrain.forwarding import legacy
 from disttrain.log import logger
 from disttrain.waits import Cause
 from disttrain.worlds.gathering_world import GatheringWorld
+from disttrain.worlds.messages import Message
 from disttrain.worlds.round_lane import RoundLane
 from disttrain.worlds.traffic import Traffic
 from disttrain.worlds.world import CPU, Lane
@@ -196,7 +197,7 @@ class ElasticWorld(GatheringWorld):
         with self.traffic.because_of(Cause.MEETING):
             return super()._call(name, x, wire_bytes, primitive)
 
-    def _meet(self, payload: memoryview) -> Outcome | None:
+    def _meet(self, payload: memoryview, message: Message | None = None) -> Outcome | None:
         starts, step = self.is_starting, self.participant.meeting_step
         if starts and (self.size == 1 or not self.log.is_founder):
             return None

@@ -3,6 +3,7 @@
 import threading
 import zlib
 from collections.abc import Callable
+from dataclasses import replace
 
 import numpy as np
 import torch
@@ -10,11 +11,11 @@ from torch import Tensor
 
 from disttrain.elastic.protocol.log import Log, Outcome
 from disttrain.elastic.protocol.messages import Progress, Record
+from disttrain.worlds.messages import Attendance, Message, Refusal, Result
 from disttrain.worlds.side_stream import PinnedCopy
-from disttrain.worlds.stacked_world import rank_ordered_mean
 from disttrain.worlds.torch_world import TorchWorld, raw
 from disttrain.worlds.traffic import Traffic
-from disttrain.worlds.world import NothingSound
+from disttrain.worlds.weighing import Weights, rank_ordered_mean
 
 SAMPLED_ENTRIES = 4096
 """So many entries of the anchor are compared in a round, and other ones in the next."""
@@ -108,22 +109,45 @@ class GatheringWorld(TorchWorld):
             self.traffic.wire_bytes += sent - self._counted_bytes
             self._counted_bytes = sent
 
-    def _meet(self, payload: memoryview) -> Outcome | None:
+    def _meet(self, payload: memoryview, message: Message | None = None) -> Outcome | None:
+        """Sends a payload, which may be that of a ``message``. Returns None if this worker hears only itself."""
         raise NotImplementedError
 
-    def _gather(self, x: Tensor) -> Tensor:
+    def exchange_update(self, message: Message) -> Result:
+        outcomes: list[Outcome | None] = []
+
+        def gather(x: Tensor) -> Tensor:
+            outcomes.append(self._meet(self._payload_of(x), message))
+            return _rows_of(outcomes[0], x)
+
+        rows = self._call("gather", message.payloads(), 0, gather)
+        [outcome] = outcomes
+        attendance = self._attendance(outcome, message)
+        if outcome is None or outcome.mean is None:
+            return message.result(rows, attendance)
+        work, effective = outcome.mean.work, outcome.mean.effective
+        weights = Weights.of(work) if work and effective is None else Weights(len(outcome.contributors), effective=effective)
+        return Result(rows, True, replace(attendance, weights=weights))
+
+    def _attendance(self, outcome: Outcome | None, message: Message) -> Attendance:
+        worker, update = self.log.worker, message.header.update
+        if outcome is None:
+            return Attendance([worker], [0], Weights(1), has_long_delta=update is not None and bool(update.long_rows))
+        contributors = outcome.contributors
+        place = contributors.index(worker) if worker in contributors else None
+        refusal = Refusal(outcome.refusal, is_of_all=not contributors) if outcome.refusal else None
+        return Attendance(contributors, [place], Weights(len(contributors)), refusal, outcome.has_long_delta)
+
+    def _payload_of(self, x: Tensor) -> memoryview:
         if self.device.type == "cuda":
             x = x.clone()  # the buffer through which a GPU sends, which the next job may need meanwhile
-        outcome = self._meet(raw(x.contiguous()).numpy().data)
-        if outcome is None:
-            return x[None].clone()
-        if not outcome.payloads:
-            raise NothingSound
-        shape = x.shape[1:] if outcome.mean is None else [outcome.mean.size // x.element_size()]
-        everybody = torch.empty(len(outcome.payloads), *shape, dtype=x.dtype, device="cpu")
-        for row, payload in zip(everybody, outcome.payloads, strict=True):
-            raw(row).numpy()[:] = np.frombuffer(payload, dtype=np.uint8)
-        return everybody[None]
+        return raw(x.contiguous()).numpy().data
+
+    def _gather(self, x: Tensor) -> Tensor:
+        rows = _rows_of(self._meet(self._payload_of(x)), x)
+        if not len(rows):
+            raise RuntimeError("an exchange that no guard judges has closed without any contribution")
+        return rows[None]
 
     def _mean(self, x: Tensor) -> Tensor:
         return rank_ordered_mean(self._gather(x)[0])[None]
@@ -142,3 +166,14 @@ class GatheringWorld(TorchWorld):
 
     def _check_order(self, call: str, x: Tensor) -> None:
         """Does nothing, because every round compares steps and sizes anyway."""
+
+
+def _rows_of(outcome: Outcome | None, own: Tensor) -> Tensor:
+    """Returns the payloads that a worker with the row ``own [1, ...]`` has received, as rows of its dtype."""
+    if outcome is None:
+        return own.clone()
+    shape = own.shape[1:] if outcome.mean is None else [outcome.mean.size // own.element_size()]
+    rows = torch.empty(len(outcome.payloads), *shape, dtype=own.dtype, device="cpu")
+    for row, payload in zip(rows, outcome.payloads, strict=True):
+        raw(row).numpy()[:] = np.frombuffer(payload, dtype=np.uint8)
+    return rows

@@ -12,14 +12,16 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from disttrain.elastic.protocol.gathering import Gathering
 from disttrain.elastic.protocol.guards import Guard, Payload
 from disttrain.elastic.protocol.log import Outcome
-from disttrain.elastic.protocol.messages import Mean, Progress, Recipe
+from disttrain.elastic.protocol.messages import Progress
 from disttrain.waits import Cause
 from disttrain.worlds.gathering_world import GatheringWorld
+from disttrain.worlds.messages import NO_FRAGMENT, Message, Update
 from disttrain.worlds.rules import LaneError
 from disttrain.worlds.torch_world import TorchLane, raw
-from disttrain.worlds.world import CPU, Heard, InFlight, LaneThread, NormOf, Refusal, Update, length_of, name_of
+from disttrain.worlds.world import CPU, InFlight, LaneThread, name_of
 
 
 class Round(InFlight):
@@ -38,14 +40,6 @@ class Round(InFlight):
     has_sent: threading.Event
     """Is set once the next job may begin beside this one."""
     earlier_have_run: threading.Event
-    update: Update | None = None
-    norm_of: NormOf | None = None
-    """Measures the messages of the gather that is under way."""
-    recipe: Recipe | None = None
-    """Describes them."""
-    mean: Mean | None = None
-    """What the last gather has brought in their place."""
-    guard: Guard | None = None
 
     @property
     def is_taken(self) -> bool:
@@ -65,7 +59,7 @@ class Round(InFlight):
 
 
 class RoundLane(GatheringWorld, TorchLane):
-    """The lane of an elastic run. After a gather, ``size``, ``positions`` and ``left_out`` describe its contributors.
+    """The lane of an elastic run.
 
     A job that was started beside others has a thread of its own. Only one job computes at a time: it holds a baton, which it
     puts down while it waits for its round.
@@ -75,7 +69,8 @@ class RoundLane(GatheringWorld, TorchLane):
         super().__init__(world.log, world.traffic, world.device, world.debug)
         self._world = world
         self._started: deque[Round] = deque()
-        self._baton, self._here = threading.Lock(), threading.local()
+        self._baton = threading.Lock()
+        self._computing: Round | None = None  # the job that holds the baton
         self._all_have_run, self._last_is_beside = threading.Event(), False
         self._all_have_run.set()
         self._open("rounds")
@@ -126,7 +121,7 @@ class RoundLane(GatheringWorld, TorchLane):
 
     @property
     def _is_inside(self) -> bool:
-        return hasattr(self._here, "round")
+        return self._computing is not None and self._worker == threading.get_ident()
 
     def _run(self, in_flight: InFlight) -> None:
         assert isinstance(in_flight, Round)
@@ -141,87 +136,77 @@ class RoundLane(GatheringWorld, TorchLane):
             self._run_job(in_flight, self._all_have_run)
 
     def _run_job(self, round: Round, has_run: threading.Event) -> None:
-        self._here.round = round
-        with self._baton, self.traffic.during(self.row, name_of(round.job)):
+        self._take_the_baton(round)
+        with self.traffic.during(self.row, name_of(round.job)):
             if self._broken is None:
                 self._broken = round.run() or self._broken
             else:
                 round.fail(self._broken)
-        del self._here.round  # or it would keep the result alive
+        self._put_down_the_baton()
         round.has_sent.set()
         round.earlier_have_run.wait()
         has_run.set()
 
-    def guard(self, update: Update) -> None:
-        self._here.round.update = update
+    def _take_the_baton(self, round: Round) -> None:
+        self._baton.acquire()
+        self._worker = threading.get_ident()  # first, so that the last holder never takes itself for the present one
+        self._computing = round
 
-    def gather_deltas(self, x: Tensor, norm_of: NormOf) -> Tensor:
-        if self._is_inside:
-            self._here.round.norm_of = norm_of
-        return self.gather(x)
+    def _put_down_the_baton(self) -> None:
+        self._computing = None  # or it would keep the result alive
+        self._baton.release()
 
-    def hear_deltas(self, x: Tensor, norm_of: NormOf, recipe: Recipe | None) -> Heard:
-        if not self._is_inside:
-            return super().hear_deltas(x, norm_of, recipe)
-        round: Round = self._here.round
-        round.recipe = recipe
-        rows = self.gather_deltas(x, norm_of)[0]
-        return Heard(rows) if round.mean is None else Heard(rows, True, round.mean.work, round.mean.effective)
-
-    def _gather(self, x: Tensor) -> Tensor:
-        round: Round = self._here.round
-        if (update := round.update) is not None:
-            measure = None if update.norm is not None else partial(_measured, round.norm_of or length_of, x.dtype)
-            round.guard = Guard(update.fragment, update.scale, measure, update.leeway)
-            norm = update.norm if update.norm is not None and math.isfinite(update.norm) else None
-            fragment = update.fragment if update.fragment >= 0 else None  # the mean of clamped weights is no fragment's delta
-            said = {"fragment": fragment, "span": update.steps, "norm": norm, "is_long": bool(update.long_rows)}
-            round.progress = round.progress.model_copy(update=said | {"may_be_late": update.may_be_late})
-        round.norm_of = None
-        return super()._gather(x)
-
-    def _meet(self, payload: memoryview) -> Outcome | None:
-        round: Round = self._here.round
+    def _meet(self, payload: memoryview, message: Message | None = None) -> Outcome | None:
+        round = self._computing
+        assert round is not None, "primitives run in jobs"
         if round.has_sent.is_set():
             raise LaneError(f"{name_of(round.job)} was started beside other jobs, and so may call only one primitive")
-        outcome, worker = self._exchange_payload(round, payload), self.log.worker
+        progress, guard, recipe = round.progress, None, None
+        if message is not None and (update := message.header.update) is not None:
+            progress = progress.model_copy(update=_said_of(update, message.header.fragment))
+            guard, recipe = _guard_for(update, message), message.recipe()
+        with_anchor = progress.model_copy(update={"anchor": _checksum(round.sample)})
+        sent = self.log.send(round.step, payload, with_anchor, round.step - round.tick, guard, recipe)
+        outcome = self._receive(round, sent, guard)
         self._world.count_sent_bytes()
-        round.recipe, round.mean = None, None if outcome is None else outcome.mean
-        if outcome is not None and worker not in outcome.contributors and not outcome.refusal:
-            self._world.participant.take_back(round.progress)
-        self.has_long_delta = round.progress.is_long if outcome is None else outcome.has_long_delta
+        if outcome is not None and self.log.worker not in outcome.contributors and not outcome.refusal:
+            self._world.participant.take_back(progress)
         round.held_up_by = round.held_up_by or (None if outcome is None else outcome.held_up_by)
-        lasting = {name: getattr(round.progress, name) for name in ("wish", "lag", "validation")}
+        lasting = {name: getattr(progress, name) for name in ("wish", "lag", "validation")}
         round.progress, round.sample = Progress(**lasting), None  # it may gather again
-        round.guard = None  # which holds the job's tensors
-        if outcome is not None and outcome.refusal:
-            round.refusal = Refusal(outcome.refusal, is_of_all=not outcome.contributors)
-        contributors = [worker] if outcome is None else outcome.contributors
-        self.left_out = worker not in contributors
-        if self.left_out:
-            round.left_out_rows = [0]
-        self.size = len(contributors)
-        self.rank = 0 if self.left_out else contributors.index(worker)
-        self.positions = torch.tensor([self.rank], device="cpu")
         return outcome
 
-    def _exchange_payload(self, round: Round, payload: memoryview) -> Outcome | None:
-        progress = round.progress.model_copy(update={"anchor": _checksum(round.sample)})
-        sent = self.log.send(round.step, payload, progress, round.step - round.tick, round.guard, round.recipe)
+    def _receive(self, round: Round, sent: Gathering | None, guard: Guard | None) -> Outcome | None:
         if not round.is_beside:
-            return self.log.receive(sent, round.guard)
+            return self.log.receive(sent, guard)
         round.has_sent.set()
-        self._baton.release()
+        self._put_down_the_baton()
         try:
             round.earlier_have_run.wait()
             if self._broken is not None:
                 raise self._broken
-            return self.log.receive(sent, round.guard)
+            return self.log.receive(sent, guard)
         finally:
-            self._baton.acquire()
+            self._take_the_baton(round)
 
 
-def _measured(norm_of: NormOf, dtype: torch.dtype, payload: Payload) -> float:
+def _said_of(update: Update, fragment: int) -> dict[str, Any]:
+    """Returns the fields of a ``Progress`` that describe a delta."""
+    return {
+        "fragment": None if fragment == NO_FRAGMENT else fragment,
+        "span": update.steps,
+        "norm": update.norm if update.norm is not None and math.isfinite(update.norm) else None,
+        "is_long": bool(update.long_rows),
+        "may_be_late": update.may_be_late,
+    }
+
+
+def _guard_for(update: Update, message: Message) -> Guard:
+    measure = None if update.norm is not None else partial(_measured, message.norm_of, message.rows.dtype)
+    return Guard(message.header.fragment, update.scale, measure, update.leeway)
+
+
+def _measured(norm_of: Callable[[Tensor], float], dtype: torch.dtype, payload: Payload) -> float:
     """Returns the length of the delta in a payload; NaN if it cannot be decoded."""
     message = torch.empty(len(payload) // dtype.itemsize, dtype=dtype, device=CPU)
     raw(message).numpy()[:] = np.frombuffer(payload, dtype=np.uint8)

@@ -21,7 +21,7 @@ from disttrain.errors import UserError
 from disttrain.log import logger
 from disttrain.parameters import checksum, sha256_of
 from disttrain.worlds.by_value import DTYPES, is_frozen, round_alike, sample_of
-from disttrain.worlds.stacked_world import rank_ordered_mean
+from disttrain.worlds.weighing import rank_ordered_mean
 from disttrain.worlds.world import MixingRound, World
 
 HASH_BYTES = 16

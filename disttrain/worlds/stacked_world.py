@@ -8,27 +8,11 @@ from torch import Tensor
 
 from disttrain.worlds.rules import LaneError
 from disttrain.worlds.traffic import Traffic
+from disttrain.worlds.weighing import rank_ordered_mean
 from disttrain.worlds.world import InFlight, Lane, MixingRound, World, members_of, name_of, row_bytes
 
 HEARD_BYTES = 512 << 10
 """Size of a slice in :meth:`StackedWorld.exchange_by_rows`: slice and intermediate results fit into a core's cache."""
-
-
-SCALED_ROWS = 64
-"""Rows that a mean scales at a time, to save memory."""
-
-
-def rank_ordered_mean(x: Tensor) -> Tensor:
-    """Averages ``[n, ...]`` to ``[...]``: scales each row by 1/n, as torch DDP does, then adds the rows in order.
-
-    So the mean is bitwise identical wherever its terms live. ``x.mean(0)`` uses another order for more than four rows.
-    """
-    total: Tensor | None = None
-    for rows in x.split(SCALED_ROWS):
-        for row in rows * (1.0 / len(x)):
-            total = row.clone() if total is None else total.add_(row)
-    assert total is not None, "no rows"
-    return total
 
 
 class StackedWorld(World):

@@ -18,12 +18,12 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, wait as wait_for
 from contextlib import nullcontext
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from disttrain.elastic.protocol.messages import Recipe
+from disttrain.worlds.messages import Attendance, Message, Result
 from disttrain.worlds.rules import check_lent, owned, tensors_in
 from disttrain.worlds.side_stream import SideStream
 from disttrain.worlds.traffic import (
@@ -33,6 +33,7 @@ from disttrain.worlds.traffic import (
     broadcast_wire_bytes,
     transpose_wire_bytes,
 )
+from disttrain.worlds.weighing import Weights
 
 CPU = torch.device("cpu")
 
@@ -41,58 +42,12 @@ class LaneThread(threading.Thread):
     """The thread of a lane. Its waiting does not count as exposed time, because training goes on meanwhile."""
 
 
-class Update(NamedTuple):
-    """Describes the delta that a job sends, for the guards of an elastic run: see `elastic/protocol/guards.py`."""
-
-    fragment: int
-    steps: int
-    scale: float
-    leeway: float
-    norm: float | None = None
-    """Its length, if the job's messages do not show that."""
-    long_rows: tuple[int, ...] = ()
-    """The workers here whose deltas are long: see `strategies/backlog.py`."""
-    may_be_late: bool = False
-    """Whether a worker's next delta has this one's work too, if the round closes without it."""
-
-
-class Heard(NamedTuple):
-    """The workers' messages ``[n, b]``, or a coordinator's mean of them in a single row, as a recipe has described it."""
-
-    rows: Tensor
-    is_mean: bool = False
-    work: Sequence[float] | None = None
-    """With a mean: each contributor's, if it rode with the messages."""
-    effective: float | None = None
-    """In a private run, in place of that: the effective number of contributors; 0 if nobody has worked."""
-
-
-class NothingSound(Exception):
-    """The guards have left out every delta of a round."""
-
-
-class Refusal(NamedTuple):
-    """Why the guards have left out this worker's delta, and whether they have left out all others too."""
-
-    reason: str
-    is_of_all: bool
-
-
-NormOf = Callable[[Tensor], float]
-"""Returns the length of the delta in one worker's message ``[b]``, which is in the host's memory."""
-
-
 class InFlight:
     """The result of a started job; it can be taken once. With ``debug``, it is checked that the job obeys the rules.
 
     ``seconds`` is the duration of the job, without the time in the queue; 0 in a stacked world, where nothing is sent.
     ``waited_seconds`` is how long :meth:`take` waited.
     """
-
-    left_out_rows: Sequence[int] = ()
-    """The workers here whose parts the result lacks, as it may in an elastic run."""
-    refusal: Refusal | None = None
-    """Set if that is because the part was not sound."""
 
     def __init__(
         self,
@@ -107,10 +62,6 @@ class InFlight:
         self._arguments, self._lent_at = arguments, None if stream is None else stream.mark()
         self._lent = [(each, each.clone()) for each in tensors_in(arguments)] if debug else []
         self.seconds = self.waited_seconds = 0.0
-
-    @property
-    def left_out(self) -> bool:
-        return bool(self.left_out_rows)
 
     @property
     def has_run(self) -> bool:
@@ -226,15 +177,11 @@ class World(ABC):
     traffic: Traffic
     debug: bool
     elastic: bool = False
-    """Whether workers come and go. A lane's job then learns ``size``, ``positions`` and ``left_out`` from its gather."""
+    """Whether workers come and go. Only the result of an exchange then says who has taken part."""
     is_private: bool = False
     """Whether workers hear only means of each other's deltas. Outside its lane, each then hears only itself."""
     bills_requests: bool = False
     """Whether exchanges cost money, as they do through a bucket."""
-    left_out: bool = False
-    """Whether the last gather lacks this worker's row."""
-    has_long_delta: bool = False
-    """Whether one of the deltas in the last gather is long."""
     is_newcomer: bool = False
     """Whether this process has entered a run that others have begun. It may have the number of one of them."""
 
@@ -263,16 +210,25 @@ class World(ABC):
         """Gathers all workers' rows, in worker order: ``[L, b]`` to ``[1, size, b]``."""
         return self._call("gather", x, all_gather_wire_bytes(row_bytes(x), self.size), self._gather)
 
-    def gather_deltas(self, x: Tensor, norm_of: NormOf) -> Tensor:
-        """Gathers messages that hold deltas. In a job that has called :meth:`guard`, it may raise :class:`NothingSound`."""
-        return self.gather(x)
+    def exchange_update(self, message: Message) -> Result:
+        """Exchanges updates that count by their work. The result has their mean or their rows, and says who has counted.
 
-    def hear_deltas(self, x: Tensor, norm_of: NormOf, recipe: Recipe | None) -> Heard:
-        """Like :meth:`gather_deltas`. But with a ``recipe``, an elastic run may answer with their mean."""
-        return Heard(self.gather_deltas(x, norm_of)[0])
+        A run of fixed workers counts all of them. An elastic run leaves out those that are late or not sound.
+        """
+        if not message.codec.is_averaged:
+            return message.result(self.gather(message.payloads())[0], self.everybody(Weights(self.size)))
+        weights = self.weigh(message.header.work)
+        return Result(self.mean(weights.scaled(message.rows, self.positions)), True, self.everybody(weights))
 
-    def guard(self, update: Update) -> None:  # noqa: B027
-        """Lets an elastic run leave out the deltas of the present job that are not sound. Other runs need all workers."""
+    def weigh(self, work: Tensor | None, group_size: int = 1) -> Weights:
+        """Gathers the ``work [L]`` of fixed workers, ahead of a mean that cannot carry it. See :meth:`Weights.of`."""
+        if work is None:
+            return Weights(self.size // group_size)
+        return Weights.of(self.gather(work.to("cpu", torch.float64)[:, None]).flatten().tolist(), group_size)
+
+    def everybody(self, weights: Weights) -> Attendance:
+        """Returns the attendance of an exchange that has left out nobody."""
+        return Attendance(range(self.size), self.positions.tolist(), weights)
 
     def give_up(self, reason: str) -> None:  # noqa: B027
         """Tells the workers that can go on without this one that it is about to fail."""
@@ -378,8 +334,3 @@ class Lane(World):
 
 def row_bytes(x: Tensor) -> int:
     return x.shape[1:].numel() * x.element_size()
-
-
-def length_of(x: Tensor) -> float:
-    """Returns the Euclidean length of all entries. It is infinite if their squares overflow."""
-    return float(torch.linalg.vector_norm(x, dtype=torch.promote_types(x.dtype, torch.float32)))

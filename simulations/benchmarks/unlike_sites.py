@@ -48,7 +48,8 @@ from disttrain.simulation.replicas import measure
 from disttrain.simulation.run import Simulation
 from disttrain.strategies.local_updates.engine import LocalUpdates
 from disttrain.strategies.soundness import LEEWAY_OF_SGD
-from disttrain.worlds.world import World, length_of
+from disttrain.worlds.messages import Header, Message, length_of
+from disttrain.worlds.world import World
 from simulations.benchmarks.uneven_workers import LEARNING, RATES, VALIDATION
 from simulations.shared.tables import markdown
 
@@ -219,32 +220,33 @@ def healthy_table() -> str:
 
 def judged(workers: int, settings: Sequence[str]) -> list[str]:
     """Simulates a run, and lets the guards judge each of its exchanges as the closer of a round would."""
-    spec, average = new_spec(workers), LocalUpdates.average
+    spec, average, exchange = new_spec(workers), LocalUpdates.average, World.exchange_update
     leeway = LEEWAY_OF_SGD if "optimizer.name=sgd" in settings else 1.0
     records, margins, now = [rules.first_record(spec)], [], {}
 
-    def noting(strategy: LocalUpdates, lane: World, fragment: Any, delta: torch.Tensor) -> Any:
+    def noting(strategy: LocalUpdates, lane: World, header: Header, delta: torch.Tensor) -> Any:
+        fragment = strategy.fragments[header.fragment]
         anchor, work = fragment.of(strategy.anchor), strategy.work if "training.pace" in str(settings) else None
         scale = now.setdefault(fragment.number, guards.scale_of(length_of(anchor), anchor.numel()))
         steps = min(strategy.steps, strategy.period)
         now["guard"] = guards.Guard(fragment.number, scale, lambda norm: norm, leeway)
         now["spans"] = [steps] * workers if work is None else [round(steps * float(each / work.max())) for each in work]
-        return average(strategy, lane, fragment, delta)
+        return average(strategy, lane, header, delta)
 
-    def judging(world: World, x: torch.Tensor, norm_of: Any) -> torch.Tensor:
-        norms = dict(enumerate(map(norm_of, x)))
+    def judging(world: World, message: Message) -> Any:
+        norms = dict(enumerate(map(message.norm_of, message.payloads())))
         parts = [Contribution(worker=n, step=0, size=0, progress=Progress(span=span)) for n, span in enumerate(now["spans"])]
         margins.extend(_margin(now["guard"], records[-1], parts, norms, worker) for worker in norms)
         records.append(
             rules.next_record(spec, records[-1], Notices(), parts, 0, 0, *guards.judge(now["guard"], records[-1], parts, norms))
         )
-        return world.gather(x)
+        return exchange(world, message)
 
     own = ["strategy.name=thin_link", "strategy.fragments=8", "strategy.reducer=gather", "training.batch_size=12", *settings]
     with tempfile.TemporaryDirectory() as name, contextlib.redirect_stdout(io.StringIO()):
         folder = RunFolder(Path(name) / "run")
         folder.claim(resume=False)
-        with patch.object(LocalUpdates, "average", noting), patch.object(World, "gather_deltas", judging):
+        with patch.object(LocalUpdates, "average", noting), patch.object(World, "exchange_update", judging):
             Simulation(load_config("config.yaml", own), workers, folder, StopRequest(), "loop").run()
     return [f"{len(margins):,}", str(sum(len(each.refused) for each in records)), f"{min(margins):.1f}"]
 

@@ -9,7 +9,7 @@ from hypothesis import given, settings, strategies as st
 from disttrain.compression import QSGD, Cast, Int8, LowBit, ScaledSign, TopK, averaging
 from disttrain.compression.averaging import Averager, compressor_of_mean, recipe_for
 from disttrain.elastic.protocol.messages import Recipe
-from disttrain.worlds.weighing import Weighing
+from disttrain.worlds.weighing import Weights
 
 SIZES = [700, 700, 1, 3000, 700]
 COMPRESSORS = [ScaledSign(), LowBit(bits=2), Int8(), QSGD(bits=8), TopK(ratio=0.1), Cast(dtype="fp16")]
@@ -74,8 +74,7 @@ def test_plain_floats_get_the_bits_that_sites_would_compute(work, dtype):
     messages = torch.cat([x, torch.tensor(work, dtype=torch.float64)[:, None].view(x.dtype)], dim=1)
     recipe = Recipe(dtype=dtype, vectors=((1, 33),), has_work=True, mean_bytes=x[0].nbytes)
     mean, heard_work = Averager(recipe).mean([as_bytes(each) for each in messages])
-    weighing = Weighing()
-    assert (bytes(mean), heard_work) == (as_bytes(weighing.mean_of(weighing.take_work(messages))), work)
+    assert (bytes(mean), heard_work) == (as_bytes(Weights.of(work).mean_of(x)), work)
 
 
 def test_the_guards_see_a_deltas_length_and_what_is_not_finite():

@@ -13,7 +13,7 @@ from disttrain.parameters import Layout, Unit
 from disttrain.strategies import OneByteConfig
 from disttrain.strategies.groups import Groups
 from disttrain.worlds import ElasticWorld, StackedWorld
-from disttrain.worlds.weighing import Weighing
+from disttrain.worlds.messages import Floats, Header, Message
 from tests.store.memory import MemoryObjects, MemoryStore
 
 LAYOUT = Layout((Unit("a", (12, 9), 0), Unit("b", (7,), 108), Unit("c", (7,), 115)), 122)
@@ -36,12 +36,16 @@ def begun(world, compressor, reducer, feedback=None, dtype=torch.float64):
     return mean
 
 
+def plain(lane, x, work):
+    return lane.exchange_update(Message(x, Floats(), Header(work=work)))
+
+
 def exchange(mean, lane, x, work):
     """Returns the mean ``[d]`` of one exchange; ``mean`` is None for one without compression."""
     if mean is None:
-        return Weighing(work).mean(lane, x)[0]
+        return plain(lane, x, work).rows[0]
     whole = torch.zeros_like(x[:1])
-    mean.compress(lane, LAYOUT.units, [unit.flat(x) for unit in LAYOUT.units], into=whole, weighing=Weighing(work))
+    mean.exchange_update(lane, LAYOUT.units, [unit.flat(x) for unit in LAYOUT.units], Header(work=work), into=whole)
     mean.advance()
     return whole[0]
 
@@ -49,30 +53,30 @@ def exchange(mean, lane, x, work):
 @settings(max_examples=30)
 @given(st.lists(st.integers(0, 10**9), min_size=1, max_size=6).filter(any))
 def test_a_plain_mean_counts_by_work(work):
-    x, weighing = vectors(len(work)), Weighing(torch.tensor(work))
-    torch.testing.assert_close(weighing.mean(StackedWorld(len(work)), x)[0], slow_mean(x, work))
-    assert weighing.weights == [each / sum(work) for each in work]
-    assert weighing.effective_number(len(work)) == pytest.approx(1 / sum(each**2 for each in weighing.weights))
+    x = vectors(len(work))
+    mean, _, attendance = plain(StackedWorld(len(work)), x, torch.tensor(work))
+    torch.testing.assert_close(mean[0], slow_mean(x, work))
+    assert attendance.weights.shares == [each / sum(work) for each in work]
+    assert attendance.weights.effective_number == pytest.approx(1 / sum(each**2 for each in attendance.weights.shares))
 
 
 @pytest.mark.parametrize("work", [None, torch.full((7,), 0.1), torch.zeros(7)])
 def test_equal_workers_are_as_many_as_they_are(work):
-    weighing = Weighing(work)
-    weighing.mean(StackedWorld(7), vectors(7))
-    assert weighing.effective_number(7) == 7
+    assert plain(StackedWorld(7), vectors(7), work).attendance.weights.effective_number == 7
 
 
 @pytest.mark.parametrize("bad", [-1.0, float("nan"), float("inf")])
 def test_impossible_work_is_refused(bad):
     with pytest.raises(ValueError, match="finite and not negative"):
-        Weighing(torch.tensor([1.0, bad])).mean(StackedWorld(2), vectors(2))
+        plain(StackedWorld(2), vectors(2), torch.tensor([1.0, bad]))
 
 
 def test_a_group_counts_by_the_work_of_its_members():
-    world, x, weighing = StackedWorld(6), vectors(3), Weighing(torch.tensor([1, 2, 0, 4, 5, 9]))
-    mean = Groups(world, 2).mean(weighing.scaled(world, x.repeat_interleave(2, 0), group_size=2))
+    world, x = StackedWorld(6), vectors(3)
+    weights = world.weigh(torch.tensor([1, 2, 0, 4, 5, 9]), group_size=2)
+    mean = Groups(world, 2).mean(weights.scaled(x.repeat_interleave(2, 0), world.positions // 2))
     torch.testing.assert_close(mean[0], slow_mean(x, [3, 4, 14]))
-    assert weighing.weights == [3 / 21, 4 / 21, 14 / 21]
+    assert weights.shares == [3 / 21, 4 / 21, 14 / 21]
 
 
 @pytest.mark.parametrize(("compressor", "reducer"), RIDING + SCALED, ids=str)

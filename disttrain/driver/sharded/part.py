@@ -6,7 +6,6 @@ from collections.abc import Iterable, Mapping
 import torch
 from torch import Tensor, nn
 
-from disttrain.compression.mean import CompressedMean
 from disttrain.driver.sharded.crew import Crew
 from disttrain.driver.sharded.division import Division
 from disttrain.driver.sharded.model import ShardedModel
@@ -17,9 +16,9 @@ from disttrain.strategies.local_updates import overshoot
 from disttrain.strategies.local_updates.engine import LocalUpdates
 from disttrain.strategies.local_updates.fragments import Fragment
 from disttrain.strategies.local_updates.part import Deltas, Part, Value
+from disttrain.worlds.messages import length_of
 from disttrain.worlds.shards import Cut
-from disttrain.worlds.weighing import Weighing
-from disttrain.worlds.world import length_of
+from disttrain.worlds.world import World
 
 
 class ShardedPart(Part):
@@ -62,8 +61,8 @@ class ShardedPart(Part):
         squares = self.crew.sum(torch.tensor(length_of(vector), dtype=torch.float64, device="cpu").square())
         return math.sqrt(squares), self.division.whole[number].layout.d
 
-    def weighing(self, fragment: Fragment, work: Tensor | None, compressed: CompressedMean | None) -> Weighing:
-        return Relay(self.crew, self.division, fragment.number, work, compressed)
+    def joined(self, lane: World) -> World:
+        return Relay(lane, self.crew, self.division)
 
     def at_their_momenta(
         self, deltas: Deltas, fragment: Fragment, optimizer: MatrixOptimizer, names: Mapping[Tensor, str]

@@ -39,9 +39,11 @@ from disttrain.strategies.auto.telling import Chosen, Teller
 from disttrain.strategies.auto.thrift import Thrift
 from disttrain.strategies.base import Cadence, StrategyConfig, strategies
 from disttrain.strategies.local_updates.defaults import FEWEST_STEPS_TO_REFINE
+from disttrain.strategies.local_updates.engine import Arrival
 from disttrain.strategies.local_updates.fragments import Fragment
 from disttrain.strategies.local_updates.thin_link import ThinLink, ThinLinkConfig
 from disttrain.strategies.rounds import Pending
+from disttrain.worlds.messages import Attendance, Header
 from disttrain.worlds.world import CPU, InFlight, World
 
 FIRST_STEPS = 4
@@ -90,7 +92,7 @@ class Auto(ThinLink):
         self._known = Estimates(config.given_link, None if config.step_time is None else max(1, round(config.step_time * SECOND)))
         self._reports = Pending([len(Measures._fields)], self._choice, _summary)
         self._optimizers: list[Optimizer] = []
-        self._has_skips = False
+        self._has_skips = self._was_left_out = False
         self._longest_step = 1  # in common steps
         self._teller = Teller(self, self._known, config.link)
 
@@ -182,10 +184,14 @@ class Auto(ThinLink):
         if self.backlog is None:
             self._reporter.begin_step()
 
-    def average(self, lane: World, fragment: Fragment, delta: Tensor) -> tuple[Tensor, Tensor, int]:
-        averaged = super().average(lane, fragment, delta)
+    def average(self, lane: World, header: Header, delta: Tensor) -> Arrival:
+        arrival = super().average(lane, header, delta)
         self._reporter.end_exchange()
-        return averaged
+        return arrival
+
+    def note_arrival(self, fragment: Fragment, attendance: Attendance) -> None:
+        super().note_arrival(fragment, attendance)
+        self._was_left_out = bool(attendance.left_out)
 
     # --- measurements ------------------------------------------------------------------------------------------------
 
@@ -285,7 +291,7 @@ class Auto(ThinLink):
         if better != rounds:
             self.retime(*better)
             self._note(report_from=min(choice.report_from, self.steps + better.period))
-            if not self.lane.left_out:  # or it is old news, which this worker replays
+            if not self._was_left_out:  # or it is old news, which this worker replays
                 self._tell("changes to")
         elif self._known.has_steady_workers and measures.workers != choice.workers:
             self._note(workers=measures.workers)

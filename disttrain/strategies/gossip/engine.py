@@ -11,7 +11,7 @@ Its guards measure each model's distance to the mean of the last round's.
 
 from collections.abc import Iterable
 from functools import lru_cache
-from typing import Any, ClassVar
+from typing import ClassVar, NamedTuple
 
 import torch
 from pydantic import Field
@@ -32,14 +32,36 @@ from disttrain.strategies.gossip.communication import (
 from disttrain.strategies.groups import Groups
 from disttrain.strategies.rounds import InRounds
 from disttrain.topology import BaseGraphConfig, CompleteConfig, Mixing, Topology, TopologyConfig, check_keeps_mean, in_sites
-from disttrain.worlds.stacked_world import rank_ordered_mean
+from disttrain.worlds.messages import Attendance, Codec, Header, Message, Refusal, Update, length_of
 from disttrain.worlds.traffic import all_reduce_wire_bytes
-from disttrain.worlds.world import InFlight, Lane, NothingSound, Update, World, length_of
+from disttrain.worlds.weighing import rank_ordered_mean
+from disttrain.worlds.world import InFlight, Lane, World
 
 
 @lru_cache(maxsize=2)
 def complete(size: int) -> Topology:
     return CompleteConfig().build(size)
+
+
+class Flows(NamedTuple):
+    """The result of an exchange with peers."""
+
+    flow: Tensor
+    distance: Tensor
+    """``[L, 1]``: each worker's mean squared distance to its peers, or −1 if it had none."""
+    refusal: Refusal | None = None
+    learned: tuple[Known, Tensor] | None = None
+    """A trigger's new knowledge, and its estimate ``[L, 1]``."""
+
+
+class Models(Codec):
+    """Rows are whole models. The guards measure their distance to the ``common`` one ``[d]``."""
+
+    def __init__(self, common: Tensor) -> None:
+        self._common = common
+
+    def norm_of(self, row: Tensor) -> float:
+        return length_of(row - self._common)
 
 
 class Gossip(InRounds):
@@ -131,10 +153,10 @@ class Gossip(InRounds):
         return self.lane.start(self._flows_called_for, x, mixing, self.trigger, self.trigger.known)
 
     def land(self, flight: InFlight) -> Tensor:
-        flow, distance, *known = flight.take()
-        self.soundness.refusal = self.soundness.refusal or flight.refusal
+        flow, distance, refusal, learned = flight.take()
+        self.soundness.refusal = self.soundness.refusal or refusal
         if self.trigger is not None:
-            self.trigger.land(distance >= 0, *known)
+            self.trigger.land(distance >= 0, *learned)
         self.measured(distance)
         return flow
 
@@ -146,45 +168,42 @@ class Gossip(InRounds):
 
     # --- on the lane -------------------------------------------------------------------------------------------------
 
-    def _flows(self, x: Tensor, mixing: Mixing, step: int, update: Update | None) -> tuple[Tensor, Tensor]:
-        """Returns the flows, and each worker's mean squared distance to its peers ``[L, 1]`` or −1."""
+    def _flows(self, x: Tensor, mixing: Mixing, step: int, update: Update | None) -> Flows:
         if self.lane.elastic:
             return self._flows_among_contributors(x, step, update)
         part = self._own_part(x)
-        return self.flows(part, self.lane.exchange_by_rows(part, mixing), mixing.weights[self.lane.positions])
+        return Flows(*self.flows(part, self.lane.exchange_by_rows(part, mixing), mixing.weights[self.lane.positions]))
 
-    def _flows_among_contributors(self, x: Tensor, step: int, update: Update | None) -> tuple[Tensor, Tensor]:
+    def _flows_among_contributors(self, x: Tensor, step: int, update: Update | None) -> Flows:
         """Like :meth:`_flows`, in an elastic run. That knows only after a gather who is there, and so who the peers are."""
-        everybody = self._gather_sound(x, update)
+        everybody, attendance = self._gather_sound(x, update)
         topology = self.topology if len(everybody) == self.topology.size else self.build_topology(len(everybody))
-        mixing = None if self.lane.left_out else self.mixing_after(step, topology)
+        mixing = None if attendance.left_out else self.mixing_after(step, topology)
         if mixing is None:
-            return torch.zeros_like(x), x.new_full((len(x), 1), -1.0)
-        heard = everybody[mixing.senders[self.lane.positions]]
-        return self.flows(x, [(slice(None), heard)], mixing.weights[self.lane.positions])
+            return Flows(torch.zeros_like(x), x.new_full((len(x), 1), -1.0), attendance.refusal)
+        places = torch.tensor(attendance.places, device="cpu")
+        return Flows(*self.flows(x, [(slice(None), everybody[mixing.senders[places]])], mixing.weights[places]))
 
-    def _gather_sound(self, x: Tensor, update: Update | None) -> Tensor:
+    def _gather_sound(self, x: Tensor, update: Update | None) -> tuple[Tensor, Attendance]:
         """Returns the models ``[n, d]`` that the guards have let in, or the last common one if there are none."""
         if (common := self._common) is None or update is None:
-            return self.lane.gather(x)[0]
-        self.lane.guard(update)
-        on_the_host = common[0].cpu()
-        try:
-            everybody = self.lane.gather_deltas(x, lambda model: length_of(model - on_the_host))[0]
-        except NothingSound:
-            return common.clone()
+            everybody, _, attendance = self.lane.exchange_update(Message(x))
+            return everybody, attendance
+        everybody, _, attendance = self.lane.exchange_update(Message(x, Models(common[0].cpu()), Header(update=update)))
+        if not attendance.contributors:
+            return common.clone(), attendance
         self._common = rank_ordered_mean(everybody)[None]
-        return everybody
+        return everybody, attendance
 
-    def _flows_called_for(self, x: Tensor, mixing: Mixing, trigger: Trigger, known: Known) -> tuple[Any, ...]:
-        """Like :meth:`_flows`, for pairs that are far apart; also returns the trigger's new knowledge and estimate ``[L, 1]``."""
+    def _flows_called_for(self, x: Tensor, mixing: Mixing, trigger: Trigger, known: Known) -> Flows:
+        """Like :meth:`_flows`, for pairs that are far apart."""
         own = x[:, : self.layout.d]
         estimate = trigger.estimate(own, known, self.topology.size)
         part = self._own_part(x)
         heard, weights = trigger.exchange(self.lane, part, mixing, estimate)
         flow, distance = self.flows(part, [(slice(None), heard)], weights)
         known = trigger.measured(own + flow[:, : self.layout.d], distance, weights, known, self.topology.size)
-        return flow, distance, known, estimate
+        return Flows(flow, distance, learned=(known, estimate))
 
     def flows(self, x: Tensor, heard: Iterable[tuple[slice, Tensor]], weights: Tensor) -> tuple[Tensor, Tensor]:
         """Returns the flows for vectors ``x [L, b]``, and the distances; in groups, joins the members' parts.
@@ -224,7 +243,7 @@ class Gossip(InRounds):
         if not self.config.merge:
             return self.evaluation()
         if self.world.elastic:
-            return mean_between(self.lane.start(self._gather_sound, self.x, self._next_update()).take())
+            return mean_between(self.lane.start(self._gather_sound, self.x, self._next_update()).take()[0])
         return self.lane.start(self._merged, self.x).take()
 
     def _merged(self, x: Tensor) -> Tensor:

@@ -13,7 +13,7 @@ Most methods have one fragment, with all parameters.
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -31,9 +31,9 @@ from disttrain.strategies.local_updates.fragments import Fragment, fragments_of
 from disttrain.strategies.local_updates.part import Part
 from disttrain.strategies.local_updates.timetable import DELAY, PERIOD, SINCE, Timetable
 from disttrain.strategies.rounds import InRounds, Pending
+from disttrain.worlds.messages import Attendance, Floats, Header, Message, length_of
 from disttrain.worlds.traffic import all_reduce_wire_bytes
-from disttrain.worlds.weighing import EQUAL
-from disttrain.worlds.world import InFlight, Lane, NothingSound, Update, World, length_of
+from disttrain.worlds.world import InFlight, Lane, World
 
 NOTING_STEPS = 2
 NOT_FINITE = "some worker's parameters are not finite any more"
@@ -41,6 +41,21 @@ TOO_LARGE = (
     "the mean update is over 1,000 times as large as the weights; check every worker's learning rate, or set the strategy's "
     "guard=false if that is meant"
 )
+
+
+class Arrival(NamedTuple):
+    """The result of a fragment's exchange."""
+
+    fragment: int
+    mean: Tensor
+    """``[1, d_f]``; zero if nobody has counted."""
+    finite: Tensor
+    attendance: Attendance
+
+
+def _is_finite(mean: Tensor) -> Tensor:
+    largest: Tensor = torch.linalg.vector_norm(mean, float("inf"))  # isfinite() alone would copy all entries
+    return largest.isfinite()
 
 
 class LocalUpdates(InRounds):
@@ -73,13 +88,11 @@ class LocalUpdates(InRounds):
         self.anchor = x[:1].to(self.home or x.device, self.dtype, copy=True)
         self.momentum = torch.zeros_like(self.anchor) if self.outer.momentum else self.anchor.new_zeros(1, 0)
         self._means = [CompressedMean(self.config) for _ in self.fragments] if self.config.compresses else []
-        self._between = None if self.groups is None else self.groups.between(self.sharded)
+        between = world if self.groups is None else self.groups.between(self.sharded)
         for fragment, whole, mean in zip(self.fragments, self.whole_fragments, self._means, strict=False):
             key = random.key(seed, random.Stream.COMPRESSION, fragment.number)
             of_all = None if self.part.is_whole else whole.layout
-            mean.begin(fragment.layout, self._between or world, self.dtype, self.anchor.device, key, world.elastic, of_all)
-        self._weighings = [EQUAL] * len(self.fragments)  # of each fragment's latest exchange
-        self._updates: dict[int, Update] = {}  # likewise, in an elastic run
+            mean.begin(fragment.layout, between, self.dtype, self.anchor.device, key, world.elastic, of_all)
         self.soundness.lay_out_anew()
         self.soundness.measure = self.part.measure
         self._pending = Pending([fragment.layout.d for fragment in self.fragments], self.anchor, self._receive)
@@ -221,71 +234,61 @@ class LocalUpdates(InRounds):
 
     def post(self, fragment: Fragment, delta: Tensor) -> None:
         """Starts to average a fragment's deltas ``[L, d_f]``, which are lent until :meth:`take`."""
-        work = self.work
-        if self.world.elastic:
-            self._updates[fragment.number], work = self._describe(fragment)
-        compressed = self._means[fragment.number] if self._means else None
-        self._weighings[fragment.number] = self.part.weighing(fragment, work, compressed)
+        header = self._describe(fragment) if self.world.elastic else Header(fragment.number, self.work)
         gathers_once = self.groups is None and (not self._means or self._means[0].shows_deltas)
         start = self.lane.start_beside if gathers_once else self.lane.start
-        self._pending.post(fragment.number, start(self.average, self.lane, fragment, delta))
+        self._pending.post(fragment.number, start(self.average, self.part.joined(self.lane), header, delta))
 
-    def _describe(self, fragment: Fragment) -> tuple[Update, Tensor | None]:
-        """Returns what an elastic run is told of the deltas that are being posted, and the work ``[L]`` behind them."""
+    def _describe(self, fragment: Fragment) -> Header:
+        """Returns what an elastic run is told of the deltas that are being posted."""
         update, share = self.soundness.next_update(fragment.number, fragment.of(self.anchor))
-        return update, None if self.work is None else self.work * share
+        return Header(fragment.number, None if self.work is None else self.work * share, update)
 
-    def average(self, lane: World, fragment: Fragment, delta: Tensor) -> tuple[Tensor, Tensor, int]:
-        """Runs on the lane: returns the mean ``[1, d_f]`` of ``[L, d_f]``, whether all were finite, and the fragment's number."""
-        compressed = self._means[fragment.number] if self._means else None
-        if (update := self._updates.get(fragment.number)) is not None:
-            lane.guard(update if compressed is None or compressed.shows_deltas else update._replace(norm=length_of(delta)))
-        try:
-            return self._mean_of(lane, fragment, delta)
-        except NothingSound:
-            if compressed is not None:
-                compressed.cancel()
-            return fresh_zeros(delta[:1], self.dtype), torch.tensor(True, device="cpu"), fragment.number
-
-    def _mean_of(self, lane: World, fragment: Fragment, delta: Tensor) -> tuple[Tensor, Tensor, int]:
-        weighing = self._weighings[fragment.number]
+    def average(self, lane: World, header: Header, delta: Tensor) -> Arrival:
+        """Runs on the lane, and averages a fragment's deltas ``[L, d_f]``."""
         if self.groups is not None:
-            delta = weighing.scaled(lane, delta, self.group_size)
-            weighing = EQUAL
-        if not self._means:
-            if self.groups is None:
-                mean = weighing.mean(lane, delta)
-            else:
-                mean = self.groups.mean_of_shards(delta) if self.sharded else self.groups.mean(delta)
-            finite = torch.linalg.vector_norm(mean, float("inf")).isfinite()  # isfinite() alone would copy all entries
-            return mean, finite, fragment.number
-        compressed = self._means[fragment.number]
-        units, whole = compressed.layout.units, fresh_zeros(delta[:1], self.dtype)
-        vectors = [unit.flat(delta) for unit in units]
-        _, finite = compressed.compress(self._between or lane, units, vectors, into=whole, weighing=weighing)
-        return whole, finite, fragment.number
+            return self._average_groups(self.groups, lane, header, delta)
+        if self._means:
+            return self._average_compressed(lane, header, delta)
+        mean, _, attendance = lane.exchange_update(Message(delta, Floats(), header))
+        return Arrival(header.fragment, mean, _is_finite(mean), attendance)
+
+    def _average_compressed(self, lane: World, header: Header, delta: Tensor) -> Arrival:
+        compressed = self._means[header.fragment]
+        if header.update is not None and not compressed.shows_deltas:
+            header = header._replace(update=header.update._replace(norm=length_of(delta)))
+        units, mean = compressed.layout.units, fresh_zeros(delta[:1], self.dtype)
+        _, finite, attendance = compressed.exchange_update(lane, units, [unit.flat(delta) for unit in units], header, into=mean)
+        return Arrival(header.fragment, mean, finite, attendance)
+
+    def _average_groups(self, groups: Groups, lane: World, header: Header, delta: Tensor) -> Arrival:
+        """A group counts by the work of all of its members."""
+        weights = lane.weigh(header.work, self.group_size)
+        delta, attendance = weights.scaled(delta, lane.positions // self.group_size), lane.everybody(weights)
+        if self._means:
+            arrival = self._average_compressed(groups.between(self.sharded), Header(header.fragment), delta)
+            return arrival._replace(attendance=attendance)
+        mean = groups.mean_of_shards(delta) if self.sharded else groups.mean(delta)
+        return Arrival(header.fragment, mean, _is_finite(mean), attendance)
 
     def take(self, fragment: Fragment) -> Tensor | None:
         return self._pending.take(fragment.number)
 
     def _receive(self, flight: InFlight) -> Tensor:
-        mean, finite, number = flight.take()
+        number, mean, finite, attendance = flight.take()
         common = partial(self.fragments[number].of, self.anchor)
         if not finite & (self.world.elastic or self.soundness.is_bounded(number, common, mean, self.period)):
             raise RuntimeError(f"diverged: after {int(self._steps)} steps {TOO_LARGE if finite else NOT_FINITE}")
-        self.soundness.refusal = self.soundness.refusal or flight.refusal
+        self.soundness.refusal = self.soundness.refusal or attendance.refusal
         if self._means:
-            self._means[number].advance(flight.left_out_rows)
-        if self.backlog is not None:
-            self.backlog.note_arrival(number, flight.left_out_rows)
-        else:
-            self.note_arrival(self.fragments[number], flight.left_out)
+            self._means[number].advance(attendance.left_out)
+        self.note_arrival(self.fragments[number], attendance)
         self._seconds_waited += flight.waited_seconds
         self._seconds_in_flight += flight.seconds
         return mean
 
-    def note_arrival(self, fragment: Fragment, left_out: bool) -> None:
-        """Runs when a mean has arrived, before it lands. In an elastic run, it may have ``left_out`` this worker's delta."""
+    def note_arrival(self, fragment: Fragment, attendance: Attendance) -> None:
+        """Runs when a mean has arrived, before it lands. In an elastic run, it may lack this worker's delta."""
 
     def apply(self, fragment: Fragment, mean: Tensor) -> Tensor:
         """Makes the outer step of a fragment's anchor; overwrites ``mean [1, d_f]``, and returns the step's direction."""

@@ -9,7 +9,8 @@ from disttrain.parameters import Layout
 from disttrain.strategies.backlog import LONG_ROUNDS, Backlog
 from disttrain.strategies.local_updates.engine import LocalUpdates
 from disttrain.strategies.local_updates.fragments import Fragment
-from disttrain.worlds.world import CPU, InFlight, Update, World
+from disttrain.worlds.messages import Header
+from disttrain.worlds.world import CPU, InFlight, World
 
 
 class LateUpdates(LocalUpdates):
@@ -30,15 +31,15 @@ class LateUpdates(LocalUpdates):
     def lag(self) -> int:
         return max(super().lag, 0 if self.backlog is None else self.backlog.longest())
 
-    def _describe(self, fragment: Fragment) -> tuple[Update, Tensor | None]:
-        update, work = super()._describe(fragment)
-        if self.backlog is None:
-            return update, work
-        claims = self.backlog.claims(fragment.number, self.steps, self.period)
+    def _describe(self, fragment: Fragment) -> Header:
+        header = number, work, update = super()._describe(fragment)
+        if self.backlog is None or update is None:
+            return header
+        claims = self.backlog.claims(number, self.steps, self.period)
         shares = torch.tensor([each.share for each in claims], dtype=torch.float64, device=CPU)
         long_rows = tuple(row for row, each in enumerate(claims) if each.is_long)
         update = update._replace(steps=max(update.steps, *(each.span for each in claims)), long_rows=long_rows)
-        return update, shares if work is None else work * shares
+        return Header(number, shares if work is None else work * shares, update)
 
     def _note_landing(self, fragment: Fragment) -> tuple[list[int], list[int]]:
         """Returns the rows that the mean has left out, and those of them whose models it must not move."""

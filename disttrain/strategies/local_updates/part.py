@@ -5,12 +5,11 @@ from typing import TypeVar
 
 from torch import Tensor
 
-from disttrain.compression.mean import CompressedMean
 from disttrain.optim import MatrixOptimizer
 from disttrain.products import lengths
 from disttrain.strategies.local_updates.fragments import Fragment
-from disttrain.worlds.weighing import EQUAL, Weighing
-from disttrain.worlds.world import length_of
+from disttrain.worlds.messages import length_of
+from disttrain.worlds.world import World
 
 Value = TypeVar("Value")
 Deltas = dict[Tensor, tuple[Tensor, Tensor]]
@@ -45,9 +44,9 @@ class Part:
         """Returns a vector from which ``Overshoot`` takes the sample of the whole mean."""
         return mean
 
-    def weighing(self, fragment: Fragment, work: Tensor | None, compressed: CompressedMean | None) -> Weighing:
-        """Returns the way in which a fragment's message meets the other workers'."""
-        return EQUAL if work is None else Weighing(work)
+    def joined(self, lane: World) -> World:
+        """Returns the world in which a job's messages are those of the whole model."""
+        return lane
 
     def at_their_momenta(
         self, deltas: Deltas, fragment: Fragment, optimizer: MatrixOptimizer, names: Mapping[Tensor, str]

@@ -44,7 +44,8 @@ from disttrain.strategies.local_updates.overshoot import Overshoot
 from disttrain.strategies.local_updates.pull import Pull
 from disttrain.strategies.local_updates.refined_updates import RefinedUpdates
 from disttrain.strategies.optimizer_kind import OptimizerKind
-from disttrain.worlds.world import CPU, Update, World
+from disttrain.worlds.messages import Attendance, Header
+from disttrain.worlds.world import CPU, World
 
 LAST_EXCHANGES, LAST_EXCHANGES_IN_16_BITS = 3, 8
 """The most exchanges at the end of a run with a compressor. Each sends what the one before has left out."""
@@ -168,23 +169,21 @@ class ThinLink(RefinedUpdates):
             if not self._misses[fragment.number]:
                 self._go_to_the_anchor(fragment)
 
-    def _describe(self, fragment: Fragment) -> tuple[Update, Tensor | None]:
-        update, work = super()._describe(fragment)
-        return update._replace(may_be_late=not self._is_draining), work
+    def _describe(self, fragment: Fragment) -> Header:
+        number, work, update = super()._describe(fragment)
+        return Header(number, work, update and update._replace(may_be_late=not self._is_draining))
 
-    def average(self, lane: World, fragment: Fragment, delta: Tensor) -> tuple[Tensor, Tensor, int]:
-        averaged = super().average(lane, fragment, delta)
-        senders = self._weighings[fragment.number].effective_number(lane.size // self.group_size)
-        least = LEFT_ALONE if self.backlog is not None and self._senders[0, fragment.number] != 1 else 1.0
-        self._senders[0, fragment.number] = LONG if lane.has_long_delta else max(least, senders)  # only now are they known
-        return averaged
-
-    def note_arrival(self, fragment: Fragment, left_out: bool) -> None:
-        """A worker that was left out takes back nothing, so its work is part of its next delta."""
-        misses = self._misses[fragment.number] = self._misses[fragment.number] + 1 if left_out else 0
-        if left_out:
+    def note_arrival(self, fragment: Fragment, attendance: Attendance) -> None:
+        number = fragment.number
+        least = LEFT_ALONE if self.backlog is not None and self._senders[0, number] != 1 else 1.0
+        self._senders[0, number] = LONG if attendance.has_long_delta else max(least, attendance.weights.effective_number)
+        if self.backlog is not None:
+            self.backlog.note_arrival(number, attendance.left_out)
+            return
+        self._misses[number] = self._misses[number] + 1 if attendance.left_out else 0
+        if attendance.left_out:  # it takes back nothing, so its work is part of its next delta
             fragment.of(self.sent).zero_()
-        if misses > MOST_MISSES:
+        if self._misses[number] > MOST_MISSES:
             self._go_to_the_anchor(fragment)
 
     def apply(self, fragment: Fragment, mean: Tensor) -> Tensor:

@@ -1,0 +1,74 @@
+"""The two forms of a compressed exchange's messages. Both have one parameter after another, in the order of :func:`by_shape`."""
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from itertools import accumulate
+
+import torch
+from torch import Tensor
+
+from disttrain.compression.averaging import Runs, by_vectors, compressor_of_mean, recipe_for
+from disttrain.compression.base import Compressor
+from disttrain.elastic.protocol.messages import Recipe
+from disttrain.parameters import Layout, Unit
+from disttrain.worlds.messages import Codec, Floats
+
+
+class PackedFloats(Floats):
+    """Plain floats, without gaps between parameters."""
+
+    def places(self, layout: Layout) -> tuple[dict[str, slice], int]:
+        return _packed(layout, lambda entries: entries)
+
+
+@dataclass(frozen=True)
+class Encoded(Codec):
+    """A compressor's payloads of the vectors in ``runs``, which are summed in ``dtype``."""
+
+    compressor: Compressor
+    runs: Runs
+    dtype: torch.dtype
+
+    def split(self, rows: Tensor) -> list[Tensor]:
+        """Returns views ``[c, n, bytes]`` of ``rows [n, b]``, one for each run of c vectors."""
+        return by_vectors(rows, self.runs, self.compressor)
+
+    def norm_of(self, row: Tensor) -> float:
+        parts = zip(self.split(row[None]), self.runs, strict=True)
+        return math.hypot(*(self.compressor.norm_of(part[:, 0], size) for part, (_, size) in parts))
+
+    def recipe(self, rows: Tensor) -> Recipe | None:
+        return recipe_for(self.compressor, [size for count, size in self.runs for _ in range(count)], self.dtype)
+
+    def places(self, layout: Layout) -> tuple[dict[str, slice], int]:
+        return _packed(layout, self.compressor.payload_bytes)
+
+    def of(self, layout: Layout) -> "Encoded":
+        return replace(self, runs=[(1, unit.numel) for unit in _in_order(layout)])
+
+    @property
+    def of_the_mean(self) -> "Encoded":
+        return replace(self, compressor=compressor_of_mean(self.compressor))
+
+    def zeros(self, entries: int, like: Tensor) -> Tensor:
+        return self.compressor.encode(torch.zeros(1, entries, device=like.device))
+
+
+def by_shape(units: Sequence[Unit]) -> list[list[int]]:
+    """Groups the numbers of parameters by shape. Their order is that of a message, and so the same on every device."""
+    numbers: dict[tuple[int, ...], list[int]] = {}
+    for number, unit in enumerate(units):
+        numbers.setdefault(unit.shape, []).append(number)
+    return list(numbers.values())
+
+
+def _in_order(layout: Layout) -> list[Unit]:
+    return [layout.units[number] for numbers in by_shape(layout.units) for number in numbers]
+
+
+def _packed(layout: Layout, size_of: Callable[[int], int]) -> tuple[dict[str, slice], int]:
+    units = _in_order(layout)
+    sizes = [size_of(unit.numel) for unit in units]
+    places = zip(units, sizes, accumulate(sizes), strict=True)
+    return {unit.name: slice(stop - size, stop) for unit, size, stop in places}, sum(sizes)
