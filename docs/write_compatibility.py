@@ -11,6 +11,7 @@ from disttrain.checkpoint.resume import refuse_other_number
 from disttrain.config import RunConfig
 from disttrain.config.sharding import check_strategy
 from disttrain.strategies import StrategyConfig, strategies
+from disttrain.strategies.needs import PRIVATE, refuse_unmet
 
 PAGE = Path(__file__).with_name("compatibility.md")
 INTRODUCTION = """\
@@ -24,6 +25,7 @@ NOTES = """
 - **Own loop:** [`Run`](how-to/use_your_own_script.md) and [`attach`](how-to/use_another_trainer.md). `one_byte` needs a loop that
   gives the optimizer a closure, so no Trainer runs it.
 - **`--elastic`:** the same holds for a script's `join=`, except that `attach(join=…)` refuses `one_byte`.
+- **Private:** [an elastic run whose sites see only means](how-to/keep_a_run_private.md).
 - **Groups:** `group_size`, for workers with a fast network between them. Groups cannot be elastic.
 - **Other workers:** resuming with more or fewer workers, without a partition. Elastic runs may always do so, and a Trainer then
   begins the strategy anew.
@@ -44,6 +46,7 @@ def _with(config: StrategyConfig, **settings: Any) -> StrategyConfig:
 COLUMNS: dict[str, Callable[[StrategyConfig], object]] = {
     "own loop": lambda config: config.build(),
     "`--elastic`": lambda config: config.check_elastic(),
+    "private": lambda config: (config.check_elastic(), refuse_unmet(config.needs(), PRIVATE)),
     "compressor": lambda config: _with(config, compressor={"name": "int8"}),
     "groups": lambda config: _with(config, group_size=2),
     "sharded": check_strategy,

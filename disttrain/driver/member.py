@@ -16,7 +16,6 @@ from typing import Any, Literal, Protocol
 from rich.filesize import decimal
 from torch import Tensor
 
-from disttrain.compression.power_sgd import PowerSGD
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.bucket_bill import BucketBill
 from disttrain.driver.lineage import CommonRound, Lineage
@@ -28,9 +27,8 @@ from disttrain.driver.ticks import Ticks
 from disttrain.elastic.protocol import rules, snapshots
 from disttrain.elastic.protocol.connection import Cancelled
 from disttrain.elastic.protocol.entering import TOO_LATE
-from disttrain.elastic.protocol.log import NEEDS_ALL_UPDATES
 from disttrain.elastic.protocol.messages import Progress, Record, Validation
-from disttrain.errors import UserError
+from disttrain.errors import UserError, users_mistakes
 from disttrain.frozen import sha256_of_values
 from disttrain.log import logger
 from disttrain.parameters import first_difference, in_dtypes_of
@@ -38,7 +36,8 @@ from disttrain.process.differences import refuse_differences
 from disttrain.recording.output import RunFolder
 from disttrain.recording.rounds import RoundsFile
 from disttrain.recording.timeline import Head, Jump, Step, TimelineFile
-from disttrain.strategies.base import Strategy
+from disttrain.strategies.base import Strategy, StrategyConfig
+from disttrain.strategies.needs import PRIVATE, Facility, Need, refuse_unmet
 from disttrain.strategies.rounds import InRounds
 from disttrain.waits import Cause
 from disttrain.worlds.by_value import has_the_first_ones_base
@@ -77,8 +76,8 @@ class ElasticMember(Participant):
         self.lineage = attached.lineage = Lineage(self.log)
         self.figures: dict[int, Validation] = {}  # each site's latest
         self._strategy = attached.strategy
-        if world.is_private and not _needs_only_means(self._strategy):
-            raise UserError(NEEDS_ALL_UPDATES)
+        if world.is_private:
+            _refuse_what_needs_more_than_means(self._strategy)
         self._bill = BucketBill(attached.strategy, world)
         self._extras: Extras | None = None
         self._rounds_file: RoundsFile | None = None
@@ -408,9 +407,12 @@ class ElasticMember(Participant):
             self.log.connection.give_up("this worker was asked to stop" if self._is_asked() else "this worker has left")
 
 
-def _needs_only_means(strategy: Strategy) -> bool:
-    """Gossip needs the others' models, and PowerSGD the places of their zeros."""
-    return strategy.one_result and not isinstance(getattr(strategy.config, "compressor", None), PowerSGD)
+def _refuse_what_needs_more_than_means(strategy: Strategy) -> None:
+    needs = list(strategy.config.needs()) if isinstance(strategy.config, StrategyConfig) else []
+    if not strategy.one_result:
+        needs.append(Need(Facility.OTHERS_UPDATES, "this strategy", "without a common model, a newcomer copies a site's own"))
+    with users_mistakes("strategy: "):
+        refuse_unmet(needs, PRIVATE)
 
 
 def wait_for_the_summary(world: ElasticWorld) -> None:

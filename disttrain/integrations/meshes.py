@@ -113,8 +113,6 @@ def _count_bytes(module: nn.Module, traffic: Traffic, crew: Crew) -> None:
 def _begin_sites(module: nn.Module, optimizers: Sequence[Optimizer], request: Request, groups: Groups) -> Account:
     crew = Crew(groups.orders)
     part = part_of(module, optimizers[-1], request, crew)
-    with users_mistakes("sharded sites have the limits of elastic runs: "):
-        request.strategy.check_elastic()  # the first process relays its site's messages, as a store does
 
     def in_the_first() -> Account:
         assert groups.firsts is not None

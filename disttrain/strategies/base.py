@@ -5,7 +5,7 @@ its :class:`~disttrain.worlds.World`. It knows neither DDP nor processes: ``driv
 By default nothing is communicated, which is the strategy ``local``.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property
 from typing import Any, ClassVar, Literal, NamedTuple
 
@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from disttrain.component import ComponentConfig, Registry
 from disttrain.parameters import Layout, Unit
 from disttrain.strategies.backlog import Backlog
+from disttrain.strategies.needs import ELASTIC, Facility, Need, refuse_unmet
 from disttrain.strategies.soundness import Soundness
 from disttrain.worlds.timer import StepTimer
 from disttrain.worlds.traffic import all_reduce_wire_bytes
@@ -325,9 +326,14 @@ class StrategyConfig(ComponentConfig):
     def check_world(self, world_size: int) -> None:
         """Raises ValueError if the strategy does not work with ``world_size`` workers."""
 
+    def needs(self) -> Iterator[Need]:
+        """Yields what the strategy needs of its world. One that says nothing needs fixed workers with whole models."""
+        yield Need(Facility.FIXED_MEMBERS, f"name={self.name}")
+        yield Need(Facility.WHOLE_MODEL, f"name={self.name}")
+
     def check_elastic(self) -> None:
         """Raises ValueError unless workers may come and go."""
-        raise ValueError(f"name={self.name} needs the same workers from beginning to end: take auto, thin_link or diloco")
+        refuse_unmet(self.needs(), ELASTIC)
 
     def build(self) -> Strategy:
         return type(self).runs(self)

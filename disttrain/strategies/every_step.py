@@ -4,7 +4,7 @@
 gradients are all-reduced while backward computes the next ones. In fp32 the result is bitwise identical to torch DDP's.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import ClassVar, Literal
 
 import torch
@@ -16,6 +16,7 @@ from disttrain.compression.mean import CompressedMean, CompressedMeanConfig
 from disttrain.compression.reducers import cut
 from disttrain.parameters import Layout, Unit
 from disttrain.strategies.base import Strategy, StrategyConfig, strategies
+from disttrain.strategies.needs import Facility, Need
 from disttrain.worlds.weighing import rank_ordered_mean
 from disttrain.worlds.world import World
 
@@ -126,6 +127,10 @@ class DDPConfig(GradientConfig):
 
     name: Literal["ddp"] = "ddp"
     runs: ClassVar = DDP
+
+    def needs(self) -> Iterator[Need]:
+        """Needs no whole model, for FSDP then averages the gradients."""
+        yield Need(Facility.FIXED_MEMBERS, "name=ddp", "torch all-reduces its gradients")
 
 
 @strategies.register

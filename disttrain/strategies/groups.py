@@ -7,12 +7,13 @@ Data that is equal inside a group crosses the slow links once: the member at pla
 Compressed data is small, and the first member sends all of it.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import torch
 from torch import Tensor
 
 from disttrain.compression.reducers import cut
+from disttrain.strategies.needs import Facility, Need
 from disttrain.worlds.traffic import all_gather_wire_bytes, all_reduce_wire_bytes
 from disttrain.worlds.world import Lane, World
 
@@ -126,6 +127,15 @@ class GroupsAsWorkers(World):
 
     def _exchange(self, x: Tensor, senders: Tensor, receivers: list[int]) -> Tensor:
         raise TypeError("groups exchange with all others, not with some peers")
+
+
+def needs_of_groups(size: int, inner: str = "ddp") -> Iterator[Need]:
+    if size > 1:
+        instead = ", and training.sharding=fsdp in place of inner" * (inner == "fsdp")
+        setting, why = f"group_size={size}", "a group averages gradients in every step"
+        yield Need(Facility.FIXED_MEMBERS, setting, why, f"set group_size=1{instead}")
+        why = "the processes of a sharded model are one worker already"
+        yield Need(Facility.WHOLE_MODEL, setting, why, "remove strategy.group_size and strategy.inner")
 
 
 def check_division(num_workers: int, size: int) -> None:

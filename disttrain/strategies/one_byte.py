@@ -13,7 +13,7 @@ last bit. In the paper, every worker has a direction of its own, and rounds diff
 stay bitwise equal without a copy. The price: more workers make c more exact, but do not look into more directions.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import ClassVar, Literal
 
 import torch
@@ -24,6 +24,7 @@ from torch.optim import SGD, Optimizer
 from disttrain.parameters import Layout
 from disttrain.random import Stream, bits, key
 from disttrain.strategies.base import Strategy, StrategyConfig, strategies
+from disttrain.strategies.needs import Facility, Need
 from disttrain.worlds.messages import Header, Message
 from disttrain.worlds.world import World
 
@@ -124,5 +125,6 @@ class OneByteConfig(StrategyConfig):
         if passes > 1 or clip_norm is not None:
             raise ValueError("strategy.name=one_byte has no gradients: set gradient_accumulation=1 and clip_norm=null")
 
-    def check_elastic(self) -> None:
-        """Workers may come and go: whoever is there has a part in the mean."""
+    def needs(self) -> Iterator[Need]:
+        yield Need(Facility.OTHERS_UPDATES, "name=one_byte", "each worker averages the slopes itself")
+        yield Need(Facility.WHOLE_MODEL, "name=one_byte", "it moves all parameters around each forward pass")

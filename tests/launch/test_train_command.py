@@ -144,7 +144,7 @@ def test_a_mistake_is_reported_before_anything_starts(disttrain, config, tmp_pat
         (("--elastic", "strategy.name=gradient_tracking"), "--elastic: strategy: name=gradient_tracking needs the same workers"),
         (
             ("--elastic", "strategy.name=co2", "strategy.group_size=2"),
-            "some steps need all workers: set warmup_steps=0 and group_size=1",
+            "group_size=2 needs the same workers from beginning to end",
         ),
         (("--elastic", "strategy.name=local_sgd", "--listen", "192.0.2.1"), "cannot listen on 192.0.2.1"),
     ],

@@ -6,14 +6,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from disttrain.compression import PowerSGD
 from disttrain.driver.sharded.division import FILLER, Piece
 from disttrain.driver.sharded.part import ShardedPart
 from disttrain.strategies.base import Strategy, StrategyConfig
-from disttrain.strategies.local_updates.diloco import DiLoCo
 from disttrain.strategies.local_updates.engine import LocalUpdates
-from disttrain.strategies.local_updates.overlap_local_sgd import OverlapLocalSGD
 from disttrain.strategies.local_updates.thin_link import ThinLink
+from disttrain.strategies.needs import OUR_BEST, SHARDED, refuse_unmet
 
 OF_A_FRAGMENT = ("close", "land", "note_changes", "refine")
 OF_THE_MODEL = ("open", "settle", "finish", "join", "rejoin", "recover")
@@ -24,11 +22,10 @@ VECTORS = ("anchor", "momentum", "landed")
 
 def engine_for(config: StrategyConfig) -> LocalUpdates:
     """Returns a strategy without what decides its timetable. Raises a ValueError if it cannot work on parts of a model."""
+    refuse_unmet(config.needs(), SHARDED)
     strategy = config.build()
-    if not isinstance(strategy, ThinLink | DiLoCo | OverlapLocalSGD):
-        raise ValueError(f"strategy {config.name} needs whole models, and this one is sharded: take auto, thin_link or diloco")
-    if isinstance(strategy.config.compressor, PowerSGD):
-        raise ValueError("the compressor power_sgd needs whole models, and this one is sharded: take another")
+    if not isinstance(strategy, LocalUpdates):
+        raise ValueError(f"name={config.name} has no rounds, in which sharded sites would exchange: {OUR_BEST}")
     engine = strategy.config.build()
     assert isinstance(engine, LocalUpdates)
     if isinstance(engine, ThinLink) and isinstance(strategy, ThinLink):

@@ -10,7 +10,7 @@ lane of the exchanges. The median of the last three decides, so one slow round c
 Workers that change from rounds to gradients take the mean of their models, and worker 0's optimizer state.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from enum import IntEnum
 from typing import Annotated, ClassVar, Literal, NamedTuple
 
@@ -42,6 +42,7 @@ from disttrain.strategies.local_updates.defaults import FEWEST_STEPS_TO_REFINE
 from disttrain.strategies.local_updates.engine import Arrival
 from disttrain.strategies.local_updates.fragments import Fragment
 from disttrain.strategies.local_updates.thin_link import ThinLink, ThinLinkConfig
+from disttrain.strategies.needs import Need
 from disttrain.strategies.rounds import Pending
 from disttrain.worlds.messages import Attendance, Header
 from disttrain.worlds.world import CPU, InFlight, World
@@ -398,5 +399,6 @@ class AutoConfig(StrategyConfig):
         if self.latency and self.link is None:
             raise ValueError("latency is measured together with the link: set link too, or remove it")
 
-    def check_elastic(self) -> None:
-        """Accepts all settings. An elastic run never averages gradients."""
+    def needs(self) -> Iterator[Need]:
+        """Yields nothing: where gradients cannot be averaged, it takes rounds."""
+        yield from ()

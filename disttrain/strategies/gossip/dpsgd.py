@@ -28,7 +28,7 @@ without a peer in a round cannot overshoot in it.
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import ClassVar, Literal
 
 import torch
@@ -39,7 +39,8 @@ from disttrain.parameters import Layout
 from disttrain.strategies.base import Cadence, strategies
 from disttrain.strategies.gossip.communication import WindowConfig
 from disttrain.strategies.gossip.engine import Gossip, GossipConfig
-from disttrain.strategies.groups import check_division
+from disttrain.strategies.groups import check_division, needs_of_groups
+from disttrain.strategies.needs import Need
 from disttrain.strategies.rounds import Pending
 from disttrain.topology import Mixing, Topology
 from disttrain.worlds.world import Lane, World
@@ -183,7 +184,6 @@ class DPSGDConfig(GossipConfig):
         everybody = isinstance(self.communication, WindowConfig) and self.communication.everybody
         check_delay(self.topology.build(groups), self.delay, self.mixing_rate, everybody)
 
-    def check_elastic(self) -> None:
-        if self.group_size > 1:
-            raise ValueError(f"group_size={self.group_size} needs all workers in every step: it must be 1")
-        super().check_elastic()
+    def needs(self) -> Iterator[Need]:
+        yield from needs_of_groups(self.group_size)
+        yield from super().needs()

@@ -9,7 +9,7 @@ In an elastic run, the workers that are there take the places of a topology of t
 Its guards measure each model's distance to the mean of the last round's.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from typing import ClassVar, NamedTuple
 
@@ -30,6 +30,7 @@ from disttrain.strategies.gossip.communication import (
     squared_length,
 )
 from disttrain.strategies.groups import Groups
+from disttrain.strategies.needs import Facility, Need
 from disttrain.strategies.rounds import InRounds
 from disttrain.topology import BaseGraphConfig, CompleteConfig, Mixing, Topology, TopologyConfig, check_keeps_mean, in_sites
 from disttrain.worlds.messages import Attendance, Codec, Header, Message, Refusal, Update, length_of
@@ -325,9 +326,17 @@ class GossipConfig(StrategyConfig):
         if not self.push_sum:
             check_keeps_mean(topology)
 
+    def needs(self) -> Iterator[Need]:
+        name = f"name={self.name}"
+        if not self.adds_flows:
+            yield Need(Facility.FIXED_MEMBERS, name, "its state depends on who the peers are", "take dpsgd")
+        if self.communication.trigger() is not None:
+            yield Need(Facility.FIXED_MEMBERS, "communication.name=triggered", "pairs decide among themselves", "take always")
+        yield Need(Facility.OTHERS_UPDATES, name, "a worker mixes its model with its peers'")
+        yield Need(Facility.WHOLE_MODEL, name)
+
     def check_elastic(self) -> None:
-        if not self.adds_flows or self.communication.trigger() is not None:
-            super().check_elastic()
+        super().check_elastic()
         for size in (3, 4, 5, 6):
             self.topology.build(size)  # raises ValueError if there is none
 

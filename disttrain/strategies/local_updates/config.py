@@ -1,14 +1,16 @@
 """The settings that all methods of local updates share."""
 
+from collections.abc import Iterator
 from typing import Literal, NamedTuple
 
 from pydantic import Field
 
-from disttrain.compression import Compressor, Identity
+from disttrain.compression import Compressor, Identity, PowerSGD
 from disttrain.compression.mean import CompressedMeanConfig
 from disttrain.strategies.base import StrategyConfig
-from disttrain.strategies.groups import check_division
+from disttrain.strategies.groups import check_division, needs_of_groups
 from disttrain.strategies.local_updates.outer import OuterStep
+from disttrain.strategies.needs import Facility, Need
 
 
 class Landing(NamedTuple):
@@ -74,12 +76,21 @@ class LocalUpdatesConfig(CompressedMeanConfig, StrategyConfig):
     def check_world(self, world_size: int) -> None:
         check_division(world_size, self.group_size)
 
-    def check_elastic(self) -> None:
-        if self.warmup_steps or self.group_size > 1:
-            instead = ", and training.sharding=fsdp in place of inner" * (self.inner == "fsdp")
-            raise ValueError("some steps need all workers: set warmup_steps=0 and group_size=1" + instead)
-        if self.compresses and (self.feedback.shared or self.reducer == "two_phase"):
-            raise ValueError("feedback must be ef14 or none, and reducer auto or gather: others divide their state among workers")
+    def needs(self) -> Iterator[Need]:
+        yield from needs_of_groups(self.group_size, self.inner)
+        for facility in (Facility.FIXED_MEMBERS, Facility.WHOLE_MODEL):
+            if self.warmup_steps:
+                yield Need(facility, f"warmup_steps={self.warmup_steps}", "torch's DDP makes them", "set warmup_steps=0")
+            if self.reducer == "two_phase":
+                yield Need(facility, "reducer=two_phase", "each averages a part of every parameter", "take reducer=auto")
+        if isinstance(self.compressor, PowerSGD):
+            setting, cure = "the compressor power_sgd", "take another"
+            yield Need(Facility.OTHERS_UPDATES, setting, "it compares the places of their zeros", cure)
+            yield Need(Facility.WHOLE_MODEL, setting, cure=cure)
+        if self.feedback.shared:
+            yield Need(Facility.WHOLE_MODEL, f"feedback.name={self.feedback.name}", cure="take ef14")
+        if not getattr(self.build(), "is_separable", False):
+            yield Need(Facility.WHOLE_MODEL, f"name={self.name}")
 
     def check_steps(self, steps: int) -> None:
         if steps < self.warmup_steps + self.period:

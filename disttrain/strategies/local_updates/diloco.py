@@ -18,6 +18,8 @@ class DiLoCo(LocalUpdates):
     with Nesterov's DiLoCo (arXiv 2311.08105), with fragments and a delay Streaming DiLoCo (arXiv 2501.18512, algorithm 2).
     """
 
+    is_separable = True
+
     def close(self, fragment: Fragment) -> None:
         self.post(fragment, self.delta(fragment))
         if self.delay == 0:

@@ -62,6 +62,8 @@ class LocalUpdates(InRounds):
     """The engine; a subclass defines :meth:`close`, and overrides :meth:`land` and :meth:`drain` if it does more in them."""
 
     one_result = True
+    is_separable = False
+    """Whether each process of a sharded worker can run it on some of the parameters, and so compute the same."""
     groups: Groups | None = None
     part = Part()
     """Set before :meth:`begin` if ``x`` has only some of the layout's parameters. ``fragments`` then have those."""

@@ -19,6 +19,7 @@ class OverlapLocalSGD(LocalUpdates):
     """When a round closes, the last exchange moves the anchor z, workers go x ← (1 − pull) x + pull z, and exchange z − x."""
 
     config: "OverlapLocalSGDConfig"
+    is_separable = True
 
     def close(self, fragment: Fragment) -> None:
         self.land(fragment)

@@ -60,6 +60,7 @@ LONG = 0.0
 
 
 class ThinLink(RefinedUpdates):
+    is_separable = True
     temporary_copies = 2.0
     optional_state = ("senders", "refined")
     may_retime = False

@@ -1,0 +1,44 @@
+"""What a strategy needs of its world, what each kind of world lacks, and the one comparison of the two."""
+
+from collections.abc import Iterable
+from enum import Enum
+from typing import NamedTuple
+
+OUR_BEST = "take auto, thin_link or diloco"
+
+
+class Facility(Enum):
+    """Something that only some worlds offer."""
+
+    FIXED_MEMBERS = "the same workers from beginning to end"
+    OTHERS_UPDATES = "the other workers' own updates"
+    WHOLE_MODEL = "whole models"
+
+
+class Need(NamedTuple):
+    """A ``setting``, such as ``group_size=2``, that needs a facility. ``why`` and ``cure`` are clauses of the refusal."""
+
+    facility: Facility
+    setting: str
+    why: str = ""
+    cure: str = OUR_BEST
+
+
+class Offer(NamedTuple):
+    """A kind of world. It has all facilities but those that it ``lacks``, each with the clause that says so."""
+
+    lacks: dict[Facility, str]
+
+
+ELASTIC = Offer({Facility.FIXED_MEMBERS: "those of this run come and go"})
+PRIVATE = Offer({Facility.OTHERS_UPDATES: "sites of a private run see only means"})
+"""Such a run is elastic too."""
+SHARDED = Offer({Facility.WHOLE_MODEL: "this one is sharded"})
+
+
+def refuse_unmet(needs: Iterable[Need], offer: Offer) -> None:
+    """Raises a ValueError for the first need that a world does not meet."""
+    for facility, setting, why, cure in needs:
+        if facility in offer.lacks:
+            reason = f" ({why})" if why else ""
+            raise ValueError(f"{setting} needs {facility.value}{reason}, and {offer.lacks[facility]}: {cure}")
