@@ -70,6 +70,8 @@ class WithOwnDelta(CO2):
     Eager DiLoCo (arXiv 2502.12996) takes d/N, and a momentum of the worker's own. CoCoD-SGD (arXiv 1906.12043) takes all of d.
     """
 
+    is_separable = False
+
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         super().begin(x, layout, world, seed)
         self._eager = self.config.name == "eager_diloco"  # type: ignore[comparison-overlap]
@@ -142,6 +144,8 @@ class ClippedByNorm(OuterStep):
 
 class PenalisedCO2(CO2):
     """CO2 whose penalty Λ may be a constant: a given one, or 1.5 times the least that is stable."""
+
+    is_separable = False
 
     def _apply_stale(self, fragment: Fragment, mean: Tensor | None) -> None:
         if mean is not None and self.config.penalty in ("constant", "stable"):

@@ -84,6 +84,7 @@ TWO_BY_TWO, UNEQUAL = [[0, 1], [2, 3]], [[0, 1], [2]]
     [
         (TWO_BY_TWO, "muon", ISOTROPIC, (STEPS, STEPS)),
         pytest.param(UNEQUAL, "adamw", {"strategy": "diloco", "period": 4}, (STEPS, STEPS), marks=slow),
+        pytest.param(UNEQUAL, "cosmos", {"strategy": "co2", "period": 4}, (STEPS, STEPS), marks=slow),
         pytest.param(UNEQUAL, "sgd", AUTO, (STEPS, STEPS), marks=slow),
         pytest.param(UNEQUAL, "sgd", ROUNDS | {"compressor": {"name": "rand_k"}}, (STEPS, STEPS), marks=slow),
         pytest.param(TWO_BY_TWO, "adamw", ROUNDS | {"pace": [2, 1]}, (STEPS, STEPS), marks=slow, id="a slower site"),

@@ -96,6 +96,10 @@ def folder(tmp_path, monkeypatch):
     ("size", "settings", "dtype"),
     [
         (3, ISOTROPIC, torch.float32),
+        (2, {"strategy": "co2", "period": 4, "warmup_rounds": 1}, torch.float32),
+        pytest.param(
+            3, {"strategy": "co2", "period": 4, "clip": 0.01, "compressor": {"name": "int8"}}, torch.float32, marks=slow
+        ),
         pytest.param(2, AUTO, torch.float32, marks=slow),
         pytest.param(1, AUTO, torch.float32, marks=slow),
         pytest.param(2, ISOTROPIC, torch.bfloat16, marks=slow),
@@ -231,7 +235,6 @@ def refusals(world, folder):
     os.chdir(folder)
     partly = nn.Sequential(fully_shard(nn.Linear(4, 4), mesh=mesh_of(2)), nn.Linear(4, 4))
     mistakes = {
-        "co2 needs whole models": lambda: attach(model_in(world), "co2"),
         "dpsgd needs whole models": lambda: attach(model_in(world), "dpsgd"),
         "power_sgd needs whole models": lambda: attach(model_in(world), "diloco", compressor={"name": "power_sgd"}),
         "build it after fully_shard": lambda: attach(model_in(world), "auto", of=model_in(None)),

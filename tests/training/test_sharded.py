@@ -29,6 +29,7 @@ OTHER_ROUNDS = (
     "auto, link: 1mbit, step_time: 1s",
     "slowmo, period: 4, compressor: {name: int8}, reducer: gather",
     "overlap_local_sgd, period: 4",
+    "co2, period: 2, warmup_rounds: 1",
     "streaming_diloco, period: 4, fragments: 2, delay: 1, reducer: gather",
 )
 slow = pytest.mark.slow
@@ -221,7 +222,6 @@ def test_a_mistake_is_named_by_all_processes(launched, config, tmp_path):
 @pytest.mark.parametrize(
     ("setting", "cure"),
     [
-        ("strategy.name=co2", "take auto, thin_link or diloco"),
         ("strategy.name=dpsgd", "take auto, thin_link or diloco"),
         ("strategy={name: diloco, group_size: 2}", "remove strategy.group_size"),
         ("strategy={name: diloco, warmup_steps: 2, period: 3}", "set warmup_steps=0"),

@@ -12,6 +12,7 @@ from disttrain.driver.sharded.model import ShardedModel
 from disttrain.driver.sharded.relay import Relay
 from disttrain.optim import MatrixOptimizer
 from disttrain.parameters import Unit, alignment_of, lay_out
+from disttrain.products import lengths
 from disttrain.strategies.local_updates import overshoot
 from disttrain.strategies.local_updates.engine import LocalUpdates
 from disttrain.strategies.local_updates.fragments import Fragment
@@ -54,8 +55,10 @@ class ShardedPart(Part):
     def largest(self, own: Tensor) -> Tensor:
         return self.crew.largest(own)
 
-    def length(self, vector: Tensor) -> Tensor:
-        raise NotImplementedError("its last bits would depend on the number of processes, and so would the site's anchor")
+    def length(self, fragment: Fragment, vector: Tensor) -> Tensor:
+        own, zero = {unit.name: lengths(unit.flat(vector)) for unit in fragment.layout.units}, vector.new_zeros(1, 1)
+        whole = self.division.whole[fragment.number].layout
+        return lengths(self.crew.sum(torch.cat([own.get(unit.name, zero) for unit in whole.units], dim=1)))
 
     def measure(self, number: int, vector: Tensor) -> tuple[float, int]:
         squares = self.crew.sum(torch.tensor(length_of(vector), dtype=torch.float64, device="cpu").square())

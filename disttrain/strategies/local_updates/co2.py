@@ -35,6 +35,7 @@ class CO2(LocalUpdates):
     """
 
     config: "CO2Config"
+    is_separable = True
     waited_steps = 0
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
@@ -68,14 +69,14 @@ class CO2(LocalUpdates):
             self._moved.zero_()  # the anchor waits for its first delta
             return
         if self.config.penalty == "gap":
-            length = self.part.length(mean)
+            length = self.part.length(fragment, mean)
             self._penalty.copy_(1 + (self._moved / length).where(length > 0, 0.0))
             mean.div_(self._penalty)
         self.apply(fragment, mean)
 
     def apply(self, fragment: Fragment, mean: Tensor) -> Tensor:
         direction = super().apply(fragment, mean)
-        self._moved.copy_(self.outer.lr * self.part.length(direction))
+        self._moved.copy_(self.outer.lr * self.part.length(fragment, direction))
         if self.outer.clip is not None:
             self._clipped = (direction.abs() >= self.outer.clip).sum() / direction.numel()
         return direction

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import TypeVar
 
+import torch
 from torch import Tensor
 
 from disttrain.optim import MatrixOptimizer
@@ -32,9 +33,12 @@ class Part:
     def largest(self, own: Tensor) -> Tensor:
         return own
 
-    def length(self, vector: Tensor) -> Tensor:
-        """Returns the length ``[1, 1]`` of the whole of a vector ``[1, d]``, without waiting for a GPU where it can."""
-        return lengths(vector)
+    def length(self, fragment: Fragment, vector: Tensor) -> Tensor:
+        """Returns the length ``[1, 1]`` of the whole of a fragment's vector ``[1, d]``, without waiting for a GPU where it can.
+
+        It is summed parameter by parameter, so that its last bits do not depend on the processes that keep these.
+        """
+        return lengths(torch.cat([lengths(unit.flat(vector)) for unit in fragment.layout.units], dim=1))
 
     def measure(self, number: int, vector: Tensor) -> tuple[float, int]:
         """Returns the length of a fragment's vector, and the number of its entries."""
