@@ -60,7 +60,7 @@ class Averager:
     """Makes the means of one fragment, on the CPU. Raises a ValueError if it does not know the recipe's compressors."""
 
     def __init__(self, recipe: Recipe, config: MeanConfig = PLAIN) -> None:
-        self._config = config
+        self._config, self.is_robust = config, not config.is_plain
         self._recipe, self._dtype = recipe, getattr(torch, recipe.dtype)
         configs = recipe.compressor, recipe.mean_compressor
         self._compressors = None if recipe.compressor is None else [Compressor.model_validate(each) for each in configs]

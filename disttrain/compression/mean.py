@@ -208,7 +208,7 @@ class CompressedMean:
             attendance = result.attendance or attendance
             if not attendance.contributors:
                 return self._without_a_mean(vectors, attendance)
-            if idle := attendance.weights.idle_rows(header.work):
+            if not self.feedback.means and (idle := attendance.weights.idle_rows(header.work)):
                 result = _without_idle(result, x, idle)
             mean = self.feedback.commit(result, proposal.old, proposal.new)
             self.memory.write(together, proposal.new)

@@ -42,5 +42,6 @@ class CoordinatedWorld(RecordedWorld):
             self._averagers[key] = Averager(recipe)
         mean, work = self._averagers[key].mean([row.view(torch.uint8).numpy().data for row in payloads])
         self._averagers[key].commit()
-        attendance = replace(attendance, weights=attendance.weights if work is None else Weights.of(work))
+        weights = attendance.weights if work is None else Weights.of(work)
+        attendance = replace(attendance, weights=weights, coordinator=self._coordinator)
         return Result(torch.frombuffer(mean, dtype=payloads.dtype)[None], True, attendance)

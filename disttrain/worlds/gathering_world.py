@@ -125,9 +125,9 @@ class GatheringWorld(TorchWorld):
         attendance = self._attendance(outcome, message)
         if outcome is None or outcome.mean is None:
             return message.result(rows, attendance)
-        work, effective = outcome.mean.work, outcome.mean.effective
-        weights = Weights.of(work) if work and effective is None else Weights(len(outcome.contributors), effective=effective)
-        return Result(rows, True, replace(attendance, weights=weights))
+        mean, senders = outcome.mean, len(outcome.contributors)
+        weights = Weights.of(mean.work) if mean.work and mean.effective is None else Weights(senders, effective=mean.effective)
+        return Result(rows, True, replace(attendance, weights=weights, coordinator=mean.by, is_robust=mean.is_robust))
 
     def _attendance(self, outcome: Outcome | None, message: Message) -> Attendance:
         worker, update = self.log.worker, message.header.update
@@ -136,7 +136,9 @@ class GatheringWorld(TorchWorld):
         contributors = outcome.contributors
         place = contributors.index(worker) if worker in contributors else None
         refusal = Refusal(outcome.refusal, is_of_all=not contributors) if outcome.refusal else None
-        return Attendance(contributors, [place], Weights(len(contributors)), refusal, outcome.has_long_delta)
+        return Attendance(
+            contributors, [place], Weights(len(contributors)), refusal, outcome.has_long_delta, outcome.has_changed_sender
+        )
 
     def _payload_of(self, x: Tensor) -> memoryview:
         if self.device.type == "cuda":

@@ -82,6 +82,8 @@ class Update(NamedTuple):
     """The workers here whose deltas are long: see `strategies/backlog.py`."""
     may_be_late: bool = False
     """Whether a worker's next delta has this one's work too, if the round closes without it."""
+    changed_rows: tuple[int, ...] = ()
+    """The workers here whose payloads do not continue their last ones: see `compression/estimates.py`."""
 
 
 class Header(NamedTuple):
@@ -117,6 +119,12 @@ class Attendance:
     weights: Weights
     refusal: Refusal | None = None
     has_long_delta: bool = False
+    has_changed_sender: bool = False
+    """Whether one of the contributors is among its header's ``changed_rows``."""
+    coordinator: int | None = None
+    """The number of the coordinator that has made the mean."""
+    is_robust: bool = False
+    """Whether that mean is not linear in the rows, as a median."""
 
     @property
     def left_out(self) -> list[int]:

@@ -36,7 +36,8 @@ class RecordedWorld(StackedLane):
         rows = list(everybody if update is None else self._contributors(fragment))
         places = [rows.index(row) if row in rows else None for row in everybody]
         has_long_delta = update is not None and any(row in rows for row in update.long_rows)
-        attendance = Attendance(rows, places, Weights(len(rows)), has_long_delta=has_long_delta)
+        has_changed_sender = update is not None and any(row in rows for row in update.changed_rows)
+        attendance = Attendance(rows, places, Weights(len(rows)), None, has_long_delta, has_changed_sender)
         return self._close(message, self.gather(message.payloads())[0, rows], attendance)
 
     def _close(self, message: Message, payloads: Tensor, attendance: Attendance) -> Result:

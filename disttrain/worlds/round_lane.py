@@ -197,6 +197,7 @@ def _said_of(update: Update, fragment: int) -> dict[str, Any]:
         "span": update.steps,
         "norm": update.norm if update.norm is not None and math.isfinite(update.norm) else None,
         "is_long": bool(update.long_rows),
+        "has_changed": bool(update.changed_rows),
         "may_be_late": update.may_be_late,
     }
 

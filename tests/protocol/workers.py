@@ -52,6 +52,8 @@ def mean_of(payloads, salt):
 class Hashing:
     """A coordinator in a thread, and its averager."""
 
+    is_robust = False
+
     def __init__(self, run, salt, faults=None, seed=0):
         self.the_run, self.salt = run, salt
         self.store = FaultyStore(run.new_store(), faults, seed)

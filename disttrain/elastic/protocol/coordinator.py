@@ -33,6 +33,8 @@ from disttrain.log import logger
 class Averager(Protocol):
     """Makes the means of one fragment."""
 
+    is_robust: bool
+
     def norm_of(self, payload: Payload) -> float:
         """Returns the length of the delta in a payload; NaN if it cannot be decoded."""
 
@@ -181,7 +183,9 @@ class Coordinator:
     def _mean(self, round: "Round", averager: Averager, payloads: Sequence[Payload]) -> Mean:
         data, work = averager.mean(payloads)
         round.publish(data)
-        return Mean(by=round.coordinator, size=len(data), work=None if work is None else tuple(work))
+        return Mean(
+            by=round.coordinator, size=len(data), work=None if work is None else tuple(work), is_robust=averager.is_robust
+        )
 
     def _recipe(self, digest: str) -> Recipe:
         return Recipe.decode(self.connection.await_object(f"recipe/{digest}"))

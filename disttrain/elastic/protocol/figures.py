@@ -7,7 +7,7 @@ object's name has the digest of the public record alone, since a loss could be g
 from disttrain.elastic.protocol.connection import Connection
 from disttrain.elastic.protocol.messages import Contribution, Figures, Progress, Record
 
-PUBLIC = {"lag", "anchor", "fragment", "is_long"}
+PUBLIC = {"lag", "anchor", "fragment", "is_long", "has_changed"}
 """The fields of a site's progress that all need. They describe the timetable and the common model."""
 NOT_SOUND = "not sound"
 PADDED_BYTES = 1024

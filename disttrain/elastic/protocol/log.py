@@ -43,6 +43,7 @@ class Outcome:
     has_long_delta: bool = False
     held_up_by: Cause | None = None
     mean: Mean | None = None
+    has_changed_sender: bool = False
 
 
 class Log:
@@ -241,7 +242,8 @@ class Log:
         held_up_by = Cause.CATCHING_UP if round.venue.is_closed else round.held_up_by
         if record.is_withheld:
             return Outcome([], [], record.refusal_of(self.worker), held_up_by=held_up_by)
-        return Outcome(record.contributors, payloads, record.refusal_of(self.worker), has_long_delta, held_up_by, record.mean)
+        refusal, has_changed = record.refusal_of(self.worker), any(each.progress.has_changed for each in record.contributions)
+        return Outcome(record.contributors, payloads, refusal, has_long_delta, held_up_by, record.mean, has_changed)
 
     def _await_notices(self, record: Record) -> None:
         """Waits for the notices that say who a record's workers are."""

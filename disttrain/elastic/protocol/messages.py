@@ -186,6 +186,8 @@ class Progress(WireMessage):
     """That of its delta, if the payload is one."""
     is_long: bool = False
     """Whether that delta has the steps of several rounds: see ``strategies/backlog.py``."""
+    has_changed: bool = False
+    """Whether its payload does not continue its last one: see ``compression/estimates.py``."""
     may_be_late: bool = False
     """Whether the next delta has this one's work too, if the round closes without it."""
     span: NonNegativeInt = 0
@@ -241,6 +243,8 @@ class Mean(WireMessage):
     """In a private run, a random part of its name. Sites must find no mean whose record has lost: two would reveal a delta."""
     effective: float | None = None
     """In a private run, all that sites learn of the weights: 1 ÷ Σw², rounded. 0 if nobody has worked."""
+    is_robust: bool = False
+    """Whether it is not the plain mean: see ``compression/robust.py``."""
 
 
 class Contribution(WireMessage):

@@ -107,9 +107,8 @@ class PrivateCoordinator(Coordinator):
         if (sum(map(bool, work or ())) or len(payloads)) < self.run_state.spec.least:
             return Mean(by=round.coordinator, size=0)
         round.publish(data, tag := secrets.token_hex(16))
-        if work is None:
-            return Mean(by=round.coordinator, size=len(data), tag=tag)
-        return Mean(by=round.coordinator, size=len(data), tag=tag, work=tuple(work), effective=_effective_number(work))
+        mean = Mean(by=round.coordinator, size=len(data), tag=tag, is_robust=averager.is_robust)
+        return mean if work is None else mean.model_copy(update={"work": tuple(work), "effective": _effective_number(work)})
 
 
 def _effective_number(work: Sequence[float]) -> float:

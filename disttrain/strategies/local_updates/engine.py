@@ -20,6 +20,7 @@ from torch import Tensor
 
 from disttrain import random
 from disttrain.compression import EF14
+from disttrain.compression.estimates import Estimates
 from disttrain.compression.mean import CompressedMean
 from disttrain.compression.sweeps import fresh_zeros, in_pieces
 from disttrain.parameters import Layout, Unit
@@ -46,7 +47,7 @@ TOO_LARGE = (
 class Arrival(NamedTuple):
     """The result of a fragment's exchange."""
 
-    fragment: int
+    header: Header
     mean: Tensor
     """``[1, d_f]``; zero if nobody has counted."""
     finite: Tensor
@@ -95,6 +96,7 @@ class LocalUpdates(InRounds):
             key = random.key(seed, random.Stream.COMPRESSION, fragment.number)
             of_all = None if self.part.is_whole else whole.layout
             mean.begin(fragment.layout, between, self.dtype, self.anchor.device, key, world.elastic, of_all)
+        self._estimates = [Estimates(mean, world.ids) for mean in self._means if mean.feedback.means and world.elastic]
         self.soundness.lay_out_anew()
         self.soundness.measure = self.part.measure
         self._pending = Pending([fragment.layout.d for fragment in self.fragments], self.anchor, self._receive)
@@ -237,6 +239,9 @@ class LocalUpdates(InRounds):
     def post(self, fragment: Fragment, delta: Tensor) -> None:
         """Starts to average a fragment's deltas ``[L, d_f]``, which are lent until :meth:`take`."""
         header = self._describe(fragment) if self.world.elastic else Header(fragment.number, self.work)
+        if self._estimates and header.update is not None:
+            changed_rows = self._estimates[fragment.number].changed_rows(header.work)
+            header = header._replace(update=header.update._replace(changed_rows=changed_rows))
         gathers_once = self.groups is None and (not self._means or self._means[0].shows_deltas)
         start = self.lane.start_beside if gathers_once else self.lane.start
         self._pending.post(fragment.number, start(self.average, self.part.joined(self.lane), header, delta))
@@ -253,7 +258,7 @@ class LocalUpdates(InRounds):
         if self._means:
             return self._average_compressed(lane, header, delta)
         mean, _, attendance = lane.exchange_update(Message(delta, Floats(), header))
-        return Arrival(header.fragment, mean, _is_finite(mean), attendance)
+        return Arrival(header, mean, _is_finite(mean), attendance)
 
     def _average_compressed(self, lane: World, header: Header, delta: Tensor) -> Arrival:
         compressed = self._means[header.fragment]
@@ -261,7 +266,7 @@ class LocalUpdates(InRounds):
             header = header._replace(update=header.update._replace(norm=length_of(delta)))
         units, mean = compressed.layout.units, fresh_zeros(delta[:1], self.dtype)
         _, finite, attendance = compressed.exchange_update(lane, units, [unit.flat(delta) for unit in units], header, into=mean)
-        return Arrival(header.fragment, mean, finite, attendance)
+        return Arrival(header, mean, finite, attendance)
 
     def _average_groups(self, groups: Groups, lane: World, header: Header, delta: Tensor) -> Arrival:
         """A group counts by the work of all of its members."""
@@ -271,18 +276,21 @@ class LocalUpdates(InRounds):
             arrival = self._average_compressed(groups.between(self.sharded), Header(header.fragment), delta)
             return arrival._replace(attendance=attendance)
         mean = groups.mean_of_shards(delta) if self.sharded else groups.mean(delta)
-        return Arrival(header.fragment, mean, _is_finite(mean), attendance)
+        return Arrival(header, mean, _is_finite(mean), attendance)
 
     def take(self, fragment: Fragment) -> Tensor | None:
         return self._pending.take(fragment.number)
 
     def _receive(self, flight: InFlight) -> Tensor:
-        number, mean, finite, attendance = flight.take()
+        header, mean, finite, attendance = flight.take()
+        number = header.fragment
         common = partial(self.fragments[number].of, self.anchor)
         if not finite & (self.world.elastic or self.soundness.is_bounded(number, common, mean, self.period)):
             raise RuntimeError(f"diverged: after {int(self._steps)} steps {TOO_LARGE if finite else NOT_FINITE}")
         self.soundness.refusal = self.soundness.refusal or attendance.refusal
-        if self._means:
+        if self._estimates:
+            self._estimates[number].advance(header, attendance)
+        elif self._means:
             self._means[number].advance(attendance.left_out)
         self.note_arrival(self.fragments[number], attendance)
         self._seconds_waited += flight.waited_seconds
@@ -357,8 +365,17 @@ class LocalUpdates(InRounds):
     def join(self) -> None:
         """Starts at the anchor, without an error of its own to feed back."""
         self.x.copy_(self.anchor)
+        for row in range(len(self.x)):
+            self._forget_own_state(row)
+
+    def _forget_own_state(self, row: int) -> None:
         for state in self.local.values():
-            state.zero_()
+            state[row] = 0
+        self._lose_estimates(row)
+
+    def _lose_estimates(self, row: int) -> None:
+        for estimates in self._estimates:
+            estimates.lose(row)
 
     def recover(self) -> None:
         self.settle()  # so that no exchange holds this worker's tensors
@@ -380,7 +397,8 @@ class LocalUpdates(InRounds):
     @property
     def local(self) -> dict[str, Tensor]:
         feedback = {f"{name}.{number}": x for number, mean in enumerate(self._means) for name, x in mean.local.items()}
-        return feedback | (self._everything() if self.sharded else {})
+        last = {f"last_exchange.{number}": estimates.last for number, estimates in enumerate(self._estimates)}
+        return feedback | last | (self._everything() if self.sharded else {})
 
     @property
     def _round_bytes(self) -> int:

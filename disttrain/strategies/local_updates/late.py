@@ -61,8 +61,7 @@ class LateUpdates(LocalUpdates):
     def rejoin(self, row: int = 0) -> bool:
         if self.backlog is None:
             return super().rejoin(row)
-        for state in self.local.values():
-            state[row] = 0
+        self._forget_own_state(row)
         if self.backlog.longest(row) > LONG_ROUNDS * self.period:
             self.backlog.set_apart(row)
             return True
@@ -96,3 +95,4 @@ class LateUpdates(LocalUpdates):
         if (saved["tick"], saved["settled"]) != (self.steps, self._pending.settled_slots):
             self.backlog.late += saved["tick"] - self.steps
             self.backlog.set_apart(0)
+            self._lose_estimates(0)
