@@ -27,6 +27,7 @@ from disttrain.parameters import check_alike, checksum, gathered, lay_out, resha
 from disttrain.products import lengths
 from disttrain.strategies.groups import Groups
 from disttrain.strategies.local_updates.engine import LocalUpdates
+from disttrain.strategies.local_updates.fragments import Fragment
 from disttrain.strategies.local_updates.part import Part
 from disttrain.worlds.same_start import speaks, start_alike
 from disttrain.worlds.torch_world import TorchWorld
@@ -36,7 +37,7 @@ class _OwnRows(Part):
     def __init__(self, members: TorchWorld) -> None:
         self._members = members
 
-    def length(self, vector: Tensor) -> Tensor:
+    def length(self, fragment: Fragment, vector: Tensor) -> Tensor:
         return (self._members.mean(lengths(vector).square()) * self._members.size).sqrt()
 
 
