@@ -4,7 +4,8 @@
 
 All are the real commands, with tiny models and a hub on the loopback. `federated` has an owner and two sites. `elastic` has two
 scripts under `local_sgd` with a round in every step, and a coordinator. Both are measured after a tenth of the rounds, and after
-all. The hub's disk is the median of some looks, since old records are deleted in batches.
+all. The hub's disk is the median of some looks, since old records are deleted in batches. A process's memory is without the
+libraries' pages: the kernel takes those back at will, which would hide a leak.
 
 `status` posts so many notices of pauses, and times the command through a relay that adds 20 ms to a round trip.
 """
@@ -108,7 +109,8 @@ class Hosts:
             looks.append({"the hub's disk, MB": self.disk_bytes() / 1e6})
             for name, process in self.processes.items():
                 facts = psutil.Process(process.pid)
-                looks[-1] |= {f"{name}, MB": facts.memory_info().rss / 1e6, f"{name}, threads": facts.num_threads()}
+                memory = facts.memory_info()
+                looks[-1] |= {f"{name}, MB": (memory.rss - memory.shared) / 1e6, f"{name}, threads": facts.num_threads()}
         return {name: median(each[name] for each in looks) for name in looks[0]}
 
 

@@ -31,7 +31,10 @@ def test_a_site_is_invited_enters_and_is_revoked(study, capsys, typed, name):
 
 
 @pytest.mark.parametrize("given", [None, IN_SYLLABLES])
-def test_a_name_that_an_earlier_release_has_stored_as_it_was_typed_stays(study, given):
-    assert name_in_the_run(study, invite(study.line, IN_LETTERS), given) == IN_LETTERS
+def test_a_name_that_an_earlier_release_has_stored_as_it_was_typed_stays(study, monkeypatch, given):
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr("disttrain.elastic.private.owning.normal_name", lambda name: name)
+        line = invite(study.line, IN_LETTERS)
+    assert name_in_the_run(study, line, given) == IN_LETTERS
     inviting.revoke(study.line.text(), IN_LETTERS)
     assert 0 in study.follow(study.owner).ended

@@ -95,7 +95,7 @@ def stalls(world):
 def test_a_gpus_waiting_is_measured_on_its_stream(workers):
     ((before, after),) = workers(1, stalls)
     assert before == 0
-    assert 0.2 <= after < 0.4
+    assert 0.1 <= after < 0.4  # the job may begin before the waiting does
 
 
 def sent_through_the_host(world, debug):
