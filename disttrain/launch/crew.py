@@ -62,7 +62,8 @@ class Crew:
 
     def _start(self, place: int) -> Process:
         number = self.numbers[place]
-        info = RankInfo(number, self._run_state.spec.founders, place, self._sharing, meeting_point=self._line.text())
+        founders, attempt = self._run_state.spec.founders, self._run_state.failed_attempts
+        info = RankInfo(number, founders, place, self._sharing, meeting_point=self._line.text(), attempt=attempt)
         stem = log_stems(self._folder / "logs", [number])[number]
         python = [sys.executable, "-u", *self._command]
         if self._each:

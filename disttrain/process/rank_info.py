@@ -21,6 +21,7 @@ SCRIPTS_FOLDER = "DISTTRAIN_FOLDER"
 """Names the run folder that the launcher has made, for a user's script whose config names none."""
 MEETING_POINT = "DISTTRAIN_MEETING_POINT"
 PROCESSES = "DISTTRAIN_PROCESSES"
+ATTEMPT = "DISTTRAIN_ATTEMPT"
 
 
 @dataclass(frozen=True)
@@ -41,6 +42,8 @@ class RankInfo:
     """The processes that are this worker of an elastic run, if it is sharded. ``local_rank`` tells them apart."""
     site: "RankInfo | None" = None
     """The place that torchrun has given one of the processes of a sharded script, which enters that run by itself."""
+    attempt: int | None = None
+    """The attempt of that run in which ``rank`` is this worker's number; None for the newest."""
 
     def in_its_site(self) -> "RankInfo":
         """Returns this process's place in the group that torch connects: in an elastic run, that of its own worker."""
@@ -63,6 +66,7 @@ class RankInfo:
             "LOCAL_WORLD_SIZE": str(self.local_world_size), "MASTER_ADDR": address, "MASTER_PORT": str(port),
             "TORCHELASTIC_USE_AGENT_STORE": "True", "TORCHELASTIC_RESTART_COUNT": str(self.restarts),
             MEETING_POINT: self.meeting_point, PROCESSES: str(self.processes),
+            ATTEMPT: "" if self.attempt is None else str(self.attempt),
         }  # fmt: skip
 
     @classmethod
@@ -88,6 +92,7 @@ class RankInfo:
             max_restarts=_integer(environment, "TORCHELASTIC_MAX_RESTARTS", "0"),
             meeting_point=environment.get(MEETING_POINT, ""),
             processes=_integer(environment, PROCESSES, "0"),
+            attempt=_integer(environment, ATTEMPT) if environment.get(ATTEMPT) else None,
         )
         if info.meeting_point or (info.rank < info.world_size and info.local_rank < info.local_world_size <= info.world_size):
             return info

@@ -94,7 +94,8 @@ def start_world(info: RankInfo, backend: str, may_use_gpus: bool, interface: str
     if info.meeting_point:
         if backend == "nccl":
             raise UserError("an elastic run exchanges through its store, not by launch.backend=nccl: remove that")
-        return enter_run(info.meeting_point, timeout_seconds, None if info.launcher == "none" else info.rank, info.site_name)
+        worker = None if info.launcher == "none" else info.rank
+        return enter_run(info.meeting_point, timeout_seconds, worker, info.site_name, info.attempt)
     timeout = timedelta(seconds=timeout_seconds)
     if dist.is_initialized():
         if interface is not None:
@@ -124,11 +125,13 @@ def start_world(info: RankInfo, backend: str, may_use_gpus: bool, interface: str
     return TorchWorld(timeout=timeout)
 
 
-def enter_run(line: str, timeout_seconds: float, worker: int | None = None, name: str | None = None) -> ElasticWorld:
+def enter_run(
+    line: str, timeout_seconds: float, worker: int | None = None, name: str | None = None, attempt: int | None = None
+) -> ElasticWorld:
     """Enters the elastic run of a join line, as :meth:`ElasticWorld.enter` does."""
     from disttrain.elastic.store.joining import JoinLine, open_store  # its libraries take time to import
 
-    return ElasticWorld.enter(open_store(JoinLine.parse(line)), timeout_seconds, worker, name=name)
+    return ElasticWorld.enter(open_store(JoinLine.parse(line)), timeout_seconds, worker, name=name, attempt=attempt)
 
 
 _entered: dict[tuple[str, str | None], Callable[[], None]] = {}

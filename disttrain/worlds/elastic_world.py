@@ -77,13 +77,22 @@ class ElasticWorld(GatheringWorld):
 
     @classmethod
     def enter(
-        cls, medium: Store, timeout_seconds: float, worker: int | None = None, debug: bool = False, name: str | None = None
+        cls,
+        medium: Store,
+        timeout_seconds: float,
+        worker: int | None = None,
+        debug: bool = False,
+        name: str | None = None,
+        attempt: int | None = None,
     ) -> Self:
-        """Enters a run as the ``worker`` that a launcher has enrolled, or else as the site ``name``, which may start it."""
+        """Enters a run as the ``worker`` that a launcher has enrolled, or else as the site ``name``, which may start it.
+
+        A worker's number holds only in the ``attempt`` in which it was enrolled. Another host may have begun the next by now.
+        """
         patience = Patience.from_timeout(timeout_seconds)
         if worker is None:
             return cls(Log(*entering.enter(medium, patience, name)), debug=debug)
-        return cls(Log(RunState.open(medium, patience), worker), debug=debug)
+        return cls(Log(RunState.open(medium, patience, attempt=attempt), worker), debug=debug)
 
     def lane(self, name: str, ranks: Sequence[int] | None = None, in_step: bool = False) -> Lane:
         if ranks is not None or in_step:

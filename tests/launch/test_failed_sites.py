@@ -13,10 +13,11 @@ import pytest
 from disttrain.elastic.protocol.messages import Notice, Record
 from disttrain.elastic.protocol.run_state import RunState, new_spec
 from disttrain.elastic.protocol.telling import Teller
-from disttrain.elastic.store.joining import OwnHub
+from disttrain.elastic.store.joining import OwnHub, new_line, open_store
 from disttrain.launch.supervision import public_reason_of, reason_of
 from disttrain.process.rank_info import RankInfo
 from disttrain.process.shutdown import report_failure
+from disttrain.process.start import start_world
 from disttrain.recording.output import RunFolder
 from tests.launch.launchers import ENVIRONMENT
 from tests.launch.programs import Program, command_by_forks
@@ -200,6 +201,19 @@ def test_another_host_follows_the_first_into_its_new_attempt(two_hosts, fate):
     north.end()
     south.end()
     assert north.summary["weights_sha256"] == south.summary["weights_sha256"]
+
+
+def test_a_worker_enters_the_attempt_in_which_it_was_enrolled(tmp_path):
+    """Its number would be another worker's in the next one, or nobody's."""
+    line = new_line(str(tmp_path / "store"))
+    with open_store(line) as store, closing(RunState.open(store, None, new_spec(1))) as failed:
+        number = failed.enrol("elsewhere")
+        variables = RankInfo(number, 1, meeting_point=line.text(), attempt=failed.failed_attempts).variables("", 0)
+        failed.end_attempt()
+        with open_store(line) as other, closing(RunState.open(other, None, new_spec(2))):
+            world = start_world(RankInfo.from_environment(variables), "gloo", False, None, 30)
+        with closing(world.log.run_state):
+            assert (world.log.run_state.spec.place, world.seat.place) == (failed.spec.place, "elsewhere")
 
 
 @slow

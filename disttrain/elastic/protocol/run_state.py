@@ -33,15 +33,20 @@ def new_spec(founders: int, **terms: Any) -> RunSpec:
 
 
 def read_spec(
-    store: Store, patience: Patience, proposal: RunSpec | None, clock: Clock | None, only_reads: bool = False
+    store: Store,
+    patience: Patience,
+    proposal: RunSpec | None,
+    clock: Clock | None,
+    only_reads: bool = False,
+    attempt: int | None = None,
 ) -> tuple[RunSpec, int]:
     """Returns the run's spec, which follows ``proposal`` if it has had none, and the number of attempts that have failed.
 
-    Raises a UserError soon if that fails.
+    It is that of the newest attempt, unless the number of an ``attempt`` is given. Raises a UserError soon if that fails.
     """
     connection = Connection(store, Patience(patience.silence, patience.stuck, unreachable=patience.silence), clock)
     with as_user_errors():
-        failed = connection.first_free("attempt/", 0)
+        failed = connection.first_free("attempt/", 0) if attempt is None else attempt
         name = name_of_spec(failed)
         if proposal is not None:
             if terms := connection.get("terms"):
@@ -101,7 +106,7 @@ class RunState:
 
     def __init__(self, connection: Connection, spec: RunSpec, failed_attempts: int = 0) -> None:
         self.connection, self.spec = connection, spec
-        self._failed_attempts = failed_attempts
+        self.failed_attempts = failed_attempts
         connection.folder = _folder_after(failed_attempts)
         self.closing = ExitStack()
         self.answers_for: set[int] = set()
@@ -121,10 +126,11 @@ class RunState:
         proposal: RunSpec | None = None,
         clock: Clock | None = None,
         only_reads: bool = False,
+        attempt: int | None = None,
     ) -> Self:
         """Reads all that there is, and goes on reading. With a ``proposal``, starts the run unless somebody else has."""
         connection = Connection(store, patience, clock)
-        run_state = cls(connection, *read_spec(store, connection.patience, proposal, clock, only_reads))
+        run_state = cls(connection, *read_spec(store, connection.patience, proposal, clock, only_reads, attempt))
         run_state.set_patience(connection.patience)
         with as_user_errors():
             run_state._skip_to_newest()
@@ -189,14 +195,14 @@ class RunState:
         return False
 
     def end_attempt(self) -> None:
-        self._at_the_root().create(f"attempt/{self._failed_attempts}", b"")
+        self._at_the_root().create(f"attempt/{self.failed_attempts}", b"")
 
     def await_next_attempt(self) -> None:
         """Waits until the run begins again. Raises ``Cancelled`` if this view of it ends before."""
         connection = self.connection
         looks = Looks(connection.clock.monotonic(), connection.patience.silence, shortest=connection.patience.beat)
         with suppress(Forgotten):  # a continued run leaves out numbers
-            self._at_the_root().await_object(f"attempt/{self._failed_attempts}", lambda: connection.given_up, looks=looks)
+            self._at_the_root().await_object(f"attempt/{self.failed_attempts}", lambda: connection.given_up, looks=looks)
 
     def _at_the_root(self) -> Connection:
         at_the_root = Connection(self.connection.store, self.connection.patience, self.connection.clock)
