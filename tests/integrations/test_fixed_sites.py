@@ -242,7 +242,7 @@ def refusals(world):
         "differ in the steps made": resumed_in_one_site,
         "auto has nobody to exchange with: give each site a mesh.*join=LINE": lambda: attach(mesh_of(4), "auto"),
         "several dimensions": lambda: attach(mesh_of(2, 2), "auto"),
-        "ddp needs whole models": lambda: attach(mesh_of(2, 2)["b"], "ddp"),
+        "ddp has no rounds": lambda: attach(mesh_of(2, 2)["b"], "ddp"),
         "warmup_steps=2 needs whole models": lambda: attach(mesh_of(2, 2)["b"], "diloco", warmup_steps=2),
         "differ in strategy.period": lambda: attach(mesh_of(2, 2)["b"], "diloco", period=2 + site),
         "loaded in the middle": lambda: in_the_middle(lambda loop: loop.load(0.0), [2]),

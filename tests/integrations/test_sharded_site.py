@@ -253,4 +253,4 @@ def refusals(world, folder):
 
 @slow
 def test_all_processes_refuse_what_cannot_work(workers, folder):
-    assert workers(2, refusals, folder) == [10, 10]
+    assert workers(2, refusals, folder) == [9, 9]

@@ -1,10 +1,12 @@
 """Runs a hub: in a thread of this process, or as the command ``disttrain hub``."""
 
 import asyncio
+import ctypes
 import ipaddress
 import os
 import signal
 import socket
+import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -27,6 +29,7 @@ from disttrain.log import logger
 DEFAULT_PORT = 4242
 _DISK_THREADS = 32  # most of them wait for a sync
 _BACKLOG = 4096
+_M_ARENA_MAX = -8  # an option of mallopt(3)
 _WILDCARDS = ("0.0.0.0", "::")
 _INNER_INTERFACES = ("docker", "br-", "virbr", "cni", "flannel")
 
@@ -111,6 +114,12 @@ class OwnHub:
         server.drop_connections()
 
 
+def _share_one_heap() -> None:
+    """With glibc, each thread would keep a heap of its own, as large as its largest request. So a hub would grow for weeks."""
+    if sys.platform == "linux" and hasattr(ctypes.CDLL(None), "mallopt"):
+        ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
+
+
 def serve(
     listen: str,
     folder: Path,
@@ -121,6 +130,7 @@ def serve(
     """Prints a hub's address, and serves until SIGINT or SIGTERM. These set the event for which ``meanwhile`` must return."""
     with users_mistakes("--listen: "):
         host, port = split_host(listen)
+    _share_one_heap()
     stop = threading.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: stop.set())
