@@ -32,6 +32,7 @@ OLD_CALLS = {
 OLD_MEMBERS = {
     "Run": ("resume", "let_newcomers_in", "is_behind", "pass_step"),
     "Attachment": ("pace",),
+    "World": ("guard",),
     "ElasticWorld": ("connect", "membership", "start", "begin_order", "meet_newcomers", "take_over", "wait_for_the_summary"),
     "HuggingFaceConfig": ("in_transformers",),
     "LoadedConfig": ("sets",),

@@ -18,7 +18,7 @@ from disttrain.optim import WSDConfig
 from disttrain.planning.memory import of_a_trial
 from disttrain.planning.trial import Trial
 from disttrain.recording.report import reading
-from disttrain.worlds.messages import PLAIN
+from disttrain.worlds.messages import PLAIN, Header
 from disttrain.worlds.world import World
 
 INSTEAD = {
@@ -27,6 +27,7 @@ INSTEAD = {
     "ef21_step_size": "copy the formula from disttrain/legacy/api_components.py",
     "Decay NO_DECAY ParameterGroup": "build_param_groups() returns torch's dicts, in which weight_decay can be set",
     "WSDCConfig": "write WSDConfig(constant_ratio=0.1, minimum_lr_ratio=0.1)",
+    "Weighing EQUAL": "write Header(work=work), from disttrain.worlds.messages",
     "all_reduced": "call world.mean() with the parts in one tensor",
     "memory_bytes": "read the memory that `disttrain plan` prints",
     "RunRecord": "write `from disttrain.recording.report.reading import RunRecord`, which has no path",
@@ -100,3 +101,11 @@ class RunRecord(reading.RunRecord):
 
 def all_reduced(world: World, parts: Sequence[Tensor]) -> list[Tensor]:
     return averaged(world, parts, PLAIN)[0]
+
+
+EQUAL = PLAIN
+
+
+def Weighing(work: Tensor | None = None) -> Header:  # noqa: N802
+    """Serves as the argument of an exchange's ``run``."""
+    return Header(work=work)

@@ -59,6 +59,11 @@ def pace(self: Any) -> Any:
     return self.balancer
 
 
+@_of("World", "give exchange_update() a message with the update in its header, for this call guards nothing any more")
+def guard(self: Any, update: Any) -> None:
+    return None
+
+
 @_of("HuggingFaceConfig", "call export()")
 def in_transformers(self: Any, weights: Any) -> Any:
     module = self._plain(*self._trained(weights, ""))
