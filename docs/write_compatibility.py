@@ -11,7 +11,7 @@ from disttrain.checkpoint.resume import refuse_other_number
 from disttrain.config import RunConfig
 from disttrain.config.sharding import check_strategy
 from disttrain.strategies import StrategyConfig, strategies
-from disttrain.strategies.needs import PRIVATE, refuse_unmet
+from disttrain.strategies.needs import ONLY_MEANS, refuse_unmet
 
 PAGE = Path(__file__).with_name("compatibility.md")
 INTRODUCTION = """\
@@ -46,7 +46,7 @@ def _with(config: StrategyConfig, **settings: Any) -> StrategyConfig:
 COLUMNS: dict[str, Callable[[StrategyConfig], object]] = {
     "own loop": lambda config: config.build(),
     "`--elastic`": lambda config: config.check_elastic(),
-    "private": lambda config: (config.check_elastic(), refuse_unmet(config.needs(), PRIVATE)),
+    "private": lambda config: (config.check_elastic(), refuse_unmet(config.needs(), ONLY_MEANS)),
     "compressor": lambda config: _with(config, compressor={"name": "int8"}),
     "groups": lambda config: _with(config, group_size=2),
     "sharded": check_strategy,

@@ -16,6 +16,7 @@ ALLOWED = {
     "driver/status.py tolist": 1,  # of a tensor on the host
     "compression/averaging.py numpy": 2,  # in a coordinator, on its CPU
     "compression/base.py numpy": 2,  # only for tensors on a CPU
+    "compression/estimates.py tolist": 1,  # of a tensor on the CPU
     "compression/mean.py tolist": 1,  # only with find_unused_parameters
     "compression/sweeps.py numpy": 10,  # only for tensors on a CPU
     "compression/quantize.py nonzero": 1,  # only for tensors on a CPU

@@ -37,7 +37,7 @@ from disttrain.recording.output import RunFolder
 from disttrain.recording.rounds import RoundsFile
 from disttrain.recording.timeline import Head, Jump, Step, TimelineFile
 from disttrain.strategies.base import Strategy, StrategyConfig
-from disttrain.strategies.needs import PRIVATE, Facility, Need, refuse_unmet
+from disttrain.strategies.needs import ONLY_MEANS, Facility, Need, refuse_unmet
 from disttrain.strategies.rounds import InRounds
 from disttrain.waits import Cause
 from disttrain.worlds.by_value import has_the_first_ones_base
@@ -412,7 +412,7 @@ def _refuse_what_needs_more_than_means(strategy: Strategy) -> None:
     if not strategy.one_result:
         needs.append(Need(Facility.OTHERS_UPDATES, "this strategy", "without a common model, a newcomer copies a site's own"))
     with users_mistakes("strategy: "):
-        refuse_unmet(needs, PRIVATE)
+        refuse_unmet(needs, ONLY_MEANS)
 
 
 def wait_for_the_summary(world: ElasticWorld) -> None:

@@ -122,6 +122,7 @@ NAMES = [
     ("strategies.rounds", "strategies.groups", "Average Groups check_division"),
     ("compression.base", "compression.sweeps", "PIECES OTHER_PIECES pieces"),
     ("compression.feedback", "compression.reducers", "SERVER_ERROR Proposal Exchange Gather TwoPhase AllReduce"),
+    ("worlds.stacked_world", "worlds.weighing", "SCALED_ROWS"),
     ("worlds.weighing", "legacy.api_components", "Weighing EQUAL"),
     ("compression.feedback compression.reducers", "legacy.api_components", "all_reduced"),
     ("compression.feedback", "compression.reducers", "as_sent as_message taken_apart part_of cut"),

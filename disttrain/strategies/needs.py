@@ -31,8 +31,8 @@ class Offer(NamedTuple):
 
 
 ELASTIC = Offer({Facility.FIXED_MEMBERS: "those of this run come and go"})
-PRIVATE = Offer({Facility.OTHERS_UPDATES: "sites of a private run see only means"})
-"""Such a run is elastic too."""
+ONLY_MEANS = Offer({Facility.OTHERS_UPDATES: "sites of a private run see only means"})
+"""A private run, which is elastic too."""
 SHARDED = Offer({Facility.WHOLE_MODEL: "this one is sharded"})
 
 

@@ -56,6 +56,12 @@ class Site:
     def step(self):
         return self.exchange.step
 
+    def note_shares(self):
+        """Returns a list that gets the contributors' shares in each mean that arrives from now on."""
+        strategy, shares = self.exchange.strategy, []
+        strategy.note_arrival = lambda _, attendance: shares.append(attendance.weights.shares)
+        return shares
+
     def make_step(self):
         batch = torch.randn(32, 16, generator=self._generator)
         with torch.no_grad():

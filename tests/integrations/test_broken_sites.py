@@ -150,9 +150,11 @@ def test_steps_that_are_not_finite_are_told_counted_and_leave_the_statistics_alo
 def test_steps_that_are_not_finite_weigh_nothing(line):
     def harm(site, batch):
         nan_in_data([*range(32, 40), *range(40, 46)])(site, batch)
-        weights[site.step] = site.exchange.attached.strategy._weighings[0].weights
+        if not noted:
+            noted.append(site.note_shares())
+        weights[site.step] = noted[0][-1] if noted[0] else None
 
-    weights = {}
+    weights, noted = {}, []
     together(line, {"harm": harm, "strategy": "local_sgd", "period": 8}, {"strategy": "local_sgd", "period": 8})
     assert [weights[step] for step in (32, 40, 48, 56)] == [[0.5, 0.5], [0.0, 1.0], [0.2, 0.8], [0.5, 0.5]]
 

@@ -77,11 +77,12 @@ def test_its_script_ends_with_one_line_and_exit_code_2(tmp_path, monkeypatch):
 
 def test_sites_count_by_their_samples_and_not_by_their_batches_and_one_that_repeats_them_is_told(line, caplog):
     def note(site, batch):
-        weights.append(site.exchange.attached.strategy._weighings[0].weights)
+        if not noted:
+            noted.append(site.note_shares())
 
-    weights, settings = [], {"strategy": "local_sgd", "period": 4}
+    noted, settings = [], {"strategy": "local_sgd", "period": 4}
     together(line, settings | {"samples": 1992, "batch_size": 32, "harm": note}, settings | {"samples": 8, "batch_size": 64})
-    assert weights[-1] == pytest.approx([0.996, 0.004])
+    assert noted[0][-1] == pytest.approx([0.996, 0.004])
     assert caplog.text.count("goes through its data") == 1
     assert "this site (site1) goes through its data 512 times in this run, and another one 1.03 times" in caplog.text
 

@@ -5,10 +5,10 @@ import re
 import pytest
 
 from disttrain.strategies import StrategyConfig, strategies
-from disttrain.strategies.needs import ELASTIC, PRIVATE, SHARDED, refuse_unmet
+from disttrain.strategies.needs import ELASTIC, ONLY_MEANS, SHARDED, refuse_unmet
 
 OURS = [name for name in strategies.names() if strategies[name].__module__.startswith("disttrain.strategies.")]
-WORLDS = {"elastic": ELASTIC, "private": PRIVATE, "sharded": SHARDED}
+WORLDS = {"elastic": ELASTIC, "private": ONLY_MEANS, "sharded": SHARDED}
 
 
 def refusals(config):

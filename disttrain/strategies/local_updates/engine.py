@@ -47,7 +47,7 @@ TOO_LARGE = (
 class Arrival(NamedTuple):
     """The result of a fragment's exchange."""
 
-    header: Header
+    fragment: int
     mean: Tensor
     """``[1, d_f]``; zero if nobody has counted."""
     finite: Tensor
@@ -97,6 +97,7 @@ class LocalUpdates(InRounds):
             of_all = None if self.part.is_whole else whole.layout
             mean.begin(fragment.layout, between, self.dtype, self.anchor.device, key, world.elastic, of_all)
         self._estimates = [Estimates(mean, world.ids) for mean in self._means if mean.feedback.means and world.elastic]
+        self._headers: dict[int, Header] = {}  # of each fragment's latest exchange
         self.soundness.lay_out_anew()
         self.soundness.measure = self.part.measure
         self._pending = Pending([fragment.layout.d for fragment in self.fragments], self.anchor, self._receive)
@@ -242,6 +243,7 @@ class LocalUpdates(InRounds):
         if self._estimates and header.update is not None:
             changed_rows = self._estimates[fragment.number].changed_rows(header.work)
             header = header._replace(update=header.update._replace(changed_rows=changed_rows))
+        self._headers[fragment.number] = header
         gathers_once = self.groups is None and (not self._means or self._means[0].shows_deltas)
         start = self.lane.start_beside if gathers_once else self.lane.start
         self._pending.post(fragment.number, start(self.average, self.part.joined(self.lane), header, delta))
@@ -258,7 +260,7 @@ class LocalUpdates(InRounds):
         if self._means:
             return self._average_compressed(lane, header, delta)
         mean, _, attendance = lane.exchange_update(Message(delta, Floats(), header))
-        return Arrival(header, mean, _is_finite(mean), attendance)
+        return Arrival(header.fragment, mean, _is_finite(mean), attendance)
 
     def _average_compressed(self, lane: World, header: Header, delta: Tensor) -> Arrival:
         compressed = self._means[header.fragment]
@@ -266,7 +268,7 @@ class LocalUpdates(InRounds):
             header = header._replace(update=header.update._replace(norm=length_of(delta)))
         units, mean = compressed.layout.units, fresh_zeros(delta[:1], self.dtype)
         _, finite, attendance = compressed.exchange_update(lane, units, [unit.flat(delta) for unit in units], header, into=mean)
-        return Arrival(header, mean, finite, attendance)
+        return Arrival(header.fragment, mean, finite, attendance)
 
     def _average_groups(self, groups: Groups, lane: World, header: Header, delta: Tensor) -> Arrival:
         """A group counts by the work of all of its members."""
@@ -276,20 +278,19 @@ class LocalUpdates(InRounds):
             arrival = self._average_compressed(groups.between(self.sharded), Header(header.fragment), delta)
             return arrival._replace(attendance=attendance)
         mean = groups.mean_of_shards(delta) if self.sharded else groups.mean(delta)
-        return Arrival(header, mean, _is_finite(mean), attendance)
+        return Arrival(header.fragment, mean, _is_finite(mean), attendance)
 
     def take(self, fragment: Fragment) -> Tensor | None:
         return self._pending.take(fragment.number)
 
     def _receive(self, flight: InFlight) -> Tensor:
-        header, mean, finite, attendance = flight.take()
-        number = header.fragment
+        number, mean, finite, attendance = flight.take()
         common = partial(self.fragments[number].of, self.anchor)
         if not finite & (self.world.elastic or self.soundness.is_bounded(number, common, mean, self.period)):
             raise RuntimeError(f"diverged: after {int(self._steps)} steps {TOO_LARGE if finite else NOT_FINITE}")
         self.soundness.refusal = self.soundness.refusal or attendance.refusal
         if self._estimates:
-            self._estimates[number].advance(header, attendance)
+            self._estimates[number].advance(self._headers[number], attendance)
         elif self._means:
             self._means[number].advance(attendance.left_out)
         self.note_arrival(self.fragments[number], attendance)

@@ -108,7 +108,7 @@ def test_the_guards_allow_for_a_long_delta_and_for_the_rest_of_it_that_follows()
     for _ in range(3):
         train(strategy, 0, 4, change)
         tick(strategy, 4)
-        spans.append(strategy._updates[0].steps)
+        spans.append(strategy._headers[0].update.steps)
         lengths.append(float(strategy.sent[0].norm() / change.norm()))
     assert lengths[1] > 400
     assert spans[0] > spans[1] > spans[2]

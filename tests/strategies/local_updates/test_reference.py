@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given, settings, strategies as st
 
 from disttrain.compression import Identity
+from disttrain.parameters import Layout, Unit
 from disttrain.strategies import (
     CO2Config,
     DiLoCoConfig,
@@ -30,6 +31,8 @@ SIZES = {
 }
 LAYERS = [[0, 1, 2, 3], [4, 5, 6, 7], [8, 9], [10, 11, 12, 13], [14, 15, 16, 17]]  # with an alignment of 2
 LAYOUT = layout_of(SIZES, alignment=2)
+WITHOUT_GAPS = Layout((Unit("first", (3,), 0), Unit("rest", (LAYOUT.d - 3,), 3)), LAYOUT.d)
+"""These gradients also move the entries between parameters, which a length by parameters leaves out."""
 LR, MOMENTUM = st.sampled_from([0.4, 0.7, 1.0, 1.3]), st.sampled_from([0.0, 0.2, 0.5, 0.9])
 
 
@@ -83,7 +86,7 @@ METHODS = [local_sgd, post_local_sgd, slowmo, diloco, streaming_diloco, overlap_
 
 def compare(config, method, options, gradient, n, steps, seed):
     x0 = start(seed, LAYOUT.d)
-    trace, result = run(config.build(), gradient, x0, n, steps, layout=LAYOUT)
+    trace, result = run(config.build(), gradient, x0, n, steps, layout=WITHOUT_GAPS if method is reference.co2 else LAYOUT)
     expected_trace, expected_result = method(gradient, x0, n, steps, GAMMA, config.period, **options)
     assert close(trace, expected_trace)
     assert close(result, expected_result)
