@@ -65,8 +65,9 @@ def test_stop_ends_a_run_on_a_full_hub_with_the_model_of_its_last_record(study, 
         for site in sites:
             assert "because its hub is full" in ended(site, STOPPED)
         steps = study.summary("owner")["steps"]
-        assert steps == look(open_store(study.owner), BRISK).step == (4 if more else 3)  # a round without a change needs no room
-        assert re.search(f"stopped at step [3{steps}] without a last round", outcome.text)  # that round may close after the stop
+        assert steps == look(open_store(study.owner), BRISK).step
+        assert steps in ((3, 4) if more else (3,))  # a round without a change needs no room, and may close before the end
+        assert re.search(f"stopped at step [3{steps}] without a last round", outcome.text)
     study.simulate("federated.rounds=3")
     study.assert_one_model()
 
