@@ -1,4 +1,4 @@
-"""What a strategy needs of its world, what each kind of world lacks, and the one comparison of the two."""
+"""Compares the needs of a strategy with the offer of a world, and words the refusal."""
 
 from collections.abc import Iterable
 from enum import Enum

@@ -87,7 +87,7 @@ class Update(NamedTuple):
 
 
 class Header(NamedTuple):
-    """What the senders of a message say about it."""
+    """The metadata of a message: its fragment, its senders' work, and its description for the guards."""
 
     fragment: int = 0
     """The part of the model whose deltas the rows are, or :data:`NO_FRAGMENT`."""
@@ -110,7 +110,7 @@ class Refusal(NamedTuple):
 
 @dataclass(frozen=True)
 class Attendance:
-    """Who has counted in an exchange, and how much."""
+    """The contributors of an exchange, their weights, and the workers that it has left out."""
 
     contributors: Sequence[int]
     """In the order of their rows. In an elastic run, a process that is started again has a new number here."""

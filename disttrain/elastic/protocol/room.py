@@ -1,4 +1,4 @@
-"""What a run does about its hub's disk: it says at its start if it cannot fit, and notices when it stands still for lack of room.
+"""Checks at a run's start that it fits on its hub's disk, and notices when it stands still for lack of room.
 
 Only a hub tells its room. With a bucket, a folder or a hub of an earlier release, nothing here has any effect.
 """
@@ -111,7 +111,7 @@ class Needs:
 
     @property
     def _speaks(self) -> bool:
-        """Of the workers that share a terminal, the first one does."""
+        """Whether this worker warns. Of those that share a terminal, the first one does."""
         seats = self._run_state.seats
         earlier = (worker for worker in self._run_state.present if worker < self._worker)
         return all(seats[worker].place != seats[self._worker].place for worker in earlier)
