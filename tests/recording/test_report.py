@@ -1,5 +1,6 @@
 """A report opens alone, says who used the fewest bytes, trusts no text of a run, and never costs a run its end."""
 
+import io
 import json
 import re
 from dataclasses import replace
@@ -326,6 +327,14 @@ def test_the_numbers_under_a_curve_keep_apart(tmp_path, drawn, tokens):
     for canvas in drawn:
         boxes = [label.get_window_extent() for label in canvas.axes[0].get_xticklabels()]
         assert min(right.x0 - left.x1 for left, right in pairwise(boxes)) > 10
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize(("name", "legend"), [("study-север", ["study-север"]), ("study-南院", [])])
+def test_the_picture_names_a_run_only_if_its_font_has_the_letters(tmp_path, drawn, name, legend):
+    figures.plot_losses([read_run(make_run(tmp_path / name, records(10)))], io.StringIO())
+    found = drawn[0].axes[0].get_legend()
+    assert [text.get_text() for text in (found.get_texts() if found else [])] == legend
 
 
 def test_the_legend_of_a_steps_time_is_whole(tmp_path, drawn):

@@ -154,9 +154,18 @@ def plot_losses(runs: Sequence[RunRecord], picture: Path) -> None:
             draw_losses(panel, runs, axis)
             panel.grid(alpha=0.3)
         panels[0].set_ylabel(runs[0].loss_label)
-        if panels[0].get_legend_handles_labels()[0]:
+        names = panels[0].get_legend_handles_labels()[1]
+        if names and _is_in_the_font("".join(names)):
             panels[0].legend(frameon=False)
         canvas.savefig(picture, dpi=120)
+
+
+def _is_in_the_font(text: str) -> bool:
+    """Returns whether a PNG can show the text. matplotlib draws a box and warns for each letter that it lacks, as in Chinese."""
+    from matplotlib.font_manager import FontProperties, findfont, get_font
+
+    font = get_font(findfont(FontProperties()))
+    return all(font.get_char_index(ord(letter)) for letter in text)
 
 
 def loss_figures(runs: Sequence[RunRecord]) -> list[Figure]:
