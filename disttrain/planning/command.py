@@ -131,10 +131,24 @@ def plan(
         rows = [(*cells[:4], readable_bytes(total), *cells[5:]) for cells, total in zip(rows, totals, strict=True)]
     display.table(COLUMNS, rows)
     _advise(display, strategy, situation, among)
-    taken = _to_be_run(loaded, situation, among + own)
-    name = str(taken).partition(" fragments=")[0] + ", as in the config" * (taken.strategy == strategy and num_workers > 1)
-    shared = to_be_sharded(subject.memory, loaded, situation, taken)
-    needs = shared.sharded(devices) if config.is_sharded else subject.memory.with_strategy(name, taken.memory_bytes)
+    _show_memory(display, loaded, situation, subject.memory, _to_be_run(loaded, situation, among + own), devices, capacity)
+
+
+def _show_memory(
+    display: Display,
+    loaded: LoadedConfig,
+    situation: Situation,
+    memory: Memory,
+    taken: Forecast,
+    devices: int,
+    capacity: int | None,
+) -> None:
+    """Shows what a device needs under the strategy ``taken``, and how to shard if that exceeds its ``capacity``."""
+    config, num_workers = loaded.config, len(situation.workers)
+    is_as_configured = taken.strategy == config.strategy and num_workers > 1
+    name = str(taken).partition(" fragments=")[0] + ", as in the config" * is_as_configured
+    shared = to_be_sharded(memory, loaded, situation, taken)
+    needs = shared.sharded(devices) if config.is_sharded else memory.with_strategy(name, taken.memory_bytes)
     needs.show(display, capacity, num_workers, devices if config.is_sharded else None)
     if capacity is not None and needs.with_reserve > capacity:
         display.announce({"shard": advice_on_sharding(shared, capacity)})

@@ -178,19 +178,8 @@ def next_record(
     parts = sorted((each.model_copy(update={"order": None, "snapshots": ()}) for each in parts), key=lambda each: each.worker)
     contributors = [each.worker for each in parts]
     ready = having_posted("ready", previous, notices)
-    staying = {*contributors, *late}
-    candidates = dict.fromkeys([*(worker for worker in previous.members if worker in staying), *contributors, *ready])
-    members = tuple(worker for worker in candidates if worker not in last or worker in ready)
-    paused = {worker: since for worker, since in previous.paused.items() if worker not in {*members, *last}}
-    paused |= {worker: number for worker, notice in last.items() if notice.kind == "pause"}
     kept = kept_rounds(state_bytes, sum(each.size for each in parts) if mean is None else mean.size)
-    overdue = [worker for worker, since in paused.items() if number - since >= LOADING_FACTOR * kept]  # it may have died
-    paused = {worker: since for worker, since in paused.items() if worker not in overdue}
-    if previous.is_near_the_end:  # all are to get the result, and the hub may end with the run
-        members, paused = (*members, *paused), {}
-
-    silent = [*(worker for worker in previous.members if worker not in last), *overdue]
-    silent += having_posted("silent", previous, notices)
+    members, paused, silent = _membership(previous, notices, contributors, late, kept)
 
     asking = {worker: _snapshot_for(worker, spec, previous, notices, kept) for worker in last if last[worker].kind == "load"}
     loading = {worker: since for worker, since in previous.loading.items() if number - since < LOADING_FACTOR * kept}
@@ -228,6 +217,26 @@ def next_record(
         stop_at=stop_at,
         finished=finished,
     )
+
+
+def _membership(
+    previous: Record, notices: Notices, contributors: Sequence[int], late: Sequence[int], kept: int
+) -> tuple[tuple[int, ...], dict[int, int], list[int]]:
+    """Returns the members after a round, the paused workers with the rounds of their pauses, and the silent ones."""
+    number, last = previous.number + 1, news(previous, notices)
+    ready = having_posted("ready", previous, notices)
+    staying = {*contributors, *late}
+    candidates = dict.fromkeys([*(worker for worker in previous.members if worker in staying), *contributors, *ready])
+    members = tuple(worker for worker in candidates if worker not in last or worker in ready)
+    paused = {worker: since for worker, since in previous.paused.items() if worker not in {*members, *last}}
+    paused |= {worker: number for worker, notice in last.items() if notice.kind == "pause"}
+    overdue = [worker for worker, since in paused.items() if number - since >= LOADING_FACTOR * kept]  # it may have died
+    paused = {worker: since for worker, since in paused.items() if worker not in overdue}
+    if previous.is_near_the_end:  # all are to get the result, and the hub may end with the run
+        members, paused = (*members, *paused), {}
+
+    silent = [*(worker for worker in previous.members if worker not in last), *overdue]
+    return members, paused, [*silent, *having_posted("silent", previous, notices)]
 
 
 def _with_discarded(before: Discarded, parts: Sequence[Contribution]) -> Discarded:
