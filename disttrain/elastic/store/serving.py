@@ -29,7 +29,7 @@ from disttrain.log import logger
 DEFAULT_PORT = 4242
 _DISK_THREADS = 32  # most of them wait for a sync
 _BACKLOG = 4096
-_M_ARENA_MAX = -8  # an option of mallopt(3)
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # options of mallopt(3)
 _WILDCARDS = ("0.0.0.0", "::")
 _INNER_INTERFACES = ("docker", "br-", "virbr", "cni", "flannel")
 
@@ -114,10 +114,14 @@ class OwnHub:
         server.drop_connections()
 
 
-def _share_one_heap() -> None:
-    """With glibc, each thread would keep a heap of its own, as large as its largest request. So a hub would grow for weeks."""
+def _keep_the_heap_small() -> None:
+    """Lets all threads share one heap of glibc's, and keeps out of it what is larger than a piece of a payload.
+
+    Python rebuilds its table of interned strings whenever many paths have passed through it. Old tables would stay in the heap.
+    """
     if sys.platform == "linux" and hasattr(ctypes.CDLL(None), "mallopt"):
-        ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
+        for option, value in {_M_ARENA_MAX: 1, _M_MMAP_THRESHOLD: 5 * 2**18, _M_TRIM_THRESHOLD: 2**23}.items():
+            ctypes.CDLL(None).mallopt(option, value)
 
 
 def serve(
@@ -130,7 +134,7 @@ def serve(
     """Prints a hub's address, and serves until SIGINT or SIGTERM. These set the event for which ``meanwhile`` must return."""
     with users_mistakes("--listen: "):
         host, port = split_host(listen)
-    _share_one_heap()
+    _keep_the_heap_small()
     stop = threading.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: stop.set())
