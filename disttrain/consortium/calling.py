@@ -41,7 +41,7 @@ class Calling:
 
 
 class OpenRound(Arrivals):
-    """``asked`` are the workers that it has called, in the order in which their replies are added up."""
+    """``asked`` are the workers that it has called."""
 
     def __init__(self, run_state: RunState, venue: Venue, previous: Record, calling: Calling) -> None:
         super().__init__(run_state, venue, None, lambda: None)

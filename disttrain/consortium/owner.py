@@ -4,7 +4,7 @@ import math
 import secrets
 import socket
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, NoReturn
 
@@ -267,13 +267,20 @@ class Owner:
 
     def _step(self, answers: Mapping[int, Answer | None], asked: Sequence[int]) -> dict[int, str]:
         """Returns the workers whose replies do not count, with the reason."""
-        server, cohort = self._server, list(dict.fromkeys(map(self._roll.client_of, asked)))
-        refused = server.take({self._roll.client_of(worker): each for worker, each in answers.items()}, cohort)
+        server, cohort = self._server, self._in_order(map(self._roll.client_of, asked))
+        by_client = {self._roll.client_of(worker): each for worker, each in answers.items()}
+        refused = server.take({client: by_client[client] for client in cohort if client in by_client}, cohort)
         self._authors |= {client: worker for worker in answers if (client := self._roll.client_of(worker)) in server.used}
         if server.sound is not None:
             self._kept_model.note(server.sound)
         self._books.note_round(server.round, list(server.used), dict(enumerate(self._roll.names)), asked=cohort)
         return {w: refused.get(self._roll.client_of(w), NO_QUORUM) for w in answers if self._roll.client_of(w) not in server.used}
+
+    def _in_order(self, clients: Iterable[int]) -> list[int]:
+        """Orders them as a round without faults does. So the sum's last bits do not depend on which site has come back first."""
+        asked = dict.fromkeys(clients)
+        usual = [client for client in self._server.cohort(range(len(self._roll.names))) if client in asked]
+        return list(dict.fromkeys([*usual, *asked]))
 
     def _publish(self, venue: Venue) -> Mean | None:
         server = self._server

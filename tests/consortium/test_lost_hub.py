@@ -87,6 +87,23 @@ def test_the_same_command_continues_at_another_address_and_the_folder_has_a_mode
 
 
 @slow
+def test_the_order_in_which_sites_come_back_to_an_open_round_changes_no_bit(study):
+    owner, *sites = begin(study, "federated.rounds=3", *WITH_STATES, faults=[study.hold(2)])
+    wait_until(lambda: any(study.hub_folder.glob("runs/*/call/1")), 120)
+    for each in sites:
+        each.kill()
+        each.communicate(10)
+    study.release()
+    for back, name in enumerate(NAMES, 1):
+        sites[back - 1] = study.join(name)
+        wait_until(
+            lambda n=back: len(study.rounds) > 1 or len(list(study.hub_folder.glob("runs/*/round/2/from/*/head"))) == n, 120
+        )
+    end_as_without_faults(study, [owner, *sites])
+    assert study.rounds[1] != sorted(study.rounds[1]), "the sites were to come back in another order than the draw's"
+
+
+@slow
 def test_a_revocation_outlives_a_backup_and_nobody_waits_for_that_site(study):
     owner, east, north, south = begin(study, "federated.rounds=8", faults=[study.hold(4)])
     reach(study, 3)
