@@ -6,6 +6,7 @@ One import finder installs all of them. Each does nothing until something is mis
 - a call in ``OLD_CALLS`` that fails gets a second try in ``legacy/calls.py``, which knows the old arguments;
 - a method or property in ``OLD_MEMBERS``, or an attribute to assign in ``OLD_CALLBACKS``, stands in ``legacy/members.py``;
 - a user's subclass of a class in ``OLD_PLUGINS`` that defines ``build`` is completed by ``legacy/calls.py``;
+- a user's strategy that defines members of a role is given that role by ``legacy/roles.py``;
 - a user's config of local updates that does not say what its settings do is completed by ``legacy/by_name.py``.
 
 Classes are named without their module, so that they can move.
@@ -13,7 +14,7 @@ Classes are named without their module, so that they can move.
 
 import sys
 from collections.abc import Callable, Sequence
-from functools import wraps
+from functools import partial, wraps
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
@@ -29,7 +30,16 @@ OLD_CALLS = {
     "Federation": ("__init__",),
     "BatchedEngine": ("__init__",),
 }
+IN_THE_CONTEXT = (
+    "total_steps", "weights_have_16_bits", "parameters_abroad", "may_average_gradients", "may_be_late", "gradient_weights",
+    "loss_scale", "tell", "find_unused_parameters", "soundness", "step_timer",
+)  # fmt: skip
+OF_ROUNDS = (
+    "group_size", "sharded", "optional_state", "cadence", "lag", "steps_to_landing", "steps_in_rounds", "allow_for_skips",
+    "agrees_late", "agree_later", "gradient_lanes", "merge_lane", "ends_merged",
+)  # fmt: skip
 OLD_MEMBERS = {
+    "Strategy": (*OF_ROUNDS, "forward_only", "probe", "share_of_ddp", "buffer_policy", "counted_steps"),
     "Run": ("resume", "let_newcomers_in", "is_behind", "pass_step"),
     "Attachment": ("pace",),
     "World": ("guard",),
@@ -46,7 +56,7 @@ OLD_MEMBERS = {
     "Feedback": ("build",),
     "Objective": ("build",),
 }
-OLD_CALLBACKS = {"ElasticWorld": ("step", "anchor", "is_leaving", "take_progress", "on_record")}
+OLD_CALLBACKS = {"ElasticWorld": ("step", "anchor", "is_leaving", "take_progress", "on_record"), "Strategy": IN_THE_CONTEXT}
 OLD_PLUGINS = ("AlgorithmConfig", "Compressor", "Feedback", "Objective")
 
 
@@ -112,6 +122,8 @@ def _equip(cls: type) -> None:
         setattr(cls, name, _OldCallback(cls.__name__, name))
     if cls.__name__ in OLD_PLUGINS:
         cls.__pydantic_init_subclass__ = classmethod(_complete_plugin)  # type: ignore[attr-defined]
+    if cls.__name__ == "Strategy":
+        cls.__init_subclass__ = classmethod(partial(_give_roles, cls))  # type: ignore[assignment,method-assign]
     if cls.__name__ == "LocalUpdatesConfig":
         cls.__pydantic_init_subclass__ = classmethod(_complete_local_updates)  # type: ignore[attr-defined]
 
@@ -147,6 +159,12 @@ class _OldCallback(_OldMember):
 def _complete_plugin(cls: type, /, **_: Any) -> None:
     if "build" in vars(cls):
         legacy("calls").delegate(cls)
+
+
+def _give_roles(base: Any, cls: Any, /, **named: Any) -> None:
+    super(base, cls).__init_subclass__(**named)
+    if not cls.__module__.startswith("disttrain.strategies."):
+        legacy("roles").give(cls)
 
 
 def _complete_local_updates(cls: type, /, **_: Any) -> None:

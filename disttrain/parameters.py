@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from functools import reduce
+from functools import cached_property, reduce
 from math import prod
 from typing import Any
 
@@ -69,6 +69,34 @@ class Layout:
         units = {unit.offset: unit for unit in self.units}
         starts = {each: divmod((each.data_ptr() - x.data_ptr()) // x.element_size(), self.d) for each in parameters}
         return {each: (row, units[offset]) for each, (row, offset) in starts.items() if 0 <= row < len(x)}
+
+
+@dataclass(frozen=True)
+class Fragment:
+    """Some of a vector's parameters, which are exchanged together."""
+
+    number: int
+    units: tuple[Unit, ...]  # whole parameters, or some of their rows
+    ranges: tuple[slice, ...]  # the units' places in the flat vector, with neighbours joined
+    lead: int  # local steps by which its rounds close earlier than those of fragment 0
+
+    def of(self, x: Tensor) -> Tensor:
+        """Returns this part of vectors ``[R, d]``: a view if it is contiguous, otherwise a copy."""
+        parts = [x[:, each] for each in self.ranges]
+        return parts[0] if len(parts) == 1 else torch.cat(parts, dim=1)
+
+    def put(self, x: Tensor, part: Tensor) -> None:
+        for each, piece in zip(self.ranges, part.split([each.stop - each.start for each in self.ranges], dim=1), strict=True):
+            x[:, each] = piece.to(x.dtype)
+
+    @cached_property
+    def layout(self) -> Layout:
+        moved, place = [], 0
+        for each in self.ranges:
+            inside = (unit for unit in self.units if each.start <= unit.offset < each.stop)
+            moved += [Unit(unit.name, unit.shape, unit.offset - each.start + place) for unit in inside]
+            place += each.stop - each.start
+        return Layout(tuple(moved), place)
 
 
 class ParameterVector:

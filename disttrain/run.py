@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from itertools import count
 from pathlib import Path
-from typing import Any, Self, cast
+from typing import Any, Self
 
 import torch
 from torch import Tensor, nn
@@ -21,12 +21,12 @@ from disttrain.config import ConfigError, LoadedConfig, RunConfig, dump, load_co
 from disttrain.config.precision import Precision
 from disttrain.driver.streams import EveryNth
 from disttrain.errors import UserError, users_mistakes
+from disttrain.parameters import is_sharded
 from disttrain.process.rank_info import SCRIPTS_FOLDER, RankInfo
 from disttrain.process.shutdown import DONE, FAILED, STOPPED, StopRequest, leave, leave_on_errors, leave_world
 from disttrain.process.start import end_earlier_entry
 from disttrain.random import Stream, key
 from disttrain.recording.commands import directory_override
-from disttrain.recording.output import write_atomically
 from disttrain.recording.trackers import close_trackers_on_errors
 from disttrain.training.assembly import expect_samples
 from disttrain.training.function import refuse_other_function, tokenizer_facts
@@ -36,11 +36,10 @@ from disttrain.training.own_data import count_by_samples
 from disttrain.training.script_batches import ScriptBatches
 from disttrain.training.session import Session
 from disttrain.training.settling import settle_strategy
-from disttrain.training.sharded.process import WorkerProcess
-from disttrain.training.sharded.script import ShardedRun
-from disttrain.training.sharded.session import ShardedSession
+from disttrain.training.sharded.batches import check_data, own_batches
 from disttrain.training.validation import of_all_sites
-from disttrain.worlds.elastic_world import LEFT, ElasticWorld
+from disttrain.worlds.elastic_world import ElasticWorld
+from disttrain.worlds.rules import tensors_in
 
 OWN_SECTIONS = ("model", "data", "partition", "objective")
 OWN_SETTINGS = (
@@ -66,10 +65,10 @@ class Run(Session):
     _batches: ScriptBatches | None = None
 
     def __init__(self, config: RunConfig, info: RankInfo, stop_request: StopRequest) -> None:
-        super().__init__(config, info, stop_request)
-        self._take_its_place()
-
-    def _take_its_place(self) -> None:
+        if config.is_sharded:  # a single worker's auto has no rounds
+            super().__init__(config, info, stop_request, settle_strategy)
+        else:
+            super().__init__(config, info, stop_request)
         self.rank, self.world_size, self.is_main = self.world.rank, self.world.size, self.world.leads
         self.directory = self.folder.path
         self.precision = Precision("fp32")  # whatever the GPU: autocast is the script's affair
@@ -97,11 +96,8 @@ class Run(Session):
         if join is None and site_name is not None:
             raise UserError("site_name is for runs that sites join: remove it, or add join=LINE")
         info = RankInfo.from_environment() if join is None else _site(loaded.config, join, site_name)
-        if loaded.config.is_sharded:
-            process = WorkerProcess(loaded.config, info, stop_request)
-            return cast(Self, ShardedRun(process, lambda: _FirstOfSharded(process, stop_request)._from(loaded)))
         entered: list[Run] = []
-        if join is not None:
+        if join is not None and not loaded.config.is_sharded:
             end_earlier_entry(join, site_name, lambda: entered[0]._give_way() if entered else None)
         run = cls(loaded.config, info, stop_request)
         entered.append(run)
@@ -118,16 +114,15 @@ class Run(Session):
         """Leaves an elastic run, because this process enters it again."""
         assert isinstance(self.world, ElasticWorld)
         self._finished = True
-        if not self.world.log.connection.given_up:
-            self.world.log.run_state.post_briefly("gone", self.world.log.worker, LEFT)
-        self.world.log.run_state.close()
+        self.world.leave()
         if hasattr(self, "attached"):
             self.attached.detach()
 
     @property
     def part(self) -> tuple[int, int]:
-        """Which part of how many is this worker's own, for a script that divides one data set itself."""
-        return self.rank, self.world.num_parts if isinstance(self.world, ElasticWorld) else self.world_size
+        """Which part of how many is this process's own, for a script that divides one data set itself."""
+        parts, site = self.world.num_parts, self.world.site
+        return self.rank + parts * site.rank, parts * site.size  # so workers may have unlike numbers of processes
 
     def _miss_the_end(self) -> None:
         """Fails a script that has trained but ends without :meth:`finish`. An uncaught error has been reported already."""
@@ -158,6 +153,7 @@ class Run(Session):
                             "For several, use disttrain.attach(model, [first, second], ...)")  # fmt: skip
         if optimizer is not None and self._optimizer_origin:
             raise UserError(f"{self._optimizer_origin}: optimizer: prepare() was given one, and only one can be used")
+        self._process.take(self.config, module, optimizer, scaler)
         if self.world.elastic or self.world.size > 1:
             refuse_other_function(self.world, tokenizer_facts(tokenizer), "tokenizer")
         expect_samples(module, self.config.training, self.world.size)
@@ -166,6 +162,8 @@ class Run(Session):
         self.attached.passes, self.attached.completes = passes, passes == 1  # one pass needs no accumulate()
         self.attached.allow_uneven_ends(self._checkpoints.saving.due)
         self.display.announce(strategy_lines(self))
+        if self.config.is_sharded and self.world.elastic:  # or sites with whole models would divide the batches
+            self.attached.balancer.most = ONE_SIZE
         self.begin()
         self._name_own(model=f"{type(module).__name__}, {sum(p.numel() for p in module.parameters()):,} parameters")
         return prepared
@@ -179,11 +177,17 @@ class Run(Session):
         self._results.own |= own
         if self._results.recorder is not None:
             names = "".join(f"# the script's own {part}: {name}\n" for part, name in self._results.own.items())
-            write_atomically(self.folder.config, names + dump(self.config, exclude=OWN_SECTIONS))
+            self._results.recorder.write_settings(names + dump(self.config, exclude=OWN_SECTIONS))
+
+    def record(self, loss: Tensor | float | None, tokens: int = 0, log: bool = False, **metrics: float) -> None:
+        """Ends a step: see :meth:`Session.record`. The processes of a sharded worker each give their own loss and tokens."""
+        loss, tokens = self._process.pool(loss, tokens)
+        super().record(loss, tokens, log, **metrics)
 
     def mean(self, value: Tensor | float) -> float:
         """The mean of a number over the workers. All of them must call this, and get the same."""
-        return float(self.world.mean(torch.tensor([[float(value)]], dtype=torch.float64, device="cpu")))
+        own = self.world.site.sum(torch.tensor([[float(value)]], dtype=torch.float64, device="cpu")) / self.num_processes
+        return float(self.world.mean(own))
 
     def validated(self, loss: Tensor | float, samples: int) -> float:
         """Takes this host's loss on its own held-out ``samples``, and returns the loss on those of all. All must call it.
@@ -196,6 +200,9 @@ class Run(Session):
 
     def keep(self, **objects: Any) -> None:
         """Lets checkpoints hold the state of objects with a ``state_dict``: ``run.keep(ema=ema, scheduler=scheduler)``."""
+        for name, each in objects.items() if self.config.is_sharded else ():
+            if any(map(is_sharded, tensors_in(getattr(each, "state_dict", dict)()))):
+                raise UserError(f"run.keep({name}=...): a checkpoint cannot hold its sharded tensors: save it yourself")
         self.kept.add(objects)
 
     def stop(self, reason: str = "run.stop() was called") -> None:
@@ -243,6 +250,8 @@ class Run(Session):
 
         :meth:`finish` does that by itself for torch's ``AveragedModel``.
         """
+        if self.config.is_sharded:
+            raise UserError("merge_average() needs a whole copy of the model, and training.sharding=fsdp has none: leave it out")
         self.attached.merge_average(average)
 
     @contextmanager
@@ -281,11 +290,15 @@ class Run(Session):
         training, stream = self.config.training, isinstance(data, IterableDataset) or not hasattr(data, "__len__")
         place = self.rank % self.world_size  # a newcomer to an elastic run takes a founder's place, with another order
         seed = training.seed + self.rank // self.world_size
+        if self.config.is_sharded:
+            check_data(self, data)
         self._meet_data(data, has_a_length=not stream and not isinstance(data, DataLoader))
         if stream or isinstance(data, DataLoader):
             reason = "run.shard() cannot divide a stream or a DataLoader: give it a data set with a length"
             self.attached.balancer.refuse_given_shares(reason)
-        if isinstance(data, DataLoader):
+        if self.config.is_sharded:
+            batches = own_batches(self, data, self.part[0], loader_options)
+        elif isinstance(data, DataLoader):
             batches = self._repeated(data)
         elif stream:
             size = training.batch_size // self.world_size // training.gradient_accumulation
@@ -341,11 +354,6 @@ class Run(Session):
 
         ``batches`` are training inputs, for ``strategy.buffers=recalibrate``; ``metrics`` are added to the last record.
         """
-        self._end(batches, **metrics)
-        leave_world()
-        return self.attached.module
-
-    def _end(self, batches: Iterator[Any] | None, **metrics: float) -> None:
         self._catch_up()
         if self.step < self.stopping.at:
             ended = f"the loop ended after {self.step} of {self.stopping.at} steps"
@@ -353,26 +361,8 @@ class Run(Session):
         self.merge(batches)
         self.close(**metrics)
         self._finished = True
-
-
-class _FirstOfSharded(Run, ShardedSession):
-    """The run in the first process of a sharded worker. The script has a ``ShardedRun``, which calls this one."""
-
-    def __init__(self, process: WorkerProcess, stop_request: StopRequest) -> None:
-        ShardedSession.__init__(self, process, stop_request, settle_strategy)  # a single worker's auto has no rounds
-        self._take_its_place()
-
-    def begin(self) -> None:
-        if self.world.elastic:  # or sites with whole models would divide the batches, and reach other decisions than this one
-            self.attached.balancer.most = ONE_SIZE
-        super().begin()
-
-    def meet_data(self, data: Any) -> None:
-        self._meet_data(data, has_a_length=True)
-        self.attached.balancer.refuse_given_shares("a sharded script's batches have one size")
-
-    def end(self, batches: Iterator[Any] | None, **metrics: float) -> None:
-        self._end(batches, **metrics)
+        leave_world()
+        return self.attached.module
 
 
 def _site(config: RunConfig, line: str, name: str | None) -> RankInfo:

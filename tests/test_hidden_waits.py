@@ -20,6 +20,7 @@ ALLOWED = {
     "compression/mean.py tolist": 1,  # only with find_unused_parameters
     "compression/sweeps.py numpy": 10,  # only for tensors on a CPU
     "compression/quantize.py nonzero": 1,  # only for tensors on a CPU
+    "compression/peers.py cpu": 1,  # on the lane of an elastic run, whose payloads are on the host anyway
     "compression/power_sgd.py tolist": 1,  # whether a worker has announced entries that are zero
     "compression/sparse.py nonzero": 1,  # only for rand_k of long vectors
     "objectives/logits.py nonzero": 1,  # once a pass, with a large vocabulary: it saves the logits of unscored tokens
@@ -33,14 +34,14 @@ ALLOWED = {
     "strategies/local_updates/overshoot.py tolist": 1,  # of a sample, when a mean lands
     "strategies/local_updates/timetable.py tolist": 1,  # of a tensor on the host
     "strategies/gossip/communication.py cpu": 1,  # a trigger decides on the host whether to send
-    "strategies/gossip/engine.py cpu": 1,  # on the lane of an elastic run, whose payloads are on the host anyway
     "strategies/one_byte.py cpu": 1,  # the step's one wait
     "strategies/one_byte.py tolist": 1,  # of a tensor on the host
     "training/script_batches.py tolist": 1,  # of indices on the host
     "training/session.py item": 1,  # only for a loss on a CPU
+    "training/sharded/batches.py tolist": 1,  # of indices on the host
     "training/sharded/compute.py tolist": 1,  # in a validation
-    "training/sharded/script.py item": 1,  # of a step's loss, which the processes add up on the host
-    "training/sharded/script.py tolist": 2,  # of tensors on the host
+    "training/sharded/process.py item": 1,  # of a step's loss, which the processes add up on the host
+    "training/sharded/process.py tolist": 2,  # of tensors on the host
     "training/validation.py tolist": 3,  # after a validation
 }
 

@@ -50,8 +50,9 @@ def digest(value):
     return hashlib.sha256(repr(value).encode()).hexdigest()
 
 
-def without_times(state):
-    return {name: each for name, each in state.items() if not name.startswith(MEASURED)}
+def without_times(state, is_leader=True):
+    """The recorded states of a sharded worker's followers also lack the choices of `auto`."""
+    return {name: each for name, each in state.items() if not name.startswith(MEASURED) and (is_leader or name != "choice")}
 
 
 @pytest.fixture
@@ -110,7 +111,7 @@ def lone_sites(world, folder):
     for name, settings in IN_SHARDS.items():
         site = LoneSite(world, folder, "muon", settings)
         site.train_to(SAVED_AT)
-        state = without_times(site.exchange.state_dict()["strategy"])
+        state = without_times(site.exchange.state_dict()["strategy"], site.exchange.world.site.is_leader)
         site.train_to(18)
         site.exchange.finish()
         found |= {f"{name}, payloads": site.sent, f"{name}, states": state, f"{name}, weights": site.weights}
@@ -122,7 +123,7 @@ def fixed_sites(world):
     for name, settings in IN_SHARDS.items():
         loop = Loop(UNEQUAL, "adamw", settings | {"batch_size": 1 + world.rank // 2})
         loop.train(range(SAVED_AT))
-        found[f"{name}, states"] = without_times(loop.exchange.state_dict()["strategy"])
+        found[f"{name}, states"] = without_times(loop.exchange.state_dict()["strategy"], loop.exchange.world.site.is_leader)
         found[f"{name}, weights"] = loop.result(range(SAVED_AT, 18))
     return {name: digest(value) for name, value in found.items()}
 

@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from disttrain.strategies.base import Strategy
+from disttrain.strategies.roles import rounds_of
 
 Change: TypeAlias = tuple[int, tuple[int, ...]]
 """A step, counted from 1, and a number for each worker from then on."""
@@ -139,7 +140,8 @@ class Allocation:
         counts = self.counts(step)
         if worker >= len(counts) or strategy.gradients_due:
             return True
-        return trains_at(strategy.steps_in_rounds(step - 1) + self.shift, counts[worker], max(counts), strategy.cadence.gap)
+        rounds = rounds_of(strategy)
+        return trains_at(rounds.steps_in_rounds(step - 1) + self.shift, counts[worker], max(counts), rounds.cadence.gap)
 
     def trained_ratio(self, last_step: int) -> float:
         """Returns the part of all workers' steps up to ``last_step`` that was not skipped."""

@@ -20,6 +20,7 @@ from disttrain.balance.speeds import Evidence, Speed, rows
 from disttrain.errors import UserError, users_mistakes
 from disttrain.log import logger
 from disttrain.strategies.base import Strategy
+from disttrain.strategies.roles import rounds_of, steps_late, trains_on
 from disttrain.worlds.timer import Effort
 
 SHORTEST_WINDOW = 8
@@ -116,7 +117,7 @@ class Balancer:
     @property
     def tick(self) -> int:
         """The step of the strategy's timetable, by which workers agree even if they train on while rounds are late."""
-        return self.step - self._strategy.steps_late
+        return self.step - steps_late(self._strategy)
 
     @property
     def has_missed(self) -> bool:
@@ -146,7 +147,7 @@ class Balancer:
         """
         if self._world.elastic or len(set(importance.values())) > 1:
             self.table.importance = importance
-        if (steps := self._strategy.total_steps) and batch_size:
+        if (steps := self._strategy.context.total_steps) and batch_size:
             self.epochs = float(f"{steps * batch_size / samples:.3g}")
             self.compare_epochs(self.epochs * importance[self._world.rank] / max(importance.values()))
         self.prepare()
@@ -196,13 +197,13 @@ class Balancer:
         self.weight = self.row.of(world.rank) / self.row.slot
         importance = self.table.importance
         is_even = self.row.is_even and not importance
-        if is_even or not (strategy.gradients_due and self._weighs_gradients):
+        if is_even or world.elastic or not (strategy.gradients_due and self._weighs_gradients):  # there, work rides along
             if self.divides_batches or not is_even:
-                strategy.gradient_weights = None
+                strategy.context.gradient_weights = None
             return None
         sizes = [self.row.of(each) * importance[each] if importance else size_of(each) for each in range(world.size)]
-        weights = gradient_weights(sizes, strategy.group_size if strategy.gradient_lanes else world.size)
-        strategy.gradient_weights = torch.tensor(weights, dtype=torch.float64, device="cpu")[world.positions]
+        weights = gradient_weights(sizes, rounds_of(strategy).group_size if rounds_of(strategy).gradient_lanes else world.size)
+        strategy.context.gradient_weights = torch.tensor(weights, dtype=torch.float64, device="cpu")[world.positions]
         if any(sizes):
             self.weight = sizes[world.rank] * world.size / sum(sizes)
         return sizes
@@ -218,7 +219,7 @@ class Balancer:
             if not self._may_skip and not self._sets_pace and self.table.has_skips(self.step):
                 raise UserError(f"pace={list(self.table.counts(self.step))} cannot be kept, because {self._why_not_this_loop}")
             rank = self._world.rank
-            self._strategy.step_timer.count(self.row.of(rank) or self.table.usual(self.step).of(rank))
+            self._strategy.context.step_timer.count(self.row.of(rank) or self.table.usual(self.step).of(rank))
         return not self.has_skipped
 
     def prepare(self) -> None:
@@ -235,14 +236,14 @@ class Balancer:
             work = [usual.of(each) * table.rate(each, step) * table.importance.get(each, 1.0) for each in self._own_workers]
             strategy.work = torch.tensor(work, dtype=torch.float64, device="cpu")
         counts = table.counts(step if self._sets_pace else self.tick + 1)  # the same on all, at a tick
-        strategy.allow_for_skips([-(-max(counts) // count) for count in counts])
+        rounds_of(strategy).allow_for_skips([-(-max(counts) // count) for count in counts])
 
     # --- measurements ------------------------------------------------------------------------------------------------
 
     @property
     def window(self) -> int:
         """The steps of a measurement. It has whole exchanges, and leaves the last one's numbers the time that deltas get."""
-        cadence = self._strategy.cadence
+        cadence = rounds_of(self._strategy).cadence
         return -(-max(SHORTEST_WINDOW, cadence.delay) // cadence.gap) * cadence.gap
 
     def _windows_in(self, steps: int) -> int:
@@ -255,7 +256,7 @@ class Balancer:
     def take_effort(self) -> Effort:
         """Ends a window, and returns this worker's measurement of it."""
         self._last_window = self.tick
-        effort = self._strategy.step_timer.lap()
+        effort = self._strategy.context.step_timer.lap()
         return effort._replace(queued=0 if self._trusts_clock else effort.queued, may_skip=int(self._may_skip), most=self.most)
 
     @property
@@ -266,7 +267,7 @@ class Balancer:
         """Takes one window's measurements of the workers that are there. All workers must, after the same step."""
         for worker, effort in efforts.items():
             self.totals[worker] = effort.plus(self.totals.get(worker, Effort()))
-        if self._strategy.backlog is None or self.keeps_pace:
+        if not trains_on(self._strategy) or self.keeps_pace:
             self._count_waiting(efforts)
         if all(each.steps for each in efforts.values()):
             times = (each.busy / each.steps * self.table.rate(worker, self.step) for worker, each in efforts.items())
@@ -285,7 +286,7 @@ class Balancer:
         own = efforts.get(rank, Effort()).busy
         slowest = max((each.busy for worker, each in efforts.items() if worker != rank), default=0)
         if own and slowest:
-            slack = own * self._strategy.cadence.delay // self.window
+            slack = own * rounds_of(self._strategy).cadence.delay // self.window
             ahead = self._ahead + slowest - own
             self._waited_for_slower += max(0, ahead - slack)
             self._ahead = max(-slack, min(ahead, slack))
@@ -321,7 +322,7 @@ class Balancer:
         """Lets slower workers skip steps, by the nanoseconds of each one's step. Without times, all make every step."""
         if not self._sets_pace:
             return
-        step, cadence = self.step, self._strategy.cadence
+        step, cadence = self.step, rounds_of(self._strategy).cadence
         counts: dict[int, int] = {}
         if times and (obstacle := self._why_pace_stays):
             self._messages.all_wait(step, times, "It cannot make fewer steps", obstacle)
@@ -343,7 +344,7 @@ class Balancer:
             return reason
         if self._has_own_data:
             return "no other worker has its data; if these may count less, set training.pace by hand, such as [3, 1]"
-        if self._strategy.cadence.reach < SHORTEST_REACH:
+        if rounds_of(self._strategy).cadence.reach < SHORTEST_REACH:
             return "the workers meet in almost every step: choose a longer period or delay"
         return self._why_not_this_loop if self._unable else ""
 
@@ -388,7 +389,7 @@ class Balancer:
     def restore(self, saved: Mapping[str, Any] | None, of_this_run: bool = False) -> None:
         """Restores :meth:`state`. An elastic run that starts again numbers its workers anew, so it measures anew."""
         world = self._world
-        self._strategy.step_timer.reset()
+        self._strategy.context.step_timer.reset()
         if saved is not None and not world.elastic:
             self._earlier_steps = saved["step"] - self._counts.steps
         if saved is not None and (of_this_run or self._has_the_workers_of(saved)):

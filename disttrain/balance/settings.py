@@ -7,6 +7,7 @@ from typing import Any, Literal, TypeAlias
 from disttrain.balance.allocation import Change, divide
 from disttrain.errors import users_mistakes
 from disttrain.strategies.base import Strategy
+from disttrain.strategies.roles import rounds_of
 from disttrain.worlds.world import World
 
 SharesSetting: TypeAlias = Literal["auto", "equal"] | tuple[float, ...] | tuple[Change, ...]
@@ -69,7 +70,7 @@ def why_no_skipping(strategy: Strategy) -> str:
         return "this strategy needs every worker in every step: take thin_link"
     if not strategy.one_result:
         return "this strategy counts every worker's model equally: take thin_link"
-    if strategy.group_size > 1:
+    if rounds_of(strategy).group_size > 1:
         return "the workers of a group need each other in every step: set group_size=1"
     return ""
 

@@ -80,11 +80,12 @@ def _is_in(key: str, sections: Sequence[str]) -> bool:
 
 def keeps_its_own(snapshot: Snapshot, settings: dict[str, Any], strategy: Strategy, num_workers: int) -> bool:
     """Whether a worker resumes from its own saved state, instead of from its share of all workers' states."""
-    if not strategy.replicated or not strategy.local:
+    if not strategy.replicated or not strategy.local or strategy.world.elastic:  # there, states follow whoever comes and goes
         return True
     saved = snapshot.shared
     same_feedback = with_defaults(saved["config"])["strategy"].get("feedback") == settings["strategy"].get("feedback")
-    return bool(saved["workers"] == num_workers and same_feedback and snapshot.own["strategy"].keys() == strategy.local.keys())
+    same_states = "parts" in snapshot.own or snapshot.own["strategy"].keys() == strategy.local.keys()
+    return bool(saved["workers"] == num_workers and same_feedback and same_states)
 
 
 def refuse_other_number(config: RunConfig, strategy: Strategy, there: int, here: int) -> None:

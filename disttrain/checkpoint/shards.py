@@ -5,7 +5,7 @@ keeps. A reader maps all parts, and touches only what it needs. torch's own dist
 metadata are pickled.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -24,36 +24,34 @@ from disttrain.checkpoint.state import (
     parameters_and_buffers,
     restore_generators,
 )
-from disttrain.checkpoint.store import CheckpointStore, Snapshot, part_file, read, write
+from disttrain.checkpoint.store import CheckpointStore, Patience, Snapshot, part_file, read, write
 from disttrain.driver.sharded.base import Sharded
-from disttrain.driver.sharded.crew import Crew
-from disttrain.driver.sharded.engines import small_state
 from disttrain.errors import UserError
 from disttrain.frozen import before_loading, left_out, sha256_of_base, stands_for
 from disttrain.parameters import as_shard, in_dtypes_of, is_sharded, shard_of
 from disttrain.recording.weights import BASE
+from disttrain.worlds.site_group import ShardGroup
 
 Part = dict[str, Any]
 
 
 class Parts:
-    """The tasks by which the processes of a worker write and read their parts."""
+    """Writes and reads the part of one process of a ``site``."""
 
-    def __init__(self, attached: Sharded, crew: Crew) -> None:
-        self._attached, self._module, self._crew = attached, attached.module, crew
+    def __init__(self, attached: Sharded, site: ShardGroup) -> None:
+        self._attached, self._module, self._site = attached, attached.module, site
         self._optimizer = OptimizerState(attached)
-        self.size = crew.size
-        self.check = crew.task("check the optimizer", lambda: bool(self._optimizer.capture()))
-        self.write, self.read = crew.task("write parts", self._write), crew.task("read parts", self._read)
 
-    def _write(self, paths: Sequence[str]) -> list[list[Any]]:
-        """Returns the arguments of each OSError, in the first process."""
-        part, failure = self._capture(), []
+    def write(self, paths: Sequence[Path]) -> None:
+        """Raises the first OSError of any process, in the leader."""
+        part, path, failure = self._capture(), paths[self._site.rank], []
         try:
-            write(Path(paths[self._crew.rank]), part)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            write(path, part)
         except OSError as error:
             failure = [error.errno, error.strerror, error.filename]
-        return [each for each in self._crew.collected(failure) if each]
+        for each in filter(None, self._site.collect(failure)):
+            raise OSError(*each)
 
     def _capture(self) -> Part:
         self._attached.reshard()
@@ -72,8 +70,8 @@ class Parts:
         }
 
     @torch.no_grad()
-    def _read(self, paths: Sequence[str], is_of_this_worker: bool) -> None:
-        parts, rank = [read(Path(path), lazily=True) for path in paths], self._crew.rank
+    def read(self, paths: Sequence[Path], is_of_this_worker: bool) -> None:
+        parts, rank = [read(path, lazily=True) for path in paths], self._site.rank
         self._attached.reshard()
         self._read_model(parts)
         self._read_optimizer(parts)
@@ -115,7 +113,7 @@ class Parts:
         if (shape := [sum(map(len, shards)), *shards[0].shape[1:]]) != list(like.shape):
             raise UserError(f"the checkpoint is {OTHER_MODEL}: {name} is {list(like.shape)} here, and {shape} in it")
         own = shard_of(like)
-        first = self._crew.rank * -(-len(like) // self._crew.size) if is_sharded(like) else 0
+        first = self._site.rank * -(-len(like) // self._site.size) if is_sharded(like) else 0
         rows = []
         for shard in shards:
             rows.append(shard[max(first, 0) : max(first + len(own), 0)])
@@ -125,41 +123,48 @@ class Parts:
 
 
 class ShardedState(TrainingState):
-    """The state of a sharded worker, in its first process. Its snapshots have only what is small, and name the ``parts``."""
+    """The state of a sharded worker, in one of its processes. Its snapshots have only what is small, and name the parts."""
 
     _attached: Sharded
 
-    def __init__(self, attached: Sharded, worker: int, kept: KeptObjects, parts: Parts) -> None:
-        super().__init__(attached, worker, kept)
-        self._parts = parts
-
-    def check_the_optimizer(self) -> None:
-        self._parts.check()
+    def __init__(self, attached: Sharded, kept: KeptObjects, site: ShardGroup) -> None:
+        super().__init__(attached, attached.world.rank, kept)
+        self._parts = Parts(attached, site)
+        self._names = [part_file(self._worker, f"{process:05d}") for process in range(site.size)]
 
     def capture(self, shared: dict[str, Any], own: dict[str, Any]) -> Snapshot:
         self._attached.settle()
-        names = [part_file(self._worker, f"{process:05d}") for process in range(self._parts.size)]
-
-        def write_parts(folder: Path) -> None:
-            for failure in self._parts.write([str(folder / name) for name in names]):
-                raise OSError(*failure)
-
         own = own | {
             "worker": self._worker,
-            "parts": names,
+            "parts": self._names,
             "counts": asdict(self._attached.counts),
             "kept": self._kept.capture(),
             "driver": self._attached.own_state(),
-            "strategy": small_state(self._strategy),
+            "strategy": self._attached.small_state(),
         }
-        return Snapshot(shared, own, write_parts)
+        return Snapshot(shared, own, lambda folder: self._parts.write([folder / name for name in self._names]))
 
     def load(self, store: CheckpointStore, step: int, snapshot: Snapshot, adopts: bool) -> None:
         own = snapshot.own
         self._attached.settle()
-        copy_into(small_state(self._strategy), own["strategy"], "strategy state", OTHER_STRATEGY)
-        self._attached.spread_small_state()  # first, for it says which pieces there are
-        self._parts.read([str(store.path(step) / name) for name in own["parts"]], own["worker"] == self._worker)
+        # The small state comes first, for it says which pieces there are.
+        copy_into(self._attached.small_state(), own["strategy"], "strategy state", OTHER_STRATEGY)
+        self._parts.read([store.path(step) / name for name in own["parts"]], own["worker"] == self._worker)
+        if adopts:
+            self._strategy.adopt([self._strategy.local])
         self._kept.restore(own["kept"], self._attached.optimizer)
         self._attached.counts.restore(own["counts"])
         self._attached.restore_own(own["driver"])
+
+
+class FollowersStore(CheckpointStore):
+    """Writes only this process's part of a checkpoint. Its leader does the rest."""
+
+    @property
+    def leads(self) -> bool:
+        return False
+
+    def begin(self, step: int, snapshot: Snapshot, patient: Patience, meeting_place: str | None = None) -> Callable[[], None]:
+        assert snapshot.write_parts is not None
+        snapshot.write_parts(self._partial(step, meeting_place))
+        return lambda: None

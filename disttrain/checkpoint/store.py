@@ -174,7 +174,7 @@ class CheckpointStore:
         the other members' parts. Members at different steps save together under a common ``meeting_place``. Raises a
         CheckpointError if a file cannot be written, here or in the rest; older checkpoints stay intact.
         """
-        partial, members = self.directory / f"{meeting_place or step_folder(step)}.partial-{self.token}", self.members()
+        partial, members = self._partial(step, meeting_place), self.members()
         names = [rank_file(self.rank), *snapshot.own.get("parts", ())]
 
         def rest() -> None:
@@ -184,13 +184,16 @@ class CheckpointStore:
                     self._complete(partial, step, members, patient)
 
         with self._giving_up(partial, step):
+            if snapshot.write_parts is not None:  # first, for the worker's other processes write theirs whatever fails here
+                snapshot.write_parts(partial)
             partial.mkdir(parents=True, exist_ok=True)
             write(partial / rank_file(self.rank), snapshot.own)
-            if snapshot.write_parts is not None:
-                snapshot.write_parts(partial)
             if self.leads:
                 write(partial / SHARED, snapshot.shared)
         return rest
+
+    def _partial(self, step: int, meeting_place: str | None) -> Path:
+        return self.directory / f"{meeting_place or step_folder(step)}.partial-{self.token}"
 
     def forget_leftovers(self) -> None:
         """Removes the files of a save that crashed. The leader calls it before any worker saves."""

@@ -1,9 +1,8 @@
 """The two forms of a compressed exchange's messages. Both have one parameter after another, in the order of :func:`by_shape`."""
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from itertools import accumulate
 
 import torch
 from torch import Tensor
@@ -12,14 +11,14 @@ from disttrain.compression.averaging import Runs, by_vectors, compressor_of_mean
 from disttrain.compression.base import Compressor
 from disttrain.elastic.protocol.messages import Recipe
 from disttrain.parameters import Layout, Unit
-from disttrain.worlds.messages import Codec, Floats
+from disttrain.worlds.messages import Codec, Floats, packed
 
 
 class PackedFloats(Floats):
     """Plain floats, without gaps between parameters."""
 
     def places(self, layout: Layout) -> tuple[dict[str, slice], int]:
-        return _packed(layout, lambda entries: entries)
+        return packed(_in_order(layout), int)
 
 
 @dataclass(frozen=True)
@@ -42,7 +41,7 @@ class Encoded(Codec):
         return recipe_for(self.compressor, [size for count, size in self.runs for _ in range(count)], self.dtype)
 
     def places(self, layout: Layout) -> tuple[dict[str, slice], int]:
-        return _packed(layout, self.compressor.payload_bytes)
+        return packed(_in_order(layout), self.compressor.payload_bytes)
 
     def of(self, layout: Layout) -> "Encoded":
         return replace(self, runs=[(1, unit.numel) for unit in _in_order(layout)])
@@ -65,10 +64,3 @@ def by_shape(units: Sequence[Unit]) -> list[list[int]]:
 
 def _in_order(layout: Layout) -> list[Unit]:
     return [layout.units[number] for numbers in by_shape(layout.units) for number in numbers]
-
-
-def _packed(layout: Layout, size_of: Callable[[int], int]) -> tuple[dict[str, slice], int]:
-    units = _in_order(layout)
-    sizes = [size_of(unit.numel) for unit in units]
-    places = zip(units, sizes, accumulate(sizes), strict=True)
-    return {unit.name: slice(stop - size, stop) for unit, size, stop in places}, sum(sizes)

@@ -10,54 +10,43 @@ Everybody sees who has counted. A worker whose work has changed, or which has lo
 """
 
 import zlib
+from collections.abc import Sequence
 
 import torch
 from torch import Tensor
 
-from disttrain.compression.mean import CompressedMean
-from disttrain.worlds.messages import Attendance, Header
+from disttrain.worlds.messages import Attendance
 
 
 class Estimates:
-    """Commits the exchanges of one ``mean`` for the ``workers [L]`` of this process.
+    """Knows for the ``workers [L]`` of this process whether their estimates still add up to the shared one.
 
     Attributes:
         last: float64 ``[L, 3]``: a worker's number + 1 and its work in the last exchange, and a hash of who has counted in it.
             Zeros if it has not counted itself.
     """
 
-    def __init__(self, mean: CompressedMean, workers: Tensor) -> None:
-        self._mean, self._workers = mean, workers
+    def __init__(self, workers: Tensor) -> None:
+        self._workers = workers
         self.last = torch.zeros(len(workers), 3, dtype=torch.float64, device="cpu")
 
     def changed_rows(self, work: Tensor | None) -> tuple[int, ...]:
         """Returns the rows whose next payloads do not continue their last ones."""
         return tuple(row for row, is_same in enumerate((self.last[:, :2] == self._own(work)).all(1)) if not is_same)
 
-    def advance(self, header: Header, attendance: Attendance) -> None:
-        """Takes the place of the mean's own ``advance``."""
-        is_the_first = not int(self._mean.exchanges)  # all estimates are zero before it
-        absent = sorted({*attendance.left_out, *attendance.weights.idle_rows(header.work)})
-        self._mean.advance(absent)
+    def stale_after(self, work: Tensor | None, attendance: Attendance, absent: Sequence[int], is_the_first: bool) -> list[int]:
+        """Notes an exchange, and returns the rows that are to take the shared estimate. All are zero before the first."""
         if not attendance.contributors:
-            return
+            return []
         company = zlib.crc32(repr((list(attendance.contributors), attendance.coordinator)).encode())
+        stale = []
         for row, before in enumerate(self.last[:, 2].tolist()):
             has_changed = attendance.has_changed_sender or before != company
             if row in absent or attendance.is_robust or (has_changed and not is_the_first):
-                self._take_the_mean(row)
-        self.last[:, :2], self.last[:, 2] = self._own(header.work), company
+                stale.append(row)
+        self.last[:, :2], self.last[:, 2] = self._own(work), company
         self.last[attendance.left_out] = 0
-
-    def lose(self, row: int) -> None:
-        """Notes that a worker's own estimate is gone, or does not belong to the shared one any more."""
-        self._take_the_mean(row)
-        self.last[row] = 0
-
-    def _take_the_mean(self, row: int) -> None:
-        states = self._mean.memory.now
-        for own, shared in self._mean.feedback.means.items():
-            states[own][row] = states[shared][0]
+        return stale
 
     def _own(self, work: Tensor | None) -> Tensor:
         numbers = self._workers.to("cpu", torch.float64) + 1

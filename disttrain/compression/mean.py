@@ -24,6 +24,7 @@ from disttrain import random
 from disttrain.component import Config
 from disttrain.compression.base import Compressor
 from disttrain.compression.codecs import by_shape
+from disttrain.compression.estimates import Estimates
 from disttrain.compression.feedback import EF14, Exchanged, Feedback, NoFeedback
 from disttrain.compression.power_sgd import PowerSGD
 from disttrain.compression.quantize import Int8
@@ -135,11 +136,11 @@ class CompressedMean:
         """Lays out the parameters' states, and chooses the exchange. Vectors have at most the precision of ``dtype``.
 
         With ``may_drop``, the caller may leave out :meth:`advance` after an exchange, as if there had been none. If ``layout``
-        has only some of a worker's parameters, ``whole`` has all.
+        may have only some of a worker's parameters, ``whole`` has all.
         """
         self.layout, self.world, self.seed = layout, world, seed
         self._whole = whole or layout
-        self._is_relayed = world.elastic or whole is not None  # by a store, or by the first process of a sharded worker
+        self._is_relayed = world.elastic or world.part.is_joined  # by a store, or by the leader of a sharded worker
         reducer = self.reducer_name
         if self._is_relayed and reducer == "auto" and not self.compressor.is_linear:
             reducer = "gather"  # two phases would divide states among workers
@@ -149,12 +150,19 @@ class CompressedMean:
         rows = dict.fromkeys(self.local_kinds, len(world.ids)) | dict.fromkeys(self.feedback.shared + self.exchange.shared, 1)
         own = self.feedback.local + self.feedback.shared
         sizes = [dict.fromkeys(own, unit.numel) | dict(self.exchange.sizes(unit, world.size)) for unit in layout.units]
-        in_place = not may_drop and isinstance(self.feedback, EF14)  # which reads an error before it writes the new one
+        keeps_old = may_drop or self.copies_of_errors(world) > 1
+        in_place = not keeps_old and isinstance(self.feedback, EF14)  # which reads an error before it writes the new one
+        self._estimates = Estimates(world.ids) if self.feedback.means and world.elastic else None
         self.memory = Memory(layout, sizes, rows, like, in_place)
         self.exchanges = torch.zeros(1, 1, dtype=torch.int64, device="cpu")  # that were committed
         self._numbers = {unit.name: number for each in (layout, self._whole) for number, unit in enumerate(each.units)}
         for unit in layout.units:
             self.exchange.start(self._numbers[unit.name], self.memory.of(unit), seed)
+
+    @staticmethod
+    def copies_of_errors(world: World) -> int:
+        """A worker that may be left out of an exchange needs its earlier errors until it knows."""
+        return 2 if world.elastic else 1
 
     def exchange_for(self, units: Sequence[Unit], num_workers: int, reducer: ReducerName = "auto") -> Exchange:
         """Returns the exchange of that name; for ``auto`` the simpler one, unless the other saves bytes."""
@@ -197,11 +205,13 @@ class CompressedMean:
         are: DDP gives it no gradient, so the optimizer would never see what was sent.
         """
         scales = None
+        if header.update is not None and self._estimates is not None:
+            header = header._replace(update=header.update._replace(changed_rows=self._estimates.changed_rows(header.work)))
         if not self._lets_work_ride:
             scales, header = lane.weigh(header.work), header._replace(work=None)
             vectors = [scales.scaled(x, lane.positions) for x in vectors]
         groups = alike(units, vectors)
-        used = _are_used(lane, groups) if may_be_unused else {}
+        used = _are_used(lane, groups) if may_be_unused and not self._is_relayed else {}
         proposals = [self._propose(*group, into) for group in groups]
         means, finite, attendance = dict[str, Tensor](), [], lane.everybody(Weights(lane.size))
         for (together, x), proposal, result in zip(groups, proposals, self.exchange.run(lane, proposals, header), strict=True):
@@ -229,17 +239,30 @@ class CompressedMean:
 
     @property
     def _lets_work_ride(self) -> bool:
-        """False for estimates, as EF21 has them: their mean would be wrong for ever after a change of weights."""
-        return self._is_relayed or (isinstance(self.exchange, Gather) and not self.feedback.shared)
+        """False for estimates, as EF21 has them, among fixed workers: their mean would be wrong after a change of weights."""
+        is_gathered = self._is_relayed or isinstance(self.exchange, Gather)
+        return self.world.elastic or (is_gathered and not self.feedback.shared)
 
     def average(self, lane: World, units: Sequence[Unit], vectors: Sequence[Tensor]) -> tuple[list[Tensor], Tensor]:
-        """The same without compression: plain means, from which the feedback's states begin."""
-        proposals = [Proposal(unit, x[None], *self.memory.stacked([unit])) for unit, x in zip(units, vectors, strict=True)]
-        exchanged = AllReduce().run(lane, proposals)
-        for proposal, result in zip(proposals, exchanged, strict=True):
+        """Returns the plain means of vectors that count equally, and whether all were finite: see :meth:`exchange_plainly`."""
+        return self.exchange_plainly(lane, units, vectors)[:2]
+
+    def exchange_plainly(self, lane: World, units: Sequence[Unit], vectors: Sequence[Tensor], header: Header = PLAIN) -> Means:
+        """Like :meth:`exchange_update`, without compression. The feedback's states begin from these means."""
+        given, order = dict(zip(units, vectors, strict=True)), list(units)
+        if self._is_relayed:  # which takes a message apart by parameters
+            order = [units[number] for numbers in by_shape(units) for number in numbers]
+        proposals = [Proposal(unit, given[unit][None], *self.memory.stacked([unit])) for unit in order]
+        exchanged = dict(zip(order, AllReduce().run(lane, proposals, header), strict=True))
+        for proposal in proposals:
             self.memory.keep(proposal.unit)  # the exchange's own states
-            self.feedback.start(proposal.x, result.mean, proposal.new)
-        return [result.mean[0].clone() for result in exchanged], torch.stack([result.finite for result in exchanged]).all()
+            self.feedback.start(proposal.x, exchanged[proposal.unit].mean, proposal.new)
+        attendance = exchanged[units[0]].attendance
+        assert attendance is not None
+        if not attendance.contributors:
+            return self._without_a_mean(vectors, attendance)
+        finite = torch.stack([each.finite for each in exchanged.values()]).all()
+        return Means([exchanged[unit].mean[0].clone() for unit in units], finite, attendance)
 
     def advance(self, left_out: bool | Sequence[int] = False) -> None:
         """Commits the exchange. Rows that were ``left_out`` of it (True: all) have sent nothing, so their own states stay."""
@@ -247,6 +270,28 @@ class CompressedMean:
             self.memory.keep_kinds(self.local_kinds, rows)
         self.memory.advance()
         self.exchanges += 1
+
+    def commit(self, header: Header, attendance: Attendance) -> None:
+        """Commits an exchange with this header, and keeps estimates right if its contributors are not those of the last one."""
+        if self._estimates is None:
+            self.advance(attendance.left_out)
+            return
+        is_the_first = not int(self.exchanges)
+        absent = sorted({*attendance.left_out, *attendance.weights.idle_rows(header.work)})
+        self.advance(absent)
+        for row in self._estimates.stale_after(header.work, attendance, absent, is_the_first):
+            self._take_the_shared_estimate(row)
+
+    def lose_estimates(self, row: int) -> None:
+        """Notes that a worker's own estimate is gone, or does not belong to the shared one any more."""
+        if self._estimates is not None:
+            self._take_the_shared_estimate(row)
+            self._estimates.last[row] = 0
+
+    def _take_the_shared_estimate(self, row: int) -> None:
+        states = self.memory.now
+        for own, shared in self.feedback.means.items():
+            states[own][row] = states[shared][0]
 
     @property
     def shows_deltas(self) -> bool:
@@ -273,7 +318,8 @@ class CompressedMean:
 
     @property
     def local(self) -> States:
-        return {kind: self.memory.now[kind] for kind in self.local_kinds}
+        last = {} if self._estimates is None else {"last_exchange": self._estimates.last}
+        return {kind: self.memory.now[kind] for kind in self.local_kinds} | last
 
     def note_changes(self, x: Tensor) -> None:
         """Notes which entries of ``x [L, d]`` are not zero, before the first exchange. Afterwards their errors show that.
@@ -285,8 +331,8 @@ class CompressedMean:
 
     def forget_errors(self) -> None:
         """Drops all that this process's workers still owe, but not the knowledge of which entries they have changed."""
-        for kind, errors in self.local.items():
-            errors.ne_(0).mul_(CHANGED if self.holds_errors and kind == "error" else 0.0)
+        for kind in self.local_kinds:
+            self.memory.now[kind].ne_(0).mul_(CHANGED if self.holds_errors and kind == "error" else 0.0)
 
     def adopt(self, saved: Sequence[Mapping[str, Tensor]]) -> None:
         """Begins with the mean of the states that another number of workers had; the result depends on nothing else of them."""

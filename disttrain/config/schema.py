@@ -41,6 +41,7 @@ from disttrain.parameters import train_only
 from disttrain.quantities import Duration
 from disttrain.recording.weights import load_weights
 from disttrain.strategies import DDPConfig, Strategy, StrategyConfig
+from disttrain.strategies.roles import ForwardOnly
 
 Count = Annotated[int, Field(ge=1)]
 CountOrZero = Annotated[int, Field(ge=0)]
@@ -352,13 +353,13 @@ class RunConfig(Config):
 
     def precision_on(self, device: torch.device) -> Precision:
         """Returns the format in which a worker computes, if its model's values fit."""
-        if self.training.precision == "auto" and self.strategy.build().forward_only:
+        if self.training.precision == "auto" and isinstance(self.strategy.build(), ForwardOnly):
             return Precision("fp32", "this strategy compares losses that 16 bits cannot tell apart")
         return self.training.precision_on(device, may_scale=not self.has_shards)
 
     def build_strategy(self) -> Strategy:
         strategy = self.strategy.build()
-        strategy.total_steps = self.training.steps
+        strategy.context.total_steps = self.training.steps
         return strategy
 
     def initialise(self, module: nn.Module) -> None:

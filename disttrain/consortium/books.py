@@ -1,6 +1,5 @@
 """The screen and the run folder of an owner or a site. They have the same files and keys as a simulation's."""
 
-import json
 import math
 import time
 from collections.abc import Mapping
@@ -17,6 +16,7 @@ from disttrain.parameters import sha256_of
 from disttrain.recording.display import Display
 from disttrain.recording.output import RunFolder
 from disttrain.recording.recorder import Recorder
+from disttrain.recording.rounds import RoundsFile
 from disttrain.recording.summary import MEASURED, summary_of
 
 KEYS = {"evaluations": "gradient_evaluations", "scored": "samples_scored"} | {
@@ -35,7 +35,7 @@ class Books:
         self.display.step_name = "round"
         self.display.unit = unit
         self._recorder = Recorder(folder, self.display, config.model_dump(mode="json"), step)
-        self._names: Mapping[int, str] = {}
+        self._rounds = RoundsFile(folder)
         self._has_warned = False
         self.start_clock()
 
@@ -65,14 +65,7 @@ class Books:
     def note_round(self, number: int, contributors: list[int], names: Mapping[int, str], **more: Any) -> None:
         """Adds a line to ``rounds.jsonl``. It replaces an earlier line of that round."""
         line = {"round": number, "step": number, "contributors": contributors, **more}
-        if names != self._names:
-            line["names"] = names
-        self._recorder.guard(self._folder.rounds.name, self._append, line, names)
-
-    def _append(self, line: Mapping[str, Any], names: Mapping[int, str]) -> None:
-        with self._folder.rounds.open("a") as file:
-            file.write(json.dumps(line) + "\n")
-        self._names = names
+        self._recorder.guard(self._folder.rounds.name, self._rounds.note_federated, line, names)
 
     def warn_if_few(self, record: Record) -> None:
         """Says once that a mean does not hide its sites' updates."""

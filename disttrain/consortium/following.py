@@ -7,6 +7,7 @@ import torch
 from disttrain.consortium.messages import Call, Offer, digest_of, download, folder_of
 from disttrain.elastic.protocol import rules
 from disttrain.elastic.protocol.connection import Forgotten
+from disttrain.elastic.protocol.heartbeats import send_heartbeats
 from disttrain.elastic.protocol.messages import Record, SnapshotHead
 from disttrain.elastic.protocol.pieces import Streams
 from disttrain.elastic.protocol.run_state import RunState
@@ -58,13 +59,20 @@ class Follower:
 
     def _beat(self) -> None:
         """Beats in a round that is open for long, unless the model hangs."""
-        connection, round, beats = self._connection, 0, 0
-        while not connection.wait_for(lambda: self._run_state.is_over, connection.patience.beat):
-            if round != (open_round := self._run_state.newest.number + 1):
-                round, beats = open_round, 0
-            if (since := self.busy_since) is None or connection.clock.monotonic() - since < connection.patience.stuck:
-                connection.create(f"round/{round}/alive/{self._worker}/{beats}", b"")
-                beats += 1
+        while not self._run_state.is_over:
+            self._beat_in(self._run_state.newest.number + 1)
+
+    def _beat_in(self, round: int) -> None:
+        connection, run_state = self._connection, self._run_state
+
+        def content() -> bytes | None:
+            since = self.busy_since
+            return b"" if since is None or connection.clock.monotonic() - since < connection.patience.stuck else None
+
+        def is_closed() -> bool:
+            return run_state.is_over or run_state.newest.number >= round
+
+        send_heartbeats(connection, f"round/{round}/", self._worker, is_closed, content)
 
     def be_a_member(self) -> None:
         """Asks to be called, unless the newest record has this worker, or the next one will."""

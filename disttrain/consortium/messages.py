@@ -21,9 +21,10 @@ from pydantic import Field, NonNegativeInt, PositiveInt, model_validator
 from torch import Tensor, nn
 
 from disttrain.data.base import ClassificationTask, PairTask, Task, TokenTask
+from disttrain.elastic.protocol import pieces
 from disttrain.elastic.protocol.connection import Condition, never
 from disttrain.elastic.protocol.messages import Mean, SiteName, WireMessage
-from disttrain.elastic.protocol.pieces import Streams, Transfer
+from disttrain.elastic.protocol.pieces import Streams
 from disttrain.federated.work import Vectors
 from disttrain.frozen import left_out, sha256_of_base
 
@@ -102,33 +103,11 @@ def folder_of(round: int, mean: Mean) -> str:
 
 
 def upload(streams: Streams, folder: str, payload: Tensor, head: bytes = b"", unless: Condition = never) -> bool:
-    """Stores a tensor in pieces. A ``head`` stands before the first, and gives it its name. Returns whether all are up."""
-    data = payload.contiguous().view(torch.uint8).flatten().numpy().data
-
-    def send(number: int, place: slice) -> bool:
-        name, before = ("head", head) if head and not number else (number, b"")
-        streams.connection.create(f"{folder}{name}", before + data[place], unless)
-        return True
-
-    return _complete(streams, Transfer(streams, len(data), send))
+    """Stores a tensor in pieces, and returns whether all are up."""
+    return pieces.upload(streams, folder, payload.contiguous().view(torch.uint8).flatten().numpy().data, unless, head).wait()
 
 
 def download(streams: Streams, folder: str, size: int) -> Tensor | None:
     """Returns uint8 ``[size]``; None if a piece has been deleted."""
-    data = bytearray(size)
-
-    def fetch(number: int, place: slice) -> bool:
-        piece = streams.connection.get(f"{folder}{number}")
-        if piece is None or len(piece) != place.stop - place.start:
-            return False
-        data[place] = piece
-        return True
-
-    return torch.frombuffer(data, dtype=torch.uint8) if _complete(streams, Transfer(streams, size, fetch)) else None
-
-
-def _complete(streams: Streams, transfer: Transfer) -> bool:
-    """Raises ``Cancelled`` if the connection is given up."""
-    connection = streams.connection
-    connection.wait_for(lambda: transfer.complete or (transfer.failed and not connection.given_up))
-    return transfer.complete
+    data = pieces.download(streams, size, lambda number, _: streams.connection.get(f"{folder}{number}"))
+    return None if data is None else torch.frombuffer(data, dtype=torch.uint8)

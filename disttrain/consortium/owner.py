@@ -319,19 +319,18 @@ class Owner:
         server, notices, number = self._server, self._run_state.notices, round.venue.number
         absent = {worker: reason for worker, reason in self._absent(round).items() if worker not in heads}
         members = tuple(worker for worker in present(previous, notices) if worker not in absent)
-        return Record(
-            number=number,
+        return rules.record_after(
+            previous,
+            notices,
+            members,
+            absent,
+            number + 1 - self._kept_rounds,
             author=None,
             time=self._connection.clock.wall(),
-            previous=previous.digest,
             contributions=tuple(heads[worker].model_copy(update={"order": None}) for worker in sorted(heads.keys() - reasons)),
             mean=mean,
             coordinator=self._number,
             refused=tuple(Refusal(worker=worker, step=server.round, reason=reason) for worker, reason in sorted(reasons.items())),
-            members=members,
-            notices=len(notices),
-            lost=rules.lately_lost(previous, notices, absent, members),
-            kept_from=max(previous.kept_from, number + 1 - self._kept_rounds),
             tokens=server.totals.evaluations * self._units,
             steps=self._section.rounds,
         )
@@ -342,8 +341,8 @@ class Owner:
         server = self._server
         if not compresses(self._section.down):
             return FEWEST_KEPT
-        worth = len(server.held) * server.x.nbytes // max(1, server.downlink.payload_bytes(server.held))
-        return min(max(worth, FEWEST_KEPT), rules.MOST_KEPT) * (rules.LOADING_FACTOR if self._served else 1)
+        kept = rules.kept_rounds(len(server.held) * server.x.nbytes, server.downlink.payload_bytes(server.held), FEWEST_KEPT)
+        return kept * (rules.LOADING_FACTOR if self._served else 1)
 
     def _save(self, version: Version, present: Sequence[str], log: str) -> None:
         """Stores all that the run needs to go on without its hub. ``log`` is the one that has this round."""

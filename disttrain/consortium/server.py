@@ -14,7 +14,7 @@ from torch import Tensor
 from disttrain.config import RunConfig
 from disttrain.consortium.replies import Answer
 from disttrain.elastic.protocol import guards
-from disttrain.elastic.protocol.messages import Contribution, Progress, Record, Usual
+from disttrain.elastic.protocol.messages import Usual
 from disttrain.federated.divergence import LossWatch
 from disttrain.federated.rounds import Block, BlockResult, Counts, ObedientFederation, joined, reduce
 from disttrain.federated.work import Clients, Vectors
@@ -110,12 +110,11 @@ class Server(ObedientFederation):
         reasons: dict[int, str] = {}
         for fragment, name in enumerate(self.algorithm.replied):
             sent = {client: each.reply[name].values for client, each in answers.items() if each.reply[name].weights}
-            norms = {client: Progress(norm=float(each.norm()), span=self.config.local_steps) for client, each in sent.items()}
-            if parts := [Contribution(worker=client, step=self.round, size=0, progress=each) for client, each in norms.items()]:
-                guard = guards.Guard(fragment, scale, None, 1.0 if name == "delta" else GRADIENTS_LEEWAY)
-                history = Record(number=self.round, usual=self._usual, members=tuple(self.clients.tolist()))
-                refused, self._usual = guards.judge(guard, history, parts, {})
-                reasons |= {each.worker: each.reason for each in refused}
+            deltas = {client: guards.Delta(float(each.norm()), self.config.local_steps) for client, each in sent.items()}
+            guard = guards.Guard(fragment, scale, None, 1.0 if name == "delta" else GRADIENTS_LEEWAY)
+            is_alone = len({*deltas, *self.clients.tolist()}) == 1
+            refused, self._usual = guards.judge_lengths(guard, deltas, self._usual, is_alone)
+            reasons |= refused
         return reasons
 
     @property

@@ -23,9 +23,12 @@ from disttrain.driver.rates import WARM_UP_STEPS as WARM_UP_STEPS
 from disttrain.driver.stepping import PassesMissing as PassesMissing, StepCounts as StepCounts, Stepping, followed as followed
 from disttrain.driver.trained import in_16_bits, is_quantized, rounding_warning
 from disttrain.log import logger
-from disttrain.parameters import ParameterVector, first_difference, sha256_of
-from disttrain.strategies.base import Strategy
+from disttrain.parameters import Layout, ParameterVector, first_difference, sha256_of
+from disttrain.strategies.anywhere import world_for
+from disttrain.strategies.base import Strategy, buffer_policy
+from disttrain.strategies.roles import TrainsOn, rounds_of
 from disttrain.versions import ATTACH_STATE
+from disttrain.worlds.gathering_world import sampled_places
 from disttrain.worlds.rules import tensors_in
 from disttrain.worlds.same_start import speaks, start_alike
 from disttrain.worlds.stacked_world import StackedWorld
@@ -57,7 +60,7 @@ class Attachment(Stepping):
 
     @property
     def has_all_steps(self) -> bool:
-        return self.counts.steps == self.strategy.total_steps
+        return self.counts.steps == self.strategy.context.total_steps
 
     def exported(self) -> AbstractContextManager[None]:
         """Context in which the module holds the weights that the strategy would export now. It waits for no other worker."""
@@ -73,15 +76,17 @@ class Attachment(Stepping):
             yield
 
     def _tell_of_own_models(self) -> None:
-        strategy, world = self.strategy, self.strategy.world
+        strategy, world = self.strategy, self.world
         are_apart = (world.size > 1 or world.elastic) and not (strategy.replicated or strategy.one_result)
         is_under_way = self._weights is not None and not self.has_all_steps
         if are_apart and is_under_way and not self._has_told_of_own_models and speaks(world):
             self._has_told_of_own_models = True
             result = (
-                "the merged result may be better or worse" if strategy.lockstep and strategy.ends_merged else "they stay apart"
+                "the merged result may be better or worse"
+                if strategy.lockstep and rounds_of(strategy).ends_merged
+                else "they stay apart"
             )
-            (strategy.tell or logger.info)(
+            strategy.context.tell(
                 f"under this strategy, evaluations and checkpoints during the run are of each worker's own model; {result}"
             )
 
@@ -147,7 +152,7 @@ class Attachment(Stepping):
 
     def merge_average(self, average: nn.Module) -> None:
         """Makes a copy of the model, such as an average of its weights, equal on all workers. All must call it, at any time."""
-        merge_average(average, self.strategy.world, self.strategy.buffer_policy == "average")
+        merge_average(average, self.world, buffer_policy(self.strategy) == "average")
 
     def merge_copies(self, world: World, average: bool = True) -> None:
         """Merges the copies of the weights over ``world``, for a loop that has not called :meth:`allow_uneven_ends`."""
@@ -173,7 +178,7 @@ class Attachment(Stepping):
         self.undo_drift()
         ignored = () if self._ddp is None else self._ddp.parameters_to_ignore
         own = {name: buffer[None] for name, buffer in self.module.named_buffers() if name not in ignored}
-        settle_buffers(self.strategy.buffer_policy, self.module, own, self.strategy.world, None, on_all=True)
+        settle_buffers(buffer_policy(self.strategy), self.module, own, self.world, None, on_all=True)
         return self.detach()
 
     # --- the whole model, as an elastic run knows it -------------------------------------------------------------------------
@@ -184,20 +189,37 @@ class Attachment(Stepping):
     def sha256_of_the_vector(self) -> str:
         return sha256_of({"x": self.strategy.x})
 
-    def sample_of_the_anchor(self, places: slice) -> Tensor | None:
-        anchor = self.strategy.shared.get("anchor")
-        return None if anchor is None else anchor[0, places].clone()
-
-    def shared_state(self) -> dict[str, Tensor]:
-        """Returns the strategy's. Whoever overwrites its tensors calls :meth:`keep_shared_state`, for they may be copies."""
-        return self.strategy.shared
-
-    def keep_shared_state(self, state: dict[str, Tensor]) -> None:
-        """Does nothing here, where they are the strategy's own."""
+    @property
+    def whole_layout(self) -> Layout:
+        return self.world.part.whole(self.strategy.layout)
 
     @property
-    def shared_bytes(self) -> int:
-        return sum(each.nbytes for each in self.strategy.shared.values())
+    def anchor(self) -> Tensor | None:
+        """This process's part of the model that all workers have in common, if they compare one."""
+        return self.strategy.x if self.steps_with_the_mean else self.strategy.shared.get("anchor")
+
+    def sample_of_the_anchor(self) -> Tensor | None:
+        anchor = self.anchor
+        return None if anchor is None else self._entries(anchor, sampled_places(self.whole_layout.d, self.balancer.tick))
+
+    def _entries(self, vector: Tensor, places: slice) -> Tensor:
+        return vector[0, places].clone()
+
+    def reshard(self) -> None:
+        """Frees the whole parameters that a pass has left in a sharded module."""
+
+    def outline(self, states: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Returns tensors with the shapes that some of the strategy's ``states`` have for the whole model."""
+        return dict(states)
+
+    def gather(self, states: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Returns these states for the whole model, in the worker's leader."""
+        return dict(states)
+
+    def overwrite(self, states: Mapping[str, Tensor], wholes: Mapping[str, Tensor]) -> None:
+        """Gives them the values of the leader's ``wholes``."""
+        for name, state in states.items():
+            state.copy_(wholes[name])
 
     # --- checkpoints ---------------------------------------------------------------------------------------------------------
 
@@ -220,7 +242,7 @@ class Attachment(Stepping):
             **lineage,
             "rate_factors": self._rates.state(),
             "pace": self.balancer.state(),
-            "backlog": self.strategy.backlog_state(),
+            "backlog": self.strategy.backlog_state() if isinstance(self.strategy, TrainsOn) else None,
         }
 
     def make_room(self, saved: dict[str, Any]) -> None:
@@ -235,7 +257,8 @@ class Attachment(Stepping):
             self._weights.restore(saved)
         if self.lineage is not None:
             self.lineage.restore(saved)
-        self.strategy.restore_backlog(saved.get("backlog"))
+        if isinstance(self.strategy, TrainsOn):
+            self.strategy.restore_backlog(saved.get("backlog"))
         self.status.forget()
         self.balancer.restore(saved.get("pace"))
         self.listen()
@@ -260,7 +283,7 @@ class Attachment(Stepping):
         self.make_room(state_dict.get("driver", {}))
         self.strategy.settle()
         live, saved = self.strategy.shared | self.strategy.local, dict(state_dict["strategy"])
-        for name in self.strategy.optional_state:
+        for name in rounds_of(self.strategy).optional_state:
             if (name in live) != (name in saved):
                 (live if name in live else saved).pop(name)
         if found := first_difference(live, saved):
@@ -283,9 +306,9 @@ class Attachment(Stepping):
         self.optimizer.load_state_dict(saved)
 
     def _worker(self) -> list[int]:
-        if self.strategy.world.elastic:
+        if self.world.elastic:
             return [0, 1]  # any site's state may begin a run anew
-        return [int(self.strategy.world.positions[0]), self.strategy.world.size]
+        return [int(self.world.positions[0]), self.world.size]
 
 
 def attach(
@@ -307,16 +330,17 @@ def attach(
     ignored = () if ddp is None else ddp.parameters_to_ignore
     broadcast_buffers = ddp is None or bool(ddp.broadcast_buffers)
     if ddp is not None:
-        strategy.may_average_gradients &= not own_hook_of(ddp)
+        strategy.context.may_average_gradients &= not own_hook_of(ddp)
     start_alike(module, world, ignored)
     vector = ParameterVector({name: p for name, p in module.named_parameters() if p.requires_grad and name not in ignored})
     if (warning := rounding_warning(vector.parameters.values(), is_quantized(module))) and speaks(world):
         logger.warning(warning)
     if ddp is not None:
-        strategy.find_unused_parameters = bool(ddp.find_unused_parameters or ddp.static_graph)
-    strategy.weights_have_16_bits = 2 * sum(p.numel() for p in in_16_bits(vector.parameters.values())) > vector.layout.numel
-    strategy.parameters_abroad = {name: p for name, p in module.named_parameters() if p.device != vector.x.device}
-    strategy.begin(vector.x, vector.layout, world, seed)
+        strategy.context.find_unused_parameters = bool(ddp.find_unused_parameters or ddp.static_graph)
+    narrow = sum(p.numel() for p in in_16_bits(vector.parameters.values()))
+    strategy.context.weights_have_16_bits = 2 * narrow > vector.layout.numel
+    strategy.context.parameters_abroad = {name: p for name, p in module.named_parameters() if p.device != vector.x.device}
+    strategy.begin(vector.x, vector.layout, world_for(strategy, world), seed)
     if ddp is not None:
         check_own_exchanges(ddp, strategy)
     if ddp is not None and not strategy.reduces_gradients:
@@ -325,7 +349,7 @@ def attach(
     if strategy.gradients is not None and sparse:
         raise ValueError("this strategy cannot exchange sparse gradients: build embeddings with sparse=False, or take ddp")
     is_our_ddp = ddp is None
-    if ddp is None and strategy.reduces_gradients and isinstance(world, TorchWorld):
+    if ddp is None and strategy.reduces_gradients and isinstance(world, TorchWorld) and not world.elastic:
         ddp = in_ddp(module, strategy, world)
     attached = Attachment(module, strategy, vector, ddp, broadcast_buffers, is_our_ddp)
     attached.scaling.begin(scaler, passes, exchanges_gradients=ddp is not None and strategy.reduces_gradients)

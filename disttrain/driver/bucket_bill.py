@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 from disttrain.elastic.protocol.costs import DailyUse
 from disttrain.elastic.protocol.messages import Mean, Record
-from disttrain.log import logger
 from disttrain.strategies.auto.strategy import FIRST_STEPS
 from disttrain.strategies.base import Strategy
+from disttrain.strategies.roles import rounds_of
 from disttrain.worlds.elastic_world import ElasticWorld
 
 LATER_SECONDS = 60.0
@@ -66,7 +66,7 @@ class BucketBill:
 
     def _measured(self, began: Window, now: Window) -> DailyUse | None:
         """Counts the rounds whose exchanges have all landed; None if it is too early. A site that is alone expects another."""
-        steps = (now.step - began.step - self._strategy.cadence.in_flight) // now.period * now.period
+        steps = (now.step - began.step - rounds_of(self._strategy).cadence.in_flight) // now.period * now.period
         if steps <= 0 or now.at - began.at <= (0.0 if self._told is None else LATER_SECONDS):
             return None
         counted = [(size, mean) for step, size, mean in list(self._exchanges) if began.step < step <= began.step + steps]
@@ -76,4 +76,4 @@ class BucketBill:
 
     def _tell(self, text: str) -> None:
         if self._world.leads:
-            (self._strategy.tell or logger.info)(text)
+            self._strategy.context.tell(text)

@@ -17,6 +17,7 @@ from disttrain.compression.bounded_mean import guarded_mean
 from disttrain.elastic.protocol.guards import scale_of
 from disttrain.parameters import Unit
 from disttrain.strategies.base import Strategy
+from disttrain.strategies.roles import rounds_of
 from disttrain.worlds.messages import NO_FRAGMENT, Header, Update, length_of
 from disttrain.worlds.world import Lane, World
 
@@ -35,7 +36,7 @@ class Constraints:
         self._steps_left = torch.zeros(0, device="cpu")  # for each block, in which its last write still counts
 
     def after_step(self) -> None:
-        if self._strategy.merge_lane is not None:
+        if rounds_of(self._strategy).merge_lane is not None:
             self._sums = block_sums(self._strategy.x)
 
     def written_since_the_step(self) -> bool:
@@ -54,7 +55,7 @@ class Constraints:
     def finish(self) -> Tensor:
         """Returns the strategy's result ``[1, d]``, with the workers' mean in parameters that any of them has written to."""
         strategy = self._strategy
-        if (lane := strategy.merge_lane) is None:
+        if (lane := rounds_of(strategy).merge_lane) is None:
             return strategy.finish()
         self.before_step()
         x, units = strategy.x, strategy.layout.units
@@ -89,7 +90,7 @@ def means_of(written: Sequence[Unit], lane: Lane, held: Tensor, common: Tensor) 
 def _sound_mean(lane: World, held: Tensor, common: Tensor) -> Tensor:
     """Averages weights that the workers hold, without those that have run away from the ``common`` ones."""
     update = Update(steps=0, scale=scale_of(length_of(common), common.numel()), leeway=1.0)
-    return guarded_mean(lane, held, Header(NO_FRAGMENT, update=update), otherwise=common)
+    return lane.once(lambda world: guarded_mean(world, held, Header(NO_FRAGMENT, update=update), otherwise=common))
 
 
 def block_sums(x: Tensor) -> Tensor:

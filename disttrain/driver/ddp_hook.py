@@ -21,6 +21,7 @@ from disttrain.driver.trained import Others
 from disttrain.parameters import Unit
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.every_step import DDPCast
+from disttrain.strategies.roles import rounds_of
 from disttrain.worlds.torch_world import TorchWorld
 from disttrain.worlds.traffic import timed_event
 
@@ -115,13 +116,13 @@ class GradientHook:
     @property
     def _lane(self) -> TorchWorld:
         """The workers over which torch averages this step's gradients."""
-        lane = next((each for each in self._strategy.gradient_lanes if len(each.rows)), self._world)
+        lane = next((each for each in rounds_of(self._strategy).gradient_lanes if len(each.rows)), self._world)
         assert isinstance(lane, TorchWorld)
         return lane
 
     def _weigh(self, gradients: list[Tensor]) -> None:
         """Lets this worker's gradients count by its share of the batch."""
-        if (weights := self._strategy.gradient_weights) is not None:
+        if (weights := self._strategy.context.gradient_weights) is not None:
             for gradient in gradients:
                 gradient.mul_(float(weights))
 
@@ -185,7 +186,7 @@ def in_ddp(module: nn.Module, strategy: Strategy, world: TorchWorld) -> Distribu
         "process_group": world.group,
         "init_sync": False,  # start_alike has done it
         "gradient_as_bucket_view": True,
-        "find_unused_parameters": strategy.find_unused_parameters,
+        "find_unused_parameters": strategy.context.find_unused_parameters,
         sync_buffers: False,  # the driver turns it on if there are buffers to broadcast
     }
     return DistributedDataParallel(module, **options)

@@ -16,6 +16,7 @@ from disttrain.driver.ddp_hook import GradientHook
 from disttrain.errors import UserError
 from disttrain.log import logger
 from disttrain.strategies.base import Strategy
+from disttrain.strategies.roles import rounds_of
 from disttrain.worlds.same_start import speaks
 from disttrain.wrapping import UncopiedHook
 
@@ -80,7 +81,7 @@ class DDPSwitches:
 
 def shares_buffers(strategy: Strategy) -> bool:
     """Returns whether all workers meet in the next step's gradients, and so can meet before its forward pass too."""
-    return strategy.gradients_due and not strategy.gradient_lanes
+    return strategy.gradients_due and not rounds_of(strategy).gradient_lanes
 
 
 def check_own_exchanges(ddp: DistributedDataParallel, strategy: Strategy) -> None:

@@ -11,6 +11,7 @@ from disttrain.driver.collectives import counting
 from disttrain.errors import UserError
 from disttrain.log import logger
 from disttrain.strategies.base import Strategy
+from disttrain.strategies.roles import rounds_of
 from disttrain.worlds.same_start import speaks
 
 COUNTED_OR_SILENT = ("torch.optim.", "disttrain.")
@@ -62,6 +63,6 @@ def _check(optimizer: Any, strategy: Strategy) -> None:
                         '"local_sgd", with period and warmup_steps')  # fmt: skip
     if "ZeroRedundancyOptimizer" not in kinds or strategy.replicated:
         return
-    if dist.get_world_size(optimizer.process_group) > strategy.group_size:
+    if dist.get_world_size(optimizer.process_group) > rounds_of(strategy).group_size:
         raise UserError("ZeroRedundancyOptimizer needs the same gradients on all workers, and sends the whole model in every "
                         'step: give each worker a plain optimizer, or take the strategy "ddp" or "compressed"')  # fmt: skip

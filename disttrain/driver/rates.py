@@ -5,15 +5,18 @@
   goes on from there: all later rates change by the same factor.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from itertools import islice
 from typing import Any
 
 from torch.optim import Optimizer
 
+from disttrain.errors import UserError
 from disttrain.log import logger
 
 WARM_UP_STEPS = 12
 """The steps in which the rates of a worker that has joined a run rise from zero."""
+SCHEDULED = ("lr", "betas", "momentum")
 
 
 class Rates:
@@ -28,7 +31,7 @@ class Rates:
         self._factors = [1.0 for _ in self._peaks]
         self._has_told = False
         self._written = self._present()
-        self._borrowed: list[tuple[dict[str, Any], Any]] = []
+        self._borrowed: list[tuple[dict[str, Any], str, Any]] = []
         self._used: Any = None
 
     @property
@@ -44,7 +47,7 @@ class Rates:
         self._notice_changes()
         for group, peak, factor in zip(self._optimizer.param_groups, self._peaks, self._factors, strict=True):
             if self._multiplier is None or "initial_lr" in group:
-                self._borrowed.append((group, group["lr"]))
+                self._borrowed.append((group, "lr", group["lr"]))
                 group["lr"] = group["lr"] * share
             else:
                 group["lr"] = peak * share * factor
@@ -54,9 +57,32 @@ class Rates:
 
     def give_back(self) -> None:
         """Restores the rates that are not the schedule's to keep."""
-        for group, rate in self._borrowed:
-            group["lr"] = rate
-        self._borrowed.clear()
+        while self._borrowed:
+            group, key, value = self._borrowed.pop()
+            group[key] = value
+
+    def scheduled(self, update: int) -> tuple[float, ...]:
+        """Returns all numbers that a scheduler may have set, for an update."""
+        self.set(update)
+        numbers = tuple(float(each) for group, key in self._scheduled_keys for each in _numbers(group[key]))
+        self.give_back()
+        return numbers
+
+    def lend(self, numbers: Sequence[float]) -> None:
+        """Takes another worker's :meth:`scheduled` for this step. So a worker that replays steps needs no scheduler for them."""
+        if len(numbers) != sum(len(_numbers(group[key])) for group, key in self._scheduled_keys):
+            raise UserError("the workers' optimizers have other parameter groups, and must make the same steps: build them alike")
+        remaining = iter(numbers)
+        for group, key in self._scheduled_keys:
+            own = _numbers(group[key])
+            theirs = tuple(islice(remaining, len(own)))
+            if theirs != tuple(map(float, own)):
+                self._borrowed.append((group, key, group[key]))
+                group[key] = theirs if isinstance(group[key], tuple | list) else theirs[0]
+
+    @property
+    def _scheduled_keys(self) -> list[tuple[dict[str, Any], str]]:
+        return [(group, key) for group in self._optimizer.param_groups for key in SCHEDULED if group.get(key) is not None]
 
     def state(self) -> list[float]:
         """Returns each group's factor."""
@@ -87,3 +113,7 @@ class Rates:
 
     def _present(self) -> list[float]:
         return [float(group.get("lr") or 0.0) for group in self._optimizer.param_groups]
+
+
+def _numbers(setting: Any) -> Sequence[Any]:
+    return setting if isinstance(setting, tuple | list) else (setting,)

@@ -28,7 +28,7 @@ class Recovery:
 
     def after_step(self) -> None:
         attached, strategy = self._attached, self._attached.strategy
-        if (refusal := strategy.soundness.refusal) is None:
+        if (refusal := strategy.context.soundness.refusal) is None:
             return
 
         def go_back() -> Tensor:
@@ -36,9 +36,10 @@ class Recovery:
             return strategy.x
 
         attached.take(go_back)
-        attached.forget_the_optimizers_state()
-        strategy.soundness.refusal = None  # with those of the deltas that were in flight
-        strategy.soundness.forget_steps()
+        if not attached.steps_with_the_mean:  # or model and optimizer are the common ones, and have seen nothing unsound
+            attached.forget_the_optimizers_state()
+        strategy.context.soundness.refusal = None  # with those of the deltas that were in flight
+        strategy.context.soundness.forget_steps()
         step = attached.counts.steps
         is_forgiven = step - self._last_step > ROUNDS_TO_FORGIVE * strategy.period
         self._in_a_row = 1 if is_forgiven else self._in_a_row + 1
@@ -49,8 +50,8 @@ class Recovery:
     def _tell(self, refusal: Refusal, step: int) -> None:
         what = f"the update of {self._attached.strategy.world.own_label} is {refusal.reason}"
         if self._in_a_row <= MOST_RECOVERIES:
-            logger.warning(f"step {step}: {what}, and is left out. The site goes back to the run's model, with a fresh "
-                           f"optimizer. {self._likely_cause(refusal)}")  # fmt: skip
+            then = "The site goes back to the run's model, with a fresh optimizer. " * (not self._attached.steps_with_the_mean)
+            logger.warning(f"step {step}: {what}, and is left out. {then}{self._likely_cause(refusal)}")
         else:
             whole = "the run has diverged, for no site sends a sound update: " if refusal.is_of_all else ""
             self.failure = f"{whole}{what}, for the third time in a row. {self._likely_cause(refusal)}"

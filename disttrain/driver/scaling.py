@@ -44,10 +44,11 @@ class Scaling:
         own = torch.tensor([[passes, scale]], dtype=torch.float32, device="cpu")
         everybody = strategy.world.gather(own) if exchanges_gradients else own
         self._others_scale = bool(everybody[..., 1].any())
-        if (everybody != own).any() or (self._scaler is not None and strategy.lockstep and not strategy.replicated):
+        has_own_gradients = not strategy.replicated or strategy.world.elastic  # when its step begins
+        if (everybody != own).any() or (self._scaler is not None and strategy.lockstep and has_own_gradients):
             self.keep_own_factor()
-        elif self._scaler is not None or passes > 1:
-            strategy.loss_scale = self._common_factor
+        elif (self._scaler is not None or passes > 1) and not strategy.world.elastic:
+            strategy.context.loss_scale = self._common_factor
 
     def keep_own_factor(self) -> None:
         """Lets this worker's factor differ from the others'."""

@@ -10,7 +10,6 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from disttrain.errors import UserError
-from disttrain.optim import MatrixOptimizer
 
 EACH_ONCE = "step each of the optimizers that attach() was given once in every step"
 
@@ -98,12 +97,3 @@ class SeveralOptimizers(Optimizer):
 def members_of(optimizer: Optimizer) -> list[Optimizer]:
     """Returns the optimizers that the loop steps."""
     return optimizer.members if isinstance(optimizer, SeveralOptimizers) else [optimizer]
-
-
-def adopt_dtypes(optimizer: Optimizer, dtypes: Sequence[str | None]) -> None:
-    """Gives matrix optimizers each group's ``ns_dtype``, as another process has chosen it."""
-    remaining = iter(dtypes)
-    for member in members_of(optimizer):
-        own = list(islice(remaining, len(member.param_groups)))
-        if isinstance(member, MatrixOptimizer):
-            member.adopt(own)

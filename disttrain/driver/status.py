@@ -18,6 +18,7 @@ from torch import Tensor
 
 from disttrain.balance.balancer import Balancer
 from disttrain.strategies.base import Strategy
+from disttrain.strategies.roles import rounds_of
 from disttrain.worlds.timer import Effort
 from disttrain.worlds.world import InFlight
 
@@ -89,7 +90,7 @@ class StatusExchange:
         self._last_step = self._next = sys.maxsize
         self._until_next = 1
         self._since = self._heard_of = 0  # the steps of the last message that was sent, and of the newest that was heard
-        self._started = strategy.step_timer.clock()
+        self._started = strategy.context.step_timer.clock()
         self._sent: list[_Sent] = []
 
     def keep_records(self, log_every: int, last_step: int, step: int) -> None:
@@ -98,8 +99,8 @@ class StatusExchange:
         Workers that wait for each other do so in every multiple of ``log_every``, so that the logged loss covers these steps.
         """
         self._log_every, self._last_step = log_every, last_step
-        self._is_late = self._strategy.agrees_late
-        self._since, self._next, self._started = step, step + 1, self._strategy.step_timer.clock()
+        self._is_late = rounds_of(self._strategy).agrees_late
+        self._since, self._next, self._started = step, step + 1, self._strategy.context.step_timer.clock()
 
     @property
     def stop(self) -> bool:
@@ -143,7 +144,7 @@ class StatusExchange:
 
     def _exchange(self, step: int, stop: bool = False, finished: bool = False, at_once: bool = False) -> None:
         is_due = (self._loop_ends_steps and step >= self._next) or self._balancer.ends_window(step)
-        if self._strategy.agrees_late:
+        if rounds_of(self._strategy).agrees_late:
             self._hear_late(step)
             if is_due:
                 self._send_late(step, stop, finished)
@@ -158,13 +159,13 @@ class StatusExchange:
     def _send_late(self, step: int, stop: bool, finished: bool) -> None:
         """Efforts are heard when workers wait for each other anyway, and a message without them when the next is sent."""
         self._schedule(step, self._until_next)
-        effort, total_steps = self._take_effort(step), self._strategy.total_steps
-        landing = step + (self._strategy.steps_to_landing or self._balancer.window)
+        effort, total_steps = self._take_effort(step), self._strategy.context.total_steps
+        landing = step + (rounds_of(self._strategy).steps_to_landing or self._balancer.window)
         if total_steps is not None and landing > total_steps:
             effort = None
         has_news = effort is not None or self._loop_ends_steps
         if has_news and step < self._last_step and not self.stop:  # after the last step, nothing may be sent
-            flight = self._strategy.agree_later(self._message(step, stop, finished, SECONDS_BETWEEN_LATE, effort))
+            flight = rounds_of(self._strategy).agree_later(self._message(step, stop, finished, SECONDS_BETWEEN_LATE, effort))
             due = self._next if effort is None else min(landing, self._last_step)
             self._sent.append(_Sent(step, due, effort is not None, flight))
 
@@ -203,7 +204,7 @@ class StatusExchange:
 
     def _message(self, step: int, stop: bool, finished: bool, seconds_between: float, effort: Effort | None) -> Tensor:
         """Returns float64 ``[1, k]``. In the table of efforts, a worker fills only its own row."""
-        now = self._strategy.step_timer.clock()
+        now = self._strategy.context.step_timer.clock()
         until_next = seconds_between * max(1, step - self._since) / max(1e-9, now - self._started)
         total, weight = self.own.state()
         numbers = [*Status(total, weight, float(stop), float(finished), min(max(1.0, until_next), 1e6))]

@@ -31,6 +31,7 @@ from disttrain.driver.riding_status import RidingStatus
 from disttrain.driver.scaling import Scaling
 from disttrain.driver.several import SeveralOptimizers, members_of
 from disttrain.driver.status import StatusExchange
+from disttrain.driver.step_gradients import StepGradients
 from disttrain.driver.ticks import Ticks
 from disttrain.driver.weights import Weights
 from disttrain.errors import UserError
@@ -40,10 +41,12 @@ from disttrain.optim.base import refuse_closures
 from disttrain.parameters import ParameterVector, training_mode
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.optimizer_kind import OptimizerKind
+from disttrain.strategies.roles import ForwardOnly
 from disttrain.worlds.drift import Drift, replicated_state
-from disttrain.worlds.elastic_world import ElasticWorld
+from disttrain.worlds.elastic_world import hub_of
 from disttrain.worlds.same_start import speaks
 from disttrain.worlds.torch_world import TorchWorld
+from disttrain.wrapping import replaced
 
 MOST_NON_FINITE = 20
 """After so many steps in a row whose gradients are not finite, a worker ends as diverged."""
@@ -97,12 +100,15 @@ class Stepping:
         is_our_ddp: bool = False,
     ) -> None:
         self.module = module
-        self.strategy = strategy
+        self.strategy, self.world = strategy, strategy.world.side
         self.counts, self.gradient_norm, self.seconds = StepCounts(), float("nan"), 0.0
         self.passes, self.passes_made, self.completes = 1, 0, True
         self._ddp = ddp
         self._stalls = 0  # those of the consecutive skips that had no tick
         self._hook: GradientHook | None = None
+        self._gradients: StepGradients | None = None
+        if vector is not None and strategy.gradients is not None and self.world.elastic:
+            self._gradients = StepGradients(strategy, vector.parameters)
         self._weights = None if vector is None else Weights(module, strategy, vector, ddp.parameters_to_ignore if ddp else ())
         self._clip_norm: float | None = None
         self._drift: Drift | None = None
@@ -131,9 +137,14 @@ class Stepping:
 
     @cached_property
     def status(self) -> StatusExchange:
-        if isinstance(world := self.strategy.world, ElasticWorld):
-            return RidingStatus(self.strategy, self.balancer, world)
+        if self.world.elastic:
+            return RidingStatus(self.strategy, self.balancer, hub_of(self.world))
         return StatusExchange(self.strategy, self.balancer)
+
+    @property
+    def steps_with_the_mean(self) -> bool:
+        """Whether gradients are exchanged in the optimizer's step. A worker then steps even if it has not trained."""
+        return self._gradients is not None
 
     @property
     def model(self) -> nn.Module:
@@ -165,7 +176,7 @@ class Stepping:
             if isinstance(member, MatrixOptimizer):
                 member.agree(self.strategy.world)
         self._rates = Rates(optimizer, multiplier)
-        self.strategy.soundness.optimizer = self.strategy.soundness.optimizer or OptimizerKind.of(optimizer)
+        self.strategy.context.soundness.optimizer = self.strategy.context.soundness.optimizer or OptimizerKind.of(optimizer)
         self.strategy.follow(optimizer)
         self.optimizer = optimizer
         self._forgetting = Forgetting([*members, *wrappers])
@@ -252,7 +263,7 @@ class Stepping:
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: dict[str, Any]) -> Any:
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
         loss = None
-        if self.strategy.forward_only:
+        if isinstance(self.strategy, ForwardOnly):
             loss = self._probe(closure)
         elif closure is not None:  # forward and backward are in here, and come before the strategy's exchange
             with torch.enable_grad():
@@ -271,14 +282,15 @@ class Stepping:
             raise UserError("this strategy needs no gradients, but calls the model itself: instead of loss.backward(), call "
                             "loss = optimizer.step(closure), with a function that returns the loss")  # fmt: skip
         self.reclaim()
-
-        def loss() -> Tensor:
-            if self._weights is not None:
-                self._weights.vector.write()
-            return closure().reshape(1)
-
+        assert isinstance(self.strategy, ForwardOnly)
         with training_mode(self.module, False), self.live():
-            return self.strategy.probe(loss)[0]
+            return self.strategy.probe(lambda: self._loss_at_the_vector(closure).reshape(1))[0]
+
+    def _loss_at_the_vector(self, closure: Callable[[], Tensor]) -> Tensor:
+        """Returns this worker's loss with the parameters that the strategy has now."""
+        if self._weights is not None:
+            self._weights.vector.write()
+        return closure()
 
     def _prepare_step(self) -> None:
         self.passes_made = 0
@@ -288,26 +300,34 @@ class Stepping:
         traffic = self.strategy.world.traffic
         if traffic.trace is not None:
             traffic.trace.fill("compute", "forward and backward")
-        parameters = [p for group in self.optimizer.param_groups for p in group["params"] if p.grad is not None]
-        if not self.balancer.open_step(has_gradients=bool(parameters) or self.strategy.forward_only):
+        parameters = self._with_gradients()
+        if not self.balancer.open_step(has_gradients=bool(parameters) or isinstance(self.strategy, ForwardOnly)):
             while parameters:  # zeros that zero_grad() has left would move the optimizer's moments
                 parameters.pop().grad = None
         with traffic.during("optimizer", "clip"):
-            self.gradient_norm = self._clip(parameters)
-        if self.gradient_norm > 0 and self._switches is not None:  # otherwise there was no backward pass
+            overflow = self._take_out_factors(parameters)
+            if self._gradients is None:
+                self.gradient_norm = self._clip(parameters, self.norm(_dense(parameters)), overflow)
+        if self._gradients is not None:
+            is_finite = not parameters or float(self.norm(_dense(parameters)) + overflow) < float("inf")
+        else:
+            is_finite = self.gradient_norm < float("inf")
+        if self._switches is not None and self.gradient_norm > 0:  # otherwise there was no backward pass
             self._switches.check_the_exchange()
         if self._keeps_own_buffers() and speaks(self.strategy.world):
             self._buffers.tell_of_own_values(self.counts.steps)
         if parameters:
-            self._count_step(self.gradient_norm < float("inf"))
+            self._count_step(is_finite)
         with traffic.during("strategy", "before the step"):
             self._widen_if_needed(self.counts.steps)
+            if self._gradients is not None:  # fixed workers cannot leave one out, and so all skip a step that is not finite
+                parameters = self._take_the_mean(has_gradients=bool(parameters) and (is_finite or not self.world.elastic))
             self._proceeds = self._open_step()
         if self._proceeds and self.gradient_norm < float("inf"):
             self._set_rates()
             self.counts.updates += 1
             if not self.balancer.has_skipped:
-                self.counts.consecutive_skips = 0
+                self.counts.consecutive_skips = 0 if is_finite else self.counts.consecutive_skips + 1
         else:
             self.counts.consecutive_skips += 1
             for parameter in parameters:  # no optimizer moves a parameter that has no gradient
@@ -315,6 +335,20 @@ class Stepping:
         self._stepping.enter_context(traffic.during("optimizer", type(self.optimizer).__name__))
         self._stepping.enter_context(self._optimizers_traffic.counting())
         self._start = time.perf_counter() - traffic.exposed_seconds  # workers that share the work wait for each other
+
+    def _take_the_mean(self, has_gradients: bool) -> list[Tensor]:
+        """Exchanges the gradients, and clips their mean. Returns the parameters that have one."""
+        assert self._gradients is not None
+        if isinstance(self.status, RidingStatus):
+            self.status.rates = self._rates.scheduled(self.counts.updates) if has_gradients else None
+        with self.live() if self.world.elastic else nullcontext():  # there, every round compares some weights
+            norm = self._gradients.reduce(has_gradients)
+        parameters = self._with_gradients()
+        self.gradient_norm = self._clip(parameters, norm)
+        return parameters
+
+    def _with_gradients(self) -> list[Tensor]:
+        return [p for group in self.optimizer.param_groups for p in group["params"] if p.grad is not None]
 
     def _keeps_own_buffers(self) -> bool:
         """Whether this step is one in which torch's DDP would broadcast buffers, and we do not."""
@@ -325,10 +359,10 @@ class Stepping:
     def _count_step(self, is_finite: bool) -> None:
         strategy = self.strategy
         is_fault = not (is_finite or self.scaling.explains_overflows or self.scaling.shares_overflows)
-        strategy.soundness.count_step(is_finite, is_fault)
+        strategy.context.soundness.count_step(is_finite, is_fault)
         self._statistics.after_step(is_finite, memory=2 * strategy.period * strategy.world.elastic)
-        is_the_first = is_fault and strategy.soundness.faults == 1
-        if is_the_first and strategy.lockstep and not strategy.replicated:
+        is_the_first = is_fault and strategy.context.soundness.faults == 1
+        if is_the_first and strategy.lockstep and (not strategy.replicated or self.world.elastic):
             logger.warning(f"step {self.counts.steps}: the gradients of {strategy.world.own_label} are not finite, so it leaves "
                            "out this step; the closing lines count such steps. Look for NaN in its data")  # fmt: skip
 
@@ -353,7 +387,7 @@ class Stepping:
         strategy = self.strategy
         if not strategy.world.elastic or self.counts.consecutive_skips >= MOST_NON_FINITE + 2 * strategy.period + self._stalls:
             return False
-        return strategy.soundness.refusal is not None or self._has_spoiled_weights()
+        return strategy.context.soundness.refusal is not None or self._has_spoiled_weights()
 
     def _has_spoiled_weights(self) -> bool:
         return not bool(torch.linalg.vector_norm(self.strategy.x, float("inf")) < SPOILED_WEIGHT)
@@ -404,18 +438,35 @@ class Stepping:
 
     @torch.no_grad()
     def skip_update(self) -> None:
-        """Skips a step in which only other workers have trained. The strategy and the schedule go on, the optimizer does not."""
-        if self.strategy.forward_only:
+        """Skips a step in which only other workers have trained. The strategy and the schedule go on."""
+        if isinstance(self.strategy, ForwardOnly):
             with self.live():
                 self.strategy.probe(lambda: torch.zeros(1, device="cpu"))  # it rounds the parameters as the others' does
         self.counts.steps += 1
         self.balancer.open_step(has_gradients=False, skips=True)
+        if self._gradients is not None:
+            self._take_the_mean(has_gradients=False)
         if self._open_step():
             self._rates.set(self.counts.updates)
+            if self._gradients is not None:
+                self._step_unnoticed()
             self.counts.updates += 1
             self._close_step()
             self._rates.give_back()
         self._end_step()
+
+    def _step_unnoticed(self) -> None:
+        """Makes the optimizer's step without its hooks, for the loop does not count it. It may be inside one of them."""
+        self._lend_common_rates()
+        for member in members_of(self.optimizer) if self.gradient_norm < float("inf") else ():
+            with replaced(member, "_optimizer_step_pre_hooks", {}), replaced(member, "_optimizer_step_post_hooks", {}):
+                member.step()
+        for parameter in self._with_gradients():
+            parameter.grad = None
+
+    def _lend_common_rates(self) -> None:
+        if isinstance(self.status, RidingStatus) and (rates := self.status.common_rates()) is not None:
+            self._rates.lend(rates)
 
     def _widen_if_needed(self, step: int) -> None:
         """Gives the strategy the parameters that the optimizer has begun to move."""
@@ -434,21 +485,34 @@ class Stepping:
                 del vars(each)["zero_grad"]
 
     def _set_rates(self) -> None:
+        if self._gradients is not None:
+            self._rates.set(self.counts.updates)
+            self._lend_common_rates()
+            return
         warm_up = 1.0
         if self.fresh_steps < WARM_UP_STEPS and self.gradient_norm > 0:
             self.fresh_steps += 1
             warm_up = self.fresh_steps / WARM_UP_STEPS
         self._rates.set(self.counts.updates, warm_up)
 
-    def _clip(self, parameters: list[Tensor]) -> float:
+    def _take_out_factors(self, parameters: list[Tensor]) -> Tensor | float:
+        """Divides the gradients by the scaler's factor and by their passes. Returns 0, or infinity after an overflow."""
         gradients: list[Any] = [p.grad for p in parameters]
         overflow = self.scaling.unscale(gradients)
         self._accumulation.divide(self.passes)
         self._accumulation.end_step()
-        norm = self.norm([g.coalesce().values() if g.is_sparse else g for g in gradients])
+        return overflow
+
+    def _clip(self, parameters: list[Tensor], norm: Tensor, overflow: Tensor | float = 0.0) -> float:
         if self._clip_norm is not None:
             nn.utils.clip_grads_with_norm_(parameters, self._clip_norm, norm)
         return float(norm + overflow)
+
+
+def _dense(parameters: list[Tensor]) -> list[Tensor]:
+    """Returns the gradients, and of sparse ones their values."""
+    gradients: list[Any] = [p.grad for p in parameters]
+    return [g.coalesce().values() if g.is_sparse else g for g in gradients]
 
 
 def _keep_gradients(set_to_none: bool = True) -> None:

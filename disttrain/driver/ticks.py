@@ -21,10 +21,11 @@ from disttrain.driver.riding_status import RidingStatus
 from disttrain.log import logger
 from disttrain.recording.timeline import TimelineFile
 from disttrain.strategies.base import Strategy
+from disttrain.strategies.roles import TrainsOn, rounds_of
 from disttrain.waits import Cause
-from disttrain.worlds.elastic_world import ElasticWorld
+from disttrain.worlds.elastic_world import hub_of
 from disttrain.worlds.round_lane import Round
-from disttrain.worlds.world import CPU
+from disttrain.worlds.world import CPU, World
 
 MOST_STEPS_ALONE = 1000
 """A worker whose model is so many steps beyond its usual rounds waits: `docs/explanations/late_rounds.md`."""
@@ -39,18 +40,25 @@ TIMED_STEPS = 5
 class Ticks:
     """Makes the ticks of a strategy with a backlog. The caller lets the strategy move the parameters meanwhile.
 
+    Every process of a sharded worker makes them. Only the leader reads the clock and the log, and decides when.
+
     Attributes:
         planned_end: the last step, unless the workers agree on an earlier one.
         jumps: whether the next step is missed behind the loop's back.
         timeline: where the ticks are written down, if anywhere.
     """
 
-    def __init__(self, strategy: Strategy, balancer: Balancer, status: RidingStatus, world: ElasticWorld) -> None:
+    def __init__(self, strategy: Strategy, balancer: Balancer, status: RidingStatus, world: World) -> None:
+        assert isinstance(strategy, TrainsOn)
         assert strategy.backlog is not None
-        assert world.rounds is not None
         self._strategy, self._backlog, self._balancer, self._status = strategy, strategy.backlog, balancer, status
-        self._log, self._lane, self._traffic = world.log, world.rounds, world.traffic
-        self.planned_end = strategy.total_steps or sys.maxsize
+        self._from_leader, self._is_leader, self._traffic = world.site.from_leader, world.site.is_leader, world.traffic
+        self._rounds = world.lane("deltas")
+        if (hub := hub_of(world)) is not None:
+            assert hub.rounds is not None
+            self._log, self._lane = hub.log, hub.rounds
+            self._log.connection.trains_on = True
+        self.planned_end = strategy.context.total_steps or sys.maxsize
         self.timeline: TimelineFile | None = None
         self._stalled = 0  # the steps since the last tick
         self._missed = 0  # in a row
@@ -58,7 +66,6 @@ class Ticks:
         self._busy_at: int | None = None
         self._step_due_at = 0.0
         self._step_times: deque[int] = deque(maxlen=TIMED_STEPS)
-        self._log.connection.trains_on = True
 
     @property
     def is_stalled(self) -> bool:
@@ -68,8 +75,9 @@ class Ticks:
     # --- ticks -------------------------------------------------------------------------------------------------------
 
     def after_step(self) -> None:
-        self._time_step()
-        self._keep_the_fastest_workers_time()
+        if self._is_leader:
+            self._time_step()
+            self._keep_the_fastest_workers_time()
         self._strategy.count_step(is_missed=self._balancer.has_missed)
         self._backlog.late += 1
         if not self._tick():
@@ -78,28 +86,36 @@ class Ticks:
     @property
     def is_pressed(self) -> bool:
         """Whether ticks are to be made without steps: their rounds have closed already, or no step is left."""
-        return self._backlog.late > 0 and (self._is_replaying or self._is_at_the_end)
+        return self._backlog.late > 0 and self._from_leader(lambda: self._is_replaying or self._is_at_the_end)
 
     def make_pressing_ones(self) -> None:
         """Runs when the loop has ended a step. Only then may it wait for the end: before, others may wait to validate with it."""
-        while self.is_pressed and self._tick(awaits_the_end=self._is_at_the_end):
+        while self.is_pressed and self._tick(may_await_the_end=True):
             pass
 
-    def _tick(self, awaits_the_end: bool = False) -> bool:
-        """Makes the next tick if its means have arrived, or are worth waiting for. Returns whether it has."""
+    def _tick(self, may_await_the_end: bool = False) -> bool:
+        """Makes the next tick if it is due. Returns whether it has."""
         tick, strategy = self._balancer.tick + 1, self._strategy
-        if tick > self._last_tick or self.owes_a_snapshot:
+        if not self._from_leader(lambda: self._is_due(tick, awaits_the_end=may_await_the_end and self._is_at_the_end)):
             return False
-        if not self._arrives(self._lane.last_needed(tick, strategy.flights_due), awaits_the_end) or self._log.is_cut_off:
-            return False
-        if self._is_at_the_end and tick < self.planned_end:
-            self._status.wish = self._status.wish or ("finish" if self.planned_end == strategy.total_steps else "stop")
         self._backlog.late -= 1
         self._stalled = 0
         strategy.after_step()
         self._note(tick)
         self._status.hear_due_rounds()
         self._balancer.prepare()
+        return True
+
+    def _is_due(self, tick: int, awaits_the_end: bool) -> bool:
+        """Returns whether the means of a tick have arrived. It waits for them if that is worth it."""
+        if tick > self._last_tick or self.owes_a_snapshot:
+            return False
+        if not self._arrives(self._lane.last_needed(tick, self._strategy.flights_due), awaits_the_end) or self._log.is_cut_off:
+            return False
+        if self._is_at_the_end and tick < self.planned_end:
+            self._status.wish = self._status.wish or (
+                "finish" if self.planned_end == self._strategy.context.total_steps else "stop"
+            )
         return True
 
     def _note(self, tick: int) -> None:
@@ -111,7 +127,7 @@ class Ticks:
         return self._log.run_state.newest.tick > self._balancer.tick
 
     def _time_step(self) -> None:
-        before, (self._busy_at, _) = self._busy_at, self._strategy.step_timer.read()
+        before, (self._busy_at, _) = self._busy_at, self._strategy.context.step_timer.read()
         if before is not None and not self._balancer.has_skipped:
             self._step_times.append(self._busy_at - before)
             self._log.step_seconds = statistics.median_low(self._step_times) / 1e6
@@ -126,12 +142,16 @@ class Ticks:
 
     def follow_the_runs_step(self) -> None:
         """Lets a worker miss the steps that the others have made, but for their newest: they may wait there to validate."""
+        self._balancer.outrun_until = self._from_leader(self._steps_made_by_others)
+
+    def _steps_made_by_others(self) -> int:
         balancer, newest, last = self._balancer, self._log.run_state.newest, self._status.last_step
-        balancer.outrun_until = max(newest.tick, newest.step - 1, last or 0)
-        behind = balancer.outrun_until - balancer.step
+        made = max(newest.tick, newest.step - 1, last or 0)
+        behind = made - balancer.step
         in_sight = ROUNDS_IN_SIGHT * self._strategy.period if balancer.asks and last in (None, self.planned_end) else 0
         self.jumps = behind > 0 and (self.jumps or self._missed + behind > in_sight)
         self._missed = self._missed + 1 if behind > 0 else 0
+        return made
 
     # --- the waits that remain ---------------------------------------------------------------------------------------
 
@@ -170,7 +190,7 @@ class Ticks:
         return max(patience.beat * is_tiny, (round.due_tick - round.tick) * self._strategy.given_step_seconds)
 
     def _margin(self, step_seconds: float) -> float:
-        cadence = self._strategy.cadence
+        cadence = rounds_of(self._strategy).cadence
         return max(LEAST_MARGIN_SECONDS, 2 * (cadence.gap + cadence.delay) * step_seconds)
 
     def _is_at_the_limit(self) -> bool:
@@ -186,7 +206,7 @@ class Ticks:
 
     def await_rounds_on_time(self) -> None:
         """Runs before a checkpoint, which takes the deltas of late rounds for not sent."""
-        if (round := self._lane.last_open) is not None and not self.is_stalled:
+        if self._is_leader and (round := self._lane.last_open) is not None and not self.is_stalled:
             margin = self._margin(max(self._log.step_seconds, self._strategy.given_step_seconds))
             with self._traffic.because_of(Cause.CHECKPOINT):
                 round.wait(max(0.0, round.started_at + margin - time.monotonic()))
@@ -211,14 +231,17 @@ class Ticks:
 
     def agree_on_the_last_step(self) -> None:
         """Does so after the last tick. Unless somebody is known to have made all steps, one more record has the furthest."""
-        tick, log = self._balancer.tick, self._log
-        if tick < self._last_tick or self._status.last_step is not None:
+        tick = self._balancer.tick
+        if self._from_leader(lambda: tick < self._last_tick or self._status.last_step is not None):
             return
         with self._traffic.because_of(Cause.END):
-            self._lane.wait_for_rounds(tick)
-            if max(tick, log.last.step) < self.planned_end:
-                self._lane.gather(torch.zeros(1, 1, dtype=torch.uint8, device=CPU))
+            if self._from_leader(lambda: self._furthest_step(tick) < self.planned_end):
+                self._rounds.gather(torch.zeros(1, 1, dtype=torch.uint8, device=CPU))
         self._note(tick + 1)  # with the work by which the last exchanges count
-        if not log.is_cut_off:
-            last = min(max(tick, log.last.step), self.planned_end)
+        if self._is_leader and not self._log.is_cut_off:
+            last = min(self._furthest_step(tick), self.planned_end)
             self._status.end_at(last, is_early=last < self.planned_end)
+
+    def _furthest_step(self, tick: int) -> int:
+        self._lane.wait_for_rounds(tick)
+        return max(tick, self._log.last.step)

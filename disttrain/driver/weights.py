@@ -23,7 +23,8 @@ from disttrain.driver.trained import Others, add_groups, is_trained, named_param
 from disttrain.errors import UserError
 from disttrain.log import logger
 from disttrain.parameters import ParameterVector, checksum
-from disttrain.strategies.base import Strategy
+from disttrain.strategies.base import Strategy, buffer_policy
+from disttrain.strategies.roles import ForwardOnly, rounds_of
 from disttrain.worlds.same_start import make_equal, speaks
 from disttrain.worlds.world import CPU, World
 
@@ -45,7 +46,7 @@ class Weights:
         self.ignored = [parameter for name, parameter in module.named_parameters() if name in ignored]
         self._module = module
         self._strategy = strategy
-        self._world = strategy.world
+        self._world = strategy.world.side
         self._optimizers: list[Optimizer] = []  # the one that steps, then its wrappers
         self._num_first = len(vector.parameters)
         self._roll: RollCall | None = None
@@ -113,7 +114,7 @@ class Weights:
         """Context in which the strategy may change its vector. The parameters and their copies follow."""
         self._loads.state_dicts.before_a_move()
         if self._strategy.replicated:
-            with self.vector.live() if self._strategy.forward_only else nullcontext():
+            with self.vector.live() if isinstance(self._strategy, ForwardOnly) else nullcontext():
                 yield
             return
         with self.vector.live(), self._copies.following():
@@ -179,7 +180,7 @@ class Weights:
         if self._is_at_the_start:
             self._first_fingerprint = self._fingerprint()
         has_begun = self._step > 0 or self._world.is_newcomer  # a newcomer has the run's state by now
-        if self._world.elastic and has_begun and self._step != self._strategy.total_steps:
+        if self._world.elastic and has_begun and self._step != self._strategy.context.total_steps:
             raise UserError(LOADED_IN_THE_MIDDLE)
         self._strategy.restart(self.vector.x[:1])
         if self._roll is not None:
@@ -278,7 +279,7 @@ class Weights:
         with self.moving():
             self._strategy.restart(result)  # nothing stays in flight, and the strategy exports the result from now on
             self.vector.x.copy_(result)
-        if self._strategy.ends_merged:
+        if rounds_of(self._strategy).ends_merged:
             self.merge_copies(self._world)
 
     @torch.no_grad()
@@ -297,7 +298,7 @@ class Weights:
         frozen = {name: p for name, p in self._named().items() if p.is_floating_point() and not self._has(p)}
         make_equal(frozen, world, average, what="frozen parameters")
         if (model := differing_average(self._module, world)) is not None:
-            merge_average(model, world, self._strategy.buffer_policy == "average", average)
+            merge_average(model, world, buffer_policy(self._strategy) == "average", average)
 
     # --- checkpoints ---------------------------------------------------------------------------------------------------------
 

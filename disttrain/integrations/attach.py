@@ -230,7 +230,7 @@ def _held_by(optimizer: Optimizer) -> set[int]:
 
 def _tell_of_other_parameters(attached: Attachment) -> None:
     """A second optimizer that the strategy does not follow would step after each exchange has begun."""
-    held, exchanged = _held_by(attached.optimizer), {unit.name for unit in attached.strategy.layout.units}
+    held, exchanged = _held_by(attached.optimizer), {unit.name for unit in attached.whole_layout.units}
     others = [name for name, p in attached.module.named_parameters() if name in exchanged and id(p) not in held]
     if others and attached.strategy.lockstep and not attached.strategy.replicated:
         logger.warning(f"{others[0]} requires gradients, and the optimizer that attach() was given does not have it. If another "

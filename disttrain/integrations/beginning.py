@@ -12,12 +12,11 @@ from torch.optim import Optimizer
 from disttrain.balance.allocation import Row
 from disttrain.balance.settings import PaceSetting, given_pace
 from disttrain.driver.attachment import attach
-from disttrain.driver.several import adopt_dtypes, members_of
+from disttrain.driver.several import members_of
 from disttrain.driver.sharded.attachment import ShardedSite
-from disttrain.driver.sharded.crew import Crew
-from disttrain.driver.sharded.engines import engine_for
 from disttrain.driver.sharded.model import start_from_one_model
 from disttrain.driver.sharded.part import ShardedPart
+from disttrain.driver.step_gradients import OWN_GRADIENT
 from disttrain.elastic.names import check_name
 from disttrain.errors import UserError, users_mistakes
 from disttrain.integrations.fixed_sites import FixedSite
@@ -29,7 +28,10 @@ from disttrain.strategies import LocalConfig, StrategyConfig
 from disttrain.training.accounts import Account
 from disttrain.training.function import model_facts, refuse_other_function
 from disttrain.training.meeting import meet_attached, meet_optimizers
-from disttrain.worlds import StackedWorld, TorchWorld
+from disttrain.worlds import StackedWorld, TorchWorld, World
+from disttrain.worlds.same_start import speaks
+from disttrain.worlds.site_group import ShardGroup
+from disttrain.worlds.site_world import SiteWorld
 
 
 @dataclass(frozen=True)
@@ -63,12 +65,12 @@ class Request:
 
 
 def begin_among(
-    world: TorchWorld, model: nn.Module, optimizers: Sequence[Optimizer], request: Request, part: ShardedPart | None = None
+    world: World, model: nn.Module, optimizers: Sequence[Optimizer], request: Request, part: ShardedPart | None = None
 ) -> Account:
     """The last of ``optimizers`` steps, and the others wrap it. Raises a UserError if the strategy does not fit the loop."""
     config, steps = request.strategy, request.steps
     *wrappers, optimizer = optimizers
-    seed = meet_attached(world, optimizer, config, steps, request.seed)
+    seed = world.once(lambda outer: meet_attached(outer, optimizer, config, steps, request.seed))
     refuse_other_function(world, model_facts(model) | dict(request.tokenizer))
     with users_mistakes(f"strategy {config.name}: "):
         if not world.elastic:
@@ -77,19 +79,23 @@ def begin_among(
             config.check_steps(steps)
         strategy = config.build()
         is_in_ddp = isinstance(model, DistributedDataParallel)
-        strategy.may_average_gradients = is_in_ddp and not model.static_graph  # which averages before anything is known
-        if strategy.reduces_gradients and not is_in_ddp:
+        strategy.context.may_average_gradients = is_in_ddp and not model.static_graph  # which averages before anything is known
+        if strategy.reduces_gradients and not (is_in_ddp or world.elastic or part is not None):
             raise ValueError("it exchanges gradients in backward, which needs the model in torch's DistributedDataParallel")
         if config.buffers == "recalibrate":
             raise ValueError("buffers=recalibrate needs training data, which disttrain.Run has: take average")
-        strategy.total_steps = steps
-        strategy.may_be_late = True
+        strategy.context.total_steps = steps
+        strategy.context.may_be_late = True
         if part is None:
+            assert isinstance(world, TorchWorld)
             attached = attach(model, strategy, world, seed, request.scaler, uneven=not world.elastic)
         else:
+            assert isinstance(world, SiteWorld)
             attached = (ShardedSite if world.elastic else FixedSite)(model, strategy, part, world, seed)
         meet_optimizers(world, strategy, optimizer)
         attached.follow(optimizer, sees_overflow=False, wrappers=wrappers)
+    if attached.steps_with_the_mean and speaks(world):
+        logger.info(OWN_GRADIENT)
     pace = str({step: list(counts) for step, counts in given_pace(request.pace)} or request.pace)
     everybody = _exchange_sizes(world, {"pace": pace, "batch": request.batch_size, "samples": request.samples})
     if others := {each["pace"] for each in everybody} - {pace}:
@@ -101,7 +107,7 @@ def begin_among(
     return Account(attached, config.name)
 
 
-def _exchange_sizes(world: TorchWorld, own: dict[str, Any]) -> list[dict[str, Any]]:
+def _exchange_sizes(world: World, own: dict[str, Any]) -> list[dict[str, Any]]:
     """In a private run, the first site says that it has one sample. Weights are relative, so any unit will do."""
     if not world.is_private:
         return world.exchange_facts(own)
@@ -112,7 +118,7 @@ def _exchange_sizes(world: TorchWorld, own: dict[str, Any]) -> list[dict[str, An
     return [first, own]
 
 
-def _importance(world: TorchWorld, samples: Sequence[int | None], batches: Sequence[int | None]) -> dict[int, float]:
+def _importance(world: World, samples: Sequence[int | None], batches: Sequence[int | None]) -> dict[int, float]:
     """Returns the factors by which workers whose data differ in size count by that alone, and not by their batches."""
     if not world.elastic and None in samples and any(samples):
         raise UserError(f"worker {samples.index(None)} has no samples: give attach() their number on every worker, or on none")
@@ -130,7 +136,7 @@ def _importance(world: TorchWorld, samples: Sequence[int | None], batches: Seque
     return importance
 
 
-def _batches(world: TorchWorld, request: Request, sizes: Sequence[Any]) -> Row | None:
+def _batches(world: World, request: Request, sizes: Sequence[Any]) -> Row | None:
     """Returns the sizes of the workers' batches; None if they are unknown."""
     if not world.elastic and None in sizes and any(sizes):
         raise UserError(f"worker {sizes.index(None)} has no batch_size: give attach() one on every worker, or on none")
@@ -147,18 +153,18 @@ def begin_alone(module: nn.Module, optimizers: Sequence[Optimizer], config: Stra
     return Account(attached, name)
 
 
-def part_of(module: nn.Module, optimizer: Optimizer, request: Request, crew: Crew | None = None) -> ShardedPart | None:
+def part_of(module: nn.Module, optimizer: Optimizer, request: Request, site: ShardGroup | None = None) -> ShardedPart | None:
     """Returns this process's part of a site's sharded module; None if that is whole. All raise the same UserError."""
     if not sharded_parts(module):
         return None
-    if crew is None:
+    if site is None:
         prepare_gloo()
     with users_mistakes():
-        part = ShardedPart(module, engine_for(request.strategy), crew)
+        part = ShardedPart(module, request.strategy, site or ShardGroup())
     check_sharded(module, optimizer, request)
-    start_from_one_model(module, part.crew)
+    start_from_one_model(module, part.site)
     foreign = [each for each in members_of(optimizer) if not type(each).__module__.startswith(("torch.optim.", "disttrain."))]
-    if part.crew.is_first and foreign:
+    if part.site.is_leader and foreign:
         logger.warning(f"if {type(foreign[0]).__name__} keeps copies of the weights, as schedule-free ones do, take another: "
                        "in a sharded site they do not follow the rounds")  # fmt: skip
     return part
@@ -177,16 +183,8 @@ def check_sharded(module: nn.Module, optimizer: Optimizer, request: Request) -> 
                             "first, then build the optimizer, and give it to accelerator.prepare_optimizer()")  # fmt: skip
 
 
-def begin_behind_the_first(
-    module: nn.Module, optimizers: Sequence[Optimizer], request: Request, part: ShardedPart | None, briefing: dict[str, Any]
-) -> Account:
-    """Begins in a site's further processes, which leave the run to the first one."""
-    if part is None:
-        account = begin_alone(module, optimizers, LocalConfig(), request.strategy.name)
-        account.attached.scaling.count_overflows(request.scaler)
-        return account
-    kind = ShardedSite if briefing["is_elastic"] else FixedSite
-    attached = kind.following(module, engine_for(request.strategy), part, briefing)
-    attached.follow(optimizers[-1], sees_overflow=False, wrappers=optimizers[:-1])
-    adopt_dtypes(optimizers[-1], briefing["ns_dtypes"])
-    return Account(attached, request.strategy.name)
+def begin_behind_the_first(module: nn.Module, optimizers: Sequence[Optimizer], request: Request) -> Account:
+    """Begins in the further processes of a site with whole models, which leave the run to the first one."""
+    account = begin_alone(module, optimizers, LocalConfig(), request.strategy.name)
+    account.attached.scaling.count_overflows(request.scaler)
+    return account

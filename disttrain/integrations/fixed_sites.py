@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 import torch.distributed as dist
-from torch import nn
+from torch import Tensor, nn
 
 from disttrain.driver.buffers import merge_buffers
 from disttrain.driver.copies import averages_of
@@ -14,7 +14,9 @@ from disttrain.driver.sharded.part import ShardedPart
 from disttrain.errors import UserError
 from disttrain.log import logger
 from disttrain.strategies.base import Strategy
+from disttrain.strategies.roles import counted_steps
 from disttrain.worlds import World
+from disttrain.worlds.site_world import SiteWorld
 
 
 class FixedWorker(Sharded):
@@ -39,7 +41,7 @@ class FixedWorker(Sharded):
         buffers = dict(self.module.named_buffers())
         if average:
             merge_buffers(self.module, buffers, self._inside, average=True)
-        self._crew.lead(lambda: merge_buffers(self.module, buffers, self.strategy.world, average))
+        self.world.once(lambda world: merge_buffers(self.module, buffers, world, average))
         merge_buffers(self.module, buffers, self._inside, average=False)
 
     def _worker(self) -> list[int]:
@@ -58,28 +60,19 @@ class PlainFSDP(FixedWorker):
 
 
 class FixedSite(FixedWorker, ShardedSite):
-    """One of several sharded workers. Their first processes exchange, and decide for the others."""
+    """One of several sharded workers. Their leaders exchange."""
 
-    def __init__(self, module: nn.Module, engine: Strategy, part: ShardedPart, world: World, seed: int) -> None:
-        super().__init__(module, engine, part, world, seed)
-        self._skips = False
+    def __init__(self, module: nn.Module, strategy: Strategy, part: ShardedPart, world: SiteWorld, seed: int) -> None:
+        super().__init__(module, strategy, part, world, seed)
         self._compares_starts = True
-        self._roll = RollCall(world, compares=False) if self._crew.is_first else None
-        self._skip_in_all = self._crew.task("skip", self.skip_update)
+        self._roll = RollCall(world, compares=False)
 
     # --- a step ------------------------------------------------------------------------------------------------------
 
-    def trains(self, decided: bool | None = None) -> bool:
-        self._skips = not self._crew.agreed(super().trains(decided))
-        return not self._skips
-
     def _prepare_step(self) -> None:
-        if self._writes.was_loaded and self._engine.steps:
+        if self._writes.was_loaded and counted_steps(self.strategy):
             raise UserError("weights were loaded in the middle of a run of sharded sites, whose rounds would undo that: load "
                             "them before the first step and exchange.load_state_dict(), or after the last step")  # fmt: skip
-        if self._skips:  # only the first process's balancer knows
-            self.optimizer.zero_grad(set_to_none=True)
-        self._skips = False
         super()._prepare_step()
 
     def _widen_if_needed(self, step: int) -> None:
@@ -88,29 +81,29 @@ class FixedSite(FixedWorker, ShardedSite):
         except UserError:
             raise UserError("sharded sites cannot train more parameters later: let all require gradients at the start") from None
 
-    def _open_in_the_first(self) -> None:
-        assert self._roll is not None
-        self._refuse_unlike_starts()
-        step = self.counts.steps
-        if self.strategy.exchange_due or self.status.meets_after(step):
-            self._roll.go_on(step)
-        self.strategy.before_step()
+    def _call_the_roll(self) -> None:
+        if self.strategy.exchange_due or self.status.meets_after(self.counts.steps):
+            self._roll.go_on(self.counts.steps)
+
+    def _take_the_mean(self, has_gradients: bool) -> list[Tensor]:
+        self._call_the_roll()
+        return super()._take_the_mean(has_gradients)
+
+    def _open_step(self) -> bool:
+        if not self.steps_with_the_mean:
+            self._call_the_roll()
+        return super()._open_step()
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
     def catch_up(self, skip_step: Callable[[], None] | None = None) -> None:
-        """Makes steps without gradients until all sites have ended. ``skip_step`` would run in the first process alone."""
-
-        def in_the_first() -> None:
-            assert self._roll is not None
-            self._refuse_unlike_starts()
-            self._roll.catch_up(lambda: self.counts.steps, skip_step or self._skip_in_all)
-
-        self._crew.lead(in_the_first)
+        """Makes steps without gradients until all sites have ended."""
+        self._refuse_unlike_starts()
+        self._roll.catch_up(lambda: self.counts.steps, skip_step or self.skip_update)
 
     def merge(self) -> None:
         super().merge()
-        if self._crew.is_first and averages_of(self.module):
+        if averages_of(self.module):
             logger.warning("this site is sharded, so the sites' averages of the weights are not merged: each keeps its own")
 
     def merge_average(self, average: nn.Module) -> None:

@@ -13,7 +13,7 @@ from disttrain.driver.collectives import counting
 from disttrain.errors import UserError
 from disttrain.integrations import worker_files
 from disttrain.integrations.handle import Training
-from disttrain.integrations.records import Records
+from disttrain.integrations.records import trainers_recorder
 from disttrain.integrations.shards import without_steps
 from disttrain.integrations.site import Site
 from disttrain.integrations.skipping import Skipping
@@ -21,7 +21,10 @@ from disttrain.integrations.worker_files import Saved
 from disttrain.log import logger
 from disttrain.parameters import sharded_parts
 from disttrain.recording.output import TRAINERS_RECORDS, RunFolder
+from disttrain.recording.recorder import Recorder
 from disttrain.strategies import StrategyConfig
+from disttrain.strategies.base import buffer_policy
+from disttrain.strategies.roles import rounds_of
 from disttrain.training.accounts import Account
 from disttrain.worlds.same_start import make_equal, speaks
 
@@ -38,7 +41,7 @@ class HostedTraining(Training):
         super().__init__(account, site)
         self._step = step
         self.account.first_step = step()
-        self._records: Records | None = None
+        self._recorder: Recorder | None = None
         self._held: ExitStack | None = None
         self._paused = False
         self._lag_explained = False
@@ -60,13 +63,14 @@ class HostedTraining(Training):
 
     def finish(self) -> None:
         super().finish()
-        records, self._records = self._records, None
-        if records is None:
+        recorder, self._recorder = self._recorder, None
+        if recorder is None:
             return
         summary = self.summary()
-        records.add(self.account.numbers() | {key: summary[key] for key in self.account.totals()} | {"step": self.step})
-        if records.finish(summary) and self.has_others:
-            logger.info("for a report     disttrain report %s", shlex.quote(str(records.output)))
+        recorder.log(self.account.numbers() | {key: summary[key] for key in self.account.totals()} | {"step": self.step})
+        recorder.guard("the summary", recorder.write_summary, summary)
+        if self.has_others:
+            logger.info("for a report     disttrain report %s", shlex.quote(str(self._output)))
 
     def close(self) -> None:
         """Leaves the trainer as it was found. After an exception, each worker keeps its own weights; nothing is sent."""
@@ -124,12 +128,12 @@ class HostedTraining(Training):
     def merge_statistics(self, module: nn.Module) -> None:
         """Gives all workers the same running statistics, as the strategy's setting ``buffers`` says."""
         if self.site is None:  # sites evaluate when they like, and merge theirs at the end
-            make_equal(running_statistics(module), self.world, self.attached.strategy.buffer_policy == "average")
+            make_equal(running_statistics(module), self.world, buffer_policy(self.attached.strategy) == "average")
 
     @property
     def weights_step(self) -> int:
         """The last step whose updates the common model has."""
-        return self.step if self.merged else self.step - self.attached.strategy.lag
+        return self.step if self.merged else self.step - rounds_of(self.attached.strategy).lag
 
     def _explain_lag(self) -> None:
         if self.weights_step < self.step and not self._lag_explained and speaks(self.world):
@@ -192,9 +196,10 @@ class HostedTraining(Training):
 
     def open_records(self, output: Path, strategy: StrategyConfig, settings: dict[str, Any]) -> None:
         """Makes this worker write records into a trainer's output folder. The report shows ``settings``."""
-        self._records = Records(output, {"strategy": strategy.model_dump(mode="json")} | settings, self.step)
+        self._output, folder = output, RunFolder(output / TRAINERS_RECORDS)
+        self._recorder = trainers_recorder(folder, {"strategy": strategy.model_dump(mode="json")} | settings, self.step)
         if self.account.member is not None:
-            self.account.member.write_rounds_to(RunFolder(output / TRAINERS_RECORDS))
+            self.account.member.write_rounds_to(folder)
 
     def logs(self) -> dict[str, float]:
         """Returns the numbers for a trainer's own logs; none if there is one process."""
@@ -211,8 +216,8 @@ class HostedTraining(Training):
     def record(self, metrics: dict[str, float]) -> None:
         """Adds a record of this step; ``metrics`` have the names that they have in ``metrics.jsonl``."""
         self.last |= metrics
-        if self._records is not None:
-            self._records.add(metrics | self.account.numbers() | {"step": self.step})
+        if self._recorder is not None:
+            self._recorder.log(metrics | self.account.numbers() | {"step": self.step})
 
 
 def running_statistics(module: nn.Module) -> dict[str, Tensor]:

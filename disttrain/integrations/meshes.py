@@ -9,20 +9,20 @@ from torch import nn
 from torch.optim import Optimizer
 
 from disttrain.driver.sharded.counting import count_exchanges, has_own_collectives
-from disttrain.driver.sharded.crew import WAIT_FOR_THE_FIRST, Crew
 from disttrain.errors import UserError, users_mistakes
-from disttrain.integrations.beginning import Request, begin_among, begin_behind_the_first, check_sharded, part_of
+from disttrain.integrations.beginning import Request, begin_among, check_sharded, part_of
 from disttrain.integrations.fixed_sites import FixedWorker, PlainFSDP
 from disttrain.log import logger
-from disttrain.optim import MatrixOptimizer
 from disttrain.parameters import exchange_device, is_sharded, reshard
 from disttrain.process.rank_info import RankInfo
 from disttrain.process.rendezvous import prepare_gloo
-from disttrain.process.sharding import Groups, divide
+from disttrain.process.sharding import divide
 from disttrain.strategies import DDPConfig, StrategyConfig
 from disttrain.training.accounts import Account
 from disttrain.training.meeting import meet_attached
 from disttrain.worlds import StackedWorld, TorchWorld
+from disttrain.worlds.site_group import WAIT_FOR_THE_LEADER, ShardGroup
+from disttrain.worlds.site_world import SiteWorld
 from disttrain.worlds.traffic import Traffic
 
 A_MESH_FOR_EACH = (
@@ -54,10 +54,15 @@ def begin_on_meshes(module: nn.Module, optimizers: Sequence[Optimizer], request:
         raise UserError(f"a Trainer's checkpoints and logs know only one sharded model: {TRAINERS_JOIN}")
     if config.buffers == "recalibrate":
         raise UserError("buffers=recalibrate needs whole models, and this one is sharded: take average")
-    groups = divide(everybody, meshes, WAIT_FOR_THE_FIRST)
-    account = (_begin_plain if is_one_worker else _begin_sites)(module, optimizers, request, groups)
+    groups = divide(everybody, meshes, WAIT_FOR_THE_LEADER)
+    site = ShardGroup(groups.site)
+    if is_one_worker:
+        account = _begin_plain(module, optimizers, request, SiteWorld(site, StackedWorld(1), everybody.device))
+    else:
+        part = part_of(module, optimizers[-1], request, site)
+        account = begin_among(SiteWorld(site, groups.leaders, everybody.device), module, optimizers, request, part)
     assert isinstance(account.attached, FixedWorker)
-    account.attached.begin_inside(TorchWorld(groups.orders, WAIT_FOR_THE_FIRST), config.buffers == "average")
+    account.attached.begin_inside(TorchWorld(groups.site, WAIT_FOR_THE_LEADER), config.buffers == "average")
     return account
 
 
@@ -75,49 +80,32 @@ def _meshes(everybody: TorchWorld, module: nn.Module, request: Request) -> list[
     return [tuple(mesh or ()) for mesh in meshes]
 
 
-def _begin_plain(module: nn.Module, optimizers: Sequence[Optimizer], request: Request, groups: Groups) -> Account:
+def _begin_plain(module: nn.Module, optimizers: Sequence[Optimizer], request: Request, world: SiteWorld) -> Account:
     *wrappers, optimizer = optimizers
-    crew, strategy = Crew(groups.orders), DDPConfig().build()
-    strategy.may_average_gradients = False
+    strategy, size = DDPConfig().build(), world.site.size
+    strategy.context.may_average_gradients = False
     with users_mistakes():
-        attached = PlainFSDP.alone(module, strategy, crew, StackedWorld(1))
+        attached = PlainFSDP.alone(module, strategy, world)
     check_sharded(module, optimizer, request)
     attached.follow(optimizer, sees_overflow=False, wrappers=wrappers)
-    if _spans_hosts(crew):
-        _count_bytes(module, strategy.world.traffic, crew)
-    briefing = crew.agreed(attached.briefing())
-    if crew.is_first:
-        logger.info(f"plain FSDP on {crew.size} processes" if crew.size > 1 else "one process: it trains without a strategy")
-    elif isinstance(optimizer, MatrixOptimizer):
-        optimizer.adopt(briefing["ns_dtypes"])
+    if _spans_hosts(world.site):
+        _count_bytes(module, world.traffic)
+    logger.info(f"plain FSDP on {size} processes" if size > 1 else "one process: it trains without a strategy")
     return Account(attached, request.strategy.name)
 
 
-def _spans_hosts(crew: Crew) -> bool:
+def _spans_hosts(site: ShardGroup) -> bool:
     """Asks the launcher too, because containers may have equal names."""
-    is_elsewhere = crew.agreed(socket.gethostname()) != socket.gethostname()
+    is_elsewhere = site.from_leader(socket.gethostname) != socket.gethostname()
     with suppress(UserError):  # a script may have another launcher than torchrun
         is_elsewhere |= not RankInfo.from_environment().one_host
-    return crew.any(is_elsewhere)
+    return site.any(is_elsewhere)
 
 
-def _count_bytes(module: nn.Module, traffic: Traffic, crew: Crew) -> None:
-    if not has_own_collectives(module):
-        trained: Any = next(each for each in module.parameters() if each.requires_grad)
-        count_exchanges(module, trained.device_mesh, traffic)
-    elif crew.is_first:
+def _count_bytes(module: nn.Module, traffic: Traffic) -> None:
+    if has_own_collectives(module):
         logger.warning("the script has replaced FSDP's collectives, so the bytes between hosts are not counted: for a count, "
                        "leave FSDP its own")  # fmt: skip
-
-
-def _begin_sites(module: nn.Module, optimizers: Sequence[Optimizer], request: Request, groups: Groups) -> Account:
-    crew = Crew(groups.orders)
-    part = part_of(module, optimizers[-1], request, crew)
-
-    def in_the_first() -> Account:
-        assert groups.firsts is not None
-        return begin_among(groups.firsts, module, optimizers, request, part)
-
-    account: Account | None = crew.lead(in_the_first)
-    briefing = crew.agreed(account.attached.briefing() if account and isinstance(account.attached, FixedWorker) else None)
-    return account or begin_behind_the_first(module, optimizers, request, part, briefing)
+        return
+    trained: Any = next(each for each in module.parameters() if each.requires_grad)
+    count_exchanges(module, trained.device_mesh, traffic)

@@ -2,11 +2,12 @@
 
 The site's loop counts its own steps, and the run's common step may jump ahead of them. A site with several processes averages
 their gradients by its own DDP, and is one contributor: its first process takes part in the run, and hands on what that changes.
-Under FSDP, the others take their share of its work instead: see `driver/sharded/`.
+Under FSDP, all of them run the strategy instead: see `driver/sharded/`.
 """
 
 import atexit
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -15,11 +16,10 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from disttrain.driver.attachment import Attachment
-from disttrain.driver.buffers import settle_buffers
 from disttrain.driver.copies import merge_average
+from disttrain.driver.elastic_worker import ElasticWorker
 from disttrain.driver.member import Diverged, ElasticMember, TooLate
 from disttrain.driver.schedulers import advance
-from disttrain.driver.sharded.attachment import ShardedSite
 from disttrain.elastic.protocol.connection import Patience
 from disttrain.elastic.protocol.entering import TOO_LATE
 from disttrain.errors import UserError, tell_plainly
@@ -30,11 +30,12 @@ from disttrain.integrations.site_processes import News, SiteProcesses
 from disttrain.log import logger
 from disttrain.parameters import exchange_device, sharded_parts
 from disttrain.process.start import end_earlier_entry, enter_run
+from disttrain.strategies.base import buffer_policy
+from disttrain.strategies.roles import counted_steps
 from disttrain.training.accounts import Account
-from disttrain.waits import Cause
 from disttrain.worlds import ElasticWorld, World
-from disttrain.worlds.elastic_world import LEFT
 from disttrain.worlds.same_start import make_equal
+from disttrain.worlds.site_world import SiteWorld
 
 
 class CutOff(RuntimeError):
@@ -111,8 +112,17 @@ class Site:
         return self.should_stop and not self.cut_off and not self.was_stopped
 
     def _on_the_first(self, act: Callable[[], Any]) -> Any:
-        try:
+        with self._leaving_after_mistakes():
             return self._processes.ask_the_first(act)
+
+    def _in_the_run(self, act: Callable[[], None]) -> None:
+        with self._leaving_after_mistakes():
+            self._processes.in_the_run(act)
+
+    @contextmanager
+    def _leaving_after_mistakes(self) -> Iterator[None]:
+        try:
+            yield
         except UserError as error:
             self.leave()
             tell_plainly(error)
@@ -137,23 +147,30 @@ class Site:
         self._steps = request.steps
         self._hooks.append(optimizers[-1].register_step_pre_hook(self._before_step))
 
-        def begin() -> dict[str, Any]:
-            assert self.world is not None
-            self.world.device = exchange_device(next(module.parameters()).device)
-            self._account = begin_among(self.world, module, optimizers, request, part)
+        def begin() -> None:
+            world: World | None = self.world
+            device = exchange_device(next(module.parameters()).device)
+            if world is not None:
+                world.device = device
+            if part is not None:
+                world = SiteWorld(part.site, world, device)
+            elif world is not None and self._processes.world is not None:
+                world.part = self._processes.changes
+            assert world is not None
+            self._account = begin_among(world, module, optimizers, request, part)
             if not self.is_newcomer:
                 self._announce("has started the run")
-            return self.attached.briefing() if isinstance(self.attached, ShardedSite) else {}
 
-        briefing = self._on_the_first(begin)
-        if self.world is None:
-            self._account = begin_behind_the_first(module, optimizers, request, part, briefing)
-        self._processes.crew = None if part is None else part.crew
+        self._processes.shards = None if part is None else part.site
+        self._in_the_run(begin)
+        if self.world is None and part is None:
+            self._account = begin_behind_the_first(module, optimizers, request)
         self._hooks.append(optimizers[-1].register_step_post_hook(self._after_step))
         return self._account
 
     def _announce(self, what: str) -> None:
-        logger.info(f"site {self.name} {what}, with {self._account.name}: {self.attached.strategy.description}")
+        strategy = ": ".join(filter(None, [self._account.name, self.attached.strategy.description]))
+        logger.info(f"site {self.name} {what}, with {strategy}")
 
     @property
     def attached(self) -> Attachment:
@@ -182,19 +199,19 @@ class Site:
             raise UserError("a site that trains in a run cannot go back to a saved state: load it before the first step")
         self._has_started = True
         counts = self.attached.counts
-        step = self._on_the_first(lambda: self.attached.strategy.counted_steps) if step is None else step
+        step = self._on_the_first(lambda: counted_steps(self.attached.strategy)) if step is None else step
         counts.steps = counts.updates = 0 if self.is_newcomer else step
         self.attached.balancer.restore(None)  # at that step
 
         def begin() -> None:
-            assert self.world is not None
+            assert self._account.elastic is not None
             self._account.join()
             if self.is_newcomer:
                 self._announce("has joined the run")
             self._keep_up(before_the_end=1)  # a loop looks whether it should stop only after a step
-            self.world.begin()
+            self._account.elastic.begin_training()
 
-        self._on_the_first(begin)
+        self._in_the_run(begin)
         self._follow(step, self._hand_on(changed=True))
 
     # --- steps -------------------------------------------------------------------------------------------------------
@@ -222,8 +239,9 @@ class Site:
         if self._result is not None:
             self._undo_step(self._result)
             return
-        self._processes.lead(self._end_step)
-        step = self._hand_on(changed=self.attached.strategy.x._version != self._version_before)
+        if self._account.elastic is not None:
+            self._end_step(self._account.elastic)
+        step = self._hand_on(self.attached.steps_with_the_mean or self.attached.strategy.x._version != self._version_before)
         self._follow(self._step_before + 1, step)
         self.should_stop = step >= self._steps or bool(self.cut_off)
         if self.has_the_result:
@@ -231,24 +249,25 @@ class Site:
             if self._processes.world is not None:
                 self._merge_copies(self._processes.world, takes_mean=False)
 
-    def _end_step(self) -> None:
-        member = self._member
-        assert member is not None
+    def _end_step(self, elastic: ElasticWorker) -> None:
         self._account.end_step()
         self._keep_up()
-        if member.step >= self._steps and not member.log.is_cut_off:
-            self.was_stopped = member.step < member.log.total_steps and not member.status.finished
+        if elastic.step >= self._steps and not self._account.is_cut_off:
+            self.was_stopped = elastic.ask(lambda member: member.step < member.log.total_steps and not member.status.finished)
             if not self.was_stopped:
-                self._merge(member)
+                self._merge()
 
     def _keep_up(self, before_the_end: int = 0) -> None:
         """Also learns whether the sites have agreed on an earlier end."""
-        assert self._member is not None
-        while True:
-            self._steps = min(self._steps, self._member.status.last_step or self._steps)
-            if not self._account.is_behind or self._account.step >= self._steps - before_the_end:
-                return
-            self._account.skip_step()
+        elastic = self._account.elastic
+        assert elastic is not None
+
+        def has_steps_left() -> bool:
+            self._steps = min(self._steps, elastic.ask(lambda member: member.status.last_step) or self._steps)
+            return elastic.step < self._steps - before_the_end
+
+        for _ in self._account.catch_up(has_steps_left):
+            pass
 
     def _hand_on(self, changed: bool) -> int:
         """Gives the site's other processes what the run has changed in the first one; returns the run's step."""
@@ -267,7 +286,8 @@ class Site:
         news = News(*self._processes.firsts(*own))
         if news.has_changed:
             self._processes.hand_on_weights(attached)
-        if news.recoveries != self._recoveries:  # only now, because that copies the weights
+        is_behind_the_first = self._account.elastic is None
+        if news.recoveries != self._recoveries and is_behind_the_first:  # only now, because that copies the weights
             attached.forget_the_optimizers_state()
         attached.counts.steps, attached.fresh_steps = news.step, news.fresh_steps
         self._steps, self.count, self._recoveries = news.last_step, news.num_sites, news.recoveries
@@ -276,7 +296,7 @@ class Site:
             self.cut_off, self._has_diverged = self._on_the_first(lambda: [self.cut_off, self._has_diverged])
         if news.has_changed:
             self._processes.hand_on_momenta(attached)
-        if news.awaits_recovery and member is None:  # its own driver knows of no guard, and would give up
+        if news.awaits_recovery and is_behind_the_first:  # its own driver knows of no guard, and would give up
             attached.counts.consecutive_skips = 0
         return attached.counts.steps
 
@@ -293,16 +313,13 @@ class Site:
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
-    def _merge(self, member: ElasticMember) -> None:
+    def _merge(self) -> None:
         """Makes the last exchanges at once, because the others wait for them."""
-        attached = self.attached
-        with member.world.traffic.because_of(Cause.END):
-            attached.merge()
-        if member.log.is_cut_off:
+        if not self._account.merge(self.attached.merge):
             return
         self._keep_the_result()
-        self._merge_copies(member.world, takes_mean=True)
-        settle_buffers(attached.strategy.buffer_policy, attached.module, None, member.world, None, True, member.is_trusted)
+        self._merge_copies(self._account.world, takes_mean=True)
+        self._account.settle_buffers()
         self._has_merged = True
         if not self.lingers:
             self.leave()
@@ -324,7 +341,7 @@ class Site:
     def _merge_copies(self, world: World, takes_mean: bool) -> None:
         """Bounds and masks need no such care: the script applies them to the result, when the last step returns."""
         for average in self._averages:
-            merge_average(average, world, self.attached.strategy.buffer_policy == "average", takes_mean)
+            merge_average(average, world, buffer_policy(self.attached.strategy) == "average", takes_mean)
         self.attached.merge_copies(world, takes_mean)
 
     def merge_at_the_end(self, average: nn.Module) -> None:
@@ -362,19 +379,19 @@ class Site:
         self.attached.detach()
 
     def _end_early(self) -> None:
-        self._processes.lead(self._leave_early)
+        if self._account.elastic is not None:
+            self._leave_early(self._account.elastic)
         self._hand_on(changed=True)
         if self.was_stopped:
             self._keep_the_result()
 
-    def _leave_early(self) -> None:
-        member = self._member
-        assert member is not None
-        strategy, others = self.attached.strategy, set(member.log.run_state.present) - {self.worker}
+    def _leave_early(self, elastic: ElasticWorker) -> None:
+        strategy = self.attached.strategy
+        others = elastic.ask(lambda member: bool(set(member.log.run_state.present) - {self.worker}))
         self.leave()
         self.attached.end_with(strategy.evaluation if others or self.was_stopped else strategy.finish)
         if others and not self.was_stopped:
-            logger.warning("this site has ended at step %d of %d, and the others go on", member.step, self._steps)
+            logger.warning("this site has ended at step %d of %d, and the others go on", elastic.step, self._steps)
         self._keep_the_result()
 
     def close(self) -> None:
@@ -390,11 +407,8 @@ class Site:
     def leave(self) -> None:
         atexit.unregister(self.leave)
         self._has_left = True
-        if self.world is not None and not self.world.log.connection.given_up:
-            kind, reason = ("done", "") if self._has_merged or self.was_stopped else ("gone", LEFT)
-            self.world.log.run_state.post_briefly(kind, self.world.log.worker, reason)
         if self.world is not None:
-            self.world.log.run_state.close()
+            self.world.leave(is_done=self._has_merged or self.was_stopped)
 
     def raise_if_cut_off(self) -> None:
         if self._has_diverged:

@@ -68,12 +68,7 @@ def work(arguments: Sequence[str], stop_request: StopRequest, place: RankInfo | 
             fit(session)
             return STOPPED if session.stopping.interrupted and not session.completed else DONE
 
-        if loaded.config.is_sharded:
-            from disttrain.training.sharded.working import work_sharded
-
-            code = work_sharded(loaded.config, info, stop_request, train)
-        else:
-            code = train(Session(loaded.config, info, stop_request, settle))  # its module must not outlive the process group
+        code = train(Session(loaded.config, info, stop_request, settle))  # its module must not outlive the process group
     except BaseException as error:
         try:
             return report_failure(error, info, folder, has_shards=has_shards)

@@ -110,7 +110,7 @@ def compress_gradients(
     """Registers a communication hook that compresses the gradients of a DDP module."""
     unused = bool(ddp.find_unused_parameters or ddp.static_graph)
     strategy = Compressed(compressor, feedback, reducer, warmup_steps, find_unused_parameters=unused)
-    strategy.loss_scale = None if scaler is None else scaler.get_scale
+    strategy.context.loss_scale = None if scaler is None else scaler.get_scale
     reduced = {id(parameter) for parameter in ddp._module_parameters}
     named = [(name, parameter) for name, parameter in ddp.module.named_parameters() if id(parameter) in reduced]
     world = TorchWorld(ddp.process_group)

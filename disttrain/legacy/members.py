@@ -8,8 +8,11 @@ import numpy as np
 from scipy.sparse import coo_array
 from scipy.sparse.csgraph import connected_components
 
+from disttrain.forwarding import IN_THE_CONTEXT, OF_ROUNDS
 from disttrain.legacy import api_elastic, deprecated
+from disttrain.log import logger
 from disttrain.recording.weights import stored_weights
+from disttrain.strategies import base, roles
 from disttrain.topology.base import together
 
 _MEMBERS: dict[tuple[str, str], Any] = {}
@@ -62,6 +65,29 @@ def pace(self: Any) -> Any:
 @_of("World", "give exchange_update() a message with the update in its header, for this call guards nothing any more")
 def guard(self: Any, update: Any) -> None:
     return None
+
+
+def _of_the_context(name: str) -> None:
+    def write(self: Any, value: Any) -> None:
+        setattr(self.context, name, logger.info if name == "tell" and value is None else value)
+
+    _MEMBERS["Strategy", name] = property(lambda self: getattr(self.context, name), write)
+
+
+def _of_rounds(name: str) -> None:
+    default = vars(roles.Rounds)[name]
+    _MEMBERS["Strategy", name] = default if hasattr(default, "__get__") else staticmethod(default)
+
+
+for _name in IN_THE_CONTEXT:
+    _of_the_context(_name)
+for _name in OF_ROUNDS:
+    _of_rounds(_name)
+_MEMBERS["Strategy", "forward_only"] = property(lambda self: isinstance(self, roles.ForwardOnly))
+_MEMBERS["Strategy", "probe"] = vars(roles.ForwardOnly)["probe"]
+_MEMBERS["Strategy", "share_of_ddp"] = lambda self, sent, shards=1: base.share_of_ddp(self, sent, shards)
+_MEMBERS["Strategy", "buffer_policy"] = property(base.buffer_policy)
+_MEMBERS["Strategy", "counted_steps"] = property(roles.counted_steps)
 
 
 @_of("HuggingFaceConfig", "call export()")

@@ -52,8 +52,9 @@ class PredictedMean(LocalUpdates):
         self.velocity.lerp_(mean, 1 - self.config.smoothing)
         return super().apply(fragment, mean)
 
-    def _everything(self) -> dict[str, Tensor]:
-        return super()._everything() | {"velocity": self.velocity}
+    @property
+    def _of_the_rows(self) -> dict[str, Tensor]:
+        return super()._of_the_rows | {"velocity": self.velocity}
 
 
 class PredictedMeanConfig(_OneRoundLateConfig):

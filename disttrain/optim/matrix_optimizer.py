@@ -235,12 +235,6 @@ class MatrixOptimizer(Optimizer):
         for number in () if self._is_loaded else self._automatic:
             self.param_groups[number]["ns_dtype"] = self._choice.dtype
 
-    def adopt(self, dtypes: Sequence[str | None]) -> None:
-        """Takes each group's ``ns_dtype`` from another process, which has agreed on it and logs it."""
-        self._announces = False
-        for number in self._automatic:
-            self.param_groups[number]["ns_dtype"] = dtypes[number]
-
     def chosen_keys(self, number: int) -> tuple[str, ...]:
         """The settings of a group that the optimizer has chosen itself. A resumed run keeps their saved values."""
         return ("ns_dtype",) if number in self._automatic else ()

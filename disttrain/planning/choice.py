@@ -138,13 +138,16 @@ def _changed(config: Config) -> Iterator[tuple[str, str]]:
 
 
 @lru_cache(maxsize=16)
-def rehearsal_of(config: StrategyConfig, layout: Layout, num_workers: int, has_adam: bool = False) -> Rehearsal:
+def rehearsal_of(
+    config: StrategyConfig, layout: Layout, num_workers: int, has_adam: bool = False, is_sharded: bool = False
+) -> Rehearsal:
     """Rehearses a strategy for a model of any size, in little time and memory."""
     small = stand_in(layout)
     size = bytes_sent = layout.numel / small.numel
     if isinstance(compressor := getattr(config, "compressor", None), PowerSGD):  # its bytes follow the matrices' sides
         bytes_sent = compressor.wire_bytes(layout.units, 2) / compressor.wire_bytes(small.units, 2)
-    return rehearse(config.build(), torch.zeros(1, small.d), small, num_workers, size, has_adam).scaled(size, bytes_sent)
+    rehearsal = rehearse(config.build(), torch.zeros(1, small.d), small, num_workers, size, has_adam, is_sharded)
+    return rehearsal.scaled(size, bytes_sent)
 
 
 def forecast(config: StrategyConfig, situation: Situation) -> Forecast:
@@ -152,7 +155,7 @@ def forecast(config: StrategyConfig, situation: Situation) -> Forecast:
     if isinstance(config, ThinLinkConfig) and config.period > LONGEST_REHEARSAL:
         longer = config.period / LONGEST_REHEARSAL
         rehearsed = config.model_copy(update={"period": LONGEST_REHEARSAL, "delay": round(config.delay / longer)})
-    rehearsal = rehearsal_of(rehearsed, situation.layout, len(situation.workers), situation.has_adam)
+    rehearsal = rehearsal_of(rehearsed, situation.layout, len(situation.workers), situation.has_adam, situation.is_sharded)
     compute = situation.compute_seconds + situation.is_here * rehearsal.own_seconds / longer
     seconds = rehearsal.step_seconds(compute * longer, situation.link) / longer
     memory = rehearsal.state_bytes + round(config.build().temporary_copies * 4 * situation.layout.numel)

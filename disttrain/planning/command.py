@@ -43,6 +43,7 @@ from disttrain.strategies.auto.learning_rate import RateFactors
 from disttrain.strategies.auto.messages import CURES, budget_text, decision_text, rounded_time
 from disttrain.strategies.auto.speedup import NEARLY
 from disttrain.strategies.local_updates.defaults import has_adapters
+from disttrain.strategies.roles import ForwardOnly
 from disttrain.training.settling import check_files
 from disttrain.worlds.world import CPU
 
@@ -304,7 +305,7 @@ def compared(config: RunConfig, situation: Situation) -> tuple[list[Forecast], l
         return among, []
     if getattr(own, "inner", None) == "fsdp":
         raise UserError("strategy.inner=fsdp also exchanges parameters inside the model, which no plan sees: set it to ddp")
-    if own.build().forward_only:
+    if isinstance(own.build(), ForwardOnly):
         return among, []  # its steps are not those that were timed
     with users_mistakes():
         return among, [forecast(own, situation)]

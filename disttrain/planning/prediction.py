@@ -24,7 +24,8 @@ from disttrain.strategies.auto.fitting import BUCKET, SECOND
 from disttrain.strategies.auto.measuring import LinkSpeed
 from disttrain.strategies.auto.messages import link_text
 from disttrain.strategies.base import Strategy
-from disttrain.strategies.local_updates.refined_updates import RefinedUpdates
+from disttrain.strategies.local_updates.thin_link import ThinLink
+from disttrain.strategies.roles import rounds_of
 from disttrain.worlds.stacked_world import AbsentLane
 from disttrain.worlds.world import InFlight, Lane, World, members_of
 
@@ -146,21 +147,27 @@ def stand_in(layout: Layout) -> Layout:
 
 @torch.no_grad()
 def rehearse(
-    strategy: Strategy, x: Tensor, layout: Layout, num_workers: int, size: float = 1.0, has_adam: bool = False
+    strategy: Strategy,
+    x: Tensor,
+    layout: Layout,
+    num_workers: int,
+    size: float = 1.0,
+    has_adam: bool = False,
+    is_sharded: bool = False,
 ) -> Rehearsal:
     """Runs a new strategy for a few rounds from the parameters ``x [1, d]``, which it moves at random.
 
-    DDP's buckets are those of a model that is ``size`` times as large.
+    DDP's buckets are those of a model that is ``size`` times as large. A sharded worker exchanges its gradients after backward.
     """
     stage = Stage(num_workers)
     strategy.begin(x, layout, stage)
-    if has_adam and isinstance(strategy, RefinedUpdates):
+    if has_adam and isinstance(strategy, ThinLink):
         strategy.expect_adams_steps()
     gradients = torch.randn_like(x) * 1e-3
     ends, clock = [], [time.thread_time()]  # which stands still while others use the processor
     for _ in range(ROUNDS * strategy.period):
         if strategy.gradients_due:
-            _reduce(strategy, gradients, stage, size)
+            _reduce(strategy, gradients, stage, size, 0.0 if is_sharded else BACKWARD_SHARE)
         else:
             stage.events.append(Compute(1.0))
         if strategy.before_step():
@@ -175,14 +182,14 @@ def rehearse(
     return Rehearsal(tuple(stage.events), len(ends), ends[first - 1], first, state, own_seconds)
 
 
-def _reduce(strategy: Strategy, gradients: Tensor, stage: Stage, size: float) -> None:
-    """Exchanges gradients as DDP does: each bucket is sent while backward computes the next one."""
-    stage.events.append(Compute(1 - BACKWARD_SHARE))
-    lane = next((each for each in strategy.gradient_lanes if len(each.rows)), stage)
+def _reduce(strategy: Strategy, gradients: Tensor, stage: Stage, size: float, overlap: float) -> None:
+    """Exchanges gradients as DDP does: each bucket is sent while backward computes the next one, in ``overlap`` of a step."""
+    stage.events.append(Compute(1 - overlap))
+    lane = next((each for each in rounds_of(strategy).gradient_lanes if len(each.rows)), stage)
     flights = []
     for units in buckets(strategy.layout.units, size):
         parts = [unit.flat(gradients) for unit in units]
-        stage.events.append(Compute(BACKWARD_SHARE * sum(unit.numel for unit in units) / strategy.layout.numel))
+        stage.events.append(Compute(overlap * sum(unit.numel for unit in units) / strategy.layout.numel))
         if strategy.gradients is None:
             flights.append(lane.start(lane.mean, torch.cat(parts, dim=1)))
         else:

@@ -28,11 +28,12 @@ def is_plain_fsdp(loaded: LoadedConfig, num_workers: int) -> bool:
 
 
 def to_be_sharded(memory: Memory, loaded: LoadedConfig, situation: Situation, taken: Forecast) -> Memory:
-    """Returns all that a sharded worker divides among its devices. Unless it is plain FSDP, it makes rounds on any link."""
+    """Returns all that a sharded worker divides among its devices. Unless it names a strategy, it makes rounds on any link."""
     if is_plain_fsdp(loaded, len(situation.workers)):
         return memory
-    if isinstance(taken.strategy, LocalUpdatesConfig):
-        return memory.with_strategy(taken.strategy.name, taken.memory_bytes + memory.kept)
+    if taken.strategy is not None and (situation.is_sharded or isinstance(taken.strategy, LocalUpdatesConfig)):
+        kept = memory.kept * (1 + taken.strategy.build().reduces_gradients)  # gradients go to the keepers too
+        return memory.with_strategy(taken.strategy.name, taken.memory_bytes + kept)
     return memory.with_strategy("rounds", state_bytes(True, False, situation.has_adam) * situation.layout.numel + memory.kept)
 
 

@@ -31,6 +31,10 @@ def refuse_differences(
         only_common: whether a fact that one worker lacks is no difference, as with two versions of a library.
     """
     plain = json.loads(json.dumps(facts, default=str))
+    world.once(lambda outer: _refuse(outer, subject, plain, cure, about, only_common))
+
+
+def _refuse(world: World, subject: str, plain: dict[str, Any], cure: str, about: str, only_common: bool) -> None:
     if not world.elastic and _are_equal(
         world, json.dumps(plain, sort_keys=True).encode()
     ):  # a newcomer can hear only what was sent anyway

@@ -18,10 +18,10 @@ from disttrain.worlds.world import CPU
 class Groups(NamedTuple):
     """One process's place in its worker."""
 
-    orders: Any
+    site: Any
     """The worker's processes, connected by gloo."""
-    firsts: TorchWorld | None
-    """The first processes of all workers; None in the others."""
+    leaders: TorchWorld | None
+    """The leaders of all workers; None in the others."""
     worker: int
     num_workers: int
 
@@ -30,12 +30,12 @@ def divide(everybody: TorchWorld, workers: Sequence[Any], patience: timedelta) -
     """Makes one worker of the processes with equal entries in ``workers``. All must call it."""
     members = [[rank for rank, each in enumerate(workers) if each == worker] for worker in dict.fromkeys(workers)]
     number = next(number for number, ranks in enumerate(members) if everybody.rank in ranks)
-    orders, firsts = new_group(members[number], patience), None
+    site, leaders = new_group(members[number], patience), None
     if members[number][0] == everybody.rank:
         group = new_group([ranks[0] for ranks in members], everybody.timeout)
-        firsts = TorchWorld(group, everybody.timeout, device=everybody.device)
-        firsts.ids = firsts.positions  # a worker's pace, weight and random numbers go by its number, not by its process's
-    return Groups(orders, firsts, number, len(members))
+        leaders = TorchWorld(group, everybody.timeout, device=everybody.device)
+        leaders.ids = leaders.positions  # a worker's pace, weight and random numbers go by its number, not by its process's
+    return Groups(site, leaders, number, len(members))
 
 
 def new_mesh(everybody: TorchWorld, ranks: Sequence[int]) -> Any:

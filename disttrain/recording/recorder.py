@@ -17,7 +17,7 @@ RECORDS_CHECKED = 1000
 
 
 class Recorder:
-    """Takes each logged step's record, and the summary. Only worker 0 of a run folder has one.
+    """Writes a run's settings, each logged step's record, and the summary, for every kind of run. A folder has one recorder.
 
     Nothing that fails here stops training: it is reported once. The config, as plain values, chooses trackers, which show all of
     it. Records after ``step``, from which the run continues, are removed: they will be written again. ``last`` is the newest
@@ -70,6 +70,12 @@ class Recorder:
         last = kept[0] if kept else {}
         self.last = {key: value for key, value in last.items() if value is None or isinstance(value, int | float)}
 
+    def write_settings(self, yaml: str) -> None:
+        write_atomically(self._folder.config, yaml)
+
+    def write_summary(self, summary: dict[str, Any]) -> None:
+        write_atomically(self._folder.summary, to_json(summary, indent=2) + "\n")
+
     def log(self, record: dict[str, Any], seconds_left: float | None = None, metrics: Mapping[str, Any] | None = None) -> None:
         """Writes a record. Further ``metrics``, whose names a script may have chosen, never replace a key of it."""
         record = record | self._renamed(metrics or {}, record)
@@ -93,7 +99,7 @@ class Recorder:
     def finish(self, summary: dict[str, Any], unit: str | None) -> None:
         try:
             self._display.close()
-            write_atomically(self._folder.summary, to_json(summary | {"unit": unit}, indent=2) + "\n")
+            self.write_summary(summary | {"unit": unit})
         finally:
             self._trackers.finish(summary)
         if self._draws:

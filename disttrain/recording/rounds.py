@@ -5,7 +5,7 @@ simulation repeats it.
 """
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from disttrain.elastic.protocol.messages import Record
@@ -17,6 +17,7 @@ class RoundsFile:
     def __init__(self, folder: RunFolder) -> None:
         self._path = folder.rounds
         self._named: set[int] = set()
+        self._names: Mapping[int, str] = {}
 
     def note(self, record: Record, seats: Sequence[Seat]) -> None:
         sites = [seats[worker] for worker in record.contributors]
@@ -28,5 +29,14 @@ class RoundsFile:
         if new := [each for each in sites if each.number not in self._named]:
             self._named |= {each.number for each in new}
             line |= {"hosts": {each.number: each.host for each in new}, "names": {each.number: each.name for each in new}}
-        with suppress(OSError), self._path.open("a") as file:  # a full disk is reported by the records
+        with suppress(OSError):  # a full disk is reported by the records
+            self._append(line)
+
+    def note_federated(self, line: Mapping[str, object], names: Mapping[int, str]) -> None:
+        """Adds a line that replaces an earlier one of its round, with all ``names`` if one is new. Raises an OSError."""
+        self._append({**line, **({} if names == self._names else {"names": names})})
+        self._names = names
+
+    def _append(self, line: Mapping[str, object]) -> None:
+        with self._path.open("a") as file:
             file.write(json.dumps(line) + "\n")

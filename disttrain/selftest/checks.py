@@ -152,11 +152,11 @@ def _by_sgd(name: str, device: torch.device) -> Tensor:
     module, config = network(device), strategies[name]
     settings = {"period": 4} if "period" in config.model_fields else {}
     strategy = config.model_validate(settings | ({"fragments": 2} if name == "streaming_diloco" else {})).build()
-    strategy.total_steps = 12
+    strategy.context.total_steps = 12
     attached = attach_strategy(module, strategy, TorchWorld(device=device))
     optimizer = torch.optim.SGD(module.parameters(), lr=0.05)
     attached.follow(optimizer)
-    for step in range(strategy.total_steps):
+    for step in range(strategy.context.total_steps):
         make_step(attached.model, optimizer, 2 * step + strategy.world.rank)
     return problem.weights_of(attached.finish())
 

@@ -16,7 +16,9 @@ from disttrain.driver.buffer_broadcast import BufferWatch, places_of_buffers
 from disttrain.driver.ddp_switches import shares_buffers
 from disttrain.federated.work import CLIPPING_EPSILON
 from disttrain.simulation.replicas import Replicas
+from disttrain.strategies.anywhere import world_for
 from disttrain.strategies.base import Strategy
+from disttrain.strategies.roles import rounds_of
 from disttrain.worlds import StackedWorld
 
 ELEMENTWISE = (
@@ -49,7 +51,7 @@ class Engine:
         self.non_finite = torch.zeros(len(replicas), dtype=torch.int64)
         read = {name: replicas.buffers[name] for name in places_of_buffers(replicas.template) if name in replicas.buffers}
         self._buffers = BufferWatch(lambda: read)
-        strategy.begin(replicas.x, replicas.layout, world, seed)
+        strategy.begin(replicas.x, replicas.layout, world_for(strategy, world), seed)
         for optimizer in self.optimizer.instances:
             strategy.follow(optimizer)
 
@@ -93,7 +95,8 @@ class Engine:
         strategy = self.strategy
         if not strategy.gradients_due:
             return gradients
-        for row, weight in zip(gradients, [] if strategy.gradient_weights is None else strategy.gradient_weights, strict=False):
+        weights = strategy.context.gradient_weights
+        for row, weight in zip(gradients, [] if weights is None else weights, strict=False):
             row.mul_(float(weight))
         if strategy.gradients is None:
             return self._average(gradients)
@@ -101,7 +104,7 @@ class Engine:
 
     def _average(self, gradients: Tensor) -> Tensor:
         """Averages all parameters' gradients at once, without their padding, as DDP does with its buckets."""
-        units, lanes = self.replicas.layout.units, self.strategy.gradient_lanes
+        units, lanes = self.replicas.layout.units, rounds_of(self.strategy).gradient_lanes
         packed = torch.cat([unit.flat(gradients) for unit in units], dim=1)
         reduced = torch.empty_like(packed) if lanes else self.world.mean(packed)
         for lane in lanes:

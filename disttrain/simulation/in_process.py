@@ -13,7 +13,7 @@ from disttrain.errors import users_mistakes
 from disttrain.parameters import sha256_of
 from disttrain.process.shutdown import StopRequest
 from disttrain.recording.display import Display
-from disttrain.recording.output import RunFolder, write_atomically
+from disttrain.recording.output import RunFolder
 from disttrain.recording.recorder import Recorder
 from disttrain.recording.summary import summary_of
 from disttrain.recording.weights import export_weights
@@ -91,7 +91,7 @@ class InProcessRun(ABC):
         """Makes all steps, or stops early on request; returns the summary. Raises :class:`Diverged` if training diverges."""
         self.resume()
         self._recorder = Recorder(self.folder, self.display, self.config.model_dump(mode="json"), self.steps_made)
-        write_atomically(self.folder.config, dump(self.config))
+        self._recorder.write_settings(dump(self.config))
         self.clock.start(self.steps_made)
         end = min(self.total_steps, self.config.training.stop_after or self.total_steps)
         try:

@@ -23,6 +23,7 @@ from disttrain.simulation.engine import Engine
 from disttrain.simulation.gradients import WorkerGradients, stacked_batches
 from disttrain.simulation.replicas import Replicas
 from disttrain.strategies.auto.strategy import AutoConfig
+from disttrain.strategies.roles import TrainsOn
 from disttrain.training.assembly import batch_rules
 from disttrain.training.passes import passes_of, weigher
 from disttrain.training.reading import slot_among
@@ -53,13 +54,13 @@ class LateRows:
         sites = [each.head.site for each in timelines]
         self.world = CoordinatedWorld(sites, self._founders, lambda fragment: contributors(self.ticks, fragment))
         self.replicas, self.strategy = Replicas(module, len(timelines)), _without_a_clock(config).build_strategy()
-        self.strategy.tell = lambda _: None
-        self.strategy.may_be_late = True
+        self.strategy.context.tell = lambda _: None
+        self.strategy.context.may_be_late = True
         optimizing = config.optimizer.build, config.lr_multiplier, training.clip_norm, training.seed
         self.engine = Engine(self.replicas, self.strategy, self.world, *optimizing)
-        if self.strategy.backlog is None:
+        if not isinstance(self.strategy, TrainsOn) or self.strategy.backlog is None:
             raise ValueError("no round of this strategy is ever late: take auto, or thin_link with waits=false")
-        self._backlog = self.strategy.backlog
+        self._late, self._backlog = self.strategy, self.strategy.backlog
         self._order = make_order(config.partition, corpus.train, self._founders, training.seed)
         self._weigh, self._least = weigher(objective, corpus.train), batch_rules(config, module, self.strategy).least
         self._gradients = WorkerGradients(self.replicas, objective, training.seed, 1, partial(training.autocast, "cpu"))
@@ -105,7 +106,7 @@ class LateRows:
         if row in self._away and self._away[row][0] == self.ticks:
             self.strategy.settle()
             _, self.steps[row], x[row], self._backlog.rows[row] = self._away.pop(row)
-            self.strategy.rejoin(row)
+            self._late.rejoin(row)
             self._follow_jumps(row)
 
     def _train(self, row: int, last_step: int) -> None:
@@ -116,7 +117,7 @@ class LateRows:
             if entry.does == "trains":
                 self._compute(row, step, entry)
                 self.engine.step_alone(row, step - 1, entry.warm_up)
-            self.strategy.count_step(entry.does == "misses", row)
+            self._late.count_step(entry.does == "misses", row)
 
     def _compute(self, row: int, step: int, entry: Step) -> None:
         shares = Row(self._training.batch_size // self._founders, entry.samples)

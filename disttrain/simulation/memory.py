@@ -15,6 +15,7 @@ from disttrain.optim.base import refuse_closures
 from disttrain.parameters import FlatParameters
 from disttrain.recording.display import readable_bytes
 from disttrain.strategies.base import Strategy
+from disttrain.strategies.roles import rounds_of
 from disttrain.worlds import StackedWorld
 
 CHUNK_BYTES = 32 << 20  # activations and gradients of a chunk: more gained nothing
@@ -51,7 +52,7 @@ def forecast(
     :func:`activation_bytes` must be those for one worker's whole batch.
     """
     flat, strategy = FlatParameters(copy_sharing_base(module)), build_strategy()
-    few = strategy.group_size
+    few = rounds_of(strategy).group_size
     strategy.begin(flat.x.repeat(few, 1), flat.layout, StackedWorld(few))
     strategy.settle()
     own = activation_bytes + flat.x.nbytes  # a chunk's gradients exist twice until they are copied into place

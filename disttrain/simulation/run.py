@@ -33,6 +33,7 @@ from disttrain.simulation.in_process import Diverged, InProcessRun, cpu_only
 from disttrain.simulation.memory import MemoryForecast, activation_bytes, forecast
 from disttrain.simulation.replicas import Replicas, measure, validate
 from disttrain.simulation.uneven import UnevenRows
+from disttrain.strategies.roles import ForwardOnly
 from disttrain.training.accounts import ddp_step_bytes
 from disttrain.training.assembly import batch_rules, expect_samples
 from disttrain.training.session import MOST_NON_FINITE
@@ -193,7 +194,7 @@ class Simulation(InProcessRun):
         parts = self.microbatches(self.steps_made)
         # Worker 0's count stands for each worker's, as in a run of processes, which do not exchange theirs.
         tokens = self._world.size * sum(units_in(self.corpus.task, targets[0]) for _, targets in parts)
-        if self._strategy.forward_only:
+        if isinstance(self._strategy, ForwardOnly):
             return self._strategy.probe(lambda: self._gradients.losses(*parts[0])), tokens
         losses = (self._gradients(*part, len(parts), accumulate=number > 0) for number, part in enumerate(parts))
         return sum(losses, torch.zeros(())), tokens

@@ -12,6 +12,7 @@ from disttrain.objectives.base import Objective
 from disttrain.objectives.logits import units_in
 from disttrain.simulation.gradients import WorkerGradients
 from disttrain.strategies.base import Strategy
+from disttrain.strategies.roles import ForwardOnly
 from disttrain.training.passes import passes_of, weigher
 
 
@@ -31,7 +32,7 @@ class UnevenRows:
         weighed = balancer.weigh(lambda worker: self._weigh(everybodys[worker]))
         sizes = torch.tensor(weighed or [len(each) for each in everybodys], dtype=torch.float32)
         weights = sizes / (sizes.mean() if weighed else row.slot)
-        if self._strategy.forward_only:
+        if isinstance(self._strategy, ForwardOnly):
             inputs, targets = zip(*map(self._dataset.batch, everybodys), strict=True)
             losses = self._strategy.probe(partial(gradients.losses, inputs, targets))
             return losses, weights, sum(units_in(self._task, each) for each in targets)

@@ -13,11 +13,14 @@ from torch import Tensor
 
 from disttrain.compression.base import DTYPES
 from disttrain.compression.mean import CompressedMean, CompressedMeanConfig
+from disttrain.compression.power_sgd import PowerSGD
 from disttrain.compression.reducers import cut
 from disttrain.parameters import Layout, Unit
-from disttrain.strategies.base import Strategy, StrategyConfig, strategies
-from disttrain.strategies.needs import Facility, Need
-from disttrain.worlds.weighing import rank_ordered_mean
+from disttrain.strategies.base import Strategy, StrategyConfig, share_of_ddp, strategies
+from disttrain.strategies.needs import Facility, Need, needs_of_compression
+from disttrain.strategies.roles import Blocks, HasBlocks
+from disttrain.worlds.messages import PLAIN, Attendance, Header, Packed, Result
+from disttrain.worlds.weighing import Weights, rank_ordered_mean
 from disttrain.worlds.world import World
 
 
@@ -42,8 +45,11 @@ class DDPCast(Strategy):
         return list(self.reduce_whole(torch.cat(list(gradients), dim=1)).split([unit.numel for unit in units], dim=1))
 
     def reduce_whole(self, x: Tensor) -> Tensor:
-        lane = self.gradients or self.world
-        return lane.gather(self._part_of_mean(lane, x)).flatten(1)[:, : x.shape[1]].to(x.dtype)
+        return (self.gradients or self.world).with_whole(self._mean, x, codec=Packed()).rows
+
+    def _mean(self, lane: World, x: Tensor) -> Result:
+        mean = lane.gather(self._part_of_mean(lane, x)).flatten(1)[:, : x.shape[1]].to(x.dtype)
+        return Result(mean, True, lane.everybody(Weights(lane.size)))
 
     def _part_of_mean(self, lane: World, x: Tensor) -> Tensor:
         """Returns the rounded mean of the part ``[L, ⌈d/n⌉]`` that each worker computes for all."""
@@ -53,7 +59,7 @@ class DDPCast(Strategy):
         return torch.cat([rank_ordered_mean(part.float()).to(dtype) for part in parts], dim=-1)
 
 
-class Compressed(Strategy):
+class Compressed(HasBlocks, Strategy):
     replicated = lockstep = True
     temporary_copies = 4.0
 
@@ -64,7 +70,7 @@ class Compressed(Strategy):
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         super().begin(x, layout, world, seed)
         self._dtype = torch.promote_types(x.dtype, torch.float32)
-        self.mean.begin(layout, world, self._dtype, x.device, seed)
+        self.mean.begin(layout, world, self._dtype, x.device, seed, whole=world.part.whole(layout))
         self._open: dict[str, Tensor] = {}  # for each parameter exchanged so far in this step, whether its vectors were finite
         self._finite, self._scale = True, 1.0
 
@@ -73,28 +79,38 @@ class Compressed(Strategy):
         if any(unit.name in self._open for unit in units):  # the last exchange was interrupted
             self._open = {}
         if not self._open:
-            self._scale = 1.0 if self.loss_scale is None else self.loss_scale()
+            self._scale = 1.0 if self.context.loss_scale is None else self.context.loss_scale()
         scale = self._scale
         true = [g if scale == 1.0 else g.to(self._dtype) / scale for g in gradients]
         lane = self.gradients or self.world
+        header = self.world.header(0, self.work, lambda: self.context.soundness.next_gradient(self.x))
+        if header.update is None:  # fixed workers have multiplied their gradients by their weights
+            header = PLAIN
         if int(self.mean.exchanges) < self.config.warmup_steps:
-            means, finite = self.mean.average(lane, units, true)
+            means, finite, attendance = self.mean.exchange_plainly(lane, units, true, header)
         else:
-            means, finite = self.mean.compress(lane, units, true, self.find_unused_parameters)
-        self._close(units, finite)
+            means, finite, attendance = self.mean.exchange_update(lane, units, true, header, self.context.find_unused_parameters)
+        self._close(units, finite, header, attendance)
         return [(mean if scale == 1.0 else mean * scale).to(g.dtype) for g, mean in zip(gradients, means, strict=True)]
 
-    def _close(self, units: Sequence[Unit], finite: Tensor) -> None:
+    def _close(self, units: Sequence[Unit], finite: Tensor, header: Header, attendance: Attendance) -> None:
         self._open |= dict.fromkeys((unit.name for unit in units), finite)
         if len(self._open) < len(self.layout.units):
             return
-        self._finite = bool(torch.stack(list(self._open.values())).all())
+        self._finite = not self.world.site.any(not torch.stack(list(self._open.values())).all())
         self._open = {}
+        self.context.soundness.note(attendance)
         if self._finite:
-            self.mean.advance()
+            self.mean.commit(header, attendance)
 
     def before_step(self) -> bool:
         return self._finite
+
+    def join(self) -> None:
+        """Drops what this worker owes. Its model is the common one anyway."""
+        for state in self.local.values():
+            state.zero_()
+        self.mean.lose_estimates(0)
 
     @property
     def shared(self) -> dict[str, Tensor]:
@@ -104,6 +120,10 @@ class Compressed(Strategy):
     def local(self) -> dict[str, Tensor]:
         return self.mean.local
 
+    @property
+    def blocks(self) -> dict[str, Blocks]:
+        return dict.fromkeys(self.mean.memory.now, Blocks((0,), is_packed=True))
+
     def adopt(self, saved: Sequence[Mapping[str, Tensor]]) -> None:
         self.mean.adopt(saved)
 
@@ -111,7 +131,7 @@ class Compressed(Strategy):
     def description(self) -> str:
         sent, little = self.mean.wire_bytes, self.mean.compressor.nominal_delta < 0.5
         advice = "; with so few bytes, take SGD: Adam and Muon learn much worse" if little else ""
-        return f"{self.mean.description}: {sent:,} bytes per step and worker{self.share_of_ddp(sent)}{advice}"
+        return f"{self.mean.description}: {sent:,} bytes per step and worker{share_of_ddp(self, sent)}{advice}"
 
 
 class GradientConfig(StrategyConfig):
@@ -129,8 +149,8 @@ class DDPConfig(GradientConfig):
     runs: ClassVar = DDP
 
     def needs(self) -> Iterator[Need]:
-        """Needs no whole model, for FSDP then averages the gradients."""
-        yield Need(Facility.FIXED_MEMBERS, "name=ddp", "torch all-reduces its gradients")
+        """Needs no whole model: FSDP averages inside a worker, and the driver between workers."""
+        yield Need(Facility.FIXED_MEMBERS, "name=ddp", "torch all-reduces its gradients", "take auto, thin_link or compressed")
 
 
 @strategies.register
@@ -143,6 +163,9 @@ class DDPCastConfig(GradientConfig):
     """The format of the gradients that are sent. Sums are in fp32. fp16 is three bits more precise, but values beyond 65,504
     overflow, and the step is non-finite: it changes nothing."""
 
+    def needs(self) -> Iterator[Need]:
+        yield Need(Facility.FIXED_MEMBERS, "name=ddp_cast", "each averages a part of the gradients", "take compressed")
+
 
 @strategies.register
 class CompressedConfig(CompressedMeanConfig, GradientConfig):
@@ -152,3 +175,8 @@ class CompressedConfig(CompressedMeanConfig, GradientConfig):
     runs: ClassVar = Compressed
     warmup_steps: int = Field(0, ge=0)
     """Steps at the start in which gradients are not compressed."""
+
+    def needs(self) -> Iterator[Need]:
+        yield from needs_of_compression(self)
+        if isinstance(self.compressor, PowerSGD):
+            yield Need(Facility.FIXED_MEMBERS, "the compressor power_sgd", "a step needs two exchanges", "take another")

@@ -28,6 +28,9 @@ class Groups:
     progress at once and a lane matches messages by their order.
     """
 
+    vectors = 1
+    """The different vectors that the members of a group have."""
+
     def __init__(self, world: World, size: int) -> None:
         check_division(world.size, size)
         self.size, self.number = size, world.size // size
@@ -53,9 +56,9 @@ class Groups:
         whole = next(each for each in wholes if len(each))
         return whole.reshape(1, -1)[:, : x.shape[1]].contiguous()
 
-    def between(self, sharded: bool = False) -> World:
-        """Returns a world whose workers are the groups; if members hold shards, that of the peers with this worker's shard."""
-        return next(lane for lane in self._across if len(lane.rows)) if sharded else self._as_workers
+    def between(self) -> World:
+        """Returns a world whose workers are the groups."""
+        return self._as_workers
 
     def own_part(self, x: Tensor) -> Tensor:
         """Returns the part ``[L, ⌈d/size⌉]`` that each worker carries of vectors ``[L, d]`` that are equal inside each group."""

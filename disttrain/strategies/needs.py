@@ -1,8 +1,11 @@
 """Compares the needs of a strategy with the offer of a world, and words the refusal."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from enum import Enum
 from typing import NamedTuple
+
+from disttrain.compression.mean import CompressedMeanConfig
+from disttrain.compression.power_sgd import PowerSGD
 
 OUR_BEST = "take auto, thin_link or diloco"
 
@@ -42,3 +45,13 @@ def refuse_unmet(needs: Iterable[Need], offer: Offer) -> None:
         if facility in offer.lacks:
             reason = f" ({why})" if why else ""
             raise ValueError(f"{setting} needs {facility.value}{reason}, and {offer.lacks[facility]}: {cure}")
+
+
+def needs_of_compression(config: CompressedMeanConfig) -> Iterator[Need]:
+    for facility in (Facility.FIXED_MEMBERS, Facility.WHOLE_MODEL):
+        if config.reducer == "two_phase":
+            yield Need(facility, "reducer=two_phase", "each averages a part of every parameter", "take reducer=auto")
+    if isinstance(config.compressor, PowerSGD):
+        setting, cure = "the compressor power_sgd", "take another"
+        yield Need(Facility.OTHERS_UPDATES, setting, "it compares the places of their zeros", cure)
+        yield Need(Facility.WHOLE_MODEL, setting, "its factors are not laid out by parameters", cure)

@@ -14,6 +14,7 @@ stay bitwise equal without a copy. The price: more workers make c more exact, bu
 """
 
 from collections.abc import Callable, Iterator
+from itertools import groupby
 from typing import ClassVar, Literal
 
 import torch
@@ -25,7 +26,8 @@ from disttrain.parameters import Layout
 from disttrain.random import Stream, bits, key
 from disttrain.strategies.base import Strategy, StrategyConfig, strategies
 from disttrain.strategies.needs import Facility, Need
-from disttrain.worlds.messages import Header, Message
+from disttrain.strategies.roles import ForwardOnly
+from disttrain.worlds.messages import Message, Vectors
 from disttrain.worlds.world import World
 
 BYTE = torch.float8_e5m2
@@ -33,21 +35,22 @@ BYTE = torch.float8_e5m2
 SIGNS_AT_A_TIME = 2**18
 
 
-class OneByte(Strategy):
+class OneByte(ForwardOnly, Strategy):
     config: "OneByteConfig"
-    replicated = lockstep = forward_only = True
+    replicated = lockstep = True
     _optimizer: Optimizer | None = None
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         super().begin(x, layout, world, seed)
         self.steps, self.slope = torch.zeros(1, dtype=torch.int64, device="cpu"), 0.0
-        self._slopes = world.lane("slopes") if world.elastic else world  # there, only a lane's exchanges can be replayed
+        self._slopes = world.for_updates("slopes")
         self._own = torch.zeros(len(x), 1, dtype=torch.uint8, device="cpu")
         bits = torch.arange(256, device="cpu")[:, None] >> torch.arange(8, device="cpu") & 1
         self._table = (2 * bits - 1).to(x)  # the eight signs in each byte
         starts = [*(unit.offset for unit in layout.units[1:]), layout.d]
         ends = [unit.offset + unit.numel for unit in layout.units]
         self._gaps = [x[:, end:start] for end, start in zip(ends, starts, strict=True) if end < start]
+        self._runs = list(_runs_of(layout, world.part.whole(layout)))
 
     def widen(self, x: Tensor, layout: Layout) -> None:
         """Goes on counting the steps, so that no direction comes twice."""
@@ -75,9 +78,9 @@ class OneByte(Strategy):
         return (ahead + behind) / 2
 
     def before_step(self) -> bool:
-        counts = not self.world.elastic or bool(self._own.view(BYTE).float().isfinite())  # one site must not stop all others
-        header = Header(work=None if self.work is None else self.work * counts)
-        rows, _, attendance = self._slopes.exchange_update(Message(self._own, header=header))
+        is_finite = bool(self._own.view(BYTE).float().isfinite().all())
+        header = self.world.header(0, self.work, lambda: (None, float(is_finite)))  # one site must not stop all others
+        rows, _, attendance = self._slopes.exchange_update(Message(self._own, Vectors(count=0, tail=1), header))
         heard = rows.view(BYTE).double().flatten().tolist()
         if (shares := attendance.weights.shares) is None:
             self.slope = sum(heard) / len(heard)
@@ -87,21 +90,24 @@ class OneByte(Strategy):
 
     def after_step(self) -> None:
         lr = 0.0 if self._optimizer is None else self._optimizer.param_groups[0]["lr"]
-        self._move(-lr * self.slope)
+        with self.world.part.live():
+            self._move(-lr * self.slope)
 
     def _move(self, distance: float) -> None:
         """Moves the parameters along this step's direction. What lies between them stays zero."""
         draw = torch.full((), key(self.seed, Stream.DIRECTION, int(self.steps)), device=self.x.device)
-        for start in range(0, self.layout.d, SIGNS_AT_A_TIME):
-            part = self.x[:, start : start + SIGNS_AT_A_TIME]
-            part.add_(self._signs(draw, start, part.shape[1]), alpha=distance)
+        for first, stop, shift in self._runs:
+            for start in range(first, stop, SIGNS_AT_A_TIME):
+                part = self.x[:, start : min(start + SIGNS_AT_A_TIME, stop)]
+                part.add_(self._signs(draw, start + shift, part.shape[1]), alpha=distance)
         for gap in self._gaps:
             gap.zero_()
 
     def _signs(self, draw: Tensor, start: int, number: int) -> Tensor:
         """Draws a part of the direction, ``[number]``: 32 signs from four bytes of each hash."""
-        octets = bits(draw, -(-number // 32), start // 32).view(torch.uint8).view(-1, 8)[:, :4]
-        return self._table[octets.int()].flatten()[:number]
+        first, skipped = divmod(start, 32)
+        octets = bits(draw, -(-(skipped + number) // 32), first).view(torch.uint8).view(-1, 8)[:, :4]
+        return self._table[octets.int()].flatten()[skipped : skipped + number]
 
     @property
     def metrics(self) -> dict[str, float]:
@@ -110,6 +116,15 @@ class OneByte(Strategy):
     @property
     def shared(self) -> dict[str, Tensor]:
         return {"steps": self.steps}
+
+
+def _runs_of(layout: Layout, whole: Layout) -> Iterator[tuple[int, int, int]]:
+    """Yields start and stop of the stretches that a vector has of the ``whole`` model's, and how much later they lie there."""
+    offsets = {unit.name: unit.offset for unit in whole.units}
+    units = (unit for unit in layout.units if unit.name in offsets)
+    for shift, neighbours in groupby(units, lambda unit: offsets[unit.name] - unit.offset):
+        run = list(neighbours)
+        yield run[0].offset, run[-1].offset + run[-1].numel, shift
 
 
 @strategies.register
@@ -127,4 +142,3 @@ class OneByteConfig(StrategyConfig):
 
     def needs(self) -> Iterator[Need]:
         yield Need(Facility.OTHERS_UPDATES, "name=one_byte", "each worker averages the slopes itself")
-        yield Need(Facility.WHOLE_MODEL, "name=one_byte", "it moves all parameters around each forward pass")

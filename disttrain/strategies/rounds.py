@@ -10,6 +10,8 @@ from torch import Tensor
 
 from disttrain.parameters import Layout
 from disttrain.strategies.base import Strategy
+from disttrain.strategies.roles import Rounds
+from disttrain.worlds.site_group import SiteGroup
 from disttrain.worlds.world import InFlight, World
 
 
@@ -47,11 +49,12 @@ class Pending:
     def settled_slots(self) -> list[int]:
         return [slot for slot, has_landed in enumerate(self._has_landed[0]) if has_landed]
 
-    def settle(self, waits: bool = True, agreed: Callable[[list[int]], list[int]] = list) -> None:
-        """Without waiting, the processes of a worker may find different results there; ``agreed`` chooses for all."""
+    def settle(self, waits: bool = True, site: SiteGroup = World.site) -> None:
+        """Without waiting, the processes of a ``site`` may find different results there. Its leader chooses for all."""
         if self._landed is None:
             self._landed = self._like.new_zeros(len(self._like), sum(self._sizes), device="cpu")
-        for slot in agreed([slot for slot, flight in self._flights.items() if waits or flight.has_run]):
+        arrived = site.from_leader(lambda: [slot for slot, flight in self._flights.items() if waits or flight.has_run])
+        for slot in arrived:
             self._part(slot).copy_(self._land(self._flights[slot]))
             self._has_landed[:, slot] = True
             del self._flights[slot]
@@ -75,7 +78,7 @@ class Pending:
         return {} if self._landed is None else {"landed": self._landed, "has_landed": self._has_landed}
 
 
-class InRounds(Strategy):
+class InRounds(Rounds, Strategy):
     """A strategy whose workers do not wait for all others in every step. Facts travel on a lane of their own."""
 
     lockstep = True

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from disttrain.elastic.protocol.guards import BOUND_STEPS, bound_for, scale_of
 from disttrain.strategies.optimizer_kind import OptimizerKind, Steps
-from disttrain.worlds.messages import Refusal, Update, length_of
+from disttrain.worlds.messages import Attendance, Refusal, Update, length_of
 
 LEEWAY_OF_SGD = 1000.0
 """Steps that follow the gradient may be long and yet stable. Unstable ones grow so fast that they pass any bound."""
@@ -50,6 +50,15 @@ class Soundness:
         finite, non_finite = self._finite - before[0], self.non_finite - before[1]
         update = Update(finite, self._scale(fragment, common), self._leeway)
         return update, finite / (finite + non_finite) if non_finite else 1.0
+
+    def next_gradient(self, common: Tensor) -> tuple[Update, float]:
+        """Like :meth:`next_update`. A gradient's length has little to do with the weights', whatever the optimizer."""
+        update, share = self.next_update(0, common)
+        return update._replace(leeway=LEEWAY_OF_SGD), share
+
+    def note(self, attendance: Attendance) -> None:
+        """Keeps the first refusal until the driver has acted on it."""
+        self.refusal = self.refusal or attendance.refusal
 
     def forget_steps(self) -> None:
         """Notes that the next deltas lack all steps so far."""

@@ -4,19 +4,21 @@ Every door holds one: ``Session`` for disttrain's own loop and for ``Run``, and 
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from torch import Tensor, nn
 
 from disttrain.driver.attachment import Attachment
-from disttrain.driver.member import ElasticMember, Extras
+from disttrain.driver.buffers import settle_buffers
+from disttrain.driver.elastic_worker import ElasticWorker, Extras
 from disttrain.elastic.protocol.messages import Validation
 from disttrain.errors import UserError
 from disttrain.log import logger
 from disttrain.recording.summary import summary_of
+from disttrain.strategies.base import buffer_policy
 from disttrain.training.counters import InterfaceCounter, RunClock
-from disttrain.worlds import ElasticWorld
+from disttrain.waits import Cause
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 
 
@@ -24,7 +26,8 @@ class Account:
     """The account of the worker that ``attached`` trains, under the strategy that the user has chosen by ``name``.
 
     Attributes:
-        member: this worker's part in an elastic run; None in any other.
+        elastic: this worker's part in an elastic run; None in any other.
+        member: its connection to that run; None in the followers of a sharded worker too.
         first_step: the step from which bytes and seconds have been counted.
         earlier_tokens: those of an elastic run before it was last started.
         has_trained: whether this worker has trained in the last step that it has ended.
@@ -33,10 +36,11 @@ class Account:
 
     def __init__(self, attached: Attachment, name: str, interface: InterfaceCounter | None = None) -> None:
         self.attached, self.name = attached, name
-        self.world = world = attached.strategy.world
-        self.clock = RunClock(attached.strategy.step_timer)
+        self.world = world = attached.world
+        self.clock = RunClock(attached.strategy.context.step_timer)
         self.interface = interface or InterfaceCounter(None)
-        self.member = ElasticMember(attached, world) if isinstance(world, ElasticWorld) else None
+        self.elastic = ElasticWorker(attached) if world.elastic else None
+        self.member = None if self.elastic is None else self.elastic.member
         self.first_step = self.earlier_tokens = 0
         self.has_trained = self._has_voted = False
         self.figures: dict[int, dict[str, Any]] = {}
@@ -50,9 +54,9 @@ class Account:
 
     def join(self, extras: Extras | None = None) -> None:
         """Takes this worker's place in an elastic run. A newcomer gets the run's state. Raises a UserError if it cannot."""
-        if self.member is not None:
+        if self.elastic is not None:
             self.earlier_tokens = self.clock.tokens
-            self.member.begin(extras)
+            self.elastic.begin(extras)
             self._count_rounds()  # or a newcomer's first speed would have all tokens before its snapshot
 
     def end_step(
@@ -68,10 +72,10 @@ class Account:
         if not balancer.has_skipped:
             status.count(loss, balancer.last_weight, tokens)
         status.end_step(step, stop, finished, at_once)
-        if self.member is None:
+        if self.elastic is None:
             self.clock.tokens += self._tokens_of_all(tokens)
         else:
-            self.member.end_step()
+            self.elastic.end_step()
             self._count_rounds()
         self.has_trained = not balancer.has_skipped and step == self.step
 
@@ -89,12 +93,36 @@ class Account:
     @property
     def is_behind(self) -> bool:
         """Whether the loop has to call :meth:`skip_step` before it trains again."""
-        return self.member is not None and self.member.is_behind
+        return self.elastic is not None and self.elastic.ask(lambda member: member.is_behind)
 
     def skip_step(self) -> None:
         """Follows the other workers of an elastic run through a step, without training."""
         self.attached.skip_update()
         self.end_step()
+
+    def catch_up(self, may_go_on: Callable[[], bool]) -> Iterator[None]:
+        """Skips the steps that the run has made without this worker, and yields after each."""
+        while may_go_on() and self.is_behind:
+            self.skip_step()
+            yield
+
+    # --- the end -----------------------------------------------------------------------------------------------------
+
+    @property
+    def is_cut_off(self) -> bool:
+        return self.elastic is not None and self.elastic.ask(lambda member: member.log.is_cut_off)
+
+    def merge(self, merge: Callable[[], None]) -> bool:
+        """Makes the last exchanges by ``merge``. Returns False if this worker is cut off in them, and so lacks the result."""
+        with self.world.traffic.because_of(Cause.END):
+            merge()
+        return not self.is_cut_off
+
+    def settle_buffers(self, batches: Iterator[Any] | None = None) -> None:
+        """Gives the result its buffers. Any site of an elastic run may save it, so all get them."""
+        module, policy = self.attached.module, buffer_policy(self.attached.strategy)
+        is_trusted = self.member is None or self.member.is_trusted
+        self.world.once(lambda world: settle_buffers(policy, module, None, world, batches, world.elastic, is_trusted))
 
     # --- validation on a site's own data -----------------------------------------------------------------------------
 
@@ -168,7 +196,7 @@ class Account:
             "optimizer": type(attached.keeper).__name__,
             "strategy": self.name,
             **self.totals(),
-            **({"non_finite_steps": count} if (count := attached.strategy.soundness.non_finite) else {}),
+            **({"non_finite_steps": count} if (count := attached.strategy.context.soundness.non_finite) else {}),
             **({"site_validation": figures} if (figures := self._all_figures()) else {}),
             **attached.balancer.facts(),
             **({} if self.member is None else self.member.facts(completed)),

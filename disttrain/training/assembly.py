@@ -17,6 +17,7 @@ from disttrain.optim import MatrixOptimizer
 from disttrain.process.differences import refuse_differences
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.local_updates.engine import LocalUpdates, LocalUpdatesConfig
+from disttrain.strategies.roles import rounds_of
 from disttrain.training.meeting import meet_optimizers
 from disttrain.worlds import TorchWorld
 
@@ -103,7 +104,7 @@ def batch_rules(config: RunConfig, module: nn.Module, strategy: Strategy, num_pr
     slot = config.training.batch_size // strategy.world.size
     has_norm = any(isinstance(layer, _BatchNorm) for layer in module.modules())
     passes = {"training.gradient_accumulation": config.training.gradient_accumulation}
-    if strategy.sharded or any(isinstance(layer, nn.SyncBatchNorm) for layer in module.modules()):
+    if rounds_of(strategy).sharded or any(isinstance(layer, nn.SyncBatchNorm) for layer in module.modules()):
         refuse_differences(strategy.world, "passes", passes, "Under inner=fsdp or SyncBatchNorm, give every host the same")
     own = passes | {"processes": num_processes}
     everybody = strategy.world.exchange_facts(own)[: strategy.world.size] if has_norm else [own]
@@ -117,7 +118,7 @@ def _why_equal(config: RunConfig, module: nn.Module, strategy: Strategy) -> str:
         return "training.own_data=true leaves each host its own samples"
     if config.partition.name != "none":
         return f"partition.name={config.partition.name} gives each worker samples of its own"
-    if strategy.sharded:
+    if rounds_of(strategy).sharded:
         return "strategy.inner=fsdp needs all workers of a group in every pass"
     if any(isinstance(layer, nn.SyncBatchNorm) for layer in module.modules()):
         return "SyncBatchNorm needs all workers in every pass"

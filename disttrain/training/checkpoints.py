@@ -12,6 +12,7 @@ from disttrain.checkpoint.stopping import Stopping
 from disttrain.checkpoint.store import CheckpointError, CheckpointStore, Manifest, Snapshot
 from disttrain.compression.base import all_finite
 from disttrain.config.load import with_defaults
+from disttrain.driver.member import ElasticMember
 from disttrain.errors import UserError
 from disttrain.parameters import shard_of
 from disttrain.training.accounts import Account
@@ -44,9 +45,12 @@ class Checkpoints:
 
     def has_a_part(self) -> bool:
         """Returns whether this worker has a part in a checkpoint now. In an elastic run, its neighbours may not count on it."""
-        if (member := self._account.member) is None:
+        if (elastic := self._account.elastic) is None:
             return True
         self._attached.settle()  # so that all have been through the same rounds, unless these are late
+        return elastic.ask(self._is_counted_on)
+
+    def _is_counted_on(self, member: ElasticMember) -> bool:
         log = member.log
         if member.ticks is not None and not log.is_cut_off and member.step < self._stopping.at:
             if log.run_state.newest.step <= member.step:
@@ -60,9 +64,10 @@ class Checkpoints:
         attached, strategy = self._attached, self._attached.strategy
         if self._world.elastic and strategy.one_result:  # the guards keep its anchor sound
             return True
-        if not all(all_finite(shard_of(each).detach().flatten()) for each in attached.module.parameters() if each.requires_grad):
+        site, trained = self._world.site, (shard_of(each) for each in attached.module.parameters() if each.requires_grad)
+        if site.any(not all(all_finite(each.flatten()) for each in trained)):
             # A guard will put this site back on the common model. But the leader would wait for any other worker's part.
-            if self._world.elastic and self._store.leads and step < self._stopping.at:
+            if self._world.elastic and site.from_leader(lambda: self._store.leads) and step < self._stopping.at:
                 return False
             self.saving.finish()  # the last sound checkpoint may still be on its way to the disk
             sound = f"the checkpoint of step {steps[0]} is kept" if (steps := self._store.steps()) else "there is no checkpoint"
@@ -94,7 +99,7 @@ class Checkpoints:
 
     def resume(self) -> None:
         """Restores the newest checkpoint that is complete, if there is one."""
-        step = newest_agreed(self._store, self._world, self._results.warn)
+        step = self._world.once(lambda world: newest_agreed(self._store, world, self._results.warn))
         if step is None:
             self._results.say(f"nothing to continue in {self._results.folder.path}: a new run begins")
             return
@@ -106,24 +111,27 @@ class Checkpoints:
         self.saving.not_until = int(self._world.gather(torch.tensor([[self._account.step]], device="cpu")).max())
         self._results.say(f"continuing from step {step} of {self._store.directory}")
 
-    def set_aside(self) -> None:
+    def set_aside(self, member: ElasticMember) -> None:
         """Shows a newcomer's lineage the newest checkpoint in its folder, which those of this run will replace."""
-        member, store = self._account.member, self._store
-        if member is not None and store.leads and (steps := store.steps()):
+        store = self._store
+        if store.leads and (steps := store.steps()):
             with suppress(CheckpointError):  # a damaged one has nothing to lose
                 manifest = Manifest.read(store.path(steps[0]))
                 own = manifest.content(manifest.own_file(store.rank), lazily=True)
                 member.lineage.set_aside(own.get("driver", {}), [manifest.folder])
 
-    def _restore_training(self, snapshot: Snapshot, step: int) -> None:
-        config, settings, strategy, world = self._config, self._results.settings, self._attached.strategy, self._world
-        shared = snapshot.shared
+    def _refuse_another_run(self, shared: dict[str, Any]) -> None:
+        config, settings, world = self._config, self._results.settings, self._world
         if config.training.own_data and not self._store.leads:  # the saved data are the leader's, which compares them
             settings = settings | {"data": with_defaults(shared["config"])["data"]}
         for key, old, new in refuse_other_run(shared["config"], settings, config.strategy, world.elastic):
             self._results.say(f"note: {key} is {new} now, was {old}")
         if shared["workers"] != world.size and not world.elastic:
-            refuse_other_number(config, strategy, shared["workers"], world.size)
+            refuse_other_number(config, self._attached.strategy, shared["workers"], world.size)
+
+    def _restore_training(self, snapshot: Snapshot, step: int) -> None:
+        config, settings, strategy, world = self._config, self._results.settings, self._attached.strategy, self._world
+        world.site.from_leader(lambda: self._refuse_another_run(snapshot.shared))
         try:
             self.state.load(self._store, step, snapshot, adopts=not keeps_its_own(snapshot, settings, strategy, world.size))
             for adjust in snapshot.own.get("adjustments", ()):  # left by the migration of an earlier release's checkpoint
@@ -151,7 +159,8 @@ class Checkpoints:
             attached.status.own.add(*own["own_loss"])
             attached.status.loss.add(*own["unlogged_loss"])
         elif world.elastic:
-            attached.strategy.join()
+            with attached.live():
+                attached.strategy.join()
 
     # --- what a newcomer to an elastic run gets, together with a snapshot ---------------------------------------------
 

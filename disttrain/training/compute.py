@@ -8,7 +8,7 @@ from torch import Tensor, nn
 from disttrain.checkpoint.state import KeptObjects
 from disttrain.config import RunConfig
 from disttrain.config.precision import Precision
-from disttrain.data.base import Task
+from disttrain.data.base import Corpus, Task
 from disttrain.driver.attachment import Attachment
 from disttrain.frozen import leave_out_frozen
 from disttrain.objectives.base import Objective
@@ -33,6 +33,9 @@ class Compute:
     def __init__(self, device: torch.device) -> None:
         self.device = device
 
+    def check(self, corpus: Corpus) -> None:
+        """Raises a UserError unless all of the worker's processes have these data."""
+
     def build(self, config: RunConfig, task: Task) -> nn.Module:
         return config.model.build_for(task, self.device)
 
@@ -49,6 +52,10 @@ class Compute:
         self, attached: Attachment, objective: Objective, precision: Precision, size: PassSize, scaler: torch.amp.GradScaler
     ) -> AddPass:
         return Backward(attached, loss_of(objective, precision, self.device), objective.weight, size, scaler.scale)
+
+    def probed_loss(self, objective: Objective, precision: Precision) -> Loss:
+        """Returns the loss for a strategy that needs no gradients. The driver takes the mean over a worker's processes."""
+        return loss_of(objective, precision, self.device)
 
     def step(self, attached: Attachment, scaler: torch.amp.GradScaler) -> None:
         scaler.step(attached.optimizer)

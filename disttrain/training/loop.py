@@ -18,8 +18,9 @@ from disttrain.models.four_bits import num_parameters
 from disttrain.objectives.base import Objective
 from disttrain.optim import GroupRow, table
 from disttrain.quantities import format_duration
+from disttrain.strategies.roles import ForwardOnly
 from disttrain.training.assembly import expect_samples
-from disttrain.training.compute import AddPass, loss_of
+from disttrain.training.compute import AddPass
 from disttrain.training.emulated_compute import EmulatedObjective, emulate_compute, lasting
 from disttrain.training.function import data_facts, refuse_other_function
 from disttrain.training.meeting import refuse_other_data
@@ -29,7 +30,8 @@ from disttrain.training.precision import precision_line, safe_precision
 from disttrain.training.reading import Reader, slot_of, to_device
 from disttrain.training.session import Session
 from disttrain.training.validation import validate
-from disttrain.worlds import ElasticWorld, World
+from disttrain.worlds import World
+from disttrain.worlds.elastic_world import hub_of
 
 
 def fit(session: Session) -> dict[str, Any]:
@@ -37,12 +39,13 @@ def fit(session: Session) -> dict[str, Any]:
     config, emulated = session.config, session.config.launch.emulated_step_time
     with users_mistakes():
         corpus = config.build_corpus()
+        session.compute.check(corpus)
         objective = config.objective
         objective.check(corpus.task)
         order = _order(session, corpus)
         module = session.compute.build(config, corpus.task)
         if emulated is not None:
-            if session.strategy.forward_only:
+            if isinstance(session.strategy, ForwardOnly):
                 raise ValueError(f"launch.emulated_step_time: strategy.name={config.strategy.name} needs real losses: remove it")
             seconds = emulated / config.launch.speed_of(session.world.rank)
             emulate_compute(module, seconds, config.training.batch_size // session.world.size)
@@ -86,7 +89,7 @@ def _order(session: Session, corpus: Corpus) -> Order:
 def steps(session: Session, corpus: Corpus, objective: Objective, order: Order) -> Iterator[int]:
     training = session.config.training
     validate_every = 0 if session.emulated else training.validate_every
-    reader, probed = Reader(session, corpus.train, order, objective), loss_of(objective, session.precision, session.device)
+    reader, probed = Reader(session, corpus.train, order, objective), session.compute.probed_loss(objective, session.precision)
     backward = session.compute.passes(session.attached, objective, session.precision, session.pass_size, session.scaler)
     if not training.own_data:
         session.attached.balancer.divide_batches(fills_gaps=True)
@@ -107,7 +110,7 @@ def _step(session: Session, reader: Reader, backward: AddPass, probed: Loss) -> 
         return None
     session.attached.balancer.weigh(reader.size_of)
     with _at_emulated_speed(session):
-        if session.strategy.forward_only:
+        if isinstance(session.strategy, ForwardOnly):
             return optimizer.step(_probe(session, reader, probed))
         loss = _forward_backward(session, reader, backward)
     session.compute.step(session.attached, session.scaler)
@@ -123,7 +126,7 @@ def strategy_lines(session: Session) -> dict[str, str]:
         "strategy": f"{strategy.name}, {workers} worker{'s' * (workers > 1)}{now} on {session.device.type}{each}",
         "sharding": _sharding_line(session),
         "auto": _why_not_auto(session),
-        "site": session.world.seat.name if isinstance(session.world, ElasticWorld) else "",
+        "site": "" if (hub := hub_of(session.world)) is None else hub.seat.name,
         "exchange": session.strategy.description,
         "buffers": choice_of(strategy.buffers, session.attached.module),
     }
@@ -147,10 +150,9 @@ def _why_not_auto(session: Session) -> str:
 
 def _num_workers(world: World) -> int:
     """Counts those that an elastic run has now, or waits for."""
-    if not isinstance(world, ElasticWorld):
+    if (hub := hub_of(world)) is None:
         return world.size
-    run_state = world.log.run_state
-    return max(run_state.spec.least, len(world.seats.keys() - world.lost.keys()))
+    return max(hub.log.run_state.spec.least, len(hub.seats.keys() - hub.lost.keys()))
 
 
 def _steps_line(session: Session, num_samples: int) -> str:

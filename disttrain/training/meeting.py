@@ -54,7 +54,7 @@ FAR_RATE = 5
 
 @dataclass(frozen=True)
 class Meeting:
-    world: TorchWorld
+    world: World
     folder: RunFolder
     members: Callable[[], list[int]]
     """Returns the workers that write to the same run folder as this one."""
@@ -110,7 +110,7 @@ def refuse_other_settings(world: World, config: RunConfig) -> None:
     refuse_differences(world, "settings", settings, "Give every host the same config and overrides")
 
 
-def meet_attached(world: TorchWorld, optimizer: Optimizer, strategy: StrategyConfig, steps: int | None, seed: int) -> int:
+def meet_attached(world: World, optimizer: Optimizer, strategy: StrategyConfig, steps: int | None, seed: int) -> int:
     """Meets the other workers of a script that has made its own process group. All raise the same UserError.
 
     Returns worker 0's ``seed``, because all must draw the strategy's random numbers alike.
@@ -137,7 +137,7 @@ def meet_optimizers(world: World, strategy: Strategy, optimizer: Optimizer) -> N
     rate = float(group.get("max_lr") or group.get("initial_lr") or group.get("lr") or 0.0)
     own = {"optimizer": type(optimizer).__name__, "rate": rate, "steps": kind.steps.name, "is_muon": kind.is_muon}
     first = world.exchange_facts(own)[0]
-    strategy.soundness.optimizer = OptimizerKind(Steps[first["steps"]], first["is_muon"])
+    strategy.context.soundness.optimizer = OptimizerKind(Steps[first["steps"]], first["is_muon"])
     rates = sorted([rate, first["rate"]])
     if first["optimizer"] != own["optimizer"]:
         logger.info(f"{world.own_label} has {own['optimizer']} at a learning rate of {rate:g}, and {world.label(0)} "
@@ -163,10 +163,10 @@ def refuse_other_length(world: World, num_samples: int | None) -> None:
     refuse_differences(world, "data", length, cure)
 
 
-def introduce(world: TorchWorld, **facts: Any) -> list[dict[str, Any]]:
+def introduce(world: World, **facts: Any) -> list[dict[str, Any]]:
     """Returns every worker's host and ``facts``. From now on, a worker that waits long says for whom."""
     everybody = world.exchange_facts({"host": socket.gethostname()} | facts)
-    if world.size > 1 and not world.elastic:
+    if isinstance(world, TorchWorld) and world.size > 1 and not world.elastic:
         WaitWatch(world, [each["host"] for each in everybody])
     return everybody
 

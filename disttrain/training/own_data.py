@@ -8,7 +8,8 @@ from disttrain.data.order import DERIVED
 from disttrain.data.partitions import NoneConfig
 from disttrain.driver.attachment import Attachment
 from disttrain.errors import UserError
-from disttrain.worlds import ElasticWorld
+from disttrain.strategies.roles import rounds_of
+from disttrain.worlds import ElasticWorld, World
 
 
 class OwnOrder(Order):
@@ -32,18 +33,24 @@ def count_by_samples(attached: Attachment, samples: int, identity: str) -> int:
 
     Those with the same ``identity`` have the same data.
     """
-    balancer, strategy, world = attached.balancer, attached.strategy, attached.strategy.world
+    balancer, strategy, world = attached.balancer, attached.strategy, attached.world
     balancer.keep_own_batches()
-    if isinstance(world, ElasticWorld):
-        sharing = sum(seat.place == world.seat.place for seat in world.seats.values())
+    if world.elastic:
+        sharing = world.once(_sites_of_this_host)
         importance = {world.rank: samples / sharing}
     else:
         everybody = world.exchange_facts({"samples": samples, "identity": identity})
         identities = [each["identity"] for each in everybody]
-        if strategy.sharded and any(each != identities[at - at % strategy.group_size] for at, each in enumerate(identities)):
+        rounds = rounds_of(strategy)
+        if rounds.sharded and any(each != identities[at - at % rounds.group_size] for at, each in enumerate(identities)):
             raise UserError("training.own_data=true: under strategy.inner=fsdp, the workers of a group need the same data. Keep "
                             "each group on one host, or set strategy.inner=zero1")  # fmt: skip
         importance = {worker: each["samples"] / identities.count(each["identity"]) for worker, each in enumerate(everybody)}
         sharing = identities.count(identity)
     balancer.count_by_data(importance, samples, balancer.table.slot * sharing)
     return sharing
+
+
+def _sites_of_this_host(world: World) -> int:
+    assert isinstance(world, ElasticWorld)
+    return sum(seat.place == world.seat.place for seat in world.seats.values())

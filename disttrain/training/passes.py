@@ -15,6 +15,7 @@ from disttrain.data import Dataset
 from disttrain.driver.attachment import Attachment
 from disttrain.log import logger
 from disttrain.objectives.base import Objective
+from disttrain.strategies.roles import rounds_of
 
 Weigh = Callable[[Tensor], float]
 """Returns the number of things over which the loss of some samples is the mean, given their indices."""
@@ -99,7 +100,7 @@ class Backward:
         self._scaled = scaled
         self._attached, self._loss, self._weight, self._size = attached, loss, weight, size
         self._world = attached.strategy.world
-        self._may_repeat = not attached.strategy.sharded  # shards are gathered in every pass
+        self._may_repeat = not rounds_of(attached.strategy).sharded  # shards are gathered in every pass
         self._parameters = [p for p in attached.module.parameters() if p.requires_grad and self._may_repeat]
 
     def __call__(self, inputs: Tensor, targets: Tensor, divisor: float, is_last: bool) -> Tensor:

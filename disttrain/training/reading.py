@@ -14,7 +14,6 @@ from disttrain.objectives.base import Objective
 from disttrain.objectives.logits import units_in
 from disttrain.training.passes import Pass, passes_of, weigher
 from disttrain.training.session import Session
-from disttrain.worlds import ElasticWorld
 
 
 class Reader:
@@ -68,8 +67,7 @@ class Reader:
 
 def slot_of(session: Session, order: Order, steps_made: int, worker: int) -> Tensor:
     world = session.world
-    lacks_founders = isinstance(world, ElasticWorld) and world.lacks_founders
-    return slot_among(order, session.config.training, world.size, lacks_founders, steps_made, worker)
+    return slot_among(order, session.config.training, world.size, world.lacks_founders, steps_made, worker)
 
 
 def slot_among(

@@ -6,7 +6,7 @@ from disttrain.checkpoint.state import Best
 from disttrain.config import RunConfig, dump
 from disttrain.log import logger
 from disttrain.recording.display import Display
-from disttrain.recording.output import RunFolder, write_atomically
+from disttrain.recording.output import RunFolder
 from disttrain.recording.recorder import Recorder
 from disttrain.recording.shares import write_shares
 from disttrain.training.accounts import Account
@@ -54,7 +54,7 @@ class Results:
         self.recorder = Recorder(self.folder, self.display, self.settings, step)
         if self.recorder.last.get("step") == step:
             account.attached.status.take_loss()  # the stopped run has logged it already
-        write_atomically(self.folder.config, dump(self.config))
+        self.recorder.write_settings(dump(self.config))
 
     def take_over(self, account: Account) -> None:
         """Makes this worker write for its host if the one that did so is lost, or stop writing if it was that one itself."""

@@ -16,6 +16,7 @@ from disttrain.balance.allocation import Row
 from disttrain.data import EpochOrder
 from disttrain.process.memory import Headroom
 from disttrain.random import Stream, generator
+from disttrain.strategies.roles import rounds_of
 from disttrain.training.passes import gradient_marks
 from disttrain.training.session import Session
 
@@ -115,7 +116,7 @@ class ScriptBatches:
     def one_pass(self, is_last: bool) -> Iterator[None]:
         """Surrounds the script's pass on the last batch. If memory fails before anything is sent or moved, the step restarts."""
         session, attached = self._session, self._session.attached
-        if session.strategy.sharded:  # shards are gathered in every pass, so no worker can repeat one
+        if rounds_of(session.strategy).sharded:  # shards are gathered in every pass, so no worker can repeat one
             yield
             return
         step, before = session.step, gradient_marks(self._parameters)

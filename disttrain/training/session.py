@@ -5,20 +5,17 @@ The order of calls: ``prepare``, ``begin``, ``record`` after each step, ``merge`
 
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
-from pathlib import Path
+from contextlib import contextmanager
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from disttrain.checkpoint.state import KeptObjects, TrainingState
+from disttrain.checkpoint.state import KeptObjects
 from disttrain.checkpoint.stopping import Stopping
-from disttrain.checkpoint.store import CheckpointStore
 from disttrain.config import RunConfig
-from disttrain.driver.attachment import Attachment
-from disttrain.driver.buffers import settle_buffers
+from disttrain.config.precision import Precision
 from disttrain.driver.member import Diverged, TooLate, wait_for_the_summary
 from disttrain.driver.stepping import MOST_NON_FINITE as MOST_NON_FINITE
 from disttrain.errors import UserError
@@ -30,19 +27,20 @@ from disttrain.random import seed_model, seed_worker
 from disttrain.recording.display import Display
 from disttrain.recording.output import numbers
 from disttrain.recording.weights import export_weights
+from disttrain.strategies.roles import ForwardOnly
 from disttrain.training.accounts import Account
-from disttrain.training.assembly import assemble, batch_rules
+from disttrain.training.assembly import batch_rules
 from disttrain.training.checkpoints import Checkpoints
-from disttrain.training.compute import Compute
 from disttrain.training.counters import InterfaceCounter
 from disttrain.training.function import model_facts, refuse_other_function
-from disttrain.training.meeting import Meeting, meet
+from disttrain.training.meeting import Meeting
 from disttrain.training.passes import PassSize
+from disttrain.training.process import WorkerProcess
 from disttrain.training.rescue import forget_rescue, rescue
 from disttrain.training.results import Results
 from disttrain.training.tracing import Tracing
-from disttrain.waits import Cause
 from disttrain.worlds import TorchWorld
+from disttrain.worlds.site_group import Value
 
 
 class Session:
@@ -67,33 +65,35 @@ class Session:
     ) -> None:
         if config.training.deterministic:
             be_deterministic()
-        meeting = meet(config, info, connected)
+        self._process = _process_for(config, info, stop_request)
+        meeting = self._process.meet(config, info, connected)
         self.asked_strategy = config.strategy.name
         config = choose(config, meeting)
         self.config, self.folder, self.device = config, meeting.folder, meeting.world.device
         self.world = world = meeting.world
         self.strategy, self._resumes = config.build_strategy(), meeting.resumes
         self._results = Results(config, self.folder, world)
-        self.strategy.tell = self._results.say
-        self.strategy.may_be_late = True
+        self.strategy.context.tell = self._results.say
+        self.strategy.context.may_be_late = True
         self.emulated, self.should_stop = self._results.is_emulated, False
         planned_end = min(config.training.steps, config.training.stop_after or sys.maxsize)
         self.stopping = Stopping(stop_request, self.folder.path / f".stop-{meeting.token}", self.strategy.lockstep, planned_end)
-        self._store = CheckpointStore(self.folder.checkpoints, world.rank, meeting.members, meeting.token, config.checkpoint.keep)
+        keep = config.checkpoint.keep
+        self._store = self._process.store(self.folder.checkpoints, world.rank, meeting.members, meeting.token, keep)
         if self._store.leads and not world.is_newcomer:  # a newcomer would remove what others are writing
             self._store.forget_leftovers()
         self._tracing = Tracing(config.recording, world, self.folder, meeting.token, self._results.warn)
         self._interface = InterfaceCounter(config.launch.interface)
         self._merged_at: int | None = None
-        self._merged_with_others = self._is_closed = False
+        self._has_the_result = self._is_closed = False
         self._recorded = 0
         self.site_rows: dict[int, Tensor] = {}  # each site's last validation on its own data
         self.scores: dict[str, float] = {}  # the metrics of all these rows, which choose the best weights
         self.num_sharing_data = 1  # the workers that have this one's own data, which count once
-        self.precision = config.precision_on(self.device)
+        self.precision = Precision(*world.site.from_leader(lambda: config.precision_on(self.device)))
         self.scaler = torch.amp.GradScaler("cpu", enabled=False)
         self.kept, self.pass_size = KeptObjects(), PassSize()
-        self.compute = Compute(self.device)
+        self.compute = self._process.compute(self.device)
         seed_model(config.training.seed)
 
     @property
@@ -109,16 +109,17 @@ class Session:
         if hasattr(self, "attached"):
             raise RuntimeError("prepare() was called already; put what is trained together into one module")
         config, world = self.config, self.world
-        self._initialise(module)
+        self._process.initialise(config, module)
         if world.elastic or world.size > 1:
             refuse_other_function(world, model_facts(module))
-        self.attached = self._assemble(module, optimizer, scaler)
+        passes, precision = self._summed_passes, self.precision
+        self.attached = self._process.assemble(config, self.strategy, world, module, optimizer, scaler, passes, precision)
         if scaler is not None and scaler.is_enabled():
             self.kept.add({"GradScaler": scaler})
             if scaler is self.scaler:  # it may resume at its own scale, beside a host that had none
                 self.attached.scaling.keep_own_factor()
         self.account = Account(self.attached, config.strategy.name, self._interface)
-        state = self._training_state()
+        state = self._process.state(self.attached, self.kept)
         self._checkpoints = Checkpoints(self._store, self.account, self._results, self.stopping, self.kept, self.pass_size, state)
         rules = batch_rules(config, self.attached.module, self.strategy, self.num_processes)
         is_timed_by_sleep = bool(config.launch.emulated_speeds or config.launch.emulated_sample_time)
@@ -130,7 +131,7 @@ class Session:
                 member.ticks.planned_end = self.stopping.at
         if self.strategy.warning:
             self._results.warn(self.strategy.warning)
-        seed_worker(config.training.seed, world.rank)
+        seed_worker(self._process.seed(config.training.seed), world.rank)
         return self.attached.model, self.attached.optimizer
 
     @property
@@ -138,37 +139,17 @@ class Session:
         """The passes of a step whose gradients the loop adds up, and leaves to the driver to divide."""
         return 1
 
-    # --- what differs if the worker has several processes ------------------------------------------------------------
-
-    def _initialise(self, module: nn.Module) -> None:
-        self.config.initialise(module)
-
-    def _assemble(self, module: nn.Module, optimizer: Optimizer | None, scaler: torch.amp.GradScaler | None) -> Attachment:
-        return assemble(self.config, self.strategy, self.world, module, optimizer, scaler, self._summed_passes, self.precision)
-
-    def _training_state(self) -> TrainingState:
-        return TrainingState(self.attached, self.world.rank, self.kept)
-
-    def _exported(self) -> AbstractContextManager[None]:
-        return self.attached.exported()
-
-    def _export(self, module: nn.Module, path: Path) -> None:
-        export_weights(module, path)
-
-    def _sha256_of(self, module: nn.Module) -> str:
-        return sha256_of({name: p.detach() for name, p in module.named_parameters()})
-
     @property
     def num_processes(self) -> int:
-        return 1
+        return self.world.site.size
 
     # --- the start ---------------------------------------------------------------------------------------------------
 
     def begin(self) -> None:
         """Resumes from the newest complete checkpoint, if the run is to be continued, and opens the records."""
-        account, member = self.account, self.account.member
-        if member is not None and not member.log.is_founder:
-            self._checkpoints.set_aside()
+        account, elastic = self.account, self.account.elastic
+        if elastic is not None and self.world.is_newcomer:
+            elastic.ask(self._checkpoints.set_aside)
         elif self._resumes:
             self._checkpoints.resume()
         self._join()
@@ -180,10 +161,10 @@ class Session:
         account.clock.start(self.step)
         self._tracing.begin(self.step)
         self.display.advance(self.step)
-        if member is not None:
+        if elastic is not None:
             self._keep_up()
-            member.world.begin()
-        elif not self.emulated:
+            elastic.begin_training()
+        elif not self.emulated and self.world.site.is_leader:
             when_cut_off(self._rescue)
 
     def _rescue(self) -> str:
@@ -194,10 +175,12 @@ class Session:
         try:
             self.account.join(self._checkpoints)
         except UserError as error:
-            if not isinstance(error, TooLate) and not self.stopping.asked():
+            own = DONE if isinstance(error, TooLate) else STOPPED if self.stopping.asked() else None
+            if (code := self.world.site.from_leader(lambda: own)) is None:
                 raise
-            print(f"disttrain: {error}", flush=True)
-            leave(DONE if isinstance(error, TooLate) else STOPPED)
+            if self.world.site.is_leader:
+                print(f"disttrain: {error}", flush=True)
+            leave(code)
 
     # --- during training ---------------------------------------------------------------------------------------------
 
@@ -211,7 +194,9 @@ class Session:
     def skip_step(self) -> None:
         """Makes a step without training, in which the strategy only follows the other workers."""
         optimizer: Any = self.attached.optimizer
-        optimizer.step(*[lambda: torch.zeros(1, device="cpu")] * self.strategy.forward_only)
+        optimizer.step(*[lambda: torch.zeros(1, device="cpu")] * isinstance(self.strategy, ForwardOnly))
+        if self.attached.steps_with_the_mean:
+            optimizer.zero_grad()
 
     def record(self, loss: Tensor | float | None, tokens: int = 0, log: bool = False, **metrics: float) -> None:
         """Ends a step, after ``optimizer.step()``: exchanges facts with the other workers, logs, saves, and may end the run.
@@ -228,22 +213,28 @@ class Session:
             raise UserError(f"record() ends a step: call it once after each optimizer.step() (step {step} was recorded already)")
         self.attached.balancer.refuse_given_shares("the script has batches of its own: give run.shard() a data set with a length")
         results.metrics |= numbers(metrics)
-        if self._is_the_best(results.metrics) and results.recorder is not None:
+        if results.best.metric and self._from_leader(lambda: self._is_the_best(results.metrics) and bool(results.recorder)):
             with self.evaluating() as module:
-                self._export(module, self.folder.best_weights)
+                export_weights(module, self.folder.best_weights)
         if isinstance(loss, Tensor):
             loss = loss.detach().double() if loss.is_cuda else loss.item()
         if self.world.elastic:
             self.kept.schedulers.follow()
+        self._process.pool_wishes(self.stopping)
         self.account.end_step(loss, tokens, self.stopping.asked(), bool(self.stopping.wish), at_once=log)
         self._after_step(log)
         self._keep_up()
 
     def _keep_up(self) -> None:
-        while self.account.is_behind and not self.should_stop:
-            self.kept.schedulers.miss_step()
-            self.account.skip_step()
+        before = self.step
+        for _ in self.account.catch_up(lambda: not self.should_stop):
+            if self.step == before + 1:  # otherwise a snapshot has brought the schedulers' states
+                self.kept.schedulers.miss_step()
+            before = self.step
             self._after_step(log=False)
+
+    def _from_leader(self, act: Callable[[], Value]) -> Value:
+        return self.world.site.from_leader(act)
 
     def _after_step(self, log: bool) -> None:
         step, counts, status = self.step, self.attached.counts, self.attached.status
@@ -252,15 +243,16 @@ class Session:
         self._results.note_table(self.account)
         if counts.updates == 1:
             self._checkpoints.state.check_the_optimizer()
-        if status.stop:
-            self.stopping.interrupt(step, status.finished)
+        stops, is_finished = self._from_leader(lambda: (status.stop, status.finished))
+        if stops:
+            self.stopping.interrupt(step, is_finished)
         self._tracing.end_step(step)
         if not self.should_stop:  # otherwise the loop ignores it
             self._log_and_save(step, log)
 
     def _log_and_save(self, step: int, log: bool) -> None:
         account, saving = self.account, self._checkpoints.saving
-        has_only_followed = account.member is not None and not log and not account.has_trained
+        has_only_followed = self.world.elastic and not log and not account.has_trained
         if has_only_followed:
             account.clock.lap(step)  # these steps say nothing about the speed
         elif (log or step % self.config.recording.log_every == 0) and step < self.stopping.at:
@@ -283,8 +275,8 @@ class Session:
     @contextmanager
     def evaluating(self) -> Iterator[nn.Module]:
         """Inside this context, the module holds the weights that the strategy would export now, and is in evaluation mode."""
-        module = self.attached.module
-        with self.account.clock.during("evaluation"), training_mode(module, False), self._exported(), torch.no_grad():
+        module, clock = self.attached.module, self.account.clock
+        with clock.during("evaluation"), training_mode(module, False), self._process.exported(self.attached), torch.no_grad():
             yield module
 
     # --- after training ----------------------------------------------------------------------------------------------
@@ -293,11 +285,9 @@ class Session:
     def completed(self) -> bool:
         """Whether the run has made all its steps, and no worker was stopped before; or the workers have called it finished."""
         has_all_steps = self.step >= self.config.training.steps and not self.stopping.apart
-        return (has_all_steps or bool(self.stopping.early)) and (self._merged_with_others or not self._is_cut_off)
-
-    @property
-    def _is_cut_off(self) -> bool:
-        return self.account.member is not None and self.account.member.log.is_cut_off
+        if not (has_all_steps or self.stopping.early):
+            return False
+        return bool(self._has_the_result) or (not self._is_closed and not self.account.is_cut_off)
 
     def merge(self, batches: Iterator[Any] | None = None) -> None:
         """Turns the live parameters into the run's result. A stopped run's result is the model that it would validate now."""
@@ -308,18 +298,14 @@ class Session:
         else:
             self._merge_once()
             self.attached.undo_drift()
-            world, member = self.world, self.account.member
-            is_trusted = member is None or member.is_trusted
-            settle_buffers(self.config.strategy.buffers, self.attached.module, None, world, batches, world.elastic, is_trusted)
+            self.account.settle_buffers(batches)
 
     def _merge_once(self) -> None:
         """Makes the last exchanges. A worker that is cut off in them has not got the run's result, and counts as stopped."""
         if self._merged_at == self.step:
             return
         self._merged_at = self.step
-        with self.world.traffic.because_of(Cause.END):
-            self._merge_parameters()
-        self._merged_with_others = not self._is_cut_off
+        self._has_the_result = self.account.merge(self._merge_parameters)
         if not self.completed:
             self.stopping.interrupt(self.step)
 
@@ -330,34 +316,54 @@ class Session:
         """Writes the last record, the weights and the summary; returns the summary. From then on, ``model.module`` is whole."""
         self._results.metrics |= numbers(metrics)
         self._tracing.write_part()
-        module, member = self.attached.detach(), self.account.member
-        self._is_closed = True
+        completed, elastic, member = self.completed, self.account.elastic, self.account.member
+        module = self.attached.detach()
+        self._has_the_result, self._is_closed = completed, True
         if member is not None:
             wait_for_the_summary(member.world)
         summary = self._write_results(module)
         if member is not None:
             member.say_goodbye(is_done=self.step >= self.stopping.at)
-            if member.recovery.failure:
-                raise Diverged(f"{member.recovery.failure}. The last sound model is saved in {self.folder.path}")
+        if elastic is not None and elastic.recovery.failure:
+            raise Diverged(f"{elastic.recovery.failure}. The last sound model is saved in {self.folder.path}")
         return summary
 
     def _write_results(self, module: nn.Module) -> dict[str, Any]:
         account, results = self.account, self._results
-        results.take_over(account)
-        if (recorder := results.recorder) is None:
+        writes, is_the_best = self._from_leader(self._write_the_last_record)
+        if not writes:
             return {}
-        if recorder.last.get("step") != self.step:
-            results.log(account)
-        self.stopping.over()
-        if self._is_the_best(recorder.last):
-            self._export(module, self.folder.best_weights)
-        digest = None if self.emulated else self._sha256_of(module)
-        summary = account.summary(self.completed, self.step, recorder.last) | results.facts()
-        summary |= {"ended_early": self.stopping.early or None, "weights_sha256": digest}
+        self.attached.reshard()
+        if is_the_best:
+            export_weights(module, self.folder.best_weights)
+        digest = None if self.emulated else sha256_of({name: p.detach() for name, p in module.named_parameters()})
+        if (recorder := results.recorder) is not None:
+            summary = account.summary(self.completed, self.step, recorder.last) | results.facts()
+            summary |= {"ended_early": self.stopping.early or None, "weights_sha256": digest}
         if not self.emulated:
-            self._export(module, self.folder.weights)
+            export_weights(module, self.folder.weights)
+        if recorder is None:
+            return {}
         if self.completed:
             forget_rescue(self.folder.path, self.config.training.initial_weights)
         self._tracing.join(self._store.members())
         recorder.finish(summary, self.display.unit)
         return summary
+
+    def _write_the_last_record(self) -> tuple[bool, bool]:
+        """Returns whether this worker writes for its folder, and whether the last weights are the best."""
+        self._results.take_over(self.account)
+        if (recorder := self._results.recorder) is None:
+            return False, False
+        if recorder.last.get("step") != self.step:
+            self._results.log(self.account)
+        self.stopping.over()
+        return True, self._is_the_best(recorder.last)
+
+
+def _process_for(config: RunConfig, info: RankInfo, stop_request: StopRequest) -> WorkerProcess:
+    if not config.is_sharded:
+        return WorkerProcess()
+    from disttrain.training.sharded.process import ShardedProcess  # takes half a second to import
+
+    return ShardedProcess(config, info, stop_request)

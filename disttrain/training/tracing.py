@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from disttrain.config.schema import RecordingConfig
 from disttrain.recording.output import RunFolder
 from disttrain.recording.trace import join_parts, write_part
-from disttrain.worlds import TorchWorld
+from disttrain.worlds import World
 from disttrain.worlds.trace import Trace
 
 
@@ -15,12 +15,10 @@ class Tracing:
     The ``token`` is equal on all workers, and different in every start.
     """
 
-    def __init__(
-        self, config: RecordingConfig, world: TorchWorld, folder: RunFolder, token: str, warn: Callable[[str], None]
-    ) -> None:
+    def __init__(self, config: RecordingConfig, world: World, folder: RunFolder, token: str, warn: Callable[[str], None]) -> None:
         self._world, self._folder, self._warn = world, folder, warn
         self._directory = folder.path / f".trace-{token}"
-        self._trace = Trace(config.trace_from, config.trace_steps) if config.trace else None
+        self._trace = Trace(config.trace_from, config.trace_steps) if config.trace and world.site.is_leader else None
 
     def begin(self, step: int) -> None:
         """Starts the trace after ``step``. Earlier work, such as connecting and restoring, is not traced."""

@@ -20,7 +20,7 @@ def validate(session: Session, dataset: Dataset, objective: Objective) -> dict[s
     A worker's samples count by their number of tokens, or of whatever the loss is the mean over. If a site is lost with its
     share, the others measure all samples themselves.
     """
-    whole, members = _batches(session, len(dataset)), session.world.members
+    whole, members = _batches(session, len(dataset)), session.world.once(lambda world: world.members)
     own = _own_shares(session, whole, members)
     measured, row = _measure(session, dataset, objective, own or whole)
     if session.config.training.own_data:

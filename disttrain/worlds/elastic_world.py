@@ -32,7 +32,7 @@ from disttrain.worlds.gathering_world import GatheringWorld
 from disttrain.worlds.messages import Message
 from disttrain.worlds.round_lane import RoundLane
 from disttrain.worlds.traffic import Traffic
-from disttrain.worlds.world import CPU, Lane
+from disttrain.worlds.world import CPU, Lane, World
 
 SILENCES_TO_START = 6
 ALL_SAID = "complete"
@@ -65,7 +65,6 @@ class ElasticWorld(GatheringWorld):
         if timeout is not None:
             log.run_state.set_patience(Patience.from_timeout(timeout.total_seconds()))
         self.rounds: RoundLane | None = None
-        self.lacks_founders = False  # as of the last step's end
         self._first_step: int | None = None
         self._has_waited = self._has_waited_in_vain = False
         self._ended_step = 0
@@ -95,8 +94,8 @@ class ElasticWorld(GatheringWorld):
         return cls(Log(RunState.open(medium, patience, attempt=attempt), worker), debug=debug)
 
     def lane(self, name: str, ranks: Sequence[int] | None = None, in_step: bool = False) -> Lane:
-        if ranks is not None or in_step:
-            raise ValueError("an elastic run has no lanes for groups of workers or for gradients")
+        if ranks is not None:
+            raise ValueError("an elastic run has no lanes for groups of workers")
         self.rounds = self.rounds or RoundLane(self)
         return self.rounds
 
@@ -121,7 +120,6 @@ class ElasticWorld(GatheringWorld):
 
     @property
     def num_parts(self) -> int:
-        """The sites that the run has had so far, or waits for."""
         return max(len(self.seats), self.log.run_state.spec.least)
 
     def site_of(self, worker: int) -> int:
@@ -137,6 +135,12 @@ class ElasticWorld(GatheringWorld):
 
     def give_up(self, reason: str) -> None:
         self.participant.fail(reason)
+
+    def leave(self, is_done: bool = False) -> None:
+        """Tells the others, unless this worker has done so or is cut off, and closes the connection."""
+        if not self.log.connection.given_up:
+            self.log.run_state.post_briefly("done" if is_done else "gone", self.log.worker, "" if is_done else LEFT)
+        self.log.run_state.close()
 
     @property
     def members(self) -> list[int]:
@@ -257,3 +261,9 @@ class ElasticWorld(GatheringWorld):
             data = connection.get(name)
             self._has_waited_in_vain = data is None and not found
         return [] if data is None else Facts.decode(data).everybody
+
+
+def hub_of(world: World) -> ElasticWorld | None:
+    """Returns the elastic world in which this process takes part; None in other runs, and in a follower of a sharded site."""
+    outer = world.side.outer
+    return outer if isinstance(outer, ElasticWorld) else None

@@ -122,7 +122,7 @@ class GatheringWorld(TorchWorld):
 
         rows = self._call("gather", message.payloads(), 0, gather)
         [outcome] = outcomes
-        attendance = self._attendance(outcome, message)
+        attendance = replace(self._attendance(outcome, message), is_guarded=True)
         if outcome is None or outcome.mean is None:
             return message.result(rows, attendance)
         mean, senders = outcome.mean, len(outcome.contributors)

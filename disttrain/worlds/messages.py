@@ -6,15 +6,16 @@
 A message says all that the world has to know to weigh, guard, relay or average it. A result says all that has happened to it.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from itertools import accumulate
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from disttrain.elastic.protocol.messages import Recipe
-from disttrain.parameters import Layout
+from disttrain.parameters import Layout, Unit
 from disttrain.worlds.weighing import Weights, norm_beside_work, with_work, without_work
 
 NO_FRAGMENT = -1
@@ -68,6 +69,41 @@ class Floats(Codec):
 
     def places(self, layout: Layout) -> tuple[dict[str, slice], int]:
         return {unit.name: slice(unit.offset, unit.offset + unit.numel) for unit in layout.units}, layout.d
+
+
+@dataclass(frozen=True)
+class Vectors(Codec):
+    """A row has ``count`` plain vectors, and then ``tail`` entries that are the same in all of a worker's processes."""
+
+    count: int = 1
+    tail: int = 0
+
+    def places(self, layout: Layout) -> tuple[dict[str, slice], int]:
+        end = self.count * layout.d
+        places = {"tail": slice(end, end + self.tail)}
+        for start in range(0, end, layout.d):
+            for unit in layout.units:
+                places[f"{start // layout.d} {unit.name}"] = slice(start + unit.offset, start + unit.offset + unit.numel)
+        return places, end + self.tail
+
+
+@dataclass(frozen=True)
+class Packed(Codec):
+    """A row has one parameter after another, without gaps. ``size_of`` gives each one's share from its number of entries."""
+
+    size_of: Callable[[int], int] = int
+
+    def places(self, layout: Layout) -> tuple[dict[str, slice], int]:
+        return packed(layout.units, self.size_of)
+
+
+def packed(units: Sequence[Unit], size_of: Callable[[int], int]) -> tuple[dict[str, slice], int]:
+    sizes = [size_of(unit.numel) for unit in units]
+    places = zip(units, sizes, accumulate(sizes), strict=True)
+    return {unit.name: slice(stop - size, stop) for unit, size, stop in places}, sum(sizes)
+
+
+ONE_VECTOR = Vectors()
 
 
 class Update(NamedTuple):
@@ -125,6 +161,8 @@ class Attendance:
     """The number of the coordinator that has made the mean."""
     is_robust: bool = False
     """Whether that mean is not linear in the rows, as a median."""
+    is_guarded: bool = False
+    """Whether guards have left out the rows that are not sound."""
 
     @property
     def left_out(self) -> list[int]:

@@ -15,9 +15,9 @@ import torch
 import torch.distributed as dist
 from torch.distributed import ProcessGroup, distributed_c10d
 
-from disttrain.worlds.world import CPU
 from disttrain.wrapping import replaced
 
+CPU = torch.device("cpu")
 BOTH = "cpu:gloo,cuda:nccl"
 """The backends of a process group that sends from GPUs and from the hosts' memory."""
 _MADE = WeakKeyDictionary[Any, Counter[str]]()

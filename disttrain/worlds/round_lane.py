@@ -1,7 +1,6 @@
 """The lane of an elastic run, on which every gather is a round of the log."""
 
 import math
-import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection
@@ -12,19 +11,19 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from disttrain.elastic.protocol.gathering import Gathering
 from disttrain.elastic.protocol.guards import Guard, Payload
 from disttrain.elastic.protocol.log import Outcome
 from disttrain.elastic.protocol.messages import Progress
 from disttrain.waits import Cause
 from disttrain.worlds.gathering_world import GatheringWorld
 from disttrain.worlds.messages import NO_FRAGMENT, Message, Update
+from disttrain.worlds.pipelined_lane import PipelinedJob, PipelinedLane
 from disttrain.worlds.rules import LaneError
-from disttrain.worlds.torch_world import TorchLane, raw
-from disttrain.worlds.world import CPU, InFlight, LaneThread, name_of
+from disttrain.worlds.torch_world import raw
+from disttrain.worlds.world import CPU, InFlight, name_of
 
 
-class Round(InFlight):
+class Round(PipelinedJob):
     """A job of the lane, with the step and the tick at which it was started, and what rides with it."""
 
     step: int
@@ -36,10 +35,6 @@ class Round(InFlight):
     progress: Progress
     sample: Tensor | None
     """Some entries of the anchor at that tick."""
-    is_beside: bool
-    has_sent: threading.Event
-    """Is set once the next job may begin beside this one."""
-    earlier_have_run: threading.Event
 
     @property
     def is_taken(self) -> bool:
@@ -58,41 +53,23 @@ class Round(InFlight):
             self._traffic.blame(self.held_up_by, self._traffic.exposed_seconds - before)
 
 
-class RoundLane(GatheringWorld, TorchLane):
-    """The lane of an elastic run.
-
-    A job that was started beside others has a thread of its own. Only one job computes at a time: it holds a baton, which it
-    puts down while it waits for its round.
-    """
+class RoundLane(GatheringWorld, PipelinedLane):
+    """The lane of an elastic run. Each of its jobs is a :class:`Round`."""
 
     def __init__(self, world: GatheringWorld) -> None:
         super().__init__(world.log, world.traffic, world.device, world.debug)
         self._world = world
         self._started: deque[Round] = deque()
-        self._baton = threading.Lock()
-        self._computing: Round | None = None  # the job that holds the baton
-        self._all_have_run, self._last_is_beside = threading.Event(), False
-        self._all_have_run.set()
         self._open("rounds")
 
-    def start(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
-        return self._start(job, arguments, is_beside=False)
-
-    def start_beside(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
-        return self._start(job, arguments, is_beside=True)
-
-    def _start(self, job: Callable[..., Any], arguments: tuple[Any, ...], is_beside: bool) -> InFlight:
-        if self._is_inside:
-            raise LaneError(f"{name_of(job)} was started by a job of a lane, and would wait for it for ever")
+    def _new_job(self, job: Callable[..., Any], arguments: tuple[Any, ...]) -> Round:
         participant = self._world.participant
         tick, sample = participant.tick, participant.sample_of_the_anchor()  # on a GPU, before the point that the job waits for
         round = Round(self.traffic, job, arguments, self._stream, self.debug)
         round.step, round.tick, round.started_at = participant.step, tick, time.monotonic()
         round.progress, round.sample = participant.take_progress(), sample
-        round.is_beside, round.has_sent = is_beside, threading.Event()
         round.due_tick = tick + round.progress.lag
         self._started.append(round)
-        self._enqueue(round)
         return round
 
     def wait_for_rounds(self, up_to_tick: int) -> None:
@@ -119,46 +96,9 @@ class RoundLane(GatheringWorld, TorchLane):
         """Whether all results have been taken."""
         return all(round.is_taken for round in self._started)
 
-    @property
-    def _is_inside(self) -> bool:
-        return self._computing is not None and self._worker == threading.get_ident()
-
-    def _run(self, in_flight: InFlight) -> None:
-        assert isinstance(in_flight, Round)
-        in_flight.earlier_have_run, self._all_have_run = self._all_have_run, threading.Event()
-        if not (in_flight.is_beside and self._last_is_beside):
-            in_flight.earlier_have_run.wait()
-        self._last_is_beside = in_flight.is_beside
-        if in_flight.is_beside:
-            LaneThread(target=self._run_job, args=(in_flight, self._all_have_run), name=self.name, daemon=True).start()
-            in_flight.has_sent.wait()
-        else:
-            self._run_job(in_flight, self._all_have_run)
-
-    def _run_job(self, round: Round, has_run: threading.Event) -> None:
-        self._take_the_baton(round)
-        with self.traffic.during(self.row, name_of(round.job)):
-            if self._broken is None:
-                self._broken = round.run() or self._broken
-            else:
-                round.fail(self._broken)
-        self._put_down_the_baton()
-        round.has_sent.set()
-        round.earlier_have_run.wait()
-        has_run.set()
-
-    def _take_the_baton(self, round: Round) -> None:
-        self._baton.acquire()
-        self._worker = threading.get_ident()  # first, so that the last holder never takes itself for the present one
-        self._computing = round
-
-    def _put_down_the_baton(self) -> None:
-        self._computing = None  # or it would keep the result alive
-        self._baton.release()
-
     def _meet(self, payload: memoryview, message: Message | None = None) -> Outcome | None:
         round = self._computing
-        assert round is not None, "primitives run in jobs"
+        assert isinstance(round, Round), "primitives run in jobs"
         if round.has_sent.is_set():
             raise LaneError(f"{name_of(round.job)} was started beside other jobs, and so may call only one primitive")
         progress, guard, recipe = round.progress, None, None
@@ -167,7 +107,8 @@ class RoundLane(GatheringWorld, TorchLane):
             guard, recipe = _guard_for(update, message), message.recipe()
         with_anchor = progress.model_copy(update={"anchor": _checksum(round.sample)})
         sent = self.log.send(round.step, payload, with_anchor, round.step - round.tick, guard, recipe)
-        outcome = self._receive(round, sent, guard)
+        with self.receiving():
+            outcome = self.log.receive(sent, guard)
         self._world.count_sent_bytes()
         if outcome is not None and self.log.worker not in outcome.contributors and not outcome.refusal:
             self._world.participant.take_back(progress)
@@ -175,19 +116,6 @@ class RoundLane(GatheringWorld, TorchLane):
         lasting = {name: getattr(progress, name) for name in ("wish", "lag", "validation")}
         round.progress, round.sample = Progress(**lasting), None  # it may gather again
         return outcome
-
-    def _receive(self, round: Round, sent: Gathering | None, guard: Guard | None) -> Outcome | None:
-        if not round.is_beside:
-            return self.log.receive(sent, guard)
-        round.has_sent.set()
-        self._put_down_the_baton()
-        try:
-            round.earlier_have_run.wait()
-            if self._broken is not None:
-                raise self._broken
-            return self.log.receive(sent, guard)
-        finally:
-            self._take_the_baton(round)
 
 
 def _said_of(update: Update, fragment: int) -> dict[str, Any]:

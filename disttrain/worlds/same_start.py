@@ -124,7 +124,7 @@ def _of_those_that_count(world: World, counts: bool, average: bool, message: Ten
 
 def speaks(world: World) -> bool:
     """Returns whether this worker prints for its host, each of which may have a console of its own."""
-    return world.rank == 0 or os.environ.get("LOCAL_RANK", "0") == "0"
+    return world.site.is_leader and (world.rank == 0 or os.environ.get("LOCAL_RANK", "0") == "0")
 
 
 # --- comparing ---------------------------------------------------------------------------------------------------------------

@@ -6,6 +6,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from disttrain.worlds.messages import ONE_VECTOR, Codec
 from disttrain.worlds.rules import LaneError
 from disttrain.worlds.traffic import Traffic
 from disttrain.worlds.weighing import rank_ordered_mean
@@ -22,7 +23,7 @@ class StackedWorld(World):
         self.size, self.rank, self.debug, self.traffic = size, 0, debug, Traffic()
         self.ids = self.positions = torch.arange(size, device="cpu")
 
-    def exchange_by_rows(self, x: Tensor, round: MixingRound) -> Iterator[tuple[slice, Tensor]]:
+    def exchange_by_rows(self, x: Tensor, round: MixingRound, codec: Codec = ONE_VECTOR) -> Iterator[tuple[slice, Tensor]]:
         """Yields slices of :data:`HEARD_BYTES`, or of one row if a row is larger."""
         round.check(self.size)
         self.traffic.add(row_bytes(x), row_bytes(x) * len(round.receivers(self.rank)))
@@ -62,6 +63,10 @@ class StackedLane(StackedWorld, Lane):
     def __init__(self, ids: Tensor, rows: Tensor, debug: bool) -> None:
         super().__init__(len(ids), debug)
         self.ids, self.rows, self._busy = ids, rows, False
+
+    @property
+    def is_inside(self) -> bool:
+        return self._busy
 
     def start(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
         if self._busy:

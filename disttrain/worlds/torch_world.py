@@ -230,7 +230,7 @@ class TorchLane(TorchWorld, Lane):
         self._has_a_thread, self._queueing = False, threading.Lock()
 
     def start(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
-        if self._is_inside:
+        if self.is_inside:
             raise LaneError(f"{name_of(job)} was started by a job on its own {self.name}, and would wait for it for ever")
         in_flight = InFlight(self.traffic, job, arguments, self._stream, self.debug)
         if self._at_once:
@@ -271,11 +271,11 @@ class TorchLane(TorchWorld, Lane):
         self._running = ""
 
     @property
-    def _is_inside(self) -> bool:
+    def is_inside(self) -> bool:
         return bool(self._running) and threading.get_ident() == self._worker
 
     def _blocking(self, call: Callable[[], Tensor]) -> Tensor:
-        if self._is_inside:
+        if self.is_inside:
             return call()
         return self.start(call).take()
 

@@ -23,9 +23,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from disttrain.worlds.messages import Attendance, Message, Result
+from disttrain.worlds.messages import ONE_VECTOR, Attendance, Codec, Header, Message, Result, Update
+from disttrain.worlds.part import ModelPart
 from disttrain.worlds.rules import check_lent, owned, tensors_in
 from disttrain.worlds.side_stream import SideStream
+from disttrain.worlds.site_group import SiteGroup, Value
 from disttrain.worlds.traffic import (
     Traffic,
     all_gather_wire_bytes,
@@ -62,6 +64,7 @@ class InFlight:
         self._arguments, self._lent_at = arguments, None if stream is None else stream.mark()
         self._lent = [(each, each.clone()) for each in tensors_in(arguments)] if debug else []
         self.seconds = self.waited_seconds = 0.0
+        self.after_take: Callable[[], object] | None = None
 
     @property
     def has_run(self) -> bool:
@@ -87,6 +90,8 @@ class InFlight:
         self._taken = True
         check_lent(name_of(self.job), self._lent)
         self._lent = []
+        if self.after_take is not None:
+            self.after_take()
         return result
 
     def raise_if_failed(self) -> None:
@@ -184,6 +189,28 @@ class World(ABC):
     """Whether exchanges cost money, as they do through a bucket."""
     is_newcomer: bool = False
     """Whether this process has entered a run that others have begun. It may have the number of one of them."""
+    lacks_founders: bool = False
+    """Whether one of the workers that began the run was missing at the last step's end."""
+    device: torch.device = CPU
+    site: SiteGroup = SiteGroup()
+    """The processes of this worker."""
+    part: ModelPart = ModelPart()
+    """What this process has of its worker's model."""
+
+    @property
+    def side(self) -> "World":
+        """The world for exchanges that do not enter the model, such as the driver's."""
+        return self
+
+    @property
+    def outer(self) -> "World":
+        """The world as the leader of this worker's processes has it."""
+        return self
+
+    @property
+    def num_parts(self) -> int:
+        """The workers that the run has had so far, or waits for."""
+        return self.size
 
     def label(self, worker: int) -> str:
         """Names a worker in a message."""
@@ -220,6 +247,41 @@ class World(ABC):
         weights = self.weigh(message.header.work)
         return Result(self.mean(weights.scaled(message.rows, self.positions)), True, self.everybody(weights))
 
+    def header(self, fragment: int, work: Tensor | None, describe: Callable[[], tuple[Update | None, float]]) -> Header:
+        """Returns the header of an update. Only a run with guards has it described, with the share of its work that is sound."""
+        if not self.elastic:
+            return Header(fragment, work)
+        update, share = describe()
+        return Header(fragment, None if work is None else work * share, update)
+
+    def for_updates(self, name: str) -> "World":
+        """Returns where a strategy exchanges updates for which it waits at once. A worker can replay only those of a lane."""
+        return self.lane(name) if self.elastic else self
+
+    def once(self, act: Callable[["World"], Value]) -> Value:
+        """Calls ``act`` with this world, in only one of a worker's processes. All get its result: see ``SiteGroup``."""
+        return act(self)
+
+    def with_whole(self, exchange: Callable[..., Result], *vectors: Tensor, codec: Codec = ONE_VECTOR) -> Result:
+        """Calls ``exchange`` with this world and the whole of ``vectors``. The ``codec`` describes them and the result."""
+        return exchange(self, *vectors)
+
+    def over_parts(self, values: Tensor) -> Tensor:
+        """Returns the sum of small ``values`` over the processes of this worker. On a lane, it may be called in a job."""
+        return self.site.sum(values)
+
+    def mean_wire_bytes(self, num_bytes: int) -> int:
+        """Returns what a worker sends for the mean of an update. Through a store, that is sent once."""
+        return num_bytes if self.elastic else all_reduce_wire_bytes(num_bytes, self.size)
+
+    def public_work(self, work: Tensor | None) -> float:
+        """Returns this worker's work, as far as the others may know it."""
+        return 1.0 if work is None or self.is_private else float(work[0])
+
+    def founders(self, **facts: Any) -> dict[str, Any]:
+        """Returns the ``facts`` of the worker that has begun the run. Only the workers of an elastic run may have others."""
+        return self.exchange_facts(facts)[0] if self.elastic else facts
+
     def weigh(self, work: Tensor | None, group_size: int = 1) -> Weights:
         """Gathers the ``work [L]`` of fixed workers, ahead of a mean that cannot carry it. See :meth:`Weights.of`."""
         if work is None:
@@ -248,10 +310,11 @@ class World(ABC):
         name = f"exchange {hash(tuple(round.senders.flatten().tolist()))}" if self.debug else "exchange"
         return self._call(name, x, row_bytes(x) * len(receivers), lambda x: self._exchange(x, senders, receivers))
 
-    def exchange_with(self, x: Tensor, peers: Tensor) -> Tensor:
+    def exchange_with(self, x: Tensor, peers: Tensor, codec: Codec = ONE_VECTOR) -> Tensor:
         """Exchanges with peers that only the worker itself knows: ``[L, b]`` to ``[L, k, b]``.
 
         ``peers [L, k]`` must be mutual: if worker i names j, then j names i. With fewer than k peers, a worker names itself.
+        A sharded worker joins its processes' rows by the ``codec``.
         """
         receivers = sorted(set(peers[self.positions == self.rank].flatten().tolist()) - {self.rank})
 
@@ -265,11 +328,12 @@ class World(ABC):
 
         return self._call(f"exchange with {peers.shape[1]} peers at most", x, row_bytes(x) * len(receivers) or None, swap)
 
-    def exchange_by_rows(self, x: Tensor, round: MixingRound) -> Iterator[tuple[slice, Tensor]]:
+    def exchange_by_rows(self, x: Tensor, round: MixingRound, codec: Codec = ONE_VECTOR) -> Iterator[tuple[slice, Tensor]]:
         """Like :meth:`exchange`, but yields the result in parts: a slice of the rows, and their peers' rows ``[r, k, b]``.
 
         It suits algorithms that read each peer's row once. The whole result may not fit into memory, and a small part is still in
-        the cache when it is read. The caller must read the iterator to its end.
+        the cache when it is read. The caller must read the iterator to its end. A sharded worker joins its processes' rows
+        by the ``codec``.
         """
         yield slice(0, len(x)), self.exchange(x, round)
 
@@ -319,6 +383,11 @@ class Lane(World):
 
     rows: Tensor
     """int64 ``[L]``: which rows of this process's workers belong to this lane."""
+
+    @property
+    def is_inside(self) -> bool:
+        """Whether the caller is one of this lane's jobs."""
+        return False
 
     @abstractmethod
     def start(self, job: Callable[..., Any], *arguments: Any) -> InFlight:

@@ -67,7 +67,7 @@ def with_strategy(world: TorchWorld, name: str, module: nn.Module) -> Prepared:
     """Attach a strategy."""
     kind = strategies[name]
     strategy = kind(**({"period": PERIOD} if "period" in kind.model_fields else {})).build()
-    strategy.total_steps = STEPS  # where there is a warm-up, it takes half of the rounds at most
+    strategy.context.total_steps = STEPS  # where there is a warm-up, it takes half of the rounds at most
     attached = attach(module, strategy, world)
     optimizer = torch.optim.SGD(module.parameters(), 1e-3, foreach=False)
     attached.follow(optimizer)

@@ -66,22 +66,22 @@ def decide(balancer, step, *milliseconds, most=(0, 0)):
 def test_shares_follow_the_speeds_and_are_told_and_recorded(balancer_of, config_of, tmp_path):
     balancer = balancer_of()
     status = StatusExchange(balancer.strategy, balancer)
-    account = Account(
-        SimpleNamespace(strategy=balancer.strategy, balancer=balancer, counts=balancer.counts, status=status), "ddp"
-    )
+    strategy = balancer.strategy
+    attached = SimpleNamespace(strategy=strategy, world=strategy.world, balancer=balancer, counts=balancer.counts, status=status)
+    account = Account(attached, "ddp")
     results = Results(config_of(), RunFolder(tmp_path), account.world)
     results.note_table(account)
-    assert (balancer.strategy.work, balancer.strategy.gradient_weights) == (None, None)
+    assert (balancer.strategy.work, balancer.strategy.context.gradient_weights) == (None, None)
     assert not (tmp_path / "shares.json").exists()
     assert decide(balancer, 8, 30, 10) == [8, 24]
-    assert balancer.strategy.gradient_weights.tolist() == [0.5, 1.5]
+    assert balancer.strategy.context.gradient_weights.tolist() == [0.5, 1.5]
     balancer.measures = False  # rows send no status
     balancer.open_step(has_gradients=True)
     account.end_step(2.0, tokens=80)
     assert (status.own.state(), account.clock.tokens) == ([1.0, 0.5], 320)
     assert decide(balancer, 16, 30.2, 10) == [8, 24]
     assert decide(balancer, 24) == [16, 16]
-    assert balancer.strategy.gradient_weights is None
+    assert balancer.strategy.context.gradient_weights is None
     assert balancer.said == [
         "step 8: this worker (0) takes 30 ms for a sample, 3.0 times as long as the fastest, so its share goes from 16 to 8 "
         "samples; the shares are 8 : 24 now",

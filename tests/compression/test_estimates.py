@@ -72,7 +72,7 @@ def test_the_shared_estimate_is_the_mean_of_the_contributors_own_after_every_rou
     for present, work, restarted in rounds:
         run.present, strategy.work = sorted(present), torch.tensor(work, dtype=torch.float64)
         if restarted is not None:
-            strategy._forget_own_state(restarted)
+            strategy.forget_own_state(restarted)
         run.train(1)
         if present:
             weights = strategy.work[run.present] if strategy.work[run.present].any() else torch.ones(len(present)).double()

@@ -23,7 +23,9 @@ class Alone(Strategy):
     """A strategy without communication that counts how often it is asked."""
 
     def __init__(self, world=None):
+        super().__init__()
         self.x, self.asked, self.world = torch.zeros(1, 1), [], world or StackedWorld(1)
+        self.context.begin(self.world)
 
     def agree(self, values):
         self.asked.append(values)
@@ -121,7 +123,7 @@ class Late(Alone):
 def late_run(strategy, losses, stop_from=10**6, last_step=100):
     """A status after each of some steps of a second; its mean loss and its stop flag after each."""
     seconds = [0]
-    strategy.step_timer = StepTimer(Traffic(), lambda: seconds[0])
+    strategy.context.step_timer = StepTimer(Traffic(), lambda: seconds[0])
     status, heard = Recorded(strategy, 1000, last_step), []
     for step, loss in enumerate(losses, 1):
         seconds[0] += 1
@@ -172,7 +174,7 @@ def tells_loss_and_speed(world, late):
     """On a clock that stands still for the timer, only windows are reasons to speak. Worker 1 has three times the samples."""
     strategy = (ThinLinkConfig(period=8, delay=2) if late else DDPConfig()).build()
     layout = lay_out([("weight", torch.zeros(64))])
-    strategy.step_timer = StepTimer(world.traffic, lambda: 0.0)
+    strategy.context.step_timer = StepTimer(world.traffic, lambda: 0.0)
     strategy.begin(torch.zeros(1, layout.d), layout, world)
     status = Recorded(strategy, log_every=1000, last_step=1000)
     status.balancer.begin("equal", Row(1 + 2 * world.rank))

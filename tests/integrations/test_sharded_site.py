@@ -9,11 +9,13 @@ import torch
 from torch import nn
 
 import disttrain
-from disttrain.driver.sharded.crew import Crew
 from disttrain.elastic.store.joining import new_line
 from disttrain.errors import UserError
 from disttrain.optim import COSMOS, Muon, build_param_groups
 from disttrain.parameters import gathered, is_sharded
+from disttrain.worlds.elastic_world import hub_of
+from disttrain.worlds.packing import unpack
+from disttrain.worlds.site_group import ShardGroup
 from tests.integrations.hosts import said
 from tests.optim.test_dtensors import Odd, give_gradients, mesh_of
 
@@ -26,6 +28,7 @@ OPTIMIZERS = {
 }
 ISOTROPIC = {"strategy": "thin_link", "period": 4, "fragments": 4, "isotropic": True, "outer_momentum": 0.5}
 AUTO = {"strategy": "auto", "link": "100mbit", "step_time": "30s"}
+UNUSED = {"find_unused_parameters": True}
 
 
 def model_in(world, dtype=torch.float32, **options):
@@ -53,7 +56,7 @@ class LoneSite:
         self.exchange = disttrain.attach(
             self.model, self.optimizer, steps=STEPS, join=a_line(folder), scheduler=self.scheduler, **settings
         )
-        if log := getattr(self.exchange.strategy.world, "log", None):
+        if log := getattr(hub_of(self.exchange.strategy.world), "log", None):
             send = log.send
 
             def noting(step, payload, progress, *rest, **more):
@@ -100,6 +103,10 @@ def folder(tmp_path, monkeypatch):
         pytest.param(
             3, {"strategy": "co2", "period": 4, "clip": 0.01, "compressor": {"name": "int8"}}, torch.float32, marks=slow
         ),
+        (3, {"strategy": "compressed", "feedback": {"name": "econtrol"}, "warmup_steps": 2} | UNUSED, torch.float32),
+        (2, {"strategy": "dpsgd", "period": 4}, torch.float32),
+        pytest.param(2, {"strategy": "compressed", "feedback": {"name": "ef21"}} | UNUSED, torch.bfloat16, marks=slow),
+        pytest.param(3, {"strategy": "local_sgd", "period": 4, "feedback": {"name": "ef21"}}, torch.float32, marks=slow),
         pytest.param(2, AUTO, torch.float32, marks=slow),
         pytest.param(1, AUTO, torch.float32, marks=slow),
         pytest.param(2, ISOTROPIC, torch.bfloat16, marks=slow),
@@ -114,7 +121,7 @@ def test_payloads_and_weights_do_not_depend_on_the_sharding(workers, folder, siz
     expected, payloads, description = history(None, folder, "sgd", settings, dtype)
     everybody = workers(size, history, folder, "sgd", settings, dtype)
     assert len(payloads) > 3
-    assert not torch.equal(expected[0], expected[1])
+    assert torch.equal(expected[0], expected[1]) == (settings["strategy"] in ("compressed", "dpsgd")), "these have no anchor"
     assert everybody[0][1:] == (payloads, description)
     assert all(torch.equal(weights, expected) for weights, *_ in everybody)
 
@@ -196,7 +203,11 @@ def through_a_snapshot_after_an_evaluation(world, folder):
     exchange = disttrain.attach(model, torch.optim.SGD(model.parameters()), "auto", steps=99, join=a_line(folder))
     with torch.no_grad():
         model(torch.full((2, 4), float(world.rank)))
-    exchange.training.site._on_the_first(lambda: exchange.keep_shared_state(exchange.training.account.member._state()))
+    elastic = exchange.training.account.elastic
+    snapshot = elastic._packed_state()
+    if elastic.member is not None:
+        elastic.member.load_snapshot = lambda: dict(unpack(snapshot), bytes=len(snapshot))
+    elastic._load()
     return is_sharded(model[0].weight), model[1].running_mean.tolist()
 
 
@@ -207,11 +218,11 @@ def test_a_snapshot_leaves_all_processes_with_shards_and_the_same_buffers(worker
 
 
 def after_a_failure(world):
-    crew = Crew()
+    site = ShardGroup()
     with pytest.raises(ZeroDivisionError):
-        crew.lead(lambda: 1 / 0)
+        site.from_leader(lambda: 1 / 0)
     with pytest.raises(RuntimeError) as refused:
-        crew.lead(int)
+        site.from_leader(int)
     return str(refused.value)
 
 
@@ -235,7 +246,6 @@ def refusals(world, folder):
     os.chdir(folder)
     partly = nn.Sequential(fully_shard(nn.Linear(4, 4), mesh=mesh_of(2)), nn.Linear(4, 4))
     mistakes = {
-        "dpsgd needs whole models": lambda: attach(model_in(world), "dpsgd"),
         "power_sgd needs whole models": lambda: attach(model_in(world), "diloco", compressor={"name": "power_sgd"}),
         "build it after fully_shard": lambda: attach(model_in(world), "auto", of=model_in(None)),
         "takes no GradScaler": lambda: attach(model_in(world), "auto", scaler=torch.amp.GradScaler("cpu")),
@@ -253,4 +263,4 @@ def refusals(world, folder):
 
 @slow
 def test_all_processes_refuse_what_cannot_work(workers, folder):
-    assert workers(2, refusals, folder) == [9, 9]
+    assert workers(2, refusals, folder) == [8, 8]

@@ -15,6 +15,7 @@ from disttrain.elastic.private.owning import invite
 from disttrain.elastic.store.joining import JoinLine, OwnHub, new_line, new_private_line
 from disttrain.optim import COSMOS, Muon, build_param_groups
 from disttrain.parameters import gathered, sha256_of, shard_of
+from disttrain.worlds.elastic_world import hub_of
 from tests.faults import cut_the_link
 from tests.integrations.hosts import said
 from tests.integrations.test_joining import loss_of, network
@@ -29,7 +30,7 @@ OPTIMIZERS = {
 pytestmark = [pytest.mark.slow, pytest.mark.multiprocess]
 
 
-def process(folder, line, rank, size, kind, fault, seed):
+def process(folder, line, rank, size, kind, fault, seed, strategy):
     """Goes slowly while it is alone. Its ``fault`` comes a few steps after the file ``go`` does."""
     from torch.distributed.fsdp import fully_shard
 
@@ -42,8 +43,8 @@ def process(folder, line, rank, size, kind, fault, seed):
         for part in (model[2], model):
             fully_shard(part)
     optimizer = OPTIMIZERS[kind](build_param_groups(model))
-    exchange = disttrain.attach(model, optimizer, "auto", steps=STEPS, join=line)
-    world, since_go = exchange.strategy.world, 0
+    exchange = disttrain.attach(model, optimizer, strategy, steps=STEPS, join=line)
+    world, since_go = hub_of(exchange.world), 0
     if fault == "outage" and not rank:
         cut_the_link(world, lambda: 5 < since_go <= 55)
     torch.manual_seed(os.getpid())
@@ -72,10 +73,10 @@ class Sites:
     def __init__(self, server, folder):
         self.server, self.folder, self.line, self.processes = server, folder, new_line(str(folder / "store")).text(), {}
 
-    def start(self, name, size, kind, fault=None, seed=None):
+    def start(self, name, size, kind, fault=None, seed=None, strategy="auto"):
         """Returns once a round has had all sites."""
         (folder := self.folder / name).mkdir(exist_ok=True)
-        rest = size, kind, fault, size if seed is None else seed
+        rest = size, kind, fault, size if seed is None else seed, strategy
         self.processes[name] = [
             self.server.Process(target=process, args=(folder, self.line, rank, *rest)) for rank in range(size)
         ]
@@ -112,6 +113,13 @@ def test_sites_of_two_one_and_three_processes_end_with_one_model(sites):
     for name, size in (("a", 2), ("b", 1), ("c", 3)):
         sites.start(name, size, "muon")
     assert all("has loaded the state" in each["said"] for each in sites.finish()[1:])
+
+
+def test_sharded_and_whole_sites_hand_each_other_their_optimizers_state(sites):
+    for name, size in (("a", 2), ("b", 1), ("c", 3)):
+        sites.start(name, size, "muon", strategy="compressed")
+    results = sites.finish()
+    assert all("has loaded the state" in each["said"] and "replaced by it" not in each["said"] for each in results[1:])
 
 
 def test_a_coordinator_serves_sites_of_any_number_of_processes(sites):

@@ -17,7 +17,7 @@ from disttrain.errors import UserError
 from disttrain.optim import MuonConfig, muon
 from disttrain.process.start import _entered
 from disttrain.selftest.problem import WIDTH, distance, held_out_loss, loss_of, network, samples, weights_of
-from disttrain.strategies.local_updates.thin_link import ThinLink
+from disttrain.strategies.local_updates.refining import RefinedSteps
 from disttrain.worlds.world import CPU
 from tests.fake_cuda import CUDA, MPS, FakeCuda
 from tests.fake_machine import machine
@@ -86,8 +86,13 @@ def test_a_site_whose_weights_have_16_bits_ends_with_the_others(line):
 
 @pytest.mark.parametrize("first", [torch.float32, torch.bfloat16])
 def test_beside_weights_of_16_bits_a_site_refines_its_steps_only_if_it_is_the_first(line, monkeypatch, first):
-    refined, refine = set(), ThinLink.refine
-    monkeypatch.setattr(ThinLink, "refine", lambda each, *rest: (refined.add(int(each.world.ids[0])), refine(each, *rest)))
+    refined, refine = set(), RefinedSteps._refine
+
+    def noted(each, *rest):
+        refined.add(int(each._engine.world.ids[0]))
+        refine(each, *rest)
+
+    monkeypatch.setattr(RefinedSteps, "_refine", noted)
     dtypes = [first, torch.bfloat16 if first == torch.float32 else torch.float32]
     models = [network(CPU).to(each) for each in dtypes]
     together(line, *({"model": model, "dtype": dtype} for model, dtype in zip(models, dtypes, strict=True)))

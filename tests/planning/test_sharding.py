@@ -11,8 +11,12 @@ from disttrain.config import load_config
 from disttrain.data.base import TokenTask
 from disttrain.driver.footprint import gathered_bytes, memory_line
 from disttrain.errors import UserError
+from disttrain.parameters import lay_out
+from disttrain.planning.choice import rehearsal_of
 from disttrain.planning.command import load_subject, plan
 from disttrain.planning.memory import of_an_outline, outline_of
+from disttrain.planning.prediction import Link
+from disttrain.strategies import DDPCastConfig
 from disttrain.strategies.base import Strategy
 
 CONFIG = Path(__file__).parents[2] / "configs" / "quickstart.yaml"
@@ -75,3 +79,10 @@ def test_copies_in_16_bits_are_counted_for_one_block_and_not_divided_with_the_sa
         assert parts["16-bit copies"].size == 2 * (12 * 1024**2 + 256 * 1024)
         assert parts["activations"].size < 30e6  # the copies of 32 blocks would have 805 MB
     assert "16-bit copies" not in on_each_of_eight(2, "fp32")
+
+
+def test_sharded_workers_hide_no_gradients_behind_backward():
+    layout, link = lay_out([(str(number), torch.empty(500, 500)) for number in range(64)]), Link(1e9)
+    whole, sharded = (rehearsal_of(DDPCastConfig(), layout, 2, is_sharded=each) for each in (False, True))
+    assert sharded.step_seconds(1.0, link) == pytest.approx(1.0 + sharded.link_seconds(link), rel=0.01)
+    assert whole.step_seconds(1.0, link) < sharded.step_seconds(1.0, link) - 0.1

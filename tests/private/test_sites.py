@@ -10,7 +10,6 @@ import torch
 
 import disttrain
 from disttrain import coordinating
-from disttrain.driver.packing import unpack
 from disttrain.elastic.private.owning import invite, revoke
 from disttrain.elastic.private.store import PrivateStore
 from disttrain.elastic.protocol import figures, snapshots
@@ -22,6 +21,7 @@ from disttrain.errors import UserError
 from disttrain.parameters import sha256_of
 from disttrain.recording.watching import page
 from disttrain.recording.watching.watch import look
+from disttrain.worlds.packing import unpack
 from tests.integrations.sites import STEPS, Site, adamw, network
 from tests.integrations.test_broken_sites import LEARNED, STRATEGIES, noise
 from tests.sockets import listening_ports

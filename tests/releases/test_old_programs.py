@@ -5,7 +5,7 @@ import json
 import pickle
 import sys
 from pathlib import Path
-from typing import Literal
+from typing import Generic, Literal, TypeVar
 
 import numpy as np
 import pytest
@@ -21,6 +21,8 @@ from disttrain.federated import AlgorithmConfig, BatchedEngine, Federation
 from disttrain.legacy import calls, flags, names
 from disttrain.optim import COSMOS, AdamWConfig, Muon, build_param_groups
 from disttrain.parameters import lay_out
+from disttrain.strategies import Strategy
+from disttrain.strategies.roles import ForwardOnly, rounds_of
 from disttrain.worlds import StackedWorld
 from tests.releases.conftest import HERE
 from tests.releases.processes import succeed
@@ -296,6 +298,39 @@ def test_settings_of_a_users_local_updates_take_effect_by_their_names():
 
     strategy = Late(outer_lr=0.3).build()
     assert (strategy.delay, strategy.outer.lr, strategy.outer.clip, strategy.outer.nesterov) == (3, 0.3, 0.5, True)
+
+
+def test_a_strategy_reads_sets_and_overrides_the_members_that_its_base_class_had():
+    class Mine(Strategy):
+        forward_only = True
+
+        def __init__(self):
+            super().__init__()
+            self.period, self.group_size, self.find_unused_parameters = 4, 2, True
+
+        @property
+        def lag(self):
+            return super().lag + self.total_steps
+
+    mine, x = Mine(), torch.zeros(2, 4)
+    mine.total_steps = 7
+    mine.begin(x, lay_out([("weight", x[0])], 1), StackedWorld(2))
+    assert (mine.context.total_steps, mine.context.find_unused_parameters) == (7, True)
+    assert (rounds_of(mine).lag, rounds_of(mine).group_size, rounds_of(mine).cadence.gap) == (7, 2, 4)
+    assert isinstance(mine, ForwardOnly)
+    assert mine.share_of_ddp(16) == ", 25% of DDP's"
+    plain = Strategy()
+    assert (plain.lag, plain.agrees_late, plain.forward_only, plain.buffer_policy) == (0, False, False, "local")
+
+
+def test_a_strategy_may_take_those_members_from_a_mixin():
+    class Probing:
+        forward_only, lag = True, 3
+
+    class Mine(Probing, Strategy, Generic[TypeVar("Setting")]):
+        pass
+
+    assert (rounds_of(Mine[int]()).lag, isinstance(Mine(), ForwardOnly)) == (3, True)
 
 
 def test_a_class_with_the_name_of_todays_equal_takes_its_old_name():

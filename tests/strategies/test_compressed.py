@@ -96,7 +96,7 @@ def test_a_warmup_is_ddp(workers):
 def compress(ddp, compressor, feedback=None, scaler=None, **settings):
     """Attaches the strategy to a user's own DDP module, with SGD."""
     strategy = compressed(compressor, feedback, **settings)
-    strategy.loss_scale = None if scaler is None else scaler.get_scale
+    strategy.context.loss_scale = None if scaler is None else scaler.get_scale
     found = attach(ddp, strategy, TorchWorld(ddp.process_group))
     found.follow(torch.optim.SGD(ddp.parameters(), 0.1, momentum=0.5))
     return found

@@ -19,7 +19,7 @@ def living_bytes():
 
 def growth(world, strategy):
     """What is held after 30 steps and was not after 5, in copies of the model."""
-    strategy.total_steps = 30
+    strategy.context.total_steps = 30
     module = build_model()
     attached = attach(module, strategy, world)
     model, optimizer, held = attached.model, torch.optim.SGD(module.parameters(), 0.1), []

@@ -55,4 +55,4 @@ def test_a_strategy_that_declares_nothing_needs_fixed_workers_with_whole_models(
 @pytest.mark.parametrize("name", OURS)
 def test_only_strategies_with_a_common_model_are_declared_fit_for_private_runs(name):
     config = strategies[name]()
-    assert config.build().one_result or refusals(config).keys() & {"elastic", "private"}
+    assert config.build().one_result or config.build().replicated or refusals(config).keys() & {"elastic", "private"}

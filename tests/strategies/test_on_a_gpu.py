@@ -17,7 +17,7 @@ def drive(gpu, strategy, shapes=SHAPES, steps=STEPS, workers=4):
     """Plain SGD. Returns the result, and for each step the numbers of kernels and of host waits."""
     layout = lay_out([(name, torch.empty(shape)) for name, shape in shapes.items()], alignment=16)
     start = torch.linspace(-1, 1, layout.d).repeat(workers, 1).to("cuda")
-    strategy.total_steps = steps
+    strategy.context.total_steps = steps
     strategy.begin(start, layout, StackedWorld(workers))
     x, counts = strategy.x, []
     for _ in range(steps):

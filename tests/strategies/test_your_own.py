@@ -6,16 +6,23 @@ import re
 import subprocess
 import sys
 from contextlib import suppress
+from importlib import import_module
 from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 
 from disttrain.cli import main
+from disttrain.elastic.private.owning import invite
 from disttrain.emulation.network import check_machine
 from disttrain.errors import UserError
 from disttrain.strategies import strategies
+from tests.integrations.sites import Site
+from tests.integrations.test_broken_sites import noise
+from tests.private.conftest import study as study
+from tests.private.test_sites import coordinator as coordinator, started
 from tests.training.small_run import train
+from tests.training.test_sharded import SHARDED, distance, in_turn, succeed
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/how-to/write_your_own_strategy.md").read_text()
@@ -81,6 +88,41 @@ def test_stopped_and_continued_it_ends_alike(folder, launched):
     assert summary(folder / "halves")["weights_sha256"] == summary(folder / "whole")["weights_sha256"]
 
 
+def test_sharded_hosts_end_as_whole_workers_do_and_resume_bitwise(folder, launched):
+    equal = (NO_REPORT, "training.shares=equal", "training.pace=equal", "training.steps=20")
+    halves = ("halves", SHARDED, *equal)
+    runs = [("sharded", SHARDED, *equal), (*halves, "training.stop_after=13"), (*halves, "training.resume=auto")]
+    succeed(launched(3, in_turn, folder / "easgd.yaml", folder, runs, (2, 1), timeout=120))
+    run_command(f"{COMMANDS[0]} training.steps=20 run.directory={folder / 'simulated'}")
+    assert distance(folder / "sharded", folder / "halves") == 0
+    assert distance(folder / "sharded", folder / "simulated") < 1e-5
+
+
+@pytest.mark.parametrize("study", [3], indirect=True)
+def test_a_private_run_leaves_out_its_broken_site(folder, study, coordinator, caplog):
+    import_module("easgd")
+    sites = []
+    for number in range(3):
+        harm, line = noise(1e4, [22] * (number == 2)), invite(study.line, f"site{number}").text()
+        sites.append(Site(line, f"site{number}", "easgd", harm=harm, period=4))
+        if not number:
+            sites[0].exchange.training.site.start()
+    assert [each.result(120).error for each in [started(site.train) for site in sites]] == [None] * 3
+    assert re.search(r"the update of site site2 is .* as large as the weights themselves, and is left out", caplog.text)
+    assert "The site goes back to the run's model" in caplog.text
+    assert len({site.digest for site in sites}) == 1
+    assert sites[0].loss < 1
+
+
+@pytest.mark.parametrize("mistake", ["self.world.gather(away)[:, 0]", "self.world.mean(away[:, :3])"])
+def test_an_exchange_that_would_not_run_anywhere_is_refused_in_a_simulation_too(folder, capsys, mistake):
+    (folder / "easgd.py").write_text(BLOCKS["python"].replace("self.world.mean(away)", mistake))
+    with pytest.raises(SystemExit) as stopped:
+        main(COMMANDS[0].split()[1:])
+    assert stopped.value.code == 2
+    assert "exchanges only means of vectors that are laid out as x" in capsys.readouterr().err
+
+
 def test_a_mistyped_setting_is_refused(folder, capsys):
     with pytest.raises(SystemExit) as stopped:
         main([*COMMANDS[0].split()[1:], "strategy.perod=5"])
@@ -99,3 +141,12 @@ def test_the_pages_commands_end_with_the_same_weights(folder):
         subprocess.run(command, cwd=folder, env=environment, check=True, timeout=300, stdout=subprocess.DEVNULL)
         found[line] = summary(folder / str(number))["weights_sha256"]
     assert len(set(found.values())) == 1, found
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("line", BLOCKS["sh"].splitlines())
+def test_it_learns_through_a_hub_and_sharded(folder, line):
+    environment = os.environ | {"PYTHONPATH": str(ROOT), "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    command = [*line.split(), f"run.directory={folder / 'run'}", NO_REPORT]
+    subprocess.run(command, cwd=folder, env=environment, check=True, timeout=300, stdout=subprocess.DEVNULL)
+    assert summary(folder / "run")["validation_accuracy"] > 0.8

@@ -62,7 +62,7 @@ def test_a_step_waits_once(gpu, name):
 
 
 def test_the_next_samples_are_read_while_the_gpu_computes(gpu):
-    world = SimpleNamespace(size=1, rank=0, elastic=False)
+    world = SimpleNamespace(size=1, rank=0, elastic=False, lacks_founders=False)
     config = SimpleNamespace(training=TrainingConfig(batch_size=4, gradient_accumulation=2))
     read = []
 

@@ -43,7 +43,7 @@ def with_its_own_file(folder, *overrides):
     except UserError as error:
         return str(error)
     strategy = sessions[0].strategy
-    weights = strategy.gradient_weights if strategy.replicated else strategy.work
+    weights = strategy.context.gradient_weights if strategy.replicated else strategy.work
     return digest, summary or {"site_validation": sessions[0].account.figures}, float(weights)
 
 

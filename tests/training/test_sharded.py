@@ -30,7 +30,21 @@ OTHER_ROUNDS = (
     "slowmo, period: 4, compressor: {name: int8}, reducer: gather",
     "overlap_local_sgd, period: 4",
     "co2, period: 2, warmup_rounds: 1",
+    "compressed, feedback: {name: econtrol}, reducer: gather",
+    "choco, period: 2",
+    "ddp_cast",
+    "dpsgd, communication: {name: triggered, threshold: 0.02}",
+    "gradient_tracking",
+    "noloco, period: 3",
+    "dpsgd, period: 2, delay: 1, mixing_rate: 0.5",
+    "local_sgd, period: 2, compressor: {name: int8}, feedback: {name: ef21}, reducer: gather",
     "streaming_diloco, period: 4, fragments: 2, delay: 1, reducer: gather",
+)
+ONE_BYTE = (
+    "strategy={name: one_byte}",
+    "optimizer={name: sgd, lr: 1e-4, momentum: 0, weight_decay: 0}",
+    "training.clip_norm=null",
+    "training.gradient_accumulation=1",
 )
 slow = pytest.mark.slow
 
@@ -144,7 +158,9 @@ def test_a_checkpoint_of_version_10_goes_on_without_refined_steps_as_a_short_run
 
 
 @slow
-@pytest.mark.parametrize("strategy", [ROUNDS, PLAIN_ROUNDS, *((f"strategy={{name: {each}}}",) for each in OTHER_ROUNDS)])
+@pytest.mark.parametrize(
+    "strategy", [ROUNDS, PLAIN_ROUNDS, ONE_BYTE, *((f"strategy={{name: {each}}}",) for each in OTHER_ROUNDS)]
+)
 def test_hosts_of_a_fixed_run_train_and_send_as_single_workers_do(launched, config, tmp_path, strategy):
     settings = (*strategy, "training.shares=equal", "training.pace=equal")
     halves = ("halves", SHARDED, *settings)
@@ -222,7 +238,7 @@ def test_a_mistake_is_named_by_all_processes(launched, config, tmp_path):
 @pytest.mark.parametrize(
     ("setting", "cure"),
     [
-        ("strategy.name=dpsgd", "take auto, thin_link or diloco"),
+        ("strategy={name: compressed, compressor: {name: power_sgd}}", "take another"),
         ("strategy={name: diloco, group_size: 2}", "remove strategy.group_size"),
         ("strategy={name: diloco, warmup_steps: 2, period: 3}", "set warmup_steps=0"),
         ("strategy.buffers=recalibrate", "strategy.buffers=average"),

@@ -107,7 +107,17 @@ def config(tmp_path):
     return path
 
 
-@pytest.mark.parametrize("settings", [[], pytest.param(["strategy={name: diloco, period: 3}"], marks=pytest.mark.slow)])
+LAYERS = (
+    "diloco, period: 3",
+    "co2, period: 2",
+    "dpsgd, period: 3",
+    "compressed, compressor: {name: identity}, feedback: {name: ef21}",
+)
+
+
+@pytest.mark.parametrize(
+    "settings", [[], *(pytest.param([f"strategy={{name: {each}}}"], marks=pytest.mark.slow) for each in LAYERS)]
+)
 def test_it_learns_what_one_process_does_and_resumes_bitwise(launched, config, tmp_path, settings):
     first, second = launched(2, three_runs, config, tmp_path, [SHARDED, *settings])
     [whole] = launched(1, script, config, tmp_path / "whole", settings)
@@ -120,8 +130,9 @@ def test_it_learns_what_one_process_does_and_resumes_bitwise(launched, config, t
 
 
 @pytest.mark.slow
-def test_it_is_a_site_of_an_elastic_run(launched, config, tmp_path):
-    settings = ["strategy={name: diloco, period: 3}"]
+@pytest.mark.parametrize("layer", LAYERS)
+def test_it_is_a_site_of_an_elastic_run(launched, config, tmp_path, layer):
+    settings = [f"strategy={{name: {layer}}}"]
     lines = [new_line(str(tmp_path / name)).text() for name in ("store", "other store")]
     launched(2, script, config, tmp_path / "sharded", [SHARDED, *settings], lines[0])
     launched(1, script, config, tmp_path / "whole", settings, lines[1])

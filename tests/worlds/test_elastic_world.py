@@ -7,13 +7,13 @@ import torch
 from torch import nn
 
 from disttrain.compression import EF14, Identity, ScaledSign
-from disttrain.driver.packing import pack, unpack
 from disttrain.elastic.protocol.connection import Patience
 from disttrain.elastic.protocol.run_state import new_spec
 from disttrain.parameters import ParameterVector
 from disttrain.strategies import ThinLinkConfig
 from disttrain.worlds import ElasticWorld
 from disttrain.worlds.gathering_world import Participant
+from disttrain.worlds.packing import pack, unpack
 from disttrain.worlds.rules import LaneError
 from tests.store.memory import FaultyStore, MemoryObjects, MemoryStore
 from tests.waiting import wait_until

@@ -1,177 +1,126 @@
 """The driver in each process of a sharded site."""
 
 import hashlib
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer
 
 from disttrain.driver.constraints import means_of, memory_of, written_by_anybody
 from disttrain.driver.copies import averages_of, merge_common
 from disttrain.driver.loading import Written
 from disttrain.driver.sharded.base import Sharded
-from disttrain.driver.sharded.engines import Engines
 from disttrain.driver.sharded.part import ShardedPart
-from disttrain.driver.sharded.relay import RelayedLane
+from disttrain.driver.sharded.state import DividedState
 from disttrain.driver.sharded.writes import NOT_ALIKE, SAME_START, ShardWrites
+from disttrain.driver.step_gradients import StepGradients
 from disttrain.driver.weights import LOADED_IN_THE_MIDDLE
 from disttrain.errors import UserError
 from disttrain.log import logger
 from disttrain.parameters import Unit, as_shard, is_sharded, sha256_of, shard_of
 from disttrain.process.differences import refuse_differences
+from disttrain.strategies.anywhere import runs_anywhere, world_for
 from disttrain.strategies.base import Strategy
-from disttrain.strategies.local_updates.engine import LocalUpdates
-from disttrain.strategies.optimizer_kind import OptimizerKind, Steps
+from disttrain.strategies.roles import counted_steps, rounds_of
+from disttrain.worlds.messages import Floats, Message
 from disttrain.worlds.same_start import make_equal
-from disttrain.worlds.stacked_world import StackedWorld
-from disttrain.worlds.world import World
-
-SECONDS_TO_END = 10.0
-"""For the last answers between the processes. A thread that gloo wakes while Python ends would abort its process."""
-
-
-class _Follower(Strategy):
-    """The strategy of a site's further processes. It does nothing by itself, and has the state of their engine."""
-
-    def __init__(self, engine: LocalUpdates) -> None:
-        super().__init__()
-        self._engine = engine
-        self.begin(engine.x, engine.layout, StackedWorld(1))
-
-    def follow(self, optimizer: Optimizer) -> None:
-        self._engine.follow(optimizer)
-
-    def evaluation(self) -> Tensor:
-        return self._engine.evaluation()
-
-    def settle(self) -> None:
-        self._engine.settle()
-
-    @property
-    def shared(self) -> dict[str, Tensor]:
-        return self._engine.shared
-
-    @property
-    def local(self) -> dict[str, Tensor]:
-        return self._engine.local
+from disttrain.worlds.shards import own_gradient
+from disttrain.worlds.site_world import SiteWorld
+from disttrain.worlds.world import Lane, World
 
 
 class ShardedSite(Sharded):
-    """Begins ``engine`` on this process's ``part`` of a module. What the loop calls, it must call in all processes."""
+    """Begins a ``strategy`` on this process's ``part`` of a module. What the loop calls, it must call in all processes."""
 
-    def __init__(self, module: nn.Module, engine: Strategy, part: ShardedPart, world: World, seed: int) -> None:
-        assert isinstance(engine, LocalUpdates)
-        engine.part, engine.parameters_abroad = part, part.model.trained
-        engine.weights_have_16_bits = part.x.element_size() == 2
-        engine.begin(part.x, part.division.layout, world, seed)
-        super().__init__(module, engine if part.crew.is_first else _Follower(engine), part.model, part.crew)
-        self._engine, self._engines = engine, Engines(engine, part)
+    def __init__(self, module: nn.Module, strategy: Strategy, part: ShardedPart, world: SiteWorld, seed: int) -> None:
+        world.divide(part, part.division.whole, part.division.kept)
+        strategy.context.parameters_abroad = part.model.trained
+        strategy.context.weights_have_16_bits = part.x.element_size() == 2
+        strategy.begin(part.x, part.division.layout_at(world.site.rank), world_for(strategy, world), seed)
+        super().__init__(module, strategy, part.model, world)
+        if strategy.reduces_gradients:
+            self._gradients = _ShardedGradients(strategy, part)
+        self._part, self._state = part, DividedState(strategy, part.division, world.site)
         self._has_ended = self._ends_as_a_script = self._compares_starts = False
-        self._hash = self._crew.task("hash of the weights", lambda: f"hash {sha256_of(dict(self._model.parameters))[:16]}")
         self._writes = ShardWrites(module, lambda: part.model.shards, self._ends)
         part.model.after_writing = self._writes.after_a_move
-        self._set_aside = self._crew.task("set aside", self._set_a_load_aside)
-        self._take_back = self._crew.task("take back", self._writes.take_back)
         self._ends.callback(setattr, self, "_has_ended", True)
-        self._ends.callback(engine.await_exchanges, SECONDS_TO_END)
-        self._set_buffers = self._crew.task("buffers", self._copy_buffers)
 
-    def briefing(self) -> dict[str, Any]:
-        engine, kind = self._engine, self._engine.soundness.optimizer
-        assert kind is not None
-        return super().briefing() | {
-            "num_sites": engine.world.size,
-            "is_elastic": engine.world.elastic,
-            "is_newcomer": engine.world.is_newcomer,
-            "seed": engine.seed,
-            "steps": engine.total_steps,
-            "optimizer": [kind.steps.name, kind.is_muon],
-            "in_16_bits": getattr(engine, "in_16_bits", None),
-        }
-
-    @classmethod
-    def following(cls, module: nn.Module, engine: LocalUpdates, part: ShardedPart, briefing: dict[str, Any]) -> "ShardedSite":
-        world = RelayedLane(briefing["site"], briefing, part.x.device, lambda: attached._engines.sample_anchor())
-        world.is_newcomer = briefing["is_newcomer"]
-        steps, is_muon = briefing["optimizer"]
-        engine.total_steps, engine.may_be_late = briefing["steps"], True
-        engine.soundness.optimizer = OptimizerKind(Steps[steps], is_muon)
-        attached: ShardedSite = cls(module, engine, part, world, briefing["seed"])
-        return attached
+    def _hash(self) -> str:
+        return f"hash {sha256_of(dict(self._model.parameters))[:16]}"
 
     # --- a step ------------------------------------------------------------------------------------------------------
 
     def _prepare_step(self) -> None:
         was_loaded = self._writes.was_loaded
-        self._writes.before_step(memory_of(self._engine))
-        if was_loaded and (self.counts.steps or self._engine.world.is_newcomer) and self.counts.steps != self._engine.total_steps:
+        self._writes.before_step(memory_of(self.strategy))
+        if was_loaded and (self.counts.steps or self.world.is_newcomer) and not self.has_all_steps:
             raise UserError(LOADED_IN_THE_MIDDLE)
+        self._refuse_unlike_starts()
+        if runs_anywhere(self.strategy) and not (self.counts.steps or counted_steps(self.strategy) or self.world.is_newcomer):
+            self._notice_other_first_weights()
         super()._prepare_step()
 
-    def _open_step(self) -> bool:
-        self._crew.lead(self._open_in_the_first)
-        return True
+    def _notice_other_first_weights(self) -> None:
+        """Tells a user's strategy of weights that the script has loaded since it began. Ours look only in their first step."""
+        before = self._part.x.clone()
+        with self.live():
+            if self._site.any(not torch.equal(before, self._part.x)):
+                self.strategy.restart(self._part.x)
 
-    def _open_in_the_first(self) -> None:
-        self._refuse_unlike_starts()
-        self.strategy.before_step()
+    def _loss_at_the_vector(self, closure: Callable[[], Tensor]) -> Tensor:
+        self._part.write()
+        return self._site.sum(closure()) / self._site.size
+
+    def _open_step(self) -> bool:
+        with self._in_a_step() if type(self.strategy).before_step is not Strategy.before_step else nullcontext():
+            return self.strategy.before_step()
+
+    def _close_step(self) -> None:
+        self._writes.after_a_move()
+        with self._in_a_step():
+            (self.ticks or self.strategy).after_step()
+
+    def _in_a_step(self) -> AbstractContextManager[None]:
+        """Our own strategies fetch just the fragments that they need, and only when they do."""
+        return self.live() if runs_anywhere(self.strategy) else nullcontext()
 
     def _refuse_unlike_starts(self) -> None:
         """Runs as late as possible, because a script may load weights or resume after the strategy has begun."""
         if self._compares_starts:
-            steps = self._engine.steps  # after some, the sites' weights differ rightly
+            steps = counted_steps(self.strategy) or self.counts.steps  # after some, the sites' weights may differ rightly
             start = {"the steps made": steps, "the first weights": None if steps else self._hash()}
-            refuse_differences(self.strategy.world, "start", start, SAME_START)
+            refuse_differences(self.world, "start", start, SAME_START)
             self._compares_starts = False
-
-    def _close_step(self) -> None:
-        self._writes.after_a_move()
-        self._crew.lead(super()._close_step)
 
     # --- the weights -------------------------------------------------------------------------------------------------
 
-    def _moving(self) -> AbstractContextManager[None]:
-        return nullcontext()  # the engine's tasks move just the fragments that they need
-
-    @contextmanager
-    def live(self) -> Iterator[None]:
-        self._engines.read()
-        version = self.strategy.x._version
-        yield
-        if self.strategy.x._version != version:
-            self._engines.write()
-
-    @torch.no_grad()
-    def take(self, result: Callable[[], Tensor]) -> None:
-        """Runs in the first process. A result that is not the vector itself is the strategy's evaluation."""
-        self.status.settle()
-        if result().data_ptr() != self.strategy.x.data_ptr():
-            self._engines.take_evaluation()
+    def live(self) -> AbstractContextManager[None]:
+        return self._part.live()
 
     def end_with(self, result: Callable[[], Tensor]) -> None:
-        written = self._set_aside()
+        written = self._set_a_load_aside()
         self.take(result)
-        self._take_back(bool(written))
+        self._writes.take_back(bool(written))
 
     def _set_a_load_aside(self) -> Written:
         """Returns how the script has given any process other weights since the last step."""
-        written = Written(int(self._crew.largest(torch.tensor(int(self._writes.written), device="cpu"))))
+        written = Written(int(self._site.max(torch.tensor(int(self._writes.written), device="cpu"))))
         if written:
             self._writes.set_aside()
         return written
 
     def exported(self) -> AbstractContextManager[None]:
-        if self._has_ended or self._writes.was_loaded or self._crew.any(self.has_all_steps and bool(self._writes.written)):
+        if self._has_ended or self._writes.was_loaded or self._site.any(self.has_all_steps and bool(self._writes.written)):
             return nullcontext()
         return super().exported()
 
     def _holding_others(self, parameters: Tensor) -> AbstractContextManager[None]:
         def show() -> None:
             self.strategy.x.copy_(parameters)
-            self._engines.write()
+            self._part.write()
 
         return self._writes.showing(show)
 
@@ -182,42 +131,55 @@ class ShardedSite(Sharded):
         self._model.put_back(copy)
 
     def allow_uneven_ends(self, also_meets: Callable[[int], bool] = lambda step: False) -> None:
-        world = self._engine.world
-        self._ends_as_a_script = world.elastic
-        self._compares_starts = world.size > 1 and not world.elastic
+        self._ends_as_a_script = self.world.elastic
+        self._compares_starts = self.world.size > 1 and not self.world.elastic
 
     @torch.no_grad()
     def merge(self) -> None:
         """Makes the last exchanges that a script with a whole model makes. Only such sites notice a script's clamps and masks."""
-        if not self._engine.world.elastic:
-            self._crew.lead(self._merge_among_fixed_sites)
+        if not self.world.elastic:
+            self._merge_among_fixed_sites()
             return
-        if not self._ends_as_a_script:
+        if self._ends_as_a_script and (lane := rounds_of(self.strategy).merge_lane) is not None:
+            self._merge_with_what_scripts_have_written(lane)
+        else:
             super().merge()
-            return
-        lane, units = self._engine.lane, self.strategy.layout.units
+        if self._ends_as_a_script:
+            self.merge_copies(self.world)
+
+    def _merge_with_what_scripts_have_written(self, lane: Lane) -> None:
+        units = self.whole_layout.units
         written = written_by_anybody(lane, units, torch.zeros(len(units), dtype=torch.bool, device="cpu"))
         held = self._joined(written)
         super().merge()
         for unit, mean in means_of(written, lane, held, self._joined(written)) if written else ():
             self._model.overwrite(unit.name, mean)
-        self.merge_copies(self._engine.world)
 
     def _merge_among_fixed_sites(self) -> None:
         """Weights that the script has loaded are the result if all sites have the same. They send each other no whole models."""
-        written = self._set_aside()
+        written = self._set_a_load_aside()
         digest = self._hash() if written else None
         self.catch_up()
         self.take(self.strategy.finish)
-        world = self.strategy.world
+        world = self.world
         everybody = world.exchange_facts({"written": int(written), "hash": digest})
         agree = len({each["hash"] for each in everybody}) == 1
-        self._take_back(agree or written == Written.LOADED)
+        self._writes.take_back(agree or written == Written.LOADED)
         if any(each["written"] == Written.LOADED for each in everybody):
             result = {"the weights that were loaded after the last step": digest}
             refuse_differences(world, "result", result, "Load the same in all sites, or call finish() first")
         elif written and not agree:
             logger.warning(NOT_ALIKE)
+
+    @torch.no_grad()
+    def undo_drift(self) -> None:
+        """Fixed sites that make the same steps end with the first one's weights, if unlike processors have rounded otherwise."""
+        if not self.strategy.replicated or self.world.elastic or self.world.size == 1:
+            return
+        if len({each["hash"] for each in self.world.exchange_facts({"hash": self._hash()})}) > 1:
+            logger.warning("the sites' models differ, as happens on unlike processors: all get the first one's")
+            for name, whole in self._model.one_by_one(self._model.trained).items():
+                self._model.overwrite(name, self.world.broadcast(whole.reshape(1, -1)))
 
     def _joined(self, units: list[Unit]) -> Tensor:
         """Returns whole parameters one after another: ``[1, entries]``."""
@@ -239,48 +201,42 @@ class ShardedSite(Sharded):
     # --- the whole model, as the run knows it ------------------------------------------------------------------------
 
     def sha256_of_the_vector(self) -> str:
-        digest, layout, whole = hashlib.sha256(b"x"), self.strategy.layout, self._model.one_by_one(self._model.trained)
+        digest, layout, whole = hashlib.sha256(b"x"), self.whole_layout, self._model.one_by_one(self._model.trained)
         for unit, end in zip(layout.units, [*(unit.offset for unit in layout.units[1:]), layout.d], strict=True):
             digest.update(whole[unit.name].cpu().reshape(-1).view(torch.uint8).numpy().data)
             digest.update(bytes((end - unit.offset - unit.numel) * self.strategy.x.element_size()))
         return digest.hexdigest()
 
-    def sample_of_the_anchor(self, places: slice) -> Tensor | None:
-        return self._engines.sample_anchor(places.start, places.stop, places.step)
+    def _entries(self, vector: Tensor, places: slice) -> Tensor:
+        return self._part.entries(vector, places)
 
-    def shared_state(self) -> dict[str, Tensor]:
-        return self._engines.whole_state()
+    def outline(self, states: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        return self._state.outline(states)
 
-    def keep_shared_state(self, state: dict[str, Tensor]) -> None:
-        self._engines.spread_state(state)
-        self._set_buffers({name: each for name, each in self.module.named_buffers() if f"buffer {name}" in state})
+    def gather(self, states: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        return self._state.gather(states)
 
-    def _copy_buffers(self, values: dict[str, Tensor]) -> None:
-        for name, each in values.items():
-            self.module.get_buffer(name).copy_(each)
-
-    @property
-    def shared_bytes(self) -> int:
-        entries, whole = self.strategy.x.shape[1], self.strategy.layout.d
-        return sum(
-            each.nbytes * (whole if each.shape == (1, entries) else entries) // entries for each in self._engine.shared.values()
-        )
+    def overwrite(self, states: Mapping[str, Tensor], wholes: Mapping[str, Tensor]) -> None:
+        self._state.overwrite(states, wholes)
 
     # --- checkpoints -------------------------------------------------------------------------------------------------
 
     def settle(self) -> None:
-        self._crew.lead(super().settle)
+        with self.live():
+            super().settle()
 
     def pieces(self) -> dict[str, Tensor]:
-        return self._engines.pieces()
+        return self._state.pieces(self.strategy.shared | self.strategy.local)
 
-    def spread_small_state(self) -> None:
-        self._engines.spread_small_state()
+    def small_state(self) -> dict[str, Tensor]:
+        return self._state.small(self.strategy.shared | self.strategy.local)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        if "sharded" not in state_dict.get("optimizer", {}):
+        if not self.strategy.replicated and "sharded" not in state_dict.get("optimizer", {}):
             raise ValueError("the state is of a whole model, and this one is sharded: load only the weights, before attach()")
-        super().load_state_dict(state_dict)
+        # The followers of earlier releases have saved only a part of what is equal in all processes.
+        small, driver = self._site.from_leader(lambda: (self._state.small(state_dict["strategy"]), state_dict.get("driver", {})))
+        super().load_state_dict(state_dict | {"strategy": state_dict["strategy"] | small, "driver": driver})
 
     def restore_own(self, saved: dict[str, Any]) -> None:
         self._writes.begin_anew()
@@ -302,4 +258,31 @@ class ShardedSite(Sharded):
         self.optimizer.load_state_dict({"state": states, "param_groups": saved["param_groups"]})
 
     def _worker(self) -> list[int]:
-        return [self._crew.rank, self._crew.size]
+        return [self._site.rank, self._site.size]
+
+
+class _ShardedGradients(StepGradients):
+    """Moves the gradients, which FSDP has averaged inside the site, to their keepers and back."""
+
+    def __init__(self, strategy: Strategy, part: ShardedPart) -> None:
+        super().__init__(strategy, part.model.trained)
+        self._part = part
+        self._lane = strategy.world.lane("gradients", in_step=True) if strategy.gradients is None else None
+
+    def _reduce_(self, vector: Tensor) -> None:
+        if self._lane is None:
+            super()._reduce_(vector)
+        else:  # in place of torch's DDP
+            vector.copy_(self._lane.exchange_update(Message(vector, Floats())).rows)
+
+    def _shards(self) -> dict[str, Tensor]:
+        for parameter in self._parameters.values():
+            if parameter.grad is None:
+                parameter.grad = torch.zeros_like(parameter)
+        return {name: own_gradient(parameter) for name, parameter in self._parameters.items()}
+
+    def _read(self, vector: Tensor) -> None:
+        self._part.model.read(self._part.division.pieces, vector, self._shards())
+
+    def _write(self, vector: Tensor) -> None:
+        self._part.model.write(self._part.division.pieces, vector, self._shards())

@@ -1,56 +1,60 @@
 """The driver in each process of a worker whose model is sharded. By itself, it serves a run that has no other worker."""
 
+import logging
 import math
 from collections.abc import Mapping
-from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from disttrain.driver.attachment import Attachment
-from disttrain.driver.sharded.crew import Crew
 from disttrain.driver.sharded.model import ShardedModel
 from disttrain.driver.stepping import SPOILED_WEIGHT
 from disttrain.driver.weights import NO_MORE_PARAMETERS
 from disttrain.errors import UserError
+from disttrain.log import logger
 from disttrain.parameters import lay_out, shard_of
 from disttrain.strategies.base import Strategy
-from disttrain.worlds.world import World
+from disttrain.worlds.site_world import SiteWorld
+
+SECONDS_TO_END = 10.0
+"""For the last answers between the processes. A thread that gloo wakes while Python ends would abort its process."""
 
 
 class Sharded(Attachment):
-    """Follows the steps of a ``model`` that is divided among a ``crew``. FSDP has averaged the gradients by then."""
+    """Follows the steps of a ``model`` that is divided among the processes of a site. FSDP has averaged their gradients by then.
 
-    def __init__(self, module: nn.Module, strategy: Strategy, model: ShardedModel, crew: Crew) -> None:
+    All processes must make the same calls. Only the leader logs, for the others would repeat it.
+    """
+
+    def __init__(self, module: nn.Module, strategy: Strategy, model: ShardedModel, world: SiteWorld) -> None:
         super().__init__(module, strategy)
-        self._model, self._crew = model, crew
+        self._model, self._site = model, world.site
         self._is_spoiled = False
-        self._forget = crew.task("forget", super().forget_the_optimizers_state)
+        self._ends.callback(world.await_jobs, SECONDS_TO_END)
+        if not world.site.is_leader:
+            logger.addFilter(_is_an_error)
+            self._ends.callback(logger.removeFilter, _is_an_error)
 
     @classmethod
-    def alone(cls, module: nn.Module, strategy: Strategy, crew: Crew, world: World) -> "Sharded":
+    def alone(cls, module: nn.Module, strategy: Strategy, world: SiteWorld) -> "Sharded":
         """Begins a strategy that has nothing to exchange, and so needs no vector."""
-        model = ShardedModel(module, crew)
+        model = ShardedModel(module, world.site)
         strategy.begin(model.like.view(1, 0), lay_out(list(model.trained.items())), world)
-        return cls(module, strategy, model, crew)
-
-    def briefing(self) -> dict[str, Any]:
-        """Returns what the first process has learned from the run at its start, and the others need to begin."""
-        ns_dtypes = [group.get("ns_dtype") for group in self.optimizer.param_groups]
-        return {"site": self.strategy.world.rank, "ns_dtypes": ns_dtypes}
+        return cls(module, strategy, model, world)
 
     def reshard(self) -> None:
         self._model.reshard()
 
     def norm(self, gradients: list[Tensor]) -> Tensor:
         own = nn.utils.get_total_norm([shard_of(gradient) for gradient in gradients])
-        norm = self._crew.sum(own.to("cpu", torch.float64).square()).sqrt()
+        norm = self._site.sum(own.to("cpu", torch.float64).square()).sqrt()
         if not math.isfinite(norm):
-            self._is_spoiled = self._crew.any(not all((shard.abs() < SPOILED_WEIGHT).all() for shard in self._model.shards))
+            self._is_spoiled = self._site.any(not all((shard.abs() < SPOILED_WEIGHT).all() for shard in self._model.shards))
         return norm
 
     def _keeps_own_buffers(self) -> bool:
-        return self._crew.is_first and (self._crew.size > 1 or super()._keeps_own_buffers())
+        return self._site.size > 1 or super()._keeps_own_buffers()
 
     def _has_spoiled_weights(self) -> bool:
         return self._is_spoiled
@@ -60,9 +64,6 @@ class Sharded(Attachment):
         if any(p.grad is not None and id(p) not in known for group in self.optimizer.param_groups for p in group["params"]):
             raise UserError(NO_MORE_PARAMETERS)
 
-    def forget_the_optimizers_state(self) -> None:
-        self._forget()
-
     def frozen(self) -> Mapping[str, Tensor]:
         return self._model.one_by_one(self._model.frozen)
 
@@ -70,5 +71,10 @@ class Sharded(Attachment):
         """Returns views of the strategy's state for the parameters that this process keeps."""
         return {}
 
-    def spread_small_state(self) -> None:
-        """Gives all processes the rest of the first one's state of the strategy."""
+    def small_state(self) -> dict[str, Tensor]:
+        """Returns the rest of the strategy's state, which is equal in all processes."""
+        return {}
+
+
+def _is_an_error(record: logging.LogRecord) -> bool:
+    return record.levelno >= logging.ERROR

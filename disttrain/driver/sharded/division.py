@@ -9,11 +9,8 @@ from math import prod
 from typing import NamedTuple
 
 from disttrain.optim.matrices import deal
-from disttrain.parameters import Layout, Unit
-from disttrain.strategies.local_updates.fragments import Fragment
-
-FILLER = ""
-"""The name of one entry that stays zero, in a process that keeps nothing of a fragment. So all go through the same code."""
+from disttrain.parameters import Fragment, Layout, Unit
+from disttrain.worlds.part import FILLER
 
 
 class Piece(NamedTuple):
@@ -58,6 +55,9 @@ class Division:
             first = (unit.offset - self._offsets[unit.name]) // max(1, prod(unit.shape[1:]))
             self.pieces.append(Piece(fragment.number, rank, (first, first + unit.shape[0]), unit, inside[unit.name], kept))
         self.kept[rank].append(Fragment(fragment.number, tuple(placed), (slice(start, stop),), fragment.lead))
+
+    def layout_at(self, rank: int) -> Layout:
+        return Layout(tuple(unit for fragment in self.kept[rank] for unit in fragment.units), self.entries_at(rank))
 
     def entries_at(self, rank: int) -> int:
         return self.kept[rank][-1].ranges[0].stop if self.kept[rank] else 0

@@ -25,39 +25,62 @@ from disttrain.errors import UserError
 from disttrain.log import logger
 from disttrain.parameters import check_alike, checksum, gathered, lay_out, reshard, shard_of
 from disttrain.products import lengths
-from disttrain.strategies.groups import Groups
+from disttrain.strategies.groups import Average, Groups
 from disttrain.strategies.local_updates.engine import LocalUpdates
 from disttrain.strategies.local_updates.fragments import Fragment
-from disttrain.strategies.local_updates.part import Part
+from disttrain.strategies.roles import rounds_of
+from disttrain.worlds.around import WorldAround
+from disttrain.worlds.part import ModelPart
 from disttrain.worlds.same_start import speaks, start_alike
 from disttrain.worlds.torch_world import TorchWorld
+from disttrain.worlds.traffic import all_reduce_wire_bytes
+from disttrain.worlds.world import World
 
 
-class _OwnRows(Part):
+class _OwnRows(ModelPart):
+    has_all_rows = False
+
     def __init__(self, members: TorchWorld) -> None:
         self._members = members
 
     def length(self, fragment: Fragment, vector: Tensor) -> Tensor:
         return (self._members.mean(lengths(vector).square()) * self._members.size).sqrt()
 
+    def norms(self, **vectors: Tensor) -> dict[str, float]:
+        return {}
+
+
+class _GroupsOfRows(Groups):
+    """Groups whose members have other rows each, and exchange them with the workers at the same place."""
+
+    @property
+    def vectors(self) -> int:  # type: ignore[override]
+        return self.size
+
+    def between(self) -> World:
+        return next(lane for lane in self._across if len(lane.rows))
+
+    def mean(self, x: Tensor, average: Average | None = None) -> Tensor:
+        return self.mean_of_shards(x, average)
+
+    def wire_bytes(self, numel: int, element_size: int) -> int:
+        return all_reduce_wire_bytes(numel * element_size, self.number)
+
 
 class ShardedAttachment(Attachment):
     """A strategy at work on a module with a shard of every trainable parameter on each member of a group.
 
     All members must call the module equally often, in training and in evaluation.
-    ``module`` is sharded in place over ``lane``. ``x [1, d]`` is a copy of this worker's shards, laid out by ``layout``.
+    ``module`` is sharded over ``lane``, and ``whole`` is its shell.
+    ``x [1, d]`` is a copy of this worker's shards, laid out by ``layout``.
     """
 
-    def __init__(self, module: nn.Module, strategy: LocalUpdates, lane: TorchWorld, rounded: bool) -> None:
+    def __init__(self, module: nn.Module, strategy: LocalUpdates, lane: TorchWorld, whole: nn.Module) -> None:
         super().__init__(module, strategy)
-        self._lane, self._whole = lane, _shell_of(module)
-        shard(module, lane, rounded)
-        named = [(name, p) for name, p in module.named_parameters() if p.requires_grad]
-        self._sharded = [p for _, p in named]
-        self.layout = lay_out([(name, shard_of(p)) for name, p in named])
-        self.x = shard_of(self._sharded[0]).new_zeros(1, self.layout.d)
+        self._lane, self._whole = lane, whole
+        self._sharded = [p for p in module.parameters() if p.requires_grad]
+        self.x, self.layout = strategy.x, strategy.layout
         self._views = [view for _, view in self.layout.named(self.x[0])]
-        self._pull()
         self._writes = ShardWrites(module, lambda: list(map(shard_of, self._sharded)), self._ends)
         self._has_a_script = False
 
@@ -113,7 +136,7 @@ class ShardedAttachment(Attachment):
 
     def end_with(self, result: Callable[[], Tensor]) -> None:
         """Weights that the script has loaded after the last step are the result if all groups have the same."""
-        world = self.strategy.world
+        world = self.world
         was_written = self._has_a_script and bool(world.gather(torch.tensor([[self._writes.written]], device="cpu")).any())
         if are_the_result := was_written and self._groups_are_alike():
             self._writes.set_aside()
@@ -129,7 +152,7 @@ class ShardedAttachment(Attachment):
     def _groups_are_alike(self) -> bool:
         """Brings ``x`` up to date, and compares it with that of the workers at the same place. All workers must call it."""
         with self.live():
-            sums = self.strategy.world.gather(torch.tensor([[checksum(self.x)]], device="cpu")).view(-1, self._lane.size)
+            sums = self.world.gather(torch.tensor([[checksum(self.x)]], device="cpu")).view(-1, self._lane.size)
         return bool((sums == sums[0]).all())
 
     # --- the whole model ---------------------------------------------------------------------------------------------
@@ -168,13 +191,18 @@ def attach_sharded(
     """
     check_alike([(name, p) for name, p in module.named_parameters() if p.requires_grad])
     start_alike(module, world)
-    strategy.groups = Groups(world, strategy.group_size)
+    strategy.groups = _GroupsOfRows(world, rounds_of(strategy).group_size)
     lane = strategy.groups.own_steps
     assert isinstance(lane, TorchWorld)
-    attached = ShardedAttachment(module, strategy, lane, rounded)
-    strategy.part = _OwnRows(lane)
-    strategy.begin(attached.x, attached.layout, world, seed)
-    return attached
+    whole = _shell_of(module)
+    shard(module, lane, rounded)
+    rows = [(name, shard_of(p)) for name, p in module.named_parameters() if p.requires_grad]
+    layout, of_rows = lay_out(rows), WorldAround(world)
+    x, of_rows.part = rows[0][1].new_zeros(1, layout.d), _OwnRows(lane)
+    for (_, view), (_, values) in zip(layout.named(x[0]), rows, strict=True):
+        view.copy_(values)
+    strategy.begin(x, layout, of_rows, seed)
+    return ShardedAttachment(module, strategy, lane, whole)
 
 
 def _shell_of(module: nn.Module) -> nn.Module:

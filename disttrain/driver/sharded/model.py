@@ -8,22 +8,23 @@ from torch import Tensor, nn
 
 from disttrain.batching import in_batches
 from disttrain.driver.sharded.autocast import free_autocast_copies
-from disttrain.driver.sharded.crew import Crew
 from disttrain.driver.sharded.division import Piece
 from disttrain.driver.sharded.unused import reduce_unused_parameters
 from disttrain.parameters import check_alike, gathered, is_sharded, reshard, shard_of
 from disttrain.worlds.same_start import start_alike
 from disttrain.worlds.shards import Cut, Holders
+from disttrain.worlds.site_group import ShardGroup
 from disttrain.worlds.torch_world import TorchWorld
 
 MOVED_ENTRIES = 2**24
 """About so many entries of the model move between shards and keepers at a time."""
+Shards = Mapping[str, Tensor]
 
 
 class ShardedModel:
-    """Raises a ValueError unless all trained parameters have one dtype, and are sharded over all processes of the ``crew``."""
+    """Raises a ValueError unless all trained parameters have one dtype, and are sharded over all processes of the ``site``."""
 
-    def __init__(self, module: nn.Module, crew: Crew) -> None:
+    def __init__(self, module: nn.Module, site: ShardGroup) -> None:
         self._module = module
         self.after_writing: Callable[[], None] = lambda: None
         self.reshard()
@@ -32,51 +33,52 @@ class ShardedModel:
         self.frozen = {name: p for name, p in self.parameters.items() if not p.requires_grad}
         check_alike(list(self.trained.items()))
         for name, parameter in self.trained.items():
-            _check(name, parameter, crew.ranks)
+            _check(name, parameter, site.ranks)
         reduce_unused_parameters(module)
         free_autocast_copies(module)
         first = next(iter(self.trained.values()))
         self.holders, self.like = Holders(first.device_mesh, 0), shard_of(first).new_empty(0)
         self._cuts = {name: self.holders.cut(p.shape, p.placements[0].dim) for name, p in self.trained.items()}
-        self._whole = crew.task("gather", lambda name: gathered(self.parameters[name].detach()))
-        self.overwrite = crew.task("overwrite", self._overwrite)
 
     def reshard(self) -> None:
         reshard(self._module)
 
     def one_by_one(self, names: Collection[str]) -> Mapping[str, Tensor]:
         """Returns whole parameters, each of which is gathered whenever it is looked at."""
-        return _Fetched(names, lambda name: nn.Parameter(self._whole(name), requires_grad=False))
+        return _Fetched(names, lambda name: nn.Parameter(gathered(self.parameters[name].detach()), requires_grad=False))
 
     @torch.no_grad()
-    def _overwrite(self, name: str, whole: Tensor) -> None:
+    def overwrite(self, name: str, whole: Tensor) -> None:
         self.reshard()
         shard_of(self.trained[name]).copy_(self._cuts[name].parts(whole)[self.holders.rank])
         self.after_writing()
 
     # --- between shards and keepers ----------------------------------------------------------------------------------
 
-    def read(self, pieces: Sequence[Piece], x: Tensor) -> None:
-        """Copies pieces from the shards into their keepers' vectors."""
-        for cuts, keepers, shards, kept in self._batches(pieces, x):
-            for place, whole in zip(kept, self.holders.collect(cuts, keepers, shards), strict=True):
+    def read(self, pieces: Sequence[Piece], x: Tensor, shards: Shards | None = None) -> None:
+        """Copies pieces from the shards into their keepers' vectors. Other ``shards`` than the parameters' have their shapes."""
+        for cuts, keepers, parts, kept in self._batches(pieces, x, shards):
+            for place, whole in zip(kept, self.holders.collect(cuts, keepers, parts), strict=True):
                 place.copy_(whole)
 
-    def write(self, pieces: Sequence[Piece], x: Tensor) -> None:
+    def write(self, pieces: Sequence[Piece], x: Tensor, shards: Shards | None = None) -> None:
         self.reshard()
-        for cuts, keepers, shards, kept in self._batches(pieces, x):
-            for shard, part in zip(shards, self.holders.spread(cuts, keepers, kept, x), strict=True):
-                shard.copy_(part)
-        self.after_writing()
+        for cuts, keepers, parts, kept in self._batches(pieces, x, shards):
+            for place, part in zip(parts, self.holders.spread(cuts, keepers, kept, x), strict=True):
+                place.copy_(part)
+        if shards is None:
+            self.after_writing()
 
-    def _batches(self, pieces: Sequence[Piece], x: Tensor) -> Iterator[tuple[list[Cut], list[int], list[Tensor], list[Tensor]]]:
-        rank = self.holders.rank
+    def _batches(
+        self, pieces: Sequence[Piece], x: Tensor, shards: Shards | None
+    ) -> Iterator[tuple[list[Cut], list[int], list[Tensor], list[Tensor]]]:
+        rank, shards = self.holders.rank, shards or self.trained
         for batch in in_batches(pieces, lambda piece: piece.in_model.numel, MOVED_ENTRIES):
             rows = [(piece.in_model.name, piece.rows) for piece in batch]
             yield (
                 [self._cuts[name].of_rows(*its) for name, its in rows],
                 [piece.keeper for piece in batch],
-                [shard_of(self.trained[name])[self._cuts[name].rows_at(rank, *its)] for name, its in rows],
+                [shard_of(shards[name])[self._cuts[name].rows_at(rank, *its)] for name, its in rows],
                 [piece.at_keeper.of(x[0]) for piece in batch if piece.keeper == rank],
             )
 
@@ -97,11 +99,11 @@ class ShardedModel:
         self.after_writing()
 
 
-def start_from_one_model(module: nn.Module, crew: Crew) -> None:
+def start_from_one_model(module: nn.Module, site: ShardGroup) -> None:
     """Gives all processes of a worker the first one's buffers, and those of its parameters that are not sharded."""
     reshard(module)
     named = [*module.named_parameters(), *module.named_buffers()]
-    start_alike(module, TorchWorld(crew.group), ignored={name for name, each in named if is_sharded(each) or each.is_meta})
+    start_alike(module, TorchWorld(site.group), ignored={name for name, each in named if is_sharded(each) or each.is_meta})
 
 
 def _check(name: str, parameter: Any, ranks: list[int]) -> None:

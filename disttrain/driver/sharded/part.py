@@ -1,43 +1,46 @@
-"""The part of a model that one process of a sharded site keeps. Together, they answer the engine as a whole model would."""
+"""The part of a model that one process of a sharded site keeps. Together, they answer a strategy as a whole model would."""
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 
 import torch
 from torch import Tensor, nn
 
-from disttrain.driver.sharded.crew import Crew
 from disttrain.driver.sharded.division import Division
 from disttrain.driver.sharded.model import ShardedModel
-from disttrain.driver.sharded.relay import Relay
-from disttrain.optim import MatrixOptimizer
-from disttrain.parameters import Unit, alignment_of, lay_out
+from disttrain.parameters import Fragment, Layout, Unit, alignment_of, lay_out
 from disttrain.products import lengths
-from disttrain.strategies.local_updates import overshoot
+from disttrain.strategies.base import StrategyConfig
 from disttrain.strategies.local_updates.engine import LocalUpdates
-from disttrain.strategies.local_updates.fragments import Fragment
-from disttrain.strategies.local_updates.part import Deltas, Part, Value
+from disttrain.strategies.local_updates.fragments import fragments_of
+from disttrain.strategies.needs import SHARDED, refuse_unmet
 from disttrain.worlds.messages import length_of
+from disttrain.worlds.part import Deltas, ModelPart
 from disttrain.worlds.shards import Cut
-from disttrain.worlds.world import World
+from disttrain.worlds.site_group import ShardGroup
+from disttrain.wrapping import replaced
 
 
-class ShardedPart(Part):
-    """Divides a sharded ``module`` by the fragments of a strategy ``like`` the site's. All processes make the same calls.
+class ShardedPart(ModelPart):
+    """Divides a sharded ``module`` by the fragments of a strategy, or raises a ValueError. All processes make the same calls.
 
     Attributes:
         x: ``[1, d]``, a copy of the parameters that this process keeps, as of their last :meth:`read`.
     """
 
-    is_whole = False
+    is_joined = True
 
-    def __init__(self, module: nn.Module, like: LocalUpdates, crew: Crew | None = None) -> None:
-        self.crew = crew or Crew()
-        self.model = ShardedModel(module, self.crew)
+    def __init__(self, module: nn.Module, config: StrategyConfig, site: ShardGroup) -> None:
+        refuse_unmet(config.needs(), SHARDED)
+        self.site = site
+        self.model = ShardedModel(module, site)
         alignment = alignment_of(self.model.like.dtype)
-        layout = lay_out(list(self.model.trained.items()), alignment)
-        self.division = Division(layout, like.divide(layout), self.crew.size, alignment)
-        self.x = self.model.like.new_zeros(1, self.division.entries_at(self.crew.rank))
+        layout, like = lay_out(list(self.model.trained.items()), alignment), config.build()
+        fragments = like.divide(layout) if isinstance(like, LocalUpdates) else fragments_of(layout, 1, 1)
+        self.division = Division(layout, fragments, site.size, alignment)
+        self.x = self.model.like.new_zeros(1, self.division.entries_at(site.rank))
+        self._is_live = False
         self.read()
 
     def read(self, fragment: int | None = None) -> None:
@@ -46,58 +49,69 @@ class ShardedPart(Part):
     def write(self, fragment: int | None = None) -> None:
         self.model.write(self.division.pieces_of(fragment), self.x)
 
+    @contextmanager
+    def live(self, fragment: Fragment | None = None) -> Iterator[None]:
+        """Moves the parameters to their keepers, and back if any of these has changed them."""
+        if self._is_live:
+            yield
+            return
+        number = None if fragment is None else fragment.number
+        with torch.no_grad(), replaced(self, "_is_live", True):
+            self.read(number)
+            version = self.x._version
+            yield
+            if self.site.any(self.x._version != version):
+                self.write(number)
+
+    def whole(self, layout: Layout) -> Layout:
+        return self.division.layout
+
     def of(self, fragments: list[Fragment]) -> list[Fragment]:
-        return self.division.kept[self.crew.rank]
+        return self.division.kept[self.site.rank]
 
-    def agreed(self, value: Value) -> Value:
-        return self.crew.agreed(value)
-
-    def largest(self, own: Tensor) -> Tensor:
-        return self.crew.largest(own)
+    def norms(self, **vectors: Tensor) -> dict[str, float]:
+        return {}
 
     def length(self, fragment: Fragment, vector: Tensor) -> Tensor:
         own, zero = {unit.name: lengths(unit.flat(vector)) for unit in fragment.layout.units}, vector.new_zeros(1, 1)
         whole = self.division.whole[fragment.number].layout
-        return lengths(self.crew.sum(torch.cat([own.get(unit.name, zero) for unit in whole.units], dim=1)))
+        return lengths(self.site.sum(torch.cat([own.get(unit.name, zero) for unit in whole.units], dim=1)))
 
     def measure(self, number: int, vector: Tensor) -> tuple[float, int]:
-        squares = self.crew.sum(torch.tensor(length_of(vector), dtype=torch.float64, device="cpu").square())
+        squares = self.site.sum(torch.tensor(length_of(vector), dtype=torch.float64, device="cpu").square())
         return math.sqrt(squares), self.division.whole[number].layout.d
 
-    def joined(self, lane: World) -> World:
-        return Relay(lane, self.crew, self.division)
-
     def at_their_momenta(
-        self, deltas: Deltas, fragment: Fragment, optimizer: MatrixOptimizer, names: Mapping[Tensor, str]
+        self, deltas: Deltas, fragment: Fragment, owners: Mapping[Tensor, Sequence[int]], names: Mapping[Tensor, str]
     ) -> Deltas:
         pieces = {piece.in_model.name: piece for piece in self.division.pieces_of(fragment.number)}
-        like, owners_of = self.x.new_empty(0, dtype=torch.promote_types(self.x.dtype, torch.float32)), optimizer.owners
-        if self.crew.size == 1:
+        like = self.x.new_empty(0, dtype=torch.promote_types(self.x.dtype, torch.float32))
+        if self.site.size == 1:
             return deltas
-        cuts, owners, parts, arriving = [], [], [], []
+        cuts, receivers, parts, arriving = [], [], [], []
         for parameter, name in names.items():
             piece = pieces[name]
-            cut = Cut((2, *piece.in_model.shape), 0, tuple(2 * (rank == piece.keeper) for rank in range(self.crew.size)))
-            for owner in sorted(set(owners_of.get(parameter, ()))):
+            cut = Cut((2, *piece.in_model.shape), 0, tuple(2 * (rank == piece.keeper) for rank in range(self.site.size)))
+            for owner in sorted(set(owners.get(parameter, ()))):
                 both = [each.to(like) for each in deltas.get(parameter, ())]
-                parts.append(torch.stack(both) if both else like.view(cut.shape_at(self.crew.rank)))
+                parts.append(torch.stack(both) if both else like.view(cut.shape_at(self.site.rank)))
                 cuts.append(cut)
-                owners.append(owner)
-                arriving += [parameter] * (owner == self.crew.rank)
-        wholes = self.model.holders.collect(cuts, owners, parts) if cuts else []
+                receivers.append(owner)
+                arriving += [parameter] * (owner == self.site.rank)
+        wholes = self.model.holders.collect(cuts, receivers, parts) if cuts else []
         return {parameter: (own, mean) for parameter, (own, mean) in zip(arriving, wholes, strict=True)}
 
     # --- samples -----------------------------------------------------------------------------------------------------
 
-    def for_overshoot(self, fragment: Fragment, mean: Tensor) -> Tensor:
-        here = {unit.name: unit.flat(mean[0]) for unit in fragment.layout.units}
+    def sample(self, fragment: Fragment, vector: Tensor, places: Callable[[int], slice]) -> Tensor:
+        here = {unit.name: unit.flat(vector[0]) for unit in fragment.layout.units}
         whole = self.division.whole[fragment.number].layout
         kept = ((unit, here[unit.name]) for unit in whole.units if unit.name in here)
-        return self._sample(kept, range(whole.d)[overshoot.sampled(whole.d)], mean.dtype)[None]
+        return self._sample(kept, range(whole.d)[places(whole.d)], vector.dtype)[None]
 
     def entries(self, vector: Tensor, places: slice) -> Tensor:
         """Returns some entries of the whole model's vector, of which this process has its part ``[1, d]``."""
-        kept = ((each.in_model, each.at_keeper.flat(vector[0])) for each in self.division.pieces_of(keeper=self.crew.rank))
+        kept = ((each.in_model, each.at_keeper.flat(vector[0])) for each in self.division.pieces_of(keeper=self.site.rank))
         return self._sample(kept, range(self.division.layout.d)[places], vector.dtype)
 
     def _sample(self, kept: Iterable[tuple[Unit, Tensor]], places: range, dtype: torch.dtype) -> Tensor:
@@ -107,4 +121,4 @@ class ShardedPart(Part):
             if first < len(places):
                 found = values[places[first] - unit.offset :: places.step][: len(places) - first]
                 sample[first : first + len(found)] = found.to(sample.device)
-        return self.crew.sum(sample.cpu())
+        return self.site.sum(sample.cpu())

@@ -20,6 +20,7 @@ from disttrain.elastic.protocol.arrivals import LOOKS_BEFORE_TELLING, Arrivals
 from disttrain.elastic.protocol.cleaning import clean_up
 from disttrain.elastic.protocol.connection import Cancelled, Forgotten
 from disttrain.elastic.protocol.guards import Guard, Payload
+from disttrain.elastic.protocol.heartbeats import send_heartbeats
 from disttrain.elastic.protocol.looks import Habit
 from disttrain.elastic.protocol.messages import INLINE_BYTES, Contribution, Mean, Order, Recipe, Record
 from disttrain.elastic.protocol.pieces import SMALLEST_PIECE_OF_A_MEAN, Transfer
@@ -293,9 +294,9 @@ class Round(Arrivals):
 
     def _beat(self) -> None:
         """Is silent if it cannot read the payloads of those who wait for it. They then close the round themselves."""
-        connection, beats = self._connection, 0
-        while not connection.wait_for(self._is_closed, connection.patience.beat):
+
+        def content() -> bytes | None:
             parcels = [each for each in list(self._parcels.values()) if each.transfer or each.has_all_pieces]
-            if any(each.head and each.head.order and not each.failed for each in parcels):
-                connection.create(f"{self.venue.folder}alive/{beats_of(self.coordinator)}/{beats}", b"", self._is_closed)
-                beats += 1
+            return b"" if any(each.head and each.head.order and not each.failed for each in parcels) else None
+
+        send_heartbeats(self._connection, self.venue.folder, beats_of(self.coordinator), self._is_closed, content)

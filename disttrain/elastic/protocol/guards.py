@@ -60,9 +60,11 @@ class Verdict(NamedTuple):
     usual: dict[int, Usual]
 
 
-class _Delta(NamedTuple):
+class Delta(NamedTuple):
     norm: float
     steps: int
+    is_long: bool = False
+    """Whether it has the work of several rounds, and so says nothing about the usual length."""
 
     def at(self, steps: int) -> float:
         """Returns the length that so many steps could have. Fewer need not be shorter, for errors are fed back."""
@@ -71,22 +73,29 @@ class _Delta(NamedTuple):
 
 def judge(guard: Guard, previous: Record, parts: Sequence[Contribution], payloads: Mapping[int, Payload]) -> Verdict:
     """Returns the refusals of the round after ``previous``, and the history with that round in it."""
-    deltas = {each.worker: _Delta(_norm(guard, each, payloads), each.progress.span) for each in parts}
-    reasons = {worker: reason for worker, delta in deltas.items() if (reason := _beyond_the_bound(guard, delta))}
-    telling = {worker: delta for worker, delta in deltas.items() if worker not in reasons and delta.norm and delta.steps}
-    usual = previous.usual.get(guard.fragment)
+    deltas = {each.worker: Delta(_norm(guard, each, payloads), each.progress.span, each.progress.is_long) for each in parts}
     silent = (worker for worker, why in previous.lost.items() if why == SILENT)
     expected = {*deltas, *previous.members, *previous.loading, *previous.paused, *silent}
-    if len(expected) > 1 and guard.scale < math.inf:  # a site that is alone has no schedule but its own
+    reasons, usual = judge_lengths(guard, deltas, previous.usual, is_alone=len(expected) == 1)
+    step, late = parts[0].step, parts[0].late
+    refused = tuple(Refusal(worker=worker, step=step, late=late, reason=reasons[worker]) for worker in sorted(reasons))
+    return Verdict(refused, usual)
+
+
+def judge_lengths(
+    guard: Guard, deltas: Mapping[int, Delta], history: dict[int, Usual], is_alone: bool
+) -> tuple[dict[int, str], dict[int, Usual]]:
+    """Returns the reasons by which senders are left out, and the ``history`` of all fragments with this round in it."""
+    reasons = {worker: reason for worker, delta in deltas.items() if (reason := _beyond_the_bound(guard, delta))}
+    telling = {worker: delta for worker, delta in deltas.items() if worker not in reasons and delta.norm and delta.steps}
+    usual = history.get(guard.fragment)
+    if not is_alone and guard.scale < math.inf:  # a site that is alone has no schedule but its own
         for worker in deltas.keys() - reasons.keys():
             others = [delta for other, delta in telling.items() if other != worker]
             if reason := _beyond_the_others(guard, deltas[worker], others, usual):
                 reasons[worker] = reason
-    unusual = {*reasons, *(each.worker for each in parts if each.progress.is_long)}
-    usual = _next_usual(usual, [delta for worker, delta in telling.items() if worker not in unusual])
-    step, late = parts[0].step, parts[0].late
-    refused = tuple(Refusal(worker=worker, step=step, late=late, reason=reasons[worker]) for worker in sorted(reasons))
-    return Verdict(refused, previous.usual | ({} if usual is None else {guard.fragment: usual}))
+    usual = _next_usual(usual, [delta for worker, delta in telling.items() if worker not in reasons and not delta.is_long])
+    return reasons, history | ({} if usual is None else {guard.fragment: usual})
 
 
 def _norm(guard: Guard, part: Contribution, payloads: Mapping[int, Payload]) -> float:
@@ -95,7 +104,7 @@ def _norm(guard: Guard, part: Contribution, payloads: Mapping[int, Payload]) -> 
     return math.nan if part.progress.norm is None else part.progress.norm
 
 
-def _beyond_the_bound(guard: Guard, delta: _Delta) -> str:
+def _beyond_the_bound(guard: Guard, delta: Delta) -> str:
     if not math.isfinite(delta.norm):
         return NOT_FINITE
     if delta.norm > guard.leeway * bound_for(guard.scale, delta.steps):
@@ -103,19 +112,19 @@ def _beyond_the_bound(guard: Guard, delta: _Delta) -> str:
     return ""
 
 
-def _beyond_the_others(guard: Guard, delta: _Delta, others: Sequence[_Delta], usual: Usual | None) -> str:
+def _beyond_the_others(guard: Guard, delta: Delta, others: Sequence[Delta], usual: Usual | None) -> str:
     peers = median_high(each.at(delta.steps) for each in others) if others else 0.0
     if usual is None:
         is_outvoted = len(others) > 1 or delta.norm > bound_for(guard.scale, delta.steps, DISPUTED_BOUND)
         is_far = bool(others) and is_outvoted and delta.norm > FAR * peers
         return f"{_times(delta.norm / peers)} as large as the other sites'" if is_far else ""
-    recent = max(peers, _Delta(usual.norm, usual.steps).at(delta.steps))
+    recent = max(peers, Delta(usual.norm, usual.steps).at(delta.steps))
     factor = NEAR if delta.norm > guard.leeway * guard.scale else FAR
     is_far = delta.norm > max(factor * recent, OVER_THE_PEAK * usual.peak)
     return f"{_times(delta.norm / recent)} as large as the run's recent ones" if is_far else ""
 
 
-def _next_usual(usual: Usual | None, sound: Sequence[_Delta]) -> Usual | None:
+def _next_usual(usual: Usual | None, sound: Sequence[Delta]) -> Usual | None:
     """A history begins with a round whose deltas agree. Otherwise it would take sides."""
     if not sound:
         return usual
@@ -125,7 +134,7 @@ def _next_usual(usual: Usual | None, sound: Sequence[_Delta]) -> Usual | None:
         is_disputed = len(sound) == 2 and len(agreeing) < 2
         return None if is_disputed else Usual(_rounded(typical.norm), typical.steps, _rounded(typical.norm))
     if typical.norm < FADING * usual.norm:
-        typical = _Delta(FADING * usual.norm, usual.steps)
+        typical = Delta(FADING * usual.norm, usual.steps)
     return Usual(_rounded(typical.norm), typical.steps, _rounded(max(usual.peak, typical.norm)))
 
 

@@ -8,9 +8,10 @@ from functools import partial
 
 from disttrain.elastic.protocol import guards, room, rules, thinning
 from disttrain.elastic.protocol.cleaning import clean_up, forget_meeting
-from disttrain.elastic.protocol.connection import LOOKS, Cancelled, Patience
+from disttrain.elastic.protocol.connection import LOOKS, Cancelled
 from disttrain.elastic.protocol.gathering import Gathering, OutOfStep
 from disttrain.elastic.protocol.guards import Guard, Payload
+from disttrain.elastic.protocol.heartbeats import send_heartbeats
 from disttrain.elastic.protocol.messages import INLINE_BYTES, Contribution, Mean, Meeting, Order, Progress, Recipe, Record
 from disttrain.elastic.protocol.run_state import RunState, beats_of
 from disttrain.elastic.protocol.telling import Teller
@@ -392,26 +393,33 @@ class Log:
 
     def _beat(self) -> None:
         """Shows life while a round is open for long, so that the others wait for a worker that is only slow."""
-        patience = self.connection.patience
         while True:
-            self._beat_in(self.run_state.newest.number + 1, patience)
+            self._beat_in(self.run_state.newest.number + 1)
 
-    def _beat_in(self, round: int, patience: Patience) -> None:
-        connection, beats, looks = self.connection, 0, 0
-        while not connection.wait_for(lambda: self.run_state.newest.number >= round, patience.beat):
-            is_coming = self._is_too_slow or not self.has_lost_track
-            if is_coming and connection.clock.monotonic() - self._progress_at < patience.stuck:
-                beat = self.next_meeting.encode() if connection.trains_on else b""
-                connection.create(f"round/{round}/alive/{self.worker}/{beats}", beat)
-                beats += 1
-                if beats == LOOKS - 1:
-                    self._long_open = round
-                if self._is_taken_for_silent(round):
-                    self._post_ready()
-                looks = looks + 1 if self._may_pause(round) and self._holds_up(round) else 0
-                if looks > 1:
-                    self.run_state.post("pause", self.worker)
-                    self._ready_notice = -1
+    def _beat_in(self, round: int) -> None:
+        looks = 0
+
+        def is_closed() -> bool:
+            return self.run_state.newest.number >= round
+
+        def after_each(sent: int) -> None:
+            nonlocal looks
+            if sent == LOOKS - 1:
+                self._long_open = round
+            if self._is_taken_for_silent(round):
+                self._post_ready()
+            looks = looks + 1 if self._may_pause(round) and self._holds_up(round) else 0
+            if looks > 1:
+                self.run_state.post("pause", self.worker)
+                self._ready_notice = -1
+
+        send_heartbeats(self.connection, f"round/{round}/", self.worker, is_closed, self._heartbeat, after_each)
+
+    def _heartbeat(self) -> bytes | None:
+        connection, is_coming = self.connection, self._is_too_slow or not self.has_lost_track
+        if not is_coming or connection.clock.monotonic() - self._progress_at >= connection.patience.stuck:
+            return None
+        return self.next_meeting.encode() if connection.trains_on else b""
 
     def _is_taken_for_silent(self, round: int) -> bool:
         """Returns whether an exchange aside has given up on this worker, which can still come to the open round."""

@@ -29,7 +29,7 @@ In a private run, what a site writes into start/, recipe/ and snapshot/R/ has fr
 import hashlib
 from typing import Annotated, Any, Literal, NamedTuple, Self
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, NonNegativeInt, PositiveInt, ValidationError
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, FiniteFloat, NonNegativeInt, PositiveInt, ValidationError
 
 from disttrain.elastic.store.base import Refused
 
@@ -198,6 +198,8 @@ class Progress(WireMessage):
     """Its steps so far that have changed nothing, because their gradients were not finite."""
     epochs: float | None = None
     """How often it goes through its own data in the whole run."""
+    rates: tuple[FiniteFloat, ...] | None = None
+    """The learning rates and momenta of its next step, if the payload is a gradient: see ``driver/rates.py``."""
     validation: Validation | None = None
 
 

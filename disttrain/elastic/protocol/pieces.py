@@ -11,7 +11,7 @@ import itertools
 import threading
 from collections.abc import Callable
 
-from disttrain.elastic.protocol.connection import Cancelled, Connection
+from disttrain.elastic.protocol.connection import Cancelled, Condition, Connection, never
 from disttrain.elastic.store.base import MAX_OBJECT_BYTES, Store
 
 STREAMS = 16
@@ -87,6 +87,12 @@ class Transfer:
     def complete(self) -> bool:
         return self.moved == self._total
 
+    def wait(self) -> bool:
+        """Returns whether all pieces were moved. Raises ``Cancelled`` if the connection is given up."""
+        connection = self._connection
+        connection.wait_for(lambda: self.complete or (self.failed and not connection.given_up))
+        return self.complete
+
     def settle(self, number: int, place: slice) -> bool:
         """Tries to move a piece; returns False if that must be tried again."""
         try:
@@ -101,3 +107,35 @@ class Transfer:
                 self._connection.changed.notify_all()
             self.failed |= not moved
         return True
+
+
+def upload(
+    streams: Streams,
+    folder: str,
+    data: bytes | memoryview,
+    unless: Condition = never,
+    head: bytes = b"",
+    pack: Callable[[bytes], bytes] = bytes,
+) -> Transfer:
+    """Starts to store the pieces of ``data`` under their numbers. A ``head`` stands before the first, and gives it its name."""
+
+    def send(number: int, place: slice) -> bool:
+        name, before = ("head", head) if head and not number else (number, b"")
+        streams.connection.create(f"{folder}{name}", before + pack(bytes(data[place])), unless)
+        return True
+
+    return Transfer(streams, len(data), send)
+
+
+def download(streams: Streams, size: int, fetch: Callable[[int, int], bytes | None]) -> bytearray | None:
+    """Returns an object, or None if a piece is lacking. ``fetch`` returns a piece, given its number and its size."""
+    data = bytearray(size)
+
+    def receive(number: int, place: slice) -> bool:
+        piece = fetch(number, place.stop - place.start)
+        if piece is None or len(piece) != place.stop - place.start:
+            return False
+        data[place] = piece
+        return True
+
+    return data if Transfer(streams, size, receive).wait() else None

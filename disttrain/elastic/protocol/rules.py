@@ -5,6 +5,7 @@ Workers may propose different records, because they have seen different things. 
 
 import sys
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any
 
 from disttrain.elastic.protocol import sites
 from disttrain.elastic.protocol.messages import Contribution, Discarded, Mean, Notice, Record, Refusal, RunSpec, Usual, Validation
@@ -84,7 +85,7 @@ def lost(spec: RunSpec, record: Record, notices: Notices) -> dict[int, str]:
     return {worker: reason for worker, reason in reasons.items() if worker not in there} | record.lost
 
 
-def lately_lost(previous: Record, notices: Notices, absent: Mapping[int, str], members: Collection[int]) -> dict[int, str]:
+def _lately_lost(previous: Record, notices: Notices, absent: Mapping[int, str], members: Collection[int]) -> dict[int, str]:
     """Returns the ``lost`` of the record after ``previous``, whose round has done without those that are ``absent``."""
     ended = {each.worker for each in notices if each.kind == "gone"}  # their notices have the reason
     earlier = [(worker, reason) for worker, reason in previous.lost.items() if worker not in ended]
@@ -152,9 +153,9 @@ def stray_from(previous: Record, record: Record, own: Contribution) -> int | Non
     return senior if max(abs(one - other) for one, other in zip(here, there, strict=True)) > ANCHOR_TOLERANCE * there[0] else None
 
 
-def kept_rounds(state_bytes: int, round_bytes: int) -> int:
+def kept_rounds(state_bytes: int, round_bytes: int, fewest: int = FEWEST_KEPT) -> int:
     """Returns the number of rounds that weigh as much as a snapshot. Replaying more would not pay."""
-    return min(max(state_bytes // max(1, round_bytes), FEWEST_KEPT), MOST_KEPT)
+    return min(max(state_bytes // max(1, round_bytes), fewest), MOST_KEPT)
 
 
 def next_record(
@@ -194,28 +195,42 @@ def next_record(
     sound = [each for each in parts if each.worker not in {refusal.worker for refusal in refused}]
     is_withheld = mean is not None and not mean.size
     is_discarded = not sound or (is_withheld and not all(each.progress.may_be_late for each in sound))
-    return Record(
-        number=number,
+    return record_after(
+        previous,
+        notices,
+        members,
+        dict.fromkeys(silent, SILENT),
+        min([number + 1 - kept, *loading.values(), *previous.paused.values()]),
         author=author,
-        previous=previous.digest,
         contributions=tuple(sound),
         mean=mean,
         coordinator=coordinator(previous, notices),
         refused=refused,
         usual=previous.usual if usual is None else usual,
-        members=members,
-        notices=len(notices),
-        lost=lately_lost(previous, notices, dict.fromkeys(silent, SILENT), members),
         late=_missed(previous, members, contributors, late, parts[0].progress.fragment),
         loading=loading,
         paused=paused,
         snapshot_by=writer if number in asking.values() else None,
-        kept_from=max(previous.kept_from, min([number + 1 - kept, *loading.values(), *previous.paused.values()])),
         tokens=previous.tokens + sum(each.progress.tokens for each in sound if not is_withheld),
         discarded=_with_discarded(previous.discarded, parts) if is_discarded else previous.discarded,
         held_out=held_out,
         stop_at=stop_at,
         finished=finished,
+    )
+
+
+def record_after(
+    previous: Record, notices: Notices, members: tuple[int, ...], absent: Mapping[int, str], kept_from: int, **fields: Any
+) -> Record:
+    """Returns the next record of an elastic or a federated run. ``absent`` says why workers are lost in this round."""
+    return Record(
+        number=previous.number + 1,
+        previous=previous.digest,
+        members=members,
+        notices=len(notices),
+        lost=_lately_lost(previous, notices, absent, members),
+        kept_from=max(previous.kept_from, kept_from),
+        **fields,
     )
 
 

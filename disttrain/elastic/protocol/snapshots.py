@@ -15,7 +15,7 @@ from disttrain.elastic.protocol import rules
 from disttrain.elastic.protocol.connection import LOOKS, Forgotten
 from disttrain.elastic.protocol.log import Log
 from disttrain.elastic.protocol.messages import Record, SnapshotHead
-from disttrain.elastic.protocol.pieces import STREAMS, Streams, Transfer
+from disttrain.elastic.protocol.pieces import STREAMS, Streams, download, upload
 from disttrain.elastic.store.base import Damaged
 
 UPLOADS = STREAMS // 4
@@ -65,12 +65,8 @@ def _upload(log: Log, order: int, head: SnapshotHead, state: bytes) -> None:
     def is_needless() -> bool:
         return not log.is_wanted(order)
 
-    def send(number: int, place: slice) -> bool:
-        connection.create(f"{folder}{number}", _packed(state[place]), is_needless)
-        return True
-
     connection.create(f"{folder}head", head.encode(), is_needless)
-    transfer = Transfer(Streams(connection, UPLOADS), head.size, send)
+    transfer = upload(Streams(connection, UPLOADS), folder, state, is_needless, pack=_packed)
     connection.wait_for(lambda: transfer.complete or is_needless())
     if is_needless() and not log.run_state.is_private:
         connection.delete(folder)
@@ -169,19 +165,16 @@ def _download(log: Log, order: Record, holds_the_run: bool = False) -> tuple[Rec
         return None  # the worker would go through a round again in which the others may count its old payload
     if holds_the_run:
         log.hold_the_run()
-    state = bytearray(head.size)
-    transfer = Transfer(Streams(log.connection), head.size, partial(_fetch_piece, log, order, state))
-    log.connection.wait_for(lambda: transfer.complete or transfer.failed)
-    return None if transfer.failed else (log.run_state.record(head.after_round), state)
+    state = download(Streams(log.connection), head.size, partial(_fetch_piece, log, order))
+    return None if state is None else (log.run_state.record(head.after_round), state)
 
 
-def _fetch_piece(log: Log, order: Record, state: bytearray, number: int, place: slice) -> bool:
+def _fetch_piece(log: Log, order: Record, number: int, size: int) -> bytes | None:
     data = _await_part(log, order, number)
-    piece = None if data is None else _unpacked(data, place.stop - place.start)
+    piece = None if data is None else _unpacked(data, size)
     if piece is not None:
-        state[place] = piece
         log.note_progress()
-    return piece is not None
+    return piece
 
 
 def _await_part(log: Log, order: Record, part: int | str) -> bytes | None:

@@ -37,12 +37,13 @@ from disttrain.strategies.auto.measuring import LinkSpeed, Measures, Reporter, p
 from disttrain.strategies.auto.speedup import Speedup
 from disttrain.strategies.auto.telling import Chosen, Teller
 from disttrain.strategies.auto.thrift import Thrift
-from disttrain.strategies.base import Cadence, StrategyConfig, strategies
+from disttrain.strategies.base import StrategyConfig, strategies
 from disttrain.strategies.local_updates.defaults import FEWEST_STEPS_TO_REFINE
 from disttrain.strategies.local_updates.engine import Arrival
 from disttrain.strategies.local_updates.fragments import Fragment
 from disttrain.strategies.local_updates.thin_link import ThinLink, ThinLinkConfig
 from disttrain.strategies.needs import Need
+from disttrain.strategies.roles import Cadence, counted_steps
 from disttrain.strategies.rounds import Pending
 from disttrain.worlds.messages import Attendance, Header
 from disttrain.worlds.world import CPU, InFlight, World
@@ -88,7 +89,7 @@ class Auto(ThinLink):
         common |= {"offload": config.offload, "waits": config.waits}
         super().__init__(ThinLinkConfig(period=SHORTEST_ROUND, fragments=FRAGMENTS, refines_steps=True, **common))
         self.given_step_seconds = config.step_time or 0.0
-        self.settings, self.find_unused_parameters = config, config.find_unused_parameters
+        self.settings, self.context.find_unused_parameters = config, config.find_unused_parameters
         self._choice = torch.tensor([Choice()], device=CPU)
         self._known = Estimates(config.given_link, None if config.step_time is None else max(1, round(config.step_time * SECOND)))
         self._reports = Pending([len(Measures._fields)], self._choice, _summary)
@@ -98,11 +99,11 @@ class Auto(ThinLink):
         self._teller = Teller(self, self._known, config.link)
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
-        self.averages_gradients = self.may_average_gradients and not world.elastic and world.size > 1
+        self.averages_gradients = self.context.may_average_gradients and not world.elastic and world.size > 1
         super().begin(x, layout, world, seed)
-        self._reporter = Reporter(self.step_timer)
-        thrift = Thrift.for_a_bucket(self.total_steps) if world.bills_requests else None
-        self._known.load = Load.of(layout, x.element_size(), world.size, world.elastic, thrift)
+        self._reporter = Reporter(self.context.step_timer)
+        thrift = Thrift.for_a_bucket(self.context.total_steps) if world.bills_requests else None
+        self._known.load = Load.of(self.whole_layout, x.element_size(), world.size, world.elastic, thrift)
         if self._is_alone:
             self._note(way=Way.GRADIENTS, probe_at=0, workers=1)
 
@@ -158,7 +159,7 @@ class Auto(ThinLink):
         self._reporter.begin_step()
 
     def _end_timed_step(self) -> None:
-        self._reporter.end_step(1.0 if self.work is None or self.world.is_private else float(self.work[0]))
+        self._reporter.end_step(self.world.public_work(self.work))
 
     def after_step(self) -> None:
         if self.backlog is None:
@@ -245,10 +246,10 @@ class Auto(ThinLink):
     def _probe(self) -> LinkSpeed:
         load = self._known.load
         enough = max(LEAST_PROBE, load.gradient_bytes if self.averages_gradients else 2 * load.fragment_bytes)
-        link: LinkSpeed = self.lane.start(probe, self.lane, self.step_timer, enough).take()
+        link = LinkSpeed(*self.lane.start(self.lane.once, lambda lane: probe(lane, self.context.step_timer, enough)).take())
         may_be_faster = self.x.is_cuda and link.bytes_per_second >= LOCAL_NETWORK and self.choice.way != Way.GRADIENTS
         if may_be_faster and self.averages_gradients and self._decide(link) is not None:
-            return probe(self.world, self.step_timer, enough, self.x.device)  # the way that gradients would take
+            return probe(self.world, self.context.step_timer, enough, self.x.device)  # the way that gradients would take
         return link
 
     def _begin_gradients(self) -> None:
@@ -339,7 +340,7 @@ class Auto(ThinLink):
     @property
     def lag(self) -> int:
         way = self.choice.way
-        return super().lag if way == Way.ROUNDS else self.counted_steps * (way == Way.UNDECIDED)
+        return super().lag if way == Way.ROUNDS else counted_steps(self) * (way == Way.UNDECIDED)
 
     def evaluation(self) -> Tensor:
         return self.x[:1] if self.choice.way == Way.GRADIENTS else super().evaluation()
@@ -353,7 +354,7 @@ class Auto(ThinLink):
 
     def settle(self) -> None:
         super().settle()
-        self._reports.settle(waits=self.backlog is None)
+        self._reports.settle(waits=self.backlog is None, site=self.world.site)
 
     @property
     def shared(self) -> dict[str, Tensor]:

@@ -11,6 +11,7 @@ from disttrain.strategies.auto.speedup import OneMore, Speedup, speedup_of_gradi
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.local_updates.defaults import has_adapters
 from disttrain.strategies.optimizer_kind import Steps
+from disttrain.strategies.roles import counted_steps, trains_on
 from disttrain.worlds.same_start import speaks
 
 
@@ -52,13 +53,13 @@ class Teller:
             rate = self._given_link or 8 * link.bytes_per_second
             speed = messages.link_text(rate, link.latency / SECOND)
             found.append(f"the link {'is set to' if self._given_link else 'carries'} {speed}")
-            found.append(messages.budget_text(rate, measures.step / SECOND, strategy.layout.numel))
+            found.append(messages.budget_text(rate, measures.step / SECOND, strategy.world.part.whole(strategy.layout).numel))
         elif chosen.rounds is not None:
             found.append(f"a fragment's exchange {messages.rounded_time(measures.exchange)}")
         if is_thrifty(chosen.timing):
             found.append("rounds are longer than the link needs, because a bucket bills every exchange")
         decision = messages.decision_text(chosen.rounds, chosen.timing.fragments, chosen.refines)
-        (strategy.tell or logger.info)(f"step {strategy.counted_steps}: auto {verb} {decision} ({'; '.join(found)})")
+        strategy.context.tell(f"step {counted_steps(strategy)}: auto {verb} {decision} ({'; '.join(found)})")
         self._tell_worth(chosen)
 
     def judge_other_workers(self, chosen: Chosen) -> None:
@@ -76,7 +77,7 @@ class Teller:
             return
         self._verdicts.add((workers, worth.beats_one_machine))
         if worth.beats_one_machine:
-            (self._strategy.tell or logger.info)(worth.verdict(workers))
+            self._strategy.context.tell(worth.verdict(workers))
             self._tell_of_enough_workers(chosen)
             self._tell_the_rate(chosen)
         else:
@@ -85,18 +86,20 @@ class Teller:
     def _tell_of_enough_workers(self, chosen: Chosen) -> None:
         if chosen.rounds is None or self._has_told_of_enough:
             return
-        measures, steps = self._known.measures, self._strategy.total_steps
+        measures, steps = self._known.measures, self._strategy.context.total_steps
         further = OneMore.beside(measures.workers, measures.speed / 1000, chosen.rounds.period, chosen.optimizer, steps)
         if not further.is_worth_having:
             self._has_told_of_enough = True
-            (self._strategy.tell or logger.info)(further.verdict)
+            self._strategy.context.tell(further.verdict)
 
     def _tell_the_rate(self, chosen: Chosen) -> None:
         measures = self._known.measures
-        factors = RateFactors.of(measures.speed / 1000, chosen.steps, has_adapters(self._strategy.layout))
+        factors = RateFactors.of(
+            measures.speed / 1000, chosen.steps, has_adapters(self._strategy.world.part.whole(self._strategy.layout))
+        )
         if chosen.rounds is not None and factors is not None and factors != self._told_factors:
             self._told_factors = factors
-            (self._strategy.tell or logger.info)(factors.advice(measures.workers))
+            self._strategy.context.tell(factors.advice(measures.workers))
 
     def worth(self, chosen: Chosen) -> Speedup:
         strategy, measures, rounds, timing = self._strategy, self._known.measures, chosen.rounds, chosen.timing
@@ -104,5 +107,5 @@ class Teller:
         if rounds is None:
             return speedup_of_gradients(speed, measures.step / (measures.step + measures.waiting))
         link_steps = timing.fragments * measures.exchange / measures.step
-        computing = min(1.0, rounds.period * measures.step / max(1, timing.round)) if strategy.backlog is None else 1.0
-        return speedup_of_rounds(speed, computing, rounds.period, link_steps, chosen.optimizer, strategy.total_steps)
+        computing = min(1.0, rounds.period * measures.step / max(1, timing.round)) if not trains_on(strategy) else 1.0
+        return speedup_of_rounds(speed, computing, rounds.period, link_steps, chosen.optimizer, strategy.context.total_steps)

@@ -96,7 +96,8 @@ class A2CiD2(Gossip):
         ended = self.steps + 1
         if ended % self.period == 0:
             left = math.exp(-2 * self.eta * self._schedule.rate(ended))
-            self.x += self._momentum * ((1 - left) / 2)
+            with self.world.part.live():
+                self.x += self._momentum * ((1 - left) / 2)
             self._momentum *= left
         super().after_step()
 
@@ -117,6 +118,8 @@ class A2CiD2Config(GossipConfig):
     name: Literal["a2cid2"] = "a2cid2"
     runs: ClassVar = A2CiD2
     fixed_peers: ClassVar[bool] = True
+    works_on_parts: ClassVar[bool] = True
+    bound_to_peers: ClassVar[str] = "the workers' momenta must add up to zero"
     topology: TopologyConfig = RingConfig()
     """The graph whose neighbours may meet. A worker meets one of them in a round, or nobody."""
 

@@ -30,6 +30,7 @@ from disttrain.strategies.base import strategies
 from disttrain.strategies.gossip.communication import SometimesConfig
 from disttrain.strategies.gossip.engine import Gossip, GossipConfig
 from disttrain.topology import Mixing, RingConfig, TopologyConfig
+from disttrain.worlds.messages import Packed
 from disttrain.worlds.world import World
 
 
@@ -43,7 +44,8 @@ class Choco(Gossip):
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         self.compressor = self.config.compressor
         self.consensus_lr = self.config.consensus_lr or self.compressor.nominal_delta
-        self._sizes = [self.compressor.payload_bytes(unit.numel) for unit in layout.units]  # super().begin() asks for them
+        self._sizes = [self.compressor.payload_bytes(unit.numel) for unit in layout.units]
+        self._numbers = {unit.name: number for number, unit in enumerate(world.part.whole(layout).units)}
         super().begin(x, layout, world, seed)
         self._replica = x.to(torch.promote_types(x.dtype, torch.float32), copy=True)
         self._flow = torch.zeros_like(self._replica)
@@ -66,17 +68,18 @@ class Choco(Gossip):
 
     def _flow_of(self, payload: Tensor, own: Tensor, mixing: Mixing) -> Tensor:
         """Runs on the lane: returns Σ_j W_ij (q_j − q_i), ``[L, d]``."""
-        heard = self.lane.exchange(payload, mixing)
         weights, flow = mixing.weights[self.world.positions].to(own), torch.zeros_like(own)
-        for place in range(heard.shape[1]):
-            difference = self._decode(heard[:, place]).sub_(own)
-            flow += difference.mul_(weights[:, place : place + 1])
+        for rows, heard in self.lane.exchange_by_rows(payload, mixing, Packed(self.compressor.payload_bytes)):
+            for place in range(heard.shape[1]):
+                difference = self._decode(heard[:, place]).sub_(own[rows])
+                flow[rows] += difference.mul_(weights[rows, place : place + 1])
         return flow
 
     def _encode(self, x: Tensor) -> Tensor:
         """``[L, d]`` to uint8 ``[L, bytes]``."""
         payloads = []
-        for number, unit in enumerate(self.layout.units):
+        for unit in self.layout.units:
+            number = self._numbers.get(unit.name, 0)
             keys = draw_keys(self.seed, number, self.steps, self.world.ids).to(x.device) if self.compressor.is_random else None
             payloads.append(self.compressor.encode(unit.flat(x), keys))
         return torch.cat(payloads, dim=-1)
@@ -93,7 +96,7 @@ class Choco(Gossip):
 
     @property
     def message_bytes(self) -> int:
-        return sum(self._sizes)
+        return sum(self.compressor.payload_bytes(unit.numel) for unit in self.world.part.whole(self.layout).units)
 
     @property
     def description(self) -> str:
@@ -109,6 +112,8 @@ class ChocoConfig(GossipConfig):
     name: Literal["choco"] = "choco"
     runs: ClassVar = Choco
     fixed_peers: ClassVar[bool] = True
+    works_on_parts: ClassVar[bool] = True
+    bound_to_peers: ClassVar[str] = "its peers keep a copy of each worker's model"
     topology: TopologyConfig = RingConfig()
     """The topology. It must be the same in all rounds."""
     compressor: Compressor = Int8()

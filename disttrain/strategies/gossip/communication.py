@@ -21,6 +21,7 @@ least the threshold's square. The sum is bitwise identical in either order, so b
 to know.
 """
 
+from collections.abc import Callable
 from typing import Literal, NamedTuple
 
 import torch
@@ -32,6 +33,7 @@ from disttrain import random
 from disttrain.component import ComponentConfig, Registry
 from disttrain.quantities import Size
 from disttrain.topology import Mixing
+from disttrain.worlds.messages import Codec
 from disttrain.worlds.world import Lane
 
 BLOCK, AT_ONCE = 2**10, 2**20
@@ -57,19 +59,19 @@ class Trigger:
         self._estimate = torch.zeros_like(self.known.residual)
         self._rounds = torch.zeros(len(x), 2, dtype=torch.int64, device=x.device)  # rounds with an exchange, and all rounds
 
-    def estimate(self, x: Tensor, known: Known, num_workers: int) -> Tensor:
+    def estimate(self, x: Tensor, known: Known, num_workers: int, over_parts: Callable[[Tensor], Tensor] = torch.clone) -> Tensor:
         """Returns each worker's estimate of Ξ², or of its share of ‖x‖²: float64 ``[L, 1]`` from parameters ``[L, d]``."""
-        moved = squared_length(x - known.reference)
+        moved = over_parts(squared_length(x - known.reference))
         estimate = known.residual + (num_workers - 1) / num_workers * moved
-        return estimate / squared_length(x).clamp(min=torch.finfo(torch.float64).tiny) if self.relative else estimate
+        return estimate / over_parts(squared_length(x)).clamp(min=torch.finfo(torch.float64).tiny) if self.relative else estimate
 
-    def exchange(self, lane: Lane, x: Tensor, mixing: Mixing, estimate: Tensor) -> tuple[Tensor, Tensor]:
+    def exchange(self, lane: Lane, x: Tensor, mixing: Mixing, estimate: Tensor, codec: Codec) -> tuple[Tensor, Tensor]:
         """Exchanges models ``x [L, b]`` with distant peers; returns theirs ``[L, k, b]``, and weights ``[L, k]``."""
         theirs = lane.exchange(estimate, mixing)[..., 0]
         far = ~((estimate + theirs) / 2 < self.threshold**2).cpu()  # NaN counts as far, so that it is exchanged and ends the run
         own = lane.positions
         peers = torch.where(far, mixing.senders[own], own[:, None])
-        return lane.exchange_with(x, peers), torch.where(far, mixing.weights[own], 0.0)
+        return lane.exchange_with(x, peers, codec), torch.where(far, mixing.weights[own], 0.0)
 
     def measured(self, mixed: Tensor, distance: Tensor, weights: Tensor, known: Known, num_workers: int) -> Known:
         """Returns the knowledge after an exchange; a negative ``distance [L, 1]`` marks workers without a peer."""
@@ -218,7 +220,7 @@ class BudgetConfig(CommunicationConfig):
 
     def fitted(self, steps: int | None, period: int, round_bytes: int, merge_bytes: int) -> "Affordable":
         if steps is None:
-            raise ValueError("communication.name=budget needs the number of steps: set the strategy's total_steps before begin()")
+            raise ValueError("communication.name=budget needs the number of steps: set context.total_steps before begin()")
         rounds = steps // period
         affordable = (self.bytes - merge_bytes) // round_bytes if round_bytes else rounds  # alone it is free
         if affordable < 1:

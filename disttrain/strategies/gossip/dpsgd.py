@@ -36,17 +36,18 @@ from pydantic import Field
 from torch import Tensor
 
 from disttrain.parameters import Layout
-from disttrain.strategies.base import Cadence, strategies
+from disttrain.strategies.base import strategies
 from disttrain.strategies.gossip.communication import WindowConfig
 from disttrain.strategies.gossip.engine import Gossip, GossipConfig
 from disttrain.strategies.groups import check_division, needs_of_groups
 from disttrain.strategies.needs import Need
+from disttrain.strategies.roles import Blocks, Cadence, HasBlocks
 from disttrain.strategies.rounds import Pending
 from disttrain.topology import Mixing, Topology
 from disttrain.worlds.world import Lane, World
 
 
-class DPSGD(Gossip):
+class DPSGD(HasBlocks, Gossip):
     config: "DPSGDConfig"
 
     def __init__(self, config: "DPSGDConfig") -> None:
@@ -90,7 +91,8 @@ class DPSGD(Gossip):
     def _mix(self, number: int) -> None:
         flow = self._pending.take(number % self._slots)
         if flow is not None:
-            self.x += flow
+            with self.world.part.live():
+                self.x += flow
 
     def settle(self) -> None:
         if self.config.order == "combine_while_adapt":
@@ -111,6 +113,10 @@ class DPSGD(Gossip):
     @property
     def local(self) -> dict[str, Tensor]:
         return super().local | self._pending.state
+
+    @property
+    def blocks(self) -> dict[str, Blocks]:
+        return {"landed": Blocks((0,) * self._slots)}
 
     @property
     def description(self) -> str:
@@ -158,6 +164,8 @@ class DPSGDConfig(GossipConfig):
     """D-PSGD: workers average their models with a few peers, while the next gradients are computed (arXiv 1705.09056)."""
 
     adds_flows: ClassVar[bool] = True
+    works_on_parts: ClassVar[bool] = True
+    bound_to_peers: ClassVar[str] = ""
     name: Literal["dpsgd"] = "dpsgd"
     runs: ClassVar = DPSGD
     order: Literal["combine_while_adapt", "adapt_then_combine"] = "combine_while_adapt"

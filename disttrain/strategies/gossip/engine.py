@@ -4,12 +4,10 @@ A topology names the pairs of a round, a communication schedule decides whether 
 
 Mixing is the addition of flows, x_i ← x_i + Σ_j w_ij (x_j − x_i). Both ends of a pair add opposite amounts, computed from the
 same two vectors. So the sum over all workers is preserved, up to rounding, even if one end adds its flow later.
-
-In an elastic run, the workers that are there take the places of a topology of their number. So it is always as well connected.
-Its guards measure each model's distance to the mean of the last round's.
 """
 
 from collections.abc import Iterable, Iterator
+from contextlib import nullcontext
 from functools import lru_cache
 from typing import ClassVar, NamedTuple
 
@@ -17,9 +15,10 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from disttrain.compression.bounded_mean import bounded_mean, mean_between, sent_entries
+from disttrain.compression.bounded_mean import bounded_mean, sent_entries
+from disttrain.compression.peers import Peers
 from disttrain.parameters import Layout
-from disttrain.strategies.base import StrategyConfig
+from disttrain.strategies.base import StrategyConfig, share_of_ddp
 from disttrain.strategies.gossip.communication import (
     AlwaysConfig,
     CommunicationConfig,
@@ -33,9 +32,8 @@ from disttrain.strategies.groups import Groups
 from disttrain.strategies.needs import Facility, Need
 from disttrain.strategies.rounds import InRounds
 from disttrain.topology import BaseGraphConfig, CompleteConfig, Mixing, Topology, TopologyConfig, check_keeps_mean, in_sites
-from disttrain.worlds.messages import Attendance, Codec, Header, Message, Refusal, Update, length_of
+from disttrain.worlds.messages import PLAIN, Attendance, Header, Vectors
 from disttrain.worlds.traffic import all_reduce_wire_bytes
-from disttrain.worlds.weighing import rank_ordered_mean
 from disttrain.worlds.world import InFlight, Lane, World
 
 
@@ -50,19 +48,9 @@ class Flows(NamedTuple):
     flow: Tensor
     distance: Tensor
     """``[L, 1]``: each worker's mean squared distance to its peers, or −1 if it had none."""
-    refusal: Refusal | None = None
+    attendance: Attendance | None = None
     learned: tuple[Known, Tensor] | None = None
     """A trigger's new knowledge, and its estimate ``[L, 1]``."""
-
-
-class Models(Codec):
-    """Rows are whole models. The guards measure their distance to the ``common`` one ``[d]``."""
-
-    def __init__(self, common: Tensor) -> None:
-        self._common = common
-
-    def norm_of(self, row: Tensor) -> float:
-        return length_of(row - self._common)
 
 
 class Gossip(InRounds):
@@ -79,35 +67,36 @@ class Gossip(InRounds):
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         super().begin(x, layout, world, seed)
         self.groups = Groups(world, self.group_size) if self.group_size > 1 else None
-        size = max(2, world.size) if world.elastic else world.size // self.group_size  # others may join a single worker
-        self.topology = self.build_topology(size)
+        self.lane = world.lane("gossip")
+        self._peers = Peers.of(self.lane, self.vectors_sent)
+        self.topology = self.build_topology(self._peers.planned // self.group_size)
         if self.trigger is not None:
             self.trigger.begin(x)
-        self._schedule = self.config.communication.fitted(self.total_steps, self.period, *self._costs)
-        self.lane = world.lane("gossip")
+        self._schedule = self.config.communication.fitted(self.context.total_steps, self.period, *self._costs)
         self._peer_distance = x.new_zeros(len(x), 1)
         self._sent_by_all = torch.zeros(1, 1, dtype=torch.int64, device="cpu")
-        self._common: Tensor | None = None
 
     def before_step(self) -> bool:
         self._note_the_start()
-        return super().before_step()
+        with self.world.part.live() if self.steps == 0 else nullcontext():
+            return super().before_step()
 
     def _note_the_start(self) -> None:
-        """Waits for the first step, before which a checkpoint or a snapshot may be loaded."""
-        if self.world.elastic and self._common is None:
-            self._common = self.x.clone()
+        if self._peers.awaits_the_start:
+            with self.world.part.live():
+                self._peers.common = self.x.clone()
 
-    def _next_update(self) -> Update | None:
-        return None if self._common is None else self.soundness.next_update(0, self._common)[0]
+    def _describe(self) -> Header:
+        common = self._peers.common
+        return PLAIN if common is None else Header(update=self.context.soundness.next_update(0, common)[0])
 
     def join(self) -> None:
-        self._common = None
+        self._peers.common = None
 
     def recover(self) -> None:
-        assert self._common is not None
+        assert self._peers.common is not None
         self.settle()
-        self.x.copy_(self._common)
+        self.x.copy_(self._peers.common)
         self.restart(self.x)
 
     def build_topology(self, size: int) -> Topology:
@@ -118,7 +107,8 @@ class Gossip(InRounds):
     def after_step(self) -> None:
         self._steps += 1
         if (mixing := self.round_due()) is not None:
-            self.combine(mixing)
+            with self.world.part.live():
+                self.combine(mixing)
 
     def combine(self, mixing: Mixing) -> None:
         """Mixes the workers' parameters after a step in which an exchange is due."""
@@ -150,12 +140,13 @@ class Gossip(InRounds):
         self.count(mixing)
         mixing = in_sites(mixing, self.group_size) if self.group_size > 1 else mixing
         if self.trigger is None:
-            return self.lane.start(self._flows, x, mixing, self.steps, self._next_update())
+            return self.lane.start(self._flows, x, mixing, self.steps, self._describe())
         return self.lane.start(self._flows_called_for, x, mixing, self.trigger, self.trigger.known)
 
     def land(self, flight: InFlight) -> Tensor:
-        flow, distance, refusal, learned = flight.take()
-        self.soundness.refusal = self.soundness.refusal or refusal
+        flow, distance, attendance, learned = flight.take()
+        if attendance is not None:
+            self.context.soundness.note(attendance)
         if self.trigger is not None:
             self.trigger.land(distance >= 0, *learned)
         self.measured(distance)
@@ -163,47 +154,30 @@ class Gossip(InRounds):
 
     def measured(self, distance: Tensor) -> None:
         """Stores each worker's mean squared distance to its peers ``[L, 1]``; −1 means that it had none."""
+        distance = self.world.site.sum(distance)
         self._peer_distance = torch.where(distance < 0, self._peer_distance, distance)
         if not self._peer_distance.isfinite().all():
             raise RuntimeError(f"diverged: after {self.steps} steps some worker's parameters are not finite any more")
 
     # --- on the lane -------------------------------------------------------------------------------------------------
 
-    def _flows(self, x: Tensor, mixing: Mixing, step: int, update: Update | None) -> Flows:
-        if self.lane.elastic:
-            return self._flows_among_contributors(x, step, update)
+    def _flows(self, x: Tensor, mixing: Mixing, step: int, header: Header) -> Flows:
+        def among(size: int) -> Mixing | None:
+            return self.mixing_after(step, self.topology if size == self.topology.size else self.build_topology(size))
+
         part = self._own_part(x)
-        return Flows(*self.flows(part, self.lane.exchange_by_rows(part, mixing), mixing.weights[self.lane.positions]))
-
-    def _flows_among_contributors(self, x: Tensor, step: int, update: Update | None) -> Flows:
-        """Like :meth:`_flows`, in an elastic run. That knows only after a gather who is there, and so who the peers are."""
-        everybody, attendance = self._gather_sound(x, update)
-        topology = self.topology if len(everybody) == self.topology.size else self.build_topology(len(everybody))
-        mixing = None if attendance.left_out else self.mixing_after(step, topology)
-        if mixing is None:
-            return Flows(torch.zeros_like(x), x.new_full((len(x), 1), -1.0), attendance.refusal)
-        places = torch.tensor(attendance.places, device="cpu")
-        return Flows(*self.flows(x, [(slice(None), everybody[mixing.senders[places]])], mixing.weights[places]))
-
-    def _gather_sound(self, x: Tensor, update: Update | None) -> tuple[Tensor, Attendance]:
-        """Returns the models ``[n, d]`` that the guards have let in, or the last common one if there are none."""
-        if (common := self._common) is None or update is None:
-            everybody, _, attendance = self.lane.exchange_update(Message(x))
-            return everybody, attendance
-        everybody, _, attendance = self.lane.exchange_update(Message(x, Models(common[0].cpu()), Header(update=update)))
-        if not attendance.contributors:
-            return common.clone(), attendance
-        self._common = rank_ordered_mean(everybody)[None]
-        return everybody, attendance
+        models, weights, attendance = self._peers.receive(part, header, mixing, among)
+        return Flows(*self.flows(part, models, weights), attendance)
 
     def _flows_called_for(self, x: Tensor, mixing: Mixing, trigger: Trigger, known: Known) -> Flows:
         """Like :meth:`_flows`, for pairs that are far apart."""
         own = x[:, : self.layout.d]
-        estimate = trigger.estimate(own, known, self.topology.size)
+        estimate = trigger.estimate(own, known, self.topology.size, self.lane.over_parts)
         part = self._own_part(x)
-        heard, weights = trigger.exchange(self.lane, part, mixing, estimate)
+        heard, weights = trigger.exchange(self.lane, part, mixing, estimate, Vectors(self.vectors_sent))
         flow, distance = self.flows(part, [(slice(None), heard)], weights)
-        known = trigger.measured(own + flow[:, : self.layout.d], distance, weights, known, self.topology.size)
+        mixed = own + flow[:, : self.layout.d]
+        known = trigger.measured(mixed, self.lane.over_parts(distance), weights, known, self.topology.size)
         return Flows(flow, distance, learned=(known, estimate))
 
     def flows(self, x: Tensor, heard: Iterable[tuple[slice, Tensor]], weights: Tensor) -> tuple[Tensor, Tensor]:
@@ -243,13 +217,11 @@ class Gossip(InRounds):
     def finish(self) -> Tensor:
         if not self.config.merge:
             return self.evaluation()
-        if self.world.elastic:
-            return mean_between(self.lane.start(self._gather_sound, self.x, self._next_update()).take()[0])
-        return self.lane.start(self._merged, self.x).take()
+        return self.lane.start(self._merged, self.x, self._describe()).take()
 
-    def _merged(self, x: Tensor) -> Tensor:
+    def _merged(self, x: Tensor, header: Header) -> Tensor:
         """Runs on the lane: returns the mean ``[1, d]`` of all workers' parameters."""
-        return bounded_mean(self.lane, x) if self.groups is None else self.groups.mean(x, bounded_mean)
+        return self._peers.merge(x, header) if self.groups is None else self.groups.mean(x, bounded_mean)
 
     @property
     def metrics(self) -> dict[str, float]:
@@ -268,12 +240,12 @@ class Gossip(InRounds):
 
     @property
     def message_bytes(self) -> int:
-        return self.vectors_sent * self.layout.d * self.x.element_size()
+        return self.vectors_sent * self.world.part.whole(self.layout).d * self.x.element_size()
 
     @property
     def _costs(self) -> tuple[int, int]:
         """Bytes that a worker sends in a round in which all pairs exchange, and for the merge at the end."""
-        d, entry, messages = self.layout.d, self.x.element_size(), self.topology.fan_out
+        d, entry, messages = self.world.part.whole(self.layout).d, self.x.element_size(), self.topology.fan_out
         if self.groups is None:
             round_bytes = messages * self.message_bytes
             merge_bytes = all_reduce_wire_bytes(sent_entries(d, self.world.size) * entry, self.world.size)
@@ -290,7 +262,7 @@ class Gossip(InRounds):
         every = "step" if self.period == 1 else f"{self.period} steps"
         end = self._schedule.description + ("; merged at the end" if self.config.merge else "")
         inside = f"gradients inside groups of {self.group_size} in every step; between them " if self.group_size > 1 else ""
-        share = self.share_of_ddp(sent)
+        share = share_of_ddp(self, sent)
         peers = f"with {'fixed' if self.topology.period == 1 else 'changing'} peers (topology {self.topology.name})"
         return f"{inside}{peers}, after every {every} {sent:,} bytes per worker at most{share}{end}"
 
@@ -300,6 +272,10 @@ class GossipConfig(StrategyConfig):
     """Whether messages include weights, so that a round may change the plain mean of the models."""
     adds_flows: ClassVar[bool] = False
     """Whether the new parameters are the mixed ones, as a trigger assumes."""
+    works_on_parts: ClassVar[bool] = False
+    """Whether the strategy touches its parameters only where they are live: see :class:`~disttrain.worlds.part.ModelPart`."""
+    bound_to_peers: ClassVar[str] = "its state depends on who the peers are"
+    """The reason why workers cannot come and go; empty if they can."""
     fixed_peers: ClassVar[bool] = False
     """Whether workers must have the same peers in every round."""
     topology: TopologyConfig = BaseGraphConfig()
@@ -328,12 +304,13 @@ class GossipConfig(StrategyConfig):
 
     def needs(self) -> Iterator[Need]:
         name = f"name={self.name}"
-        if not self.adds_flows:
-            yield Need(Facility.FIXED_MEMBERS, name, "its state depends on who the peers are", "take dpsgd")
+        if self.bound_to_peers:
+            yield Need(Facility.FIXED_MEMBERS, name, self.bound_to_peers, "take dpsgd")
         if self.communication.trigger() is not None:
             yield Need(Facility.FIXED_MEMBERS, "communication.name=triggered", "pairs decide among themselves", "take always")
         yield Need(Facility.OTHERS_UPDATES, name, "a worker mixes its model with its peers'")
-        yield Need(Facility.WHOLE_MODEL, name)
+        if not self.works_on_parts:
+            yield Need(Facility.WHOLE_MODEL, name, cure="take dpsgd")
 
     def check_elastic(self) -> None:
         super().check_elastic()

@@ -18,11 +18,11 @@ import torch
 from torch import Tensor
 
 from disttrain.compression.base import from_bytes
-from disttrain.compression.bounded_mean import bounded_mean
 from disttrain.parameters import Layout
 from disttrain.strategies.base import strategies
 from disttrain.strategies.gossip.engine import Gossip, GossipConfig
 from disttrain.topology import Mixing, RandomPushConfig, TopologyConfig
+from disttrain.worlds.messages import Header, Vectors
 from disttrain.worlds.world import World
 
 WEIGHT_BYTES = 8
@@ -38,13 +38,15 @@ class StochasticGradientPush(Gossip):
         self._before = torch.empty_like(x)
 
     def before_step(self) -> bool:
-        self._before.copy_(self.x)
+        with self.world.part.live():
+            self._before.copy_(self.x)
         return True
 
     def after_step(self) -> None:
         """Scales the step to u / w; pushes after a round's last step."""
-        self.x += self._before.sub_(self.x).mul_((1 - 1 / self._weight).to(self.x))  # nothing, where w is 1
-        super().after_step()
+        with self.world.part.live():
+            self.x += self._before.sub_(self.x).mul_((1 - 1 / self._weight).to(self.x))  # nothing, where w is 1
+            super().after_step()
 
     def combine(self, mixing: Mixing) -> None:
         self.count(mixing)
@@ -57,8 +59,14 @@ class StochasticGradientPush(Gossip):
 
     def _pushed(self, message: Tensor, mixing: Mixing) -> tuple[Tensor, Tensor, Tensor]:
         """Runs on the lane: returns the flow for z, the distance to peers as in :meth:`flows`, and the new weights ``[L, 1]``."""
-        heard, d = self.lane.exchange(message, mixing), self.layout.d
-        own = self.world.positions
+        d = self.layout.d
+        parts = self.lane.exchange_by_rows(message, mixing, Vectors(tail=message.shape[1] - d))
+        results = [self._received(message[rows], heard, self.world.positions[rows], mixing) for rows, heard in parts]
+        flow, distance, weight = map(torch.cat, zip(*results, strict=True))
+        return flow, distance, weight
+
+    def _received(self, message: Tensor, heard: Tensor, own: Tensor, mixing: Mixing) -> tuple[Tensor, Tensor, Tensor]:
+        d = self.layout.d
         weight = torch.from_numpy(mixing.kept)[own, None].to(message.device) * from_bytes(message[:, d:], torch.float64)
         arrived = mixing.weights[own].to(message.device) * from_bytes(heard[..., d:], torch.float64)[..., 0]  # [L, k]
         for place in range(arrived.shape[1]):
@@ -66,8 +74,8 @@ class StochasticGradientPush(Gossip):
         flow, distance = self.flows(message[:, :d], [(slice(None), heard[..., :d])], arrived / weight)
         return flow, distance, weight
 
-    def _merged(self, x: Tensor) -> Tensor:
-        return bounded_mean(self.lane, x, self._weight)
+    def _merged(self, x: Tensor, header: Header) -> Tensor:
+        return self._peers.merge(x, header, self._weight)
 
     @property
     def metrics(self) -> dict[str, float]:
@@ -85,5 +93,7 @@ class StochasticGradientPushConfig(GossipConfig):
     name: Literal["stochastic_gradient_push"] = "stochastic_gradient_push"
     runs: ClassVar = StochasticGradientPush
     push_sum: ClassVar[bool] = True
+    works_on_parts: ClassVar[bool] = True
+    bound_to_peers: ClassVar[str] = "the workers' weights must add up to their number"
     topology: TopologyConfig = RandomPushConfig()
     """The topology: which workers send to which in a round."""

@@ -40,8 +40,11 @@ class NoLoCo(Gossip):
 
     def after_step(self) -> None:
         self._steps += 1
-        if self.steps % self.period:
-            return
+        if self.steps % self.period == 0:
+            with self.world.part.live():
+                self._close_round()
+
+    def _close_round(self) -> None:
         message, mixing = torch.cat([self._anchor, self.x - self._anchor], dim=1), self.round_due()
         delta = message.chunk(2, dim=1)[1]
         self._momentum *= self.config.outer_momentum
@@ -60,6 +63,8 @@ class NoLoCoConfig(GossipConfig):
 
     name: Literal["noloco"] = "noloco"
     runs: ClassVar = NoLoCo
+    works_on_parts: ClassVar[bool] = True
+    bound_to_peers: ClassVar[str] = ""
     period: int = Field(50, ge=1)
     topology: TopologyConfig = RandomMatchingConfig()
     outer_lr: float = Field(0.7, gt=0)

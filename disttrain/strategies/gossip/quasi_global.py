@@ -40,9 +40,12 @@ class QuasiGlobalMomentum(Gossip):
 
     def after_step(self) -> None:
         self._steps += 1
-        self.x.sub_(self._momentum * self.config.momentum)
-        if self.steps % self.period:
-            return
+        with self.world.part.live():
+            self.x.sub_(self._momentum * self.config.momentum)
+            if self.steps % self.period == 0:
+                self._close_round()
+
+    def _close_round(self) -> None:
         mixing = self.round_due()
         if mixing is not None:
             self.x += self.land(self.start(mixing, self.x))
@@ -56,6 +59,8 @@ class QuasiGlobalMomentumConfig(GossipConfig):
     """D-PSGD for workers with different data: the momentum follows whole rounds, not single gradients (arXiv 2102.04761)."""
 
     adds_flows: ClassVar[bool] = True
+    works_on_parts: ClassVar[bool] = True
+    bound_to_peers: ClassVar[str] = ""
     name: Literal["quasi_global_momentum"] = "quasi_global_momentum"
     runs: ClassVar = QuasiGlobalMomentum
     momentum: float = Field(0.5, ge=0, lt=1)

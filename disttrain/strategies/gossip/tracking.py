@@ -8,7 +8,7 @@ In-Network Nonconvex Optimization" (arXiv 1602.00591). With g_i a worker's own g
 The mean of all y always equals that of the last gradients. Parameters and y are sent together: twice the bytes of D-PSGD.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import ClassVar, Literal
 
 import torch
@@ -17,7 +17,6 @@ from torch import Tensor
 from disttrain.parameters import Layout, Unit
 from disttrain.strategies.base import strategies
 from disttrain.strategies.gossip.engine import Gossip, GossipConfig
-from disttrain.strategies.needs import Facility, Need
 from disttrain.topology import Mixing
 from disttrain.worlds.world import World
 
@@ -61,8 +60,5 @@ class GradientTrackingConfig(GossipConfig):
     adds_flows: ClassVar[bool] = True
     name: Literal["gradient_tracking"] = "gradient_tracking"
     runs: ClassVar = GradientTracking
-
-    def needs(self) -> Iterator[Need]:
-        why = "its estimates add up over all workers, and a lost one takes its own with it"
-        yield Need(Facility.FIXED_MEMBERS, "name=gradient_tracking", why, "take dpsgd")
-        yield from super().needs()
+    works_on_parts: ClassVar[bool] = True
+    bound_to_peers: ClassVar[str] = "its estimates add up over all workers, and a lost one takes its own with it"

@@ -40,7 +40,7 @@ class CO2(LocalUpdates):
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         super().begin(x, layout, world, seed)
-        self.waited_steps = self.config.waited_steps(self.total_steps)
+        self.waited_steps = self.config.waited_steps(self.context.total_steps)
         self._moved = self.anchor.new_zeros(1, 1)  # the length of the last outer step
         self._penalty = self.anchor.new_ones(1, 1)
         self._clipped = self.anchor.new_zeros(())  # the share of the last outer step's entries that were at the limit

@@ -5,12 +5,12 @@ from typing import Literal, NamedTuple
 
 from pydantic import Field
 
-from disttrain.compression import Compressor, Identity, PowerSGD
+from disttrain.compression import Compressor, Identity
 from disttrain.compression.mean import CompressedMeanConfig
 from disttrain.strategies.base import StrategyConfig
 from disttrain.strategies.groups import check_division, needs_of_groups
 from disttrain.strategies.local_updates.outer import OuterStep
-from disttrain.strategies.needs import Facility, Need
+from disttrain.strategies.needs import Facility, Need, needs_of_compression
 
 
 class Landing(NamedTuple):
@@ -53,6 +53,11 @@ class LocalUpdatesConfig(CompressedMeanConfig, StrategyConfig):
         return Landing()
 
     @property
+    def has_ddp(self) -> bool:
+        """Whether torch's DDP averages gradients in some steps."""
+        return self.inner != "fsdp" and (self.warmup_steps > 0 or self.group_size > 1)
+
+    @property
     def compresses(self) -> bool:
         """Whether deltas need more than a plain all-reduce."""
         nothing_left = isinstance(self.compressor, Identity) and not self.feedback.shared  # estimates, as EF21 has them
@@ -63,7 +68,7 @@ class LocalUpdatesConfig(CompressedMeanConfig, StrategyConfig):
             raise ValueError(f"inner={self.inner} shards inside replica groups, and group_size=1 has none: set group_size")
         if self.inner == "fsdp" and self.warmup_steps:
             raise ValueError(f"inner=fsdp averages gradients inside groups only: warmup_steps={self.warmup_steps} must be 0")
-        if self.find_unused_parameters and not (self.warmup_steps or (self.group_size > 1 and self.inner != "fsdp")):
+        if self.find_unused_parameters and not self.has_ddp:
             raise ValueError("find_unused_parameters=true is for gradients that DDP averages, in warmup_steps or in groups")
 
     def refuse_with_rows(self, **needs_whole_matrices: bool) -> None:
@@ -81,14 +86,7 @@ class LocalUpdatesConfig(CompressedMeanConfig, StrategyConfig):
         for facility in (Facility.FIXED_MEMBERS, Facility.WHOLE_MODEL):
             if self.warmup_steps:
                 yield Need(facility, f"warmup_steps={self.warmup_steps}", "torch's DDP makes them", "set warmup_steps=0")
-            if self.reducer == "two_phase":
-                yield Need(facility, "reducer=two_phase", "each averages a part of every parameter", "take reducer=auto")
-        if isinstance(self.compressor, PowerSGD):
-            setting, cure = "the compressor power_sgd", "take another"
-            yield Need(Facility.OTHERS_UPDATES, setting, "it compares the places of their zeros", cure)
-            yield Need(Facility.WHOLE_MODEL, setting, cure=cure)
-        if self.feedback.shared:
-            yield Need(Facility.WHOLE_MODEL, f"feedback.name={self.feedback.name}", cure="take ef14")
+        yield from needs_of_compression(self)
         if not getattr(self.build(), "is_separable", False):
             yield Need(Facility.WHOLE_MODEL, f"name={self.name}")
 

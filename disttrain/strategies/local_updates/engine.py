@@ -12,28 +12,26 @@ Most methods have one fragment, with all parameters.
 """
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from disttrain import random
 from disttrain.compression import EF14
-from disttrain.compression.estimates import Estimates
 from disttrain.compression.mean import CompressedMean
 from disttrain.compression.sweeps import fresh_zeros, in_pieces
-from disttrain.parameters import Layout, Unit
-from disttrain.products import lengths
-from disttrain.strategies.base import Cadence
+from disttrain.parameters import Layout
+from disttrain.strategies.base import share_of_ddp
 from disttrain.strategies.groups import Groups
 from disttrain.strategies.local_updates.config import Landing as Landing, LocalUpdatesConfig as LocalUpdatesConfig
 from disttrain.strategies.local_updates.fragments import Fragment, fragments_of
-from disttrain.strategies.local_updates.part import Part
 from disttrain.strategies.local_updates.timetable import DELAY, PERIOD, SINCE, Timetable
+from disttrain.strategies.roles import Blocks, Cadence, HasBlocks, steps_late, trains_on
 from disttrain.strategies.rounds import InRounds, Pending
 from disttrain.worlds.messages import Attendance, Floats, Header, Message, length_of
-from disttrain.worlds.traffic import all_reduce_wire_bytes
 from disttrain.worlds.world import InFlight, Lane, World
 
 NOTING_STEPS = 2
@@ -59,15 +57,13 @@ def _is_finite(mean: Tensor) -> Tensor:
     return largest.isfinite()
 
 
-class LocalUpdates(InRounds):
+class LocalUpdates(HasBlocks, InRounds):
     """The engine; a subclass defines :meth:`close`, and overrides :meth:`land` and :meth:`drain` if it does more in them."""
 
     one_result = True
     is_separable = False
     """Whether each process of a sharded worker can run it on some of the parameters, and so compute the same."""
     groups: Groups | None = None
-    part = Part()
-    """Set before :meth:`begin` if ``x`` has only some of the layout's parameters. ``fragments`` then have those."""
     home: torch.device | None = None
     """The device of the anchor and all other state, and of the exchanges; None: that of the parameters."""
 
@@ -77,29 +73,28 @@ class LocalUpdates(InRounds):
         self.group_size, self.sharded = config.group_size, config.inner == "fsdp"
         delay, self.num_fragments, self.mix = config.landing
         self.timetable = Timetable(config.period, delay)
-        self.averages_gradients = not self.sharded and (config.warmup_steps > 0 or config.group_size > 1)
+        self.averages_gradients = config.has_ddp
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         super().begin(x, layout, world, seed)
-        self.whole_fragments = self.divide(layout)
+        self.part = world.part
+        self.whole_layout = self.part.whole(layout)
+        self.whole_fragments = self.divide(self.whole_layout)
         self.fragments = self.part.of(self.whole_fragments)
         self.timetable = Timetable(self.period, self.delay, [fragment.lead for fragment in self.fragments])
         self.lane = world.lane("deltas")
-        if self.group_size > 1 and self.groups is None:  # with fsdp, attach_sharded() has made them
+        if self.group_size > 1 and self.groups is None:  # the driver may have brought another kind
             self.groups = Groups(world, self.group_size)
         self.dtype = torch.promote_types(x.dtype, torch.float32)
         self.anchor = x[:1].to(self.home or x.device, self.dtype, copy=True)
         self.momentum = torch.zeros_like(self.anchor) if self.outer.momentum else self.anchor.new_zeros(1, 0)
         self._means = [CompressedMean(self.config) for _ in self.fragments] if self.config.compresses else []
-        between = world if self.groups is None else self.groups.between(self.sharded)
+        between = world if self.groups is None else self.groups.between()
         for fragment, whole, mean in zip(self.fragments, self.whole_fragments, self._means, strict=False):
             key = random.key(seed, random.Stream.COMPRESSION, fragment.number)
-            of_all = None if self.part.is_whole else whole.layout
-            mean.begin(fragment.layout, between, self.dtype, self.anchor.device, key, world.elastic, of_all)
-        self._estimates = [Estimates(mean, world.ids) for mean in self._means if mean.feedback.means and world.elastic]
+            mean.begin(fragment.layout, between, self.dtype, self.anchor.device, key, may_drop=False, whole=whole.layout)
         self._headers: dict[int, Header] = {}  # of each fragment's latest exchange
-        self.soundness.lay_out_anew()
-        self.soundness.measure = self.part.measure
+        self.context.soundness.lay_out_anew()
         self._pending = Pending([fragment.layout.d for fragment in self.fragments], self.anchor, self._receive)
         self._seconds_in_flight = self._seconds_waited = 0.0
 
@@ -135,7 +130,7 @@ class LocalUpdates(InRounds):
         return self.delay if self.steps > 0 and 0 in self.timetable.ages(self.steps) else 0
 
     def steps_in_rounds(self, steps: int) -> int:
-        return self.steps + self.steps_late - int(self.timetable.state[0, SINCE])
+        return self.steps + steps_late(self) - int(self.timetable.state[0, SINCE])
 
     @property
     def gradients_due(self) -> bool:
@@ -167,17 +162,25 @@ class LocalUpdates(InRounds):
             return max(0, self.steps)
         return self.delay + max(0, *self.timetable.ages(landed))
 
+    def before_step(self) -> bool:
+        with self.part.live() if self.steps == 0 else nullcontext():
+            return super().before_step()
+
     def after_step(self) -> None:
         self._steps += 1
         if (steps := self.steps) <= 0:
             return
         for fragment, age, lands in zip(self.fragments, self.timetable.ages(steps), self.timetable.landings(steps), strict=True):
-            if age == steps and self._notes_changes and self._means[fragment.number].holds_errors:
-                self.note_changes(fragment)
-            if lands:
-                self.land(fragment)
-            if age == 0:
-                self.close(fragment)
+            notes = age == steps and self._notes_changes and self._means[fragment.number].holds_errors
+            if not (notes or lands or age == 0):
+                continue
+            with self.part.live(fragment):
+                if notes:
+                    self.note_changes(fragment)
+                if lands:
+                    self.land(fragment)
+                if age == 0:
+                    self.close(fragment)
 
     @property
     def _notes_changes(self) -> bool:
@@ -186,15 +189,6 @@ class LocalUpdates(InRounds):
 
     def note_changes(self, fragment: Fragment) -> None:
         self._means[fragment.number].note_changes(self.delta(fragment))
-
-    def clock(self) -> list[Any]:
-        """Returns all that changes between the closes and landings of rounds."""
-        return [self._steps, self.timetable.state, self.backlog and self.backlog.state()]
-
-    def set_clock(self, clock: list[Any]) -> None:
-        self._steps, self.timetable.state, backlog = clock
-        if self.backlog is not None:
-            self.backlog.restore(backlog)
 
     def open(self) -> None:
         self.anchor.copy_(self.x[:1])
@@ -239,19 +233,15 @@ class LocalUpdates(InRounds):
 
     def post(self, fragment: Fragment, delta: Tensor) -> None:
         """Starts to average a fragment's deltas ``[L, d_f]``, which are lent until :meth:`take`."""
-        header = self._describe(fragment) if self.world.elastic else Header(fragment.number, self.work)
-        if self._estimates and header.update is not None:
-            changed_rows = self._estimates[fragment.number].changed_rows(header.work)
-            header = header._replace(update=header.update._replace(changed_rows=changed_rows))
-        self._headers[fragment.number] = header
+        header = self._headers[fragment.number] = self._describe(fragment)
         gathers_once = self.groups is None and (not self._means or self._means[0].shows_deltas)
         start = self.lane.start_beside if gathers_once else self.lane.start
-        self._pending.post(fragment.number, start(self.average, self.part.joined(self.lane), header, delta))
+        self._pending.post(fragment.number, start(self.average, self.lane, header, delta))
 
     def _describe(self, fragment: Fragment) -> Header:
-        """Returns what an elastic run is told of the deltas that are being posted."""
-        update, share = self.soundness.next_update(fragment.number, fragment.of(self.anchor))
-        return Header(fragment.number, None if self.work is None else self.work * share, update)
+        """Returns the header of the deltas that are being posted."""
+        number = fragment.number
+        return self.world.header(number, self.work, lambda: self.context.soundness.next_update(number, fragment.of(self.anchor)))
 
     def average(self, lane: World, header: Header, delta: Tensor) -> Arrival:
         """Runs on the lane, and averages a fragment's deltas ``[L, d_f]``."""
@@ -275,9 +265,9 @@ class LocalUpdates(InRounds):
         weights = lane.weigh(header.work, self.group_size)
         delta, attendance = weights.scaled(delta, lane.positions // self.group_size), lane.everybody(weights)
         if self._means:
-            arrival = self._average_compressed(groups.between(self.sharded), Header(header.fragment), delta)
+            arrival = self._average_compressed(groups.between(), Header(header.fragment), delta)
             return arrival._replace(attendance=attendance)
-        mean = groups.mean_of_shards(delta) if self.sharded else groups.mean(delta)
+        mean = groups.mean(delta)
         return Arrival(header.fragment, mean, _is_finite(mean), attendance)
 
     def take(self, fragment: Fragment) -> Tensor | None:
@@ -286,13 +276,11 @@ class LocalUpdates(InRounds):
     def _receive(self, flight: InFlight) -> Tensor:
         number, mean, finite, attendance = flight.take()
         common = partial(self.fragments[number].of, self.anchor)
-        if not finite & (self.world.elastic or self.soundness.is_bounded(number, common, mean, self.period)):
+        if not finite & (attendance.is_guarded or self.context.soundness.is_bounded(number, common, mean, self.period)):
             raise RuntimeError(f"diverged: after {int(self._steps)} steps {TOO_LARGE if finite else NOT_FINITE}")
-        self.soundness.refusal = self.soundness.refusal or attendance.refusal
-        if self._estimates:
-            self._estimates[number].advance(self._headers[number], attendance)
-        elif self._means:
-            self._means[number].advance(attendance.left_out)
+        self.context.soundness.note(attendance)
+        if self._means:
+            self._means[number].commit(self._headers[number], attendance)
         self.note_arrival(self.fragments[number], attendance)
         self._seconds_waited += flight.waited_seconds
         self._seconds_in_flight += flight.seconds
@@ -329,14 +317,12 @@ class LocalUpdates(InRounds):
 
     @property
     def merge_lane(self) -> Lane | None:
-        return None if self.sharded else self.lane
+        return self.lane if self.part.has_all_rows else None
 
     @property
     def metrics(self) -> dict[str, float]:
         """The anchor's length and, unless on a GPU, the duration of exchanges and the share of it that was hidden."""
-        values = {}
-        if self.part.is_whole and not self.sharded:  # otherwise no process has the whole anchor
-            values["anchor_norm"] = float(lengths(self.evaluation() if self.dtype == self.x.dtype else self.anchor))
+        values = self.part.norms(anchor_norm=self.evaluation() if self.dtype == self.x.dtype else self.anchor)
         if self._seconds_in_flight > 0 and self.x.device.type != "cuda":
             values["communication_seconds"] = self._seconds_in_flight
             values["overlap_ratio"] = max(0.0, 1 - self._seconds_waited / self._seconds_in_flight)
@@ -344,12 +330,7 @@ class LocalUpdates(InRounds):
 
     def settle(self) -> None:
         if self.delay:
-            self._pending.settle(waits=self.backlog is None, agreed=self.part.agreed)
-
-    def await_exchanges(self, seconds: float) -> None:
-        """Waits for each exchange in flight, for so long at most, and takes no result."""
-        for flight in self._pending.flights(range(len(self.fragments))):
-            flight.wait(seconds)
+            self._pending.settle(waits=not trains_on(self), site=self.world.site)
 
     def restart(self, origin: Tensor) -> None:
         self._pending.discard()
@@ -367,30 +348,24 @@ class LocalUpdates(InRounds):
         """Starts at the anchor, without an error of its own to feed back."""
         self.x.copy_(self.anchor)
         for row in range(len(self.x)):
-            self._forget_own_state(row)
+            self.forget_own_state(row)
 
-    def _forget_own_state(self, row: int) -> None:
+    def forget_own_state(self, row: int) -> None:
         for state in self.local.values():
             state[row] = 0
-        self._lose_estimates(row)
+        self.lose_estimates(row)
 
-    def _lose_estimates(self, row: int) -> None:
-        for estimates in self._estimates:
-            estimates.lose(row)
-
-    def recover(self) -> None:
-        self.settle()  # so that no exchange holds this worker's tensors
-        self.join()
+    def lose_estimates(self, row: int) -> None:
+        for mean in self._means:
+            mean.lose_estimates(row)
 
     @property
     def shared(self) -> dict[str, Tensor]:
-        return {} if self.sharded else self._everything()
+        return self._of_the_rows if self.part.has_all_rows else {}
 
-    def errors_of(self, fragment: Fragment, unit: Unit) -> dict[str, Tensor]:
-        """Returns the states of error feedback for one of the units in a fragment's layout, by their kinds."""
-        return self._means[fragment.number].memory.of(unit) if self._means else {}
-
-    def _everything(self) -> dict[str, Tensor]:
+    @property
+    def _of_the_rows(self) -> dict[str, Tensor]:
+        """The state that is equal on all workers that exchange the same rows."""
         states = {"anchor": self.anchor, "momentum": self.momentum, "steps": self._steps}
         feedback = {f"{name}.{number}": x for number, mean in enumerate(self._means) for name, x in mean.shared.items()}
         return states | feedback | self._pending.state
@@ -398,27 +373,30 @@ class LocalUpdates(InRounds):
     @property
     def local(self) -> dict[str, Tensor]:
         feedback = {f"{name}.{number}": x for number, mean in enumerate(self._means) for name, x in mean.local.items()}
-        last = {f"last_exchange.{number}": estimates.last for number, estimates in enumerate(self._estimates)}
-        return feedback | last | (self._everything() if self.sharded else {})
+        return feedback | ({} if self.part.has_all_rows else self._of_the_rows)
+
+    @property
+    def blocks(self) -> dict[str, Blocks]:
+        kinds = ((kind, number) for number, mean in enumerate(self._means) for kind in mean.memory.now)
+        feedback = {f"{kind}.{number}": Blocks((number,), is_packed=True) for kind, number in kinds}
+        return feedback | {"landed": Blocks(tuple(range(len(self.fragments))))}
 
     @property
     def _round_bytes(self) -> int:
         if self._means:
             return sum(mean.wire_bytes for mean in self._means)
         sizes, entry_bytes = [fragment.layout.d for fragment in self.whole_fragments], self.anchor.element_size()
-        if self.groups is not None and not self.sharded:
+        if self.groups is not None:
             return sum(self.groups.wire_bytes(d, entry_bytes) for d in sizes)
-        if self.world.elastic:  # through a store, a delta is sent once
-            return sum(sizes) * entry_bytes
-        return sum(all_reduce_wire_bytes(d * entry_bytes, self.world.size // self.group_size) for d in sizes)
+        return sum(self.world.mean_wire_bytes(d * entry_bytes) for d in sizes)
 
     @property
     def description(self) -> str:
         sent, compressed = self._round_bytes, f"{self._means[0].description}, " if self._means else ""
-        share = self.share_of_ddp(sent, shards=self.group_size if self.sharded else 1)
+        share = share_of_ddp(self, sent, shards=1 if self.groups is None else self.groups.vectors)
         how = "waited for" if self.delay == 0 else f"applied {self.delay} steps later"
         inside = f"gradients inside groups of {self.group_size} in every step; " if self.group_size > 1 else ""
         parts = f"{len(self.fragments)} fragments in turn, each " if len(self.fragments) > 1 else ""
         between = f"{inside}{parts}every {self.period} local steps, {compressed}{how}"
-        sender = "group" if self._means and self.groups is not None and not self.sharded else "worker"
+        sender = "group" if self._means and self.groups is not None and self.groups.vectors == 1 else "worker"
         return f"{between}: {sent:,} bytes per round and {sender}{share}"

@@ -2,44 +2,13 @@
 
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from functools import cached_property
 from itertools import pairwise
 from math import prod
 
-import torch
-from torch import Tensor
-
-from disttrain.parameters import Layout, Unit
+from disttrain.parameters import Fragment as Fragment, Layout, Unit
 
 LEEWAY = 1 / 16
 """The share of a fragment's size by which a cut moves to keep a parameter whole."""
-
-
-@dataclass(frozen=True)
-class Fragment:
-    number: int
-    units: tuple[Unit, ...]  # whole parameters, or some of their rows
-    ranges: tuple[slice, ...]  # the units' places in the flat vector, with neighbours joined
-    lead: int  # local steps by which its rounds close earlier than those of fragment 0
-
-    def of(self, x: Tensor) -> Tensor:
-        """Returns this part of vectors ``[R, d]``: a view if it is contiguous, otherwise a copy."""
-        parts = [x[:, each] for each in self.ranges]
-        return parts[0] if len(parts) == 1 else torch.cat(parts, dim=1)
-
-    def put(self, x: Tensor, part: Tensor) -> None:
-        for each, piece in zip(self.ranges, part.split([each.stop - each.start for each in self.ranges], dim=1), strict=True):
-            x[:, each] = piece.to(x.dtype)
-
-    @cached_property
-    def layout(self) -> Layout:
-        moved, place = [], 0
-        for each in self.ranges:
-            inside = (unit for unit in self.units if each.start <= unit.offset < each.stop)
-            moved += [Unit(unit.name, unit.shape, unit.offset - each.start + place) for unit in inside]
-            place += each.stop - each.start
-        return Layout(tuple(moved), place)
 
 
 def layers_of(layout: Layout) -> dict[str, list[Unit]]:

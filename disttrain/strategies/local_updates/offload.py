@@ -13,9 +13,9 @@ MOST_SHARE = 1 / 3
 """The share of the remaining memory that the state may take. Activations get the rest, for their size is not known yet."""
 
 
-def state_bytes(has_momentum: bool, is_elastic: bool, refines: bool = False) -> int:
+def state_bytes(has_momentum: bool, keeps_old_errors: bool, refines: bool = False) -> int:
     """Returns the most bytes of the state for each parameter."""
-    return STATE_BYTES + VECTOR_BYTES * (has_momentum + is_elastic + refines)
+    return STATE_BYTES + VECTOR_BYTES * (has_momentum + keeps_old_errors + refines)
 
 
 def is_short_of_memory(x: Tensor, state_bytes: int) -> bool:

@@ -22,9 +22,9 @@ class Pull:
     def __init__(self, optimizer: OrthogonalMomentum, engine: LocalUpdates) -> None:
         self.optimizer, self._part, self._whole_fragments = optimizer, engine.part, engine.whole_fragments
         parameters = (each for group in optimizer.param_groups for each in group["params"])
-        named = engine.parameters_abroad
-        by_name = {named[unit.name]: (0, unit) for unit in engine.layout.units if unit.name in named}
-        self.places = by_name | engine.layout.places((each for each in parameters if each not in by_name), engine.x)
+        named = engine.context.parameters_abroad
+        by_name = {named[unit.name]: (0, unit) for unit in engine.whole_layout.units if unit.name in named}
+        self.places = by_name | engine.whole_layout.places((each for each in parameters if each not in by_name), engine.x)
 
     def apply(self, fragment: Fragment, sent: Tensor, mean: Tensor, left_out: list[int], share: float) -> None:
         """Takes the workers' deltas ``[L, d]``, a fragment's mean ``[1, d_f]``, and the rows that are not in it."""
@@ -39,4 +39,6 @@ class Pull:
             if whole.name in here:
                 unit, inside = here[whole.name]
                 deltas[parameter] = unit.of(sent[row]), inside.of(mean[0])
-        self.optimizer.pull_momentum(self._part.at_their_momenta(deltas, fragment, self.optimizer, names), share, first_rows)
+        self.optimizer.pull_momentum(
+            self._part.at_their_momenta(deltas, fragment, self.optimizer.owners, names), share, first_rows
+        )

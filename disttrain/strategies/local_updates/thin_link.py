@@ -30,22 +30,25 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from disttrain.compression import EF14, Compressor, Feedback, LowBit, ScaledSign
+from disttrain.compression.mean import CompressedMean
 from disttrain.compression.sweeps import pieces
 from disttrain.optim import Muon
 from disttrain.optim.muon import OrthogonalMomentum
 from disttrain.parameters import Layout
 from disttrain.strategies.base import strategies
 from disttrain.strategies.local_updates import defaults, refining
-from disttrain.strategies.local_updates.engine import Landing, LocalUpdatesConfig
+from disttrain.strategies.local_updates.engine import Landing, LocalUpdates, LocalUpdatesConfig
 from disttrain.strategies.local_updates.fragments import Fragment, equal_fragments
+from disttrain.strategies.local_updates.late import LateRounds
 from disttrain.strategies.local_updates.offload import is_short_of_memory, state_bytes
 from disttrain.strategies.local_updates.outer import OuterStep
-from disttrain.strategies.local_updates.overshoot import Overshoot
+from disttrain.strategies.local_updates.overshoot import Overshoot, sampled
 from disttrain.strategies.local_updates.pull import Pull
-from disttrain.strategies.local_updates.refined_updates import RefinedUpdates
-from disttrain.strategies.optimizer_kind import OptimizerKind
+from disttrain.strategies.local_updates.refining import RefinedSteps
+from disttrain.strategies.optimizer_kind import OptimizerKind, Steps
+from disttrain.strategies.roles import TrainsOn
 from disttrain.worlds.messages import Attendance, Header
-from disttrain.worlds.world import CPU, World
+from disttrain.worlds.world import CPU, InFlight, World
 
 LAST_EXCHANGES, LAST_EXCHANGES_IN_16_BITS = 3, 8
 """The most exchanges at the end of a run with a compressor. Each sends what the one before has left out."""
@@ -59,32 +62,42 @@ LONG = 0.0
 """Stands for the senders of an exchange with a long delta, which gets a plain step."""
 
 
-class ThinLink(RefinedUpdates):
+class ThinLink(TrainsOn, LocalUpdates):
+    """Uses three parts that send nothing: `late.py`, `refining.py` and `pull.py`."""
+
     is_separable = True
     temporary_copies = 2.0
     optional_state = ("senders", "refined")
     may_retime = False
     """Whether :meth:`retime` may be called; set it before :meth:`begin`."""
+    fewest_steps_to_refine = 0
+    """A new run that is shorter goes without ``refines_steps``; set it before :meth:`begin`."""
+    in_16_bits = False
+    """Whether the run's first worker has such weights."""
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
-        self.in_16_bits = self.weights_have_16_bits or x.element_size() == 2
-        if world.elastic:  # its sites may differ, and must end with the same exchanges
-            self.in_16_bits = world.exchange_facts({"in_16_bits": self.in_16_bits})[0]["in_16_bits"]
+        own = self.context.weights_have_16_bits or x.element_size() == 2
+        self.in_16_bits = world.founders(in_16_bits=own)["in_16_bits"]  # sites may differ, and must end with the same exchanges
         if self.in_16_bits and self.config.has_usual_feedback:
             self.config = self.config.model_copy(update={"feedback": EF14()})
         has_momentum = self.config.leaves_outer_step_open or self.config.outer_momentum > 0
-        needed = state_bytes(has_momentum, world.elastic, self.config.refines_steps)
+        needed = state_bytes(has_momentum, CompressedMean.copies_of_errors(world) > 1, self.config.refines_steps)
         offload = is_short_of_memory(x, needed) if self.config.offload is None else self.config.offload
         self.home = CPU if offload and x.device != CPU else None
         self._senders = torch.full((1, self.num_fragments), world.size // self.group_size, dtype=torch.float64, device="cpu")
         self._pulls: list[Pull] = []
         self._run_pulls = False  # whether the run's first worker does, which decides the outer step of all
         self._steps_are = defaults.Steps.PROPORTIONAL
-        self._has_adapters = defaults.has_adapters(layout)
+        self._has_adapters = defaults.has_adapters(world.part.whole(layout))
         self._ending: set[int] = set()  # the fragments whose exchanges are no rounds any more, and get a plain mean
         self._is_draining = False
         self._fit_outer(0)
         super().begin(x, layout, world, seed)
+        if not hasattr(self, "_refines"):  # a restored state may have overruled the config
+            is_long = not self.context.total_steps or self.context.total_steps >= self.fewest_steps_to_refine
+            self._refines = torch.tensor([[self.config.refines_steps and is_long]], device=CPU)
+        self._late = LateRounds(self)
+        self.backlog, self._refined = self._late.backlog, RefinedSteps(self, self._late, self._refines)
         if self.config.leaves_outer_step_open:  # the optimizer, and later rounds, may need it
             self.momentum = torch.zeros_like(self.anchor)
         # D, while it is on its way. Few bits need no more than bfloat16: what it rounds off stays in x, for the next delta.
@@ -99,10 +112,11 @@ class ThinLink(RefinedUpdates):
         return equal_fragments(layout, self.num_fragments, self.period)
 
     def follow(self, optimizer: Optimizer) -> None:
-        super().follow(optimizer)
-        kind = self.soundness.optimizer or OptimizerKind.of(optimizer)
+        if Steps.of(optimizer) is Steps.NORMALISED:
+            self.expect_adams_steps()
+        kind = self.context.soundness.optimizer or OptimizerKind.of(optimizer)
         self._steps_are = kind.steps
-        may_pull = self.config.momentum_pull != 0 and not self.sharded
+        may_pull = self.config.momentum_pull != 0 and self.part.has_all_rows
         self._run_pulls = kind.is_muon and may_pull
         if not isinstance(optimizer, OrthogonalMomentum):
             if self.config.momentum_pull and not kind.is_muon:
@@ -111,6 +125,9 @@ class ThinLink(RefinedUpdates):
         elif may_pull and (pull := Pull(optimizer, self)).places:
             self._pulls.append(pull)
         self._fit_outer(0)
+
+    def expect_adams_steps(self) -> None:
+        self._refined.expect_adams_steps(self.in_16_bits or self.context.weights_have_16_bits or self.x.element_size() == 2)
 
     @property
     def _pull(self) -> float:
@@ -126,9 +143,11 @@ class ThinLink(RefinedUpdates):
         if self._is_plain(number):
             self.outer = OuterStep()
         elif self._chooses_long_steps and self._deltas_are_refined:
-            self.outer = defaults.for_refined(senders, self.period, self.total_steps, self._has_adapters)
+            self.outer = defaults.for_refined(senders, self.period, self.context.total_steps, self._has_adapters)
         elif self._chooses_long_steps:
-            self.outer = defaults.for_fragments(senders, self._steps_are, self.period, self.total_steps, self._has_adapters)
+            self.outer = defaults.for_fragments(
+                senders, self._steps_are, self.period, self.context.total_steps, self._has_adapters
+            )
         else:
             self.outer = config.outer if config.sets_outer_step else defaults.for_whole_models(senders, self._run_pulls)
 
@@ -161,6 +180,25 @@ class ThinLink(RefinedUpdates):
 
     # --- a round -----------------------------------------------------------------------------------------------------
 
+    def open(self) -> None:
+        super().open()
+        self._refined.begin_sums()
+
+    def count_step(self, is_missed: bool = False, row: int = 0) -> None:
+        if self.backlog is not None and not is_missed:
+            self.backlog.count_step(row)
+            self._refined.after_own_step(row)
+
+    @property
+    def flights_due(self) -> list[InFlight]:
+        tick = self.steps + 1
+        turns = enumerate(zip(self.timetable.ages(tick), self.timetable.landings(tick), strict=True))
+        return self._pending.flights(number for number, (age, lands) in turns if lands or not age)
+
+    def after_step(self) -> None:
+        self._refined.before_tick()
+        super().after_step()
+
     def close(self, fragment: Fragment) -> None:
         self.land(fragment)  # if its delay is a whole round
         sent = fragment.of(self.sent)  # a view, for our fragments are contiguous
@@ -171,7 +209,7 @@ class ThinLink(RefinedUpdates):
                 self._go_to_the_anchor(fragment)
 
     def _describe(self, fragment: Fragment) -> Header:
-        number, work, update = super()._describe(fragment)
+        number, work, update = self._late.describe(super()._describe(fragment))
         return Header(number, work, update and update._replace(may_be_late=not self._is_draining))
 
     def note_arrival(self, fragment: Fragment, attendance: Attendance) -> None:
@@ -189,17 +227,17 @@ class ThinLink(RefinedUpdates):
 
     def apply(self, fragment: Fragment, mean: Tensor) -> Tensor:
         low, high = mean.aminmax()  # a norm might round differently on another host, and drain() would hang
-        self._latest[:, fragment.number] = self.part.largest(torch.maximum(-low, high))
+        self._latest[:, fragment.number] = self.world.site.max(torch.maximum(-low, high))
         self._largest[:, fragment.number].clamp_(min=self._latest[:, fragment.number])
         self._fit_outer(fragment.number)
         if self._chooses_long_steps and self._overshoots(fragment, mean):
             self.outer = OuterStep()
             fragment.of(self.momentum).zero_()
-        left_out, apart = self._note_landing(fragment)
+        left_out, apart = self._late.note_landing(fragment)
         if self._pull and not self._is_plain(fragment.number):
             for pull in self._pulls:
                 pull.apply(fragment, self.sent, mean, left_out, self._pull)
-        self.outer.shape_(mean, fragment.layout, self.x.device, self.layout.d)
+        self.outer.shape_(mean, fragment.layout, self.x.device, self.whole_layout.d)
         direction = super().apply(fragment, mean)
         sent = fragment.of(self.sent)
         for row in left_out:  # it takes back nothing, so its work is part of its next delta
@@ -208,25 +246,25 @@ class ThinLink(RefinedUpdates):
             shift = sent[:, piece].to(self.dtype, copy=True).sub_(direction[:, piece], alpha=self.outer.lr)
             for row in apart:
                 shift[row].zero_()
-            for x in map(fragment.of, self._moved):
+            for x in map(fragment.of, self._refined.moved):
                 x[:, piece].add_(shift.to(x.device))
         if self._errors_fade and float(self._senders[0, fragment.number]) == LONG and fragment.number not in self._ending:
             self._keep_what_was_not_sent(fragment)
         return direction
 
     def _overshoots(self, fragment: Fragment, mean: Tensor) -> bool:
-        return self._overshoot.is_shown_by(fragment.number, self.part.for_overshoot(fragment, mean), self.outer.lr)
+        return self._overshoot.is_shown_by(fragment.number, self.part.sample(fragment, mean, sampled), self.outer.lr)
 
     def _keep_what_was_not_sent(self, fragment: Fragment) -> None:
         """Moves the errors of long deltas into the workers' models. They would fade before they are learned again."""
         compressed = self._means[fragment.number]
-        for x in map(fragment.of, self._moved):
+        for x in map(fragment.of, self._refined.moved):
             for unit in compressed.layout.units:
                 unit.flat(x).sub_(compressed.memory.of(unit)["error"].to(x.device))
         compressed.forget_errors()
 
     def _go_to_the_anchor(self, fragment: Fragment) -> None:
-        for x in map(fragment.of, self._moved):
+        for x in map(fragment.of, self._refined.moved):
             x.copy_(fragment.of(self.anchor))
 
     # --- the end -----------------------------------------------------------------------------------------------------
@@ -269,19 +307,49 @@ class ThinLink(RefinedUpdates):
                 compressed.holds_errors = False
                 if not fades and steps == 0:
                     continue  # nothing has changed since the last round, so all errors were held back
-            if not self.sharded and (self._latest <= NEGLIGIBLE * self._largest)[0, fragment.number]:  # shards would disagree
-                break
+            if self.part.has_all_rows and (self._latest <= NEGLIGIBLE * self._largest)[0, fragment.number]:
+                break  # workers with other rows would disagree
+
+    # --- other weights -----------------------------------------------------------------------------------------------
+
+    def join(self) -> None:
+        super().join()
+        self._late.clear()
+        self._refined.begin_sums()
+
+    def rejoin(self, row: int = 0) -> bool:
+        keeps_its_model = self._late.rejoin(row)
+        self._refined.begin_sums(row)
+        return keeps_its_model
+
+    def recover(self) -> None:
+        if self.backlog is not None:
+            self._pending.settle()  # late exchanges hold this worker's tensors too
+        super().recover()
 
     def restart(self, origin: Tensor) -> None:
         super().restart(origin)
+        self._refined.begin_sums()
         self._ending.clear()
         self._is_draining = False
         self._largest.zero_()
 
+    # --- what leaves the strategy ------------------------------------------------------------------------------------
+
+    @property
+    def lag(self) -> int:
+        return max(super().lag, 0 if self.backlog is None else self.backlog.longest())
+
+    def backlog_state(self) -> dict[str, Any] | None:
+        return self._late.state(self._pending.settled_slots)
+
+    def restore_backlog(self, saved: dict[str, Any] | None) -> None:
+        self._late.restore(saved, self._pending.settled_slots)
+
     def settle(self) -> None:
         super().settle()
         if self.may_retime:  # exchanges of an earlier delay may be in flight
-            self._pending.settle(waits=self.backlog is None, agreed=self.part.agreed)
+            self._pending.settle(waits=self.backlog is None, site=self.world.site)
 
     @property
     def description(self) -> str:
@@ -298,7 +366,7 @@ class ThinLink(RefinedUpdates):
 
     @property
     def _refining_note(self) -> str:
-        return "" if self.refiner is None else f"workers make every {refining.STEPS} steps of a round isotropic"
+        return "" if self._refined.refiner is None else f"workers make every {refining.STEPS} steps of a round isotropic"
 
     @property
     def _offload_note(self) -> str:
@@ -307,7 +375,7 @@ class ThinLink(RefinedUpdates):
 
     @property
     def warning(self) -> str:
-        if not (self.config.waits or self.world.elastic or self.may_retime):
+        if self._late.waits_against_the_config and not self.may_retime:
             return "strategy.waits=false is for elastic runs: these workers wait for a late round"
         if self._chooses_long_steps:  # which give way to plain ones if they overshoot
             return ""
@@ -325,7 +393,7 @@ class ThinLink(RefinedUpdates):
 
     @property
     def local(self) -> dict[str, Tensor]:
-        return super().local | {"sent": self.sent}
+        return super().local | self._refined.local | {"sent": self.sent}
 
 
 @strategies.register

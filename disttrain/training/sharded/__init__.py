@@ -1,6 +1,5 @@
 """``training.sharding=fsdp``: several processes are one worker of a run.
 
-The first process has the worker's session (`session.py`): it reads the data, meets the other workers and keeps the records.
-Whatever touches the model is a task of all processes: its state and its files (`process.py`), and its passes (`compute.py`).
-`driver/sharded/` has their parts of the strategy.
+Each has a session of its own, and makes the same calls. Only the leader meets the other workers, and writes the records.
+Begin with `process.py`. `driver/sharded/` has their parts of the strategy.
 """

@@ -20,7 +20,7 @@ MODEL = 8 * D
 
 def trained(strategy, n, steps, seed=0):
     """Bytes of worker 0 for models, and after which steps it sent any."""
-    strategy.total_steps = steps
+    strategy.context.total_steps = steps
     begun(strategy, n, start(seed, D))
     gradient, spoken = quadratic(seed, n, D), []
     for step in range(1, steps + 1):
@@ -72,7 +72,7 @@ def test_in_a_run():
 def test_a_strategy_that_sends_more_affords_less():
     gradient, x0 = quadratic(0, 4, D), start(0, D)
     strategy = GradientTrackingConfig(topology=RingConfig(), communication=BudgetConfig(bytes=3 * 4 * MODEL), merge=False).build()
-    strategy.total_steps = 10
+    strategy.context.total_steps = 10
     track(strategy, gradient, x0, 4)
     assert strategy.world.traffic.wire_bytes == 3 * 4 * MODEL
     assert "; in 3 of 10 rounds" in strategy.description
@@ -103,7 +103,7 @@ def test_too_small_a_budget():
 
 
 def test_without_a_number_of_steps():
-    with pytest.raises(ValueError, match="set the strategy's total_steps before begin"):
+    with pytest.raises(ValueError, match="total_steps before begin"):
         begun(DPSGDConfig(topology=RingConfig(), communication=BudgetConfig(bytes=1000)), 3, np.zeros(D))
     assert SometimesConfig().fitted(None, 1, 10, 10) == SometimesConfig()
 

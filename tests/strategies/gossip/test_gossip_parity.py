@@ -32,7 +32,7 @@ class Budgeted(DPSGDConfig):
 
     def build(self) -> DPSGD:
         strategy = super().build()
-        strategy.total_steps = STEPS
+        strategy.context.total_steps = STEPS
         return strategy
 
 

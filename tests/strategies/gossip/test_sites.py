@@ -20,7 +20,7 @@ STEPS = 7
 
 def engine(config, num_workers):
     strategy = config.build()
-    strategy.total_steps = STEPS
+    strategy.context.total_steps = STEPS
     return Engine(Replicas(build_model(), num_workers), strategy, StackedWorld(num_workers, debug=True), build_optimizer)
 
 

@@ -7,6 +7,7 @@ from torch import nn
 from disttrain.parameters import Layout, Unit
 from disttrain.strategies import ThinLinkConfig
 from disttrain.strategies.local_updates.refining import refined
+from disttrain.strategies.roles import counted_steps
 from disttrain.worlds import StackedWorld
 from disttrain.worlds.recorded_world import RecordedWorld
 
@@ -16,7 +17,7 @@ EXACT = {"compressor": {"name": "identity"}}
 
 def begun(optimizer=torch.optim.SGD, rows=(0, 1), **settings):
     strategy = ThinLinkConfig(period=4, delay=1, waits=False, **settings).build()
-    strategy.may_be_late = True
+    strategy.context.may_be_late = True
     strategy.begin(torch.zeros(2, LAYOUT.d), LAYOUT, RecordedWorld([0, 1], 2, lambda _: rows))
     strategy.follow(optimizer([nn.Parameter(torch.zeros(1))]))
     return strategy
@@ -89,7 +90,7 @@ def test_a_worker_that_saved_at_another_tick_than_the_shared_state_keeps_its_mod
     tick(strategy, 4)
     strategy.settle()
     strategy.restore_backlog(saved)
-    assert strategy.counted_steps == 4
+    assert counted_steps(strategy) == 4
     tick(strategy, 1)
     assert (strategy.anchor.unique().item(), strategy.x[0].unique().item()) == (8, 4)
 

@@ -87,5 +87,6 @@ def test_a_checkpoint_adds_at_most_a_byte_for_each_parameter(name, settings, dty
 
 def test_auto_needs_no_more_than_is_reckoned_with_and_can_be_told_to_offload():
     with FakeCuda(counts_memory=True) as gpu:
-        assert 12 < begun(AutoConfig(), gpu)[1] <= state_bytes(has_momentum=True, is_elastic=False) - 3.9  # without the mean
+        without_the_mean = state_bytes(has_momentum=True, keeps_old_errors=False) - 3.9
+        assert 12 < begun(AutoConfig(), gpu)[1] <= without_the_mean
         assert begun(AutoConfig(offload=True), gpu)[1] < 0.1

@@ -107,7 +107,7 @@ def test_entries_that_are_frozen_later_come_to_rest():
 )
 def test_who_refines_and_with_which_outer_step(optimizer, dtype, workers, period, outer, refines):
     strategy = ThinLinkConfig(period=period, fragments=8, refines_steps=True).build()
-    strategy.total_steps = 2000
+    strategy.context.total_steps = 2000
     Engine(Replicas(parity.build_model().to(dtype), workers), strategy, StackedWorld(workers), optimizer.build)
     assert strategy.outer.description == outer
     assert ("every 4 steps" in strategy.description) == ("refined" in strategy.local) == refines
@@ -124,7 +124,7 @@ def test_rows_and_processes_agree(workers):
 
 def attached_to(config, world, device="cpu", steps=None):
     module, strategy = parity.build_model().to(device), config.build()
-    strategy.total_steps = steps
+    strategy.context.total_steps = steps
     attached = attach(module, strategy, world)
     attached.follow(adamw(module))
     return attached

@@ -80,7 +80,7 @@ def test_an_exchange_gets_the_time_until_the_next_one(given, delay):
 )
 def test_the_outer_step_fits_the_optimizer_and_the_number_of_rounds(optimizer, workers, steps, said):
     strategy = ThinLinkConfig(period=32, fragments=8).build()
-    strategy.total_steps = steps
+    strategy.context.total_steps = steps
     Engine(Replicas(parity.build_model(), workers), strategy, StackedWorld(workers), optimizer.build)
     assert strategy.description.endswith(f"; {said}")
     assert not strategy.warning

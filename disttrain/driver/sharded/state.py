@@ -1,0 +1,113 @@
+"""Finds the parameters in a strategy's state. So checkpoints and snapshots do not depend on which process keeps them."""
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from torch import Tensor
+
+from disttrain.driver.sharded.division import Division
+from disttrain.parameters import Fragment
+from disttrain.strategies.base import Strategy
+from disttrain.strategies.roles import Blocks, HasBlocks
+from disttrain.worlds.part import FILLER
+from disttrain.worlds.site_group import ShardGroup
+
+States = Mapping[str, Tensor]
+
+
+class Place(NamedTuple):
+    """The rows of a parameter in a fragment. ``repeat`` counts the earlier blocks of a state with the same fragment."""
+
+    parameter: str
+    fragment: int
+    repeat: int
+
+
+def columns(fragments: Sequence[Fragment], blocks: Blocks | None) -> tuple[dict[Place, slice], int]:
+    """Returns where a state has each parameter, and its width. Without ``blocks``, it is laid out as the vector."""
+    if blocks is None:
+        units = [(unit, fragment.number) for fragment in fragments for unit in fragment.units]
+        places = {Place(unit.name, number, 0): slice(unit.offset, unit.offset + unit.numel) for unit, number in units}
+        return places, sum(fragment.layout.d for fragment in fragments)
+    places, width = {}, 0
+    for at, number in enumerate(blocks.fragments):
+        layout, start, repeat = fragments[number].layout, width, blocks.fragments[:at].count(number)
+        for unit in layout.units:
+            first = width if blocks.is_packed else start + unit.offset
+            width = first + unit.numel
+            places[Place(unit.name, number, repeat)] = slice(first, width)
+        width = width if blocks.is_packed else start + layout.d
+    return places, width
+
+
+class DividedState:
+    """The state of a ``strategy`` that has begun. Entries that grow with the model are *divided*, and the others *small*."""
+
+    def __init__(self, strategy: Strategy, division: Division, site: ShardGroup) -> None:
+        self._strategy, self._division, self._site = strategy, division, site
+        states = strategy.shared | strategy.local
+        # In one process, a small state may be as wide as the vector by chance.
+        self._never_divided = {name for name, each in states.items() if site.any(not self._is_like_x(each))}
+
+    def _is_like_x(self, state: Tensor) -> bool:
+        return state.is_floating_point() and state.shape[1:] == self._strategy.x.shape[1:]
+
+    def _divided(self, states: States) -> dict[str, Blocks | None]:
+        blocks = self._strategy.blocks if isinstance(self._strategy, HasBlocks) else {}
+        like_x = {name: None for name, each in states.items() if name not in self._never_divided and self._is_like_x(each)}
+        return like_x | {name: blocks[name] for name in states if name in blocks}
+
+    def small(self, states: States) -> dict[str, Tensor]:
+        divided = self._divided(states)
+        return {name: each for name, each in states.items() if name not in divided and each.numel()}
+
+    def pieces(self, states: States) -> dict[str, Tensor]:
+        """Returns views of the divided states, for each parameter that this process keeps. No division changes their names."""
+        pieces = {}
+        for name, blocks in self._divided(states).items():
+            kind = name if blocks is None else name.partition(".")[0]  # the rest is the fragment's number
+            for (parameter, fragment, repeat), place in columns(self._division.kept[self._site.rank], blocks)[0].items():
+                if parameter != FILLER:
+                    pieces[f"{kind}{f' {repeat}' * bool(repeat)} of {parameter} in fragment {fragment}"] = states[name][:, place]
+        return pieces
+
+    # --- the states of a whole model, which only the leader has ------------------------------------------------------
+
+    def outline(self, states: States) -> dict[str, Tensor]:
+        """Returns tensors with the shapes that ``states`` have for a whole model. The divided ones have no memory."""
+        widths = {name: columns(self._division.whole, blocks)[1] for name, blocks in self._divided(states).items()}
+        return {**states, **{name: states[name].new_empty(1, width, device="meta") for name, width in widths.items()}}
+
+    def gather(self, states: States) -> dict[str, Tensor]:
+        """Returns whole copies in the host's memory. The result of a follower means nothing."""
+        site, wholes = self._site, dict(states)
+        for name, blocks in self._divided(states).items():
+            if site.is_leader:
+                wholes[name] = states[name].new_zeros(1, columns(self._division.whole, blocks)[1], device="cpu")
+            for keeper, kept, place in self._moves(blocks):
+                if not site.is_leader:
+                    site.send(states[name][:, kept], 0)
+                else:
+                    wholes[name][:, place] = site.receive(keeper) if keeper else states[name][:, kept]
+        return wholes
+
+    def overwrite(self, states: States, wholes: States) -> None:
+        """Gives ``states`` their parts of the leader's ``wholes``."""
+        site, small = self._site, self.small(states)
+        leaders = site.from_leader(lambda: {name: wholes[name] for name in small})
+        for name, values in leaders.items():
+            small[name].copy_(values)
+        for name, blocks in self._divided(states).items():
+            for keeper, kept, place in self._moves(blocks):
+                values = wholes[name][:, place] if site.is_leader else site.receive(0)
+                if keeper == site.rank:
+                    states[name][:, kept].copy_(values)
+                else:
+                    site.send(values, keeper)
+
+    def _moves(self, blocks: Blocks | None) -> list[tuple[int, slice, slice]]:
+        """Returns keeper, columns there, and columns in the whole, for the parameters whose moves this process has a part in."""
+        site, whole = self._site, columns(self._division.whole, blocks)[0]
+        keepers = range(site.size) if site.is_leader else [site.rank]
+        kept = ((keeper, *item) for keeper in keepers for item in columns(self._division.kept[keeper], blocks)[0].items())
+        return [(keeper, there, whole[place]) for keeper, place, there in kept if place.parameter != FILLER]

@@ -1,0 +1,25 @@
+"""Gives a strategy whose config says ``runs_anywhere`` the world in which its plain ``mean`` works in every kind of run."""
+
+import torch
+
+from disttrain.strategies.base import Strategy
+from disttrain.worlds.messages import Header
+from disttrain.worlds.update_world import UpdateWorld
+from disttrain.worlds.world import World
+
+
+def runs_anywhere(strategy: Strategy) -> bool:
+    return bool(getattr(strategy.config, "runs_anywhere", False))
+
+
+def world_for(strategy: Strategy, world: World) -> World:
+    """Returns the world with which a strategy is to begin. Raises a ValueError if it cannot keep its config's promise."""
+    if not runs_anywhere(strategy):
+        return world
+    if not strategy.lockstep or strategy.reduces_gradients:
+        raise ValueError("runs_anywhere = True is for a strategy with lockstep = True that exchanges no gradients: remove it")
+
+    def describe() -> tuple[Header, torch.Size]:
+        return world.header(0, None, lambda: strategy.context.soundness.next_update(0, strategy.evaluation())), strategy.x.shape
+
+    return UpdateWorld(world, describe, strategy.context.soundness.note)

@@ -1,0 +1,51 @@
+"""The facts of a run that the driver gives a strategy."""
+
+from collections.abc import Callable, Mapping
+from functools import cached_property
+from typing import Any
+
+from torch import Tensor
+
+from disttrain.log import logger
+from disttrain.strategies.soundness import Soundness
+from disttrain.worlds.timer import StepTimer
+from disttrain.worlds.world import World
+
+
+class RunContext:
+    """The driver sets these before the strategy begins, unless they say otherwise.
+
+    Attributes:
+        find_unused_parameters: whether a parameter may go without a gradient in a step.
+        soundness: the driver counts steps on it, and finds there whether a guard has left out this worker's update.
+    """
+
+    total_steps: int | None = None
+    """Local steps of the whole run, if they are known."""
+    weights_have_16_bits = False
+    """Whether most weights have 16 bits, even if the vector is wider."""
+    parameters_abroad: Mapping[str, Tensor] = {}
+    """The module's parameters on another device than the vector, as on a Mac, by their names. The vector has only copies."""
+    may_average_gradients = True
+    """Whether the loop lets torch average gradients, for a strategy that has the choice."""
+    may_be_late = False
+    """Whether the driver can put off ``after_step`` while a round is late."""
+    gradient_weights: Tensor | None = None
+    """float64 ``[L]``, set before each backward: the factor of each worker's gradient before gradients are averaged. Those that
+    are averaged together have a mean of 1. None: all count equally."""
+    loss_scale: Callable[[], float] | None = None
+    """Returns the GradScaler's factor of this step's loss. A strategy that stores gradients must divide them by it."""
+
+    def __init__(self, config: Any) -> None:
+        self.tell: Callable[[str], None] = logger.info
+        """Shows the user a choice that is made during the run."""
+        self.find_unused_parameters: bool = getattr(config, "find_unused_parameters", False)
+        self.soundness = Soundness(has_limits=getattr(config, "guard", True))
+
+    def begin(self, world: World) -> None:
+        self._traffic, self.soundness.measure = world.traffic, world.part.measure
+
+    @cached_property
+    def step_timer(self) -> StepTimer:
+        """The one timer of this worker's steps, once the strategy has begun. The driver counts steps on it."""
+        return StepTimer(self._traffic)

@@ -1,0 +1,72 @@
+"""The base of worlds that change a few things of another one."""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from torch import Tensor
+
+from disttrain.worlds.site_group import Value
+from disttrain.worlds.world import Lane, MixingRound, World
+
+
+class WorldAround(World):
+    """Has the workers of the ``inner`` world, and makes every exchange there, through :meth:`once`."""
+
+    def __init__(self, inner: World) -> None:
+        self.inner = inner
+        self.size, self.rank, self.ids, self.positions = inner.size, inner.rank, inner.ids, inner.positions
+        self.traffic, self.debug, self.device = inner.traffic, inner.debug, inner.device
+        self.elastic, self.is_private, self.is_newcomer = inner.elastic, inner.is_private, inner.is_newcomer
+        self.bills_requests, self.site, self.part = inner.bills_requests, inner.site, inner.part
+
+    @property
+    def side(self) -> World:
+        return self.inner
+
+    def once(self, act: Callable[[World], Value]) -> Value:
+        return self.inner.once(act)
+
+    def lane(self, name: str, ranks: Sequence[int] | None = None, in_step: bool = False) -> Lane:
+        return self.inner.lane(name, ranks, in_step)
+
+    def label(self, worker: int) -> str:
+        return self.inner.label(worker)
+
+    @property
+    def own_label(self) -> str:
+        return self.inner.own_label
+
+    @property
+    def members(self) -> list[int]:
+        return self.inner.members
+
+    @property
+    def leads(self) -> bool:
+        return self.site.is_leader and self.inner.leads
+
+    def give_up(self, reason: str) -> None:
+        self.inner.give_up(reason)
+
+    def exchange_facts(self, facts: dict[str, Any]) -> list[dict[str, Any]]:
+        return self.once(lambda world: world.exchange_facts(facts))
+
+    def exchange(self, x: Tensor, round: MixingRound) -> Tensor:
+        return self.once(lambda world: world.exchange(x, round)).to(x.device)
+
+    def _call(self, name: str, x: Tensor, wire_bytes: int | None, primitive: Callable[[Tensor], Tensor]) -> Tensor:
+        return primitive(x).to(x.device)  # the inner world counts the bytes
+
+    def _mean(self, x: Tensor) -> Tensor:
+        return self.once(lambda world: world.mean(x))
+
+    def _gather(self, x: Tensor) -> Tensor:
+        return self.once(lambda world: world.gather(x))
+
+    def _transpose(self, x: Tensor) -> Tensor:
+        return self.once(lambda world: world.transpose(x))
+
+    def _broadcast(self, x: Tensor) -> Tensor:
+        return self.once(lambda world: world.broadcast(x))
+
+    def _exchange(self, x: Tensor, senders: Tensor, receivers: list[int]) -> Tensor:
+        raise TypeError("this world exchanges only with peers that all workers know: call exchange()")

@@ -1,0 +1,132 @@
+"""The processes of one worker. All run the same code, and the leader decides whatever depends on a clock, a file or the hub."""
+
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from disttrain.errors import UserError
+from disttrain.worlds.packing import pack, unpack
+from disttrain.worlds.process_groups import new_group
+from disttrain.wrapping import replaced
+
+Value = TypeVar("Value")
+WAIT_FOR_THE_LEADER = timedelta(days=1)
+"""The leader has limits of its own for its waits."""
+MAIN = 0
+"""The channel of the loop's thread. Every lane needs one of its own."""
+
+
+class SiteGroup:
+    """A worker of one process. In a :class:`ShardGroup`, all processes must make the same calls, from the loop's thread."""
+
+    rank, size = 0, 1
+
+    @property
+    def is_leader(self) -> bool:
+        return self.rank == 0
+
+    def from_leader(self, act: Callable[[], Value]) -> Value:
+        """Calls ``act`` in the leader alone, and returns its result in all processes. All raise its UserError.
+
+        The result may have tensors, plain values and their containers. ``act`` must need no other process of the worker.
+        """
+        return act()
+
+    def sum(self, own: Tensor) -> Tensor:
+        return own
+
+    def max(self, own: Tensor) -> Tensor:
+        return own
+
+    def any(self, own: bool) -> bool:
+        return own
+
+
+class ShardGroup(SiteGroup):
+    """The processes that share a sharded model, in a gloo ``group`` that serves nothing else; by default, all."""
+
+    def __init__(self, group: dist.ProcessGroup | None = None) -> None:
+        self.group = group or new_group(None, WAIT_FOR_THE_LEADER)
+        self.ranks = dist.get_process_group_ranks(self.group)
+        self.rank, self.size = dist.get_rank(self.group), len(self.ranks)
+        self.followers = range(1, self.size)
+        self._leader_is_alone = False
+        self._failure: BaseException | None = None
+
+    def from_leader(self, act: Callable[[], Value]) -> Value:
+        if self._leader_is_alone:
+            return act()
+        self.check_in_step()
+        try:
+            with replaced(self, "_leader_is_alone", True):
+                return self.answer(act) if self.is_leader else self.await_answer()
+        except BaseException as error:
+            self._failure = None if isinstance(error, UserError) else error  # the followers learn of it when the leader ends
+            raise
+
+    def check_in_step(self) -> None:
+        """Raises a RuntimeError in place of a wait for processes that are somewhere else."""
+        if self._failure is not None:
+            raise RuntimeError("an earlier error has put this site's processes out of step: start it again") from self._failure
+        if self._leader_is_alone:
+            raise RuntimeError("a call inside from_leader() needs the site's other processes, which wait for its result")
+
+    def sum(self, own: Tensor) -> Tensor:
+        return self._reduced(own, dist.ReduceOp.SUM)
+
+    def max(self, own: Tensor) -> Tensor:
+        return self._reduced(own, dist.ReduceOp.MAX)
+
+    def any(self, own: bool) -> bool:
+        return bool(self.max(torch.tensor(int(own), device="cpu")))
+
+    def _reduced(self, own: Tensor, operation: Any) -> Tensor:
+        self.check_in_step()
+        result = own.to("cpu", copy=True)
+        dist.all_reduce(result, operation, group=self.group)
+        return result.to(own.device)
+
+    # --- messages between two processes, which any thread may send on its own channel --------------------------------
+
+    def answer(
+        self, act: Callable[[], Value], channel: int = MAIN, part_for: Callable[[Value, int], Any] = lambda value, _: value
+    ) -> Value:
+        """Runs in the leader: sends each follower its part of the result of ``act``, or the UserError."""
+        try:
+            result = act()
+        except UserError as error:
+            for rank in self.followers:
+                self.send((None, str(error)), rank, channel)
+            raise
+        for rank in self.followers:
+            self.send((part_for(result, rank), None), rank, channel)
+        return result
+
+    def await_answer(self, channel: int = MAIN) -> Any:
+        result, complaint = self.receive(0, channel)
+        if complaint is not None:
+            raise UserError(complaint)
+        return result
+
+    def collect(self, own: Any, channel: int = MAIN) -> list[Any]:
+        """Returns every process's value in the leader, and nothing in the followers."""
+        if self.is_leader:
+            return [own, *(self.receive(rank, channel) for rank in self.followers)]
+        self.send(own, 0, channel)
+        return []
+
+    def send(self, value: Any, rank: int, channel: int = MAIN) -> None:
+        data = torch.frombuffer(bytearray(pack(value)), dtype=torch.uint8)
+        for each in (torch.tensor([len(data)], device="cpu"), data):
+            dist.send(each, self.ranks[rank], self.group, channel)
+
+    def receive(self, rank: int, channel: int = MAIN) -> Any:
+        size = torch.zeros(1, dtype=torch.int64, device="cpu")
+        dist.recv(size, self.ranks[rank], self.group, channel)
+        data = torch.empty(int(size), dtype=torch.uint8, device="cpu")
+        dist.recv(data, self.ranks[rank], self.group, channel)
+        return unpack(data.numpy().tobytes())

@@ -1,0 +1,243 @@
+"""A sharded worker as a world. Each of its processes runs the strategy on the parameters that it keeps, and sees all workers.
+
+Only the leader is connected to the other workers.
+
+- An *update* is joined there to the message of a whole model, and each process gets its part of the result. So no payload shows
+  how a worker is sharded.
+- Any other exchange sends the leader's row, and all processes get its result.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import asdict
+from functools import partial, wraps
+from typing import Any
+from weakref import WeakSet
+
+import torch
+from torch import Tensor
+
+from disttrain.parameters import Fragment, Layout
+from disttrain.worlds.around import WorldAround
+from disttrain.worlds.messages import ONE_VECTOR, Attendance, Codec, Message, Refusal, Result
+from disttrain.worlds.part import FILLER, ModelPart
+from disttrain.worlds.pipelined_lane import PipelinedLane
+from disttrain.worlds.site_group import MAIN, ShardGroup, Value
+from disttrain.worlds.stacked_world import StackedWorld
+from disttrain.worlds.torch_world import TorchLane
+from disttrain.worlds.weighing import Weights
+from disttrain.worlds.world import InFlight, Lane, MixingRound, World
+
+OF_THE_RUN = ("size", "rank", "ids", "positions", "elastic", "is_private", "is_newcomer", "bills_requests")
+"""The attributes that followers take from the leader's world."""
+
+
+class SiteWorld(WorldAround):
+    """The run's workers, for one process of a ``site``. The leader brings their world as ``outer``, and a follower None.
+
+    Attributes:
+        on_start: runs in a follower whenever a job starts, for what the leader's lane then needs of all processes.
+    """
+
+    site: ShardGroup
+
+    def __init__(self, site: ShardGroup, outer: World | None, device: torch.device) -> None:
+        super().__init__(outer or StackedWorld(1))  # a follower exchanges nothing in its inner world
+        self.site, self.device = site, device
+        vars(self).update(site.from_leader(lambda: {name: getattr(outer, name) for name in OF_THE_RUN}))
+        self.on_start: Callable[[], object] = lambda: None
+        self.whole: Sequence[Fragment] = ()
+        self.kept: Sequence[Sequence[Fragment]] = ()
+        self._lanes: list[SiteLane] = []
+        self._num_parts = site.from_leader(lambda: self.inner.num_parts)
+
+    def divide(self, part: ModelPart, whole: Sequence[Fragment], kept: Sequence[Sequence[Fragment]]) -> None:
+        """Takes this process's ``part`` of the ``whole`` fragments, and what each process has ``kept`` of them."""
+        self.part, self.whole, self.kept = part, whole, kept
+
+    @property
+    def side(self) -> World:
+        return self
+
+    @property
+    def outer(self) -> World:
+        return self.inner
+
+    @property
+    def members(self) -> list[int]:
+        """Only the leader knows those of an elastic run."""
+        return self.inner.members if self.site.is_leader else list(range(self.size))
+
+    @property
+    def num_parts(self) -> int:
+        return self._num_parts
+
+    def note_members(self) -> None:
+        """Tells all processes what the batches of the next step depend on."""
+        self._num_parts, self.lacks_founders = self.site.from_leader(lambda: (self.inner.num_parts, self.inner.lacks_founders))
+
+    def once(self, act: Callable[[World], Value]) -> Value:
+        return self.site.from_leader(lambda: act(self.inner))
+
+    def lane(self, name: str, ranks: Sequence[int] | None = None, in_step: bool = False) -> Lane:
+        if ranks is not None:
+            raise ValueError("sharded workers have no lanes for groups of them")
+        if not (self.elastic and self._lanes):  # all lanes of an elastic run are one
+            lane = self.inner.lane(name) if self.site.is_leader else _FollowersLane(self, name)
+            assert isinstance(lane, TorchLane)
+            self._lanes.append(SiteLane(self, lane, channel=MAIN + 1 + len(self._lanes)))
+        return self._lanes[-1]
+
+    def for_updates(self, name: str) -> World:
+        return self.lane(name)
+
+    def exchange_update(self, message: Message) -> Result:
+        raise TypeError("a sharded worker exchanges its updates on a lane")
+
+    def await_jobs(self, seconds: float) -> None:
+        """Waits for each job in flight, for so long at most, and takes no result."""
+        for flight in [flight for lane in self._lanes for flight in lane.flights]:
+            flight.wait(seconds)
+
+
+class _FollowersLane(PipelinedLane):
+    """Runs a follower's jobs as the leader's lane runs its own. It has no primitives."""
+
+    def __init__(self, world: SiteWorld, name: str) -> None:
+        vars(self).update({each: getattr(world, each) for each in OF_THE_RUN})
+        self.traffic, self.debug, self.device = world.traffic, world.debug, world.device
+        self._open(name)
+
+    @property
+    def has_nccl(self) -> bool:
+        return False
+
+
+class SiteLane(WorldAround, Lane):
+    """A lane of a :class:`SiteWorld`. The jobs of its processes talk to each other on a ``channel`` of their own."""
+
+    inner: TorchLane
+    site: ShardGroup
+
+    def __init__(self, world: SiteWorld, lane: TorchLane, channel: int) -> None:
+        super().__init__(lane)
+        self.site, self.part, self.rows = world.site, world.part, lane.rows
+        self.flights = WeakSet[InFlight]()
+        self._world, self._channel = world, channel
+
+    @property
+    def is_inside(self) -> bool:
+        return self.inner.is_inside
+
+    def start(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
+        return self._started(self.inner.start, job, arguments)
+
+    def start_beside(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
+        return self._started(self.inner.start_beside, job, arguments)
+
+    def _started(self, start: Callable[..., InFlight], job: Callable[..., Any], arguments: tuple[Any, ...]) -> InFlight:
+        self.site.check_in_step()
+        self._world.on_start()
+        flight = start(job, *arguments)
+        self.flights.add(flight)
+        return flight
+
+    def _in_a_job(self, act: Callable[[], Value]) -> Value:
+        return act() if self.is_inside else self.start(act).take()
+
+    def _awaited(self, send: Callable[[], object] = lambda: None) -> Any:
+        assert isinstance(self.inner, PipelinedLane)
+        with self.inner.receiving(send):
+            return self.site.await_answer(self._channel)
+
+    def once(self, act: Callable[[World], Value]) -> Value:
+        @wraps(act)
+        def job() -> Value:
+            return self.site.answer(lambda: act(self.inner), self._channel) if self.site.is_leader else self._awaited()
+
+        return self._in_a_job(job)
+
+    def over_parts(self, values: Tensor) -> Tensor:
+        def job() -> Any:
+            collect = partial(self.site.collect, values.cpu(), self._channel)
+            return self.site.answer(lambda: sum(collect()), self._channel) if self.site.is_leader else self._awaited(collect)
+
+        total: Tensor = self._in_a_job(job)
+        return total.to(values.device)
+
+    # --- updates -----------------------------------------------------------------------------------------------------
+
+    def exchange_update(self, message: Message) -> Result:
+        def exchange(world: World, rows: Tensor) -> Result:
+            return world.exchange_update(Message(rows, message.codec.of(self._world.whole[number].layout), message.header))
+
+        number = message.header.fragment
+        return self._in_a_job(lambda: self._relay(exchange, [message.rows], message.codec, number))
+
+    def with_whole(self, exchange: Callable[..., Result], *vectors: Tensor, codec: Codec = ONE_VECTOR) -> Result:
+        return self._in_a_job(lambda: self._relay(exchange, vectors, codec, 0))
+
+    def exchange_by_rows(self, x: Tensor, round: MixingRound, codec: Codec = ONE_VECTOR) -> Iterator[tuple[slice, Tensor]]:
+        yield slice(0, 1), self._with_peers(lambda world, whole: world.exchange(whole, round), x, codec)
+
+    def exchange_with(self, x: Tensor, peers: Tensor, codec: Codec = ONE_VECTOR) -> Tensor:
+        return self._with_peers(lambda world, whole: world.exchange_with(whole, peers), x, codec)
+
+    def _with_peers(self, exchange: Callable[[World, Tensor], Tensor], x: Tensor, codec: Codec) -> Tensor:
+        def as_a_result(world: World, whole: Tensor) -> Result:
+            return Result(exchange(world, whole)[0], False, world.everybody(Weights(world.size)))
+
+        return self.with_whole(as_a_result, x, codec=codec).rows[None]
+
+    def _relay(self, exchange: Callable[..., Result], own: Sequence[Tensor], codec: Codec, fragment: int) -> Result:
+        """Calls ``exchange`` in the leader, with its lane and the joined rows. Returns this process's part of the result."""
+        sent = [each.cpu() for each in own]
+        if not self.site.is_leader:
+            result = _from_plain(*self._awaited(lambda: self.site.collect(sent, self._channel)))
+            return result._replace(rows=result.rows.to(own[0].device))
+        layout, layouts = self._world.whole[fragment].layout, [fragments[fragment].layout for fragments in self._world.kept]
+        parts = self.site.collect(sent, self._channel)
+        wholes = [_joined(codec, rows, layouts, layout) for rows in zip(*parts, strict=True)]
+
+        def part_for(whole: Result, rank: int) -> Result:
+            return _part_of(whole, codec, layout, layouts[rank], parts[rank][0])
+
+        whole = self.site.answer(lambda: exchange(self.inner, *wholes), self._channel, lambda *its: _as_plain(part_for(*its)))
+        result = part_for(whole, 0)
+        return result._replace(rows=result.rows.to(own[0].device))
+
+
+def _joined(codec: Codec, parts: Sequence[Tensor], layouts: Sequence[Layout], layout: Layout) -> Tensor:
+    whole = parts[0].new_zeros(1, codec.places(layout)[1])
+    for part, its_layout in zip(parts, layouts, strict=True):
+        _copy(codec, part, its_layout, whole, layout)
+    return whole
+
+
+def _part_of(whole: Result, codec: Codec, layout: Layout, its_layout: Layout, sent: Tensor) -> Result:
+    """Returns a result with the parameters of one process, which has ``sent`` a row."""
+    codec = codec.of_the_mean if whole.is_mean else codec
+    rows = whole.rows.new_zeros(len(whole.rows), codec.places(its_layout)[1])
+    if its_layout.units[0].name == FILLER:
+        filler = codec.zeros(1, rows) if whole.is_mean else sent
+        rows[:, : filler.shape[1]] = filler
+    _copy(codec, whole.rows, layout, rows, its_layout)
+    return whole._replace(rows=rows)
+
+
+def _copy(codec: Codec, rows: Tensor, layout: Layout, into: Tensor, its_layout: Layout) -> None:
+    """Copies the parameters that two messages have in common."""
+    sources, targets = codec.places(layout)[0], codec.places(its_layout)[0]
+    for name in sources.keys() & targets.keys():
+        into[:, targets[name]] = rows[:, sources[name]]
+
+
+def _as_plain(result: Result) -> list[Any]:
+    attendance = result.attendance
+    lists = {"contributors": list(attendance.contributors), "places": list(attendance.places)}
+    return [result.rows, result.is_mean, asdict(attendance) | lists]
+
+
+def _from_plain(rows: Tensor, is_mean: bool, attendance: dict[str, Any]) -> Result:
+    refusal = attendance["refusal"]
+    attendance |= {"refusal": refusal and Refusal(*refusal), "weights": Weights(**attendance["weights"])}
+    return Result(rows, is_mean, Attendance(**attendance))

@@ -1,0 +1,79 @@
+"""The world of a strategy that runs anywhere. Its ``mean`` is an update, which is guarded, and joined in a sharded worker."""
+
+from collections.abc import Callable, Sequence
+from typing import Any, NoReturn, cast
+
+import torch
+from torch import Tensor
+
+from disttrain.errors import UserError
+from disttrain.worlds.around import WorldAround
+from disttrain.worlds.messages import Attendance, Floats, Header, Message
+from disttrain.worlds.world import InFlight, Lane, World
+
+ONLY_MEANS = "a strategy with runs_anywhere = True exchanges only means of vectors that are laid out as x"
+Describe = Callable[[], tuple[Header, torch.Size]]
+"""Returns the header of the next update, and the shape of the strategy's vector. It runs in the loop's thread."""
+Note = Callable[[Attendance], None]
+"""Takes who has counted in an update, when the loop's thread takes its result."""
+
+
+class _Updates(WorldAround):
+    def __init__(self, inner: World, describe: Describe, note: Note) -> None:
+        super().__init__(inner)
+        self.describe, self.note = describe, note
+
+    def _refuse(self, *_: Any, **__: Any) -> NoReturn:
+        raise UserError(f"{ONLY_MEANS}: call nothing but mean(), or remove that line")
+
+    gather = transpose = broadcast = exchange = exchange_with = exchange_by_rows = _refuse
+
+
+class UpdateWorld(_Updates):
+    def __init__(self, inner: World, describe: Describe, note: Note) -> None:
+        super().__init__(inner, describe, note)
+        self._lane = self.lane("updates")
+
+    def mean(self, x: Tensor) -> Tensor:
+        return self._lane.mean(x)
+
+    def lane(self, name: str, ranks: Sequence[int] | None = None, in_step: bool = False) -> Lane:
+        if ranks is not None:
+            raise UserError(f"{ONLY_MEANS}, over all workers: give lane() no ranks, or remove that line")
+        return _UpdateLane(self.inner.lane(name, None, in_step), self.describe, self.note)
+
+
+class _UpdateLane(_Updates, Lane):
+    inner: Lane
+    _running: tuple[Header, torch.Size, list[Attendance]] | None = None
+    """The description of the job that runs, and the attendances of its exchanges so far."""
+
+    @property
+    def rows(self) -> Tensor:  # type: ignore[override]
+        return self.inner.rows
+
+    def start(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
+        (header, shape), attendances = self.describe(), list[Attendance]()
+
+        def run(*lent: Any) -> Any:
+            self._running = header, shape, attendances
+            try:
+                return job(*lent)
+            finally:
+                self._running = None
+
+        run.__qualname__ = getattr(job, "__qualname__", "job")
+        flight = self.inner.start(run, *arguments)
+        flight.after_take = lambda: list(map(self.note, attendances))
+        return flight
+
+    def mean(self, x: Tensor) -> Tensor:
+        if not self.inner.is_inside:
+            return cast(Tensor, self.start(self.mean, x).take())
+        assert self._running is not None
+        header, shape, attendances = self._running
+        if x.shape != shape:
+            raise UserError(f"{ONLY_MEANS}, and mean() was given {list(x.shape)} in place of {list(shape)}")
+        mean, _, attendance = self.inner.exchange_update(Message(x, Floats(), header))
+        attendances.append(attendance)
+        return mean
