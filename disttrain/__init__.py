@@ -7,29 +7,29 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from disttrain import forwarding
+from disttrain.core import forwarding
 
 if TYPE_CHECKING:
-    from disttrain.config import load_config as load_config
-    from disttrain.integrations.attach import attach as attach
-    from disttrain.integrations.first_broadcast import without_broadcast as without_broadcast
-    from disttrain.integrations.handle import Handle as Handle
-    from disttrain.integrations.privacy import Privacy as Privacy
-    from disttrain.process.rendezvous import prepare_gloo as prepare_gloo
-    from disttrain.run import Run as Run
+    from disttrain.training.config import load_config as load_config
+    from disttrain.training.integrations.attach import attach as attach
+    from disttrain.training.integrations.first_broadcast import without_broadcast as without_broadcast
+    from disttrain.training.integrations.handle import Handle as Handle
+    from disttrain.training.integrations.privacy import Privacy as Privacy
+    from disttrain.training.script.run import Run as Run
+    from disttrain.worlds.process.rendezvous import prepare_gloo as prepare_gloo
 
 __version__ = "0.3.0"
 
 __all__ = ["Handle", "Privacy", "Run", "attach", "load_config", "prepare_gloo", "without_broadcast"]
 
 _HOMES = {
-    "Handle": "disttrain.integrations.handle",
-    "Privacy": "disttrain.integrations.privacy",
-    "Run": "disttrain.run",
-    "attach": "disttrain.integrations.attach",
-    "load_config": "disttrain.config",
-    "prepare_gloo": "disttrain.process.rendezvous",
-    "without_broadcast": "disttrain.integrations.first_broadcast",
+    "Handle": "disttrain.training.integrations.handle",
+    "Privacy": "disttrain.training.integrations.privacy",
+    "Run": "disttrain.training.script.run",
+    "attach": "disttrain.training.integrations.attach",
+    "load_config": "disttrain.training.config",
+    "prepare_gloo": "disttrain.worlds.process.rendezvous",
+    "without_broadcast": "disttrain.training.integrations.first_broadcast",
 }
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from cyclopts import App
 
-from disttrain.cli import app
+from disttrain.cli.commands import app
 
 PAGE = Path(__file__).with_name("commands.md")
 INTRODUCTION = """\

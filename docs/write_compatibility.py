@@ -7,11 +7,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from disttrain.checkpoint.resume import refuse_other_number
-from disttrain.config import RunConfig
-from disttrain.config.sharding import check_strategy
 from disttrain.strategies import StrategyConfig, strategies
 from disttrain.strategies.needs import ONLY_MEANS, refuse_unmet
+from disttrain.training.checkpoint.resume import refuse_other_number
+from disttrain.training.config import RunConfig
+from disttrain.training.config.schema import check_strategy
 
 PAGE = Path(__file__).with_name("compatibility.md")
 INTRODUCTION = """\

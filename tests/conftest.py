@@ -11,7 +11,7 @@ import pytest
 import torch
 from hypothesis import HealthCheck, is_hypothesis_test, settings
 
-from disttrain.process.start import avoid_broken_amx, keep_freed_memory, round_alike_at_any_address
+from disttrain.worlds.process.start import avoid_broken_amx, keep_freed_memory, round_alike_at_any_address
 
 FEWEST_EXAMPLES = 10
 SLOW_TEST_SECONDS = 1200  # the limit of other tests is in pyproject.toml

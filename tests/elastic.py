@@ -20,9 +20,9 @@ from typing import Any
 
 import pytest
 
-from disttrain.elastic.protocol.run_state import RunState, new_spec
-from disttrain.elastic.store.joining import OwnHub, new_line, open_store
-from disttrain.process.rank_info import RankInfo
+from disttrain.hub.protocol.run_state import RunState, new_spec
+from disttrain.hub.store.joining import OwnHub, new_line, open_store
+from disttrain.worlds.process.rank_info import RankInfo
 
 
 class ElasticRun:

@@ -13,7 +13,7 @@ from unittest.mock import patch
 import torch
 from torch.utils._device import _device_constructors
 
-from disttrain.checkpoint.state import plain
+from disttrain.training.checkpoint.state import plain
 from disttrain.worlds.world import LaneThread
 from tests.fake_cuda import CUDA, CudaTensor
 
@@ -198,7 +198,7 @@ def machine(gpu):
         patches.enter_context(patch.object(torch.Tensor, "backward", any_backward))
         patches.enter_context(patch.object(torch.autograd.Variable, "_execution_engine", engine))
         patches.enter_context(patch.object(torch.Tensor, "register_hook", register_hook))
-        patches.enter_context(patch("disttrain.checkpoint.state.plain", savable))
+        patches.enter_context(patch("disttrain.training.checkpoint.state.plain", savable))
         patches.enter_context(patch.object(torch.nn.Module, "to", to))
         patches.enter_context(patch.object(torch, "empty", lambda *sizes, pin_memory=False, **more: empty(*sizes, **more)))
         patches.enter_context(patch.object(torch.futures.Future, "__init__", lambda self, *, devices=None: future(self)))

@@ -26,7 +26,7 @@ from torch.distributed.distributed_c10d import _get_default_store, _resolve_proc
 from torch.torch_version import TorchVersion
 from torch.utils._pytree import tree_leaves
 
-from disttrain.wrapping import replaced
+from disttrain.core.wrapping import replaced
 from tests.fake_cuda import CUDA, CudaTensor, FakeCuda
 from tests.fake_machine import machine
 

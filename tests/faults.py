@@ -26,7 +26,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from disttrain.elastic.store.base import Unreachable
+from disttrain.hub.store.base import Unreachable
 from disttrain.strategies import Strategy
 from disttrain.worlds import TorchWorld
 

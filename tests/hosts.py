@@ -20,9 +20,9 @@ from ipaddress import ip_interface
 
 import pytest
 
-from disttrain.process.shutdown import stop_with_parent
-from tests.launch.launchers import FOREIGN, ROOT
-from tests.launch.programs import Program
+from disttrain.worlds.process.shutdown import stop_with_parent
+from tests.cli.launch.launchers import FOREIGN, ROOT
+from tests.cli.launch.programs import Program
 
 PORT = 29400
 NAT = """table inet {name} {{

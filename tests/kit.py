@@ -45,7 +45,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from disttrain.worlds.store import serve_store
+from disttrain.worlds.process.key_value_stores import serve_store
 from tests.faults import PRINT_OWN_STACK, PRINT_STACKS, check_all_have_struck
 from tests.leftovers import Inventory, Settings, disconnect
 

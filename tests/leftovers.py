@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from disttrain.process import rendezvous, shutdown
+from disttrain.worlds.process import rendezvous, shutdown
 from disttrain.worlds.world import LaneThread
 
 OURS = ("disttrain", "tests")

@@ -1,6 +1,6 @@
 """The modules that the kit's server imports once, so that no worker has to."""
 
-from disttrain.import_path import preload
+from disttrain.core.import_path import preload
 
 preload(
     "tests.kit",
@@ -13,15 +13,15 @@ preload(
     "torch.testing",
     "torch.utils.serialization",
     "disttrain.cli",
-    "disttrain.run",
-    "disttrain.integrations.attach",
+    "disttrain.training.script.run",
+    "disttrain.training.integrations.attach",
     "disttrain.recording.report",
     "disttrain.driver.sharded.in_groups",
-    "disttrain.driver.zero",
-    "disttrain.launch.worker",
-    "disttrain.launch.federated",
-    "disttrain.elastic.store.joining",
-    "disttrain.training.settling",
+    "disttrain.driver.optimizers.zero",
+    "disttrain.cli.launch.worker",
+    "disttrain.cli.launch.federated",
+    "disttrain.hub.store.joining",
+    "disttrain.training.worker.settling",
     "sklearn.datasets",
     "jinja2",
     "matplotlib.figure",

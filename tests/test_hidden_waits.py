@@ -9,21 +9,24 @@ from collections import Counter
 from pathlib import Path
 
 PACKAGE = Path(__file__).parents[1] / "disttrain"
-IN_EVERY_STEP = ("balance", "compression", "models", "objectives", "optim", "strategies", "training")
+IN_EVERY_STEP = (
+    "driver/balance", "compression", "tasks/models", "tasks/objectives", "optim", "strategies", "training/worker",
+    "training/builtin_loop", "training/script",
+)  # fmt: skip
 WAITING = {"item", "tolist", "cpu", "numpy", "nonzero", "unique", "masked_select", "synchronize"}
 ALLOWED = {
-    "balance/balancer.py tolist": 1,  # of a tensor on the host, once
+    "driver/balance/balancer.py tolist": 1,  # of a tensor on the host, once
     "driver/status.py tolist": 1,  # of a tensor on the host
-    "compression/averaging.py numpy": 2,  # in a coordinator, on its CPU
+    "compression/coordinator_mean.py numpy": 2,  # in a coordinator, on its CPU
     "compression/base.py numpy": 2,  # only for tensors on a CPU
     "compression/estimates.py tolist": 1,  # of a tensor on the CPU
-    "compression/mean.py tolist": 1,  # only with find_unused_parameters
-    "compression/sweeps.py numpy": 10,  # only for tensors on a CPU
+    "compression/compressed_mean.py tolist": 1,  # only with find_unused_parameters
+    "compression/vector_passes.py numpy": 10,  # only for tensors on a CPU
     "compression/quantize.py nonzero": 1,  # only for tensors on a CPU
     "compression/peers.py cpu": 1,  # on the lane of an elastic run, whose payloads are on the host anyway
     "compression/power_sgd.py tolist": 1,  # whether a worker has announced entries that are zero
     "compression/sparse.py nonzero": 1,  # only for rand_k of long vectors
-    "objectives/logits.py nonzero": 1,  # once a pass, with a large vocabulary: it saves the logits of unscored tokens
+    "tasks/objectives/logits.py nonzero": 1,  # once a pass, with a large vocabulary: it saves the logits of unscored tokens
     "optim/matrices.py tolist": 1,  # only with optimizer.sharding
     "optim/soap.py cpu": 1,  # only after eigh has failed in float32
     "strategies/auto/strategy.py tolist": 4,  # of tensors on the host, but for a hash of the weights once in 8 steps of gradients
@@ -31,18 +34,18 @@ ALLOWED = {
     "strategies/auto/estimates.py unique": 1,  # of a tensor on the host
     "strategies/auto/measuring.py tolist": 2,  # of a tensor on the host, and in a probe of the link
     "strategies/local_updates/engine.py cpu": 1,  # for an evaluation or a checkpoint, if the anchor has another dtype
-    "strategies/local_updates/overshoot.py tolist": 1,  # of a sample, when a mean lands
+    "strategies/thin_link/overshoot.py tolist": 1,  # of a sample, when a mean lands
     "strategies/local_updates/timetable.py tolist": 1,  # of a tensor on the host
     "strategies/gossip/communication.py cpu": 1,  # a trigger decides on the host whether to send
     "strategies/one_byte.py cpu": 1,  # the step's one wait
     "strategies/one_byte.py tolist": 1,  # of a tensor on the host
-    "training/script_batches.py tolist": 1,  # of indices on the host
-    "training/session.py item": 1,  # only for a loss on a CPU
-    "training/sharded/batches.py tolist": 1,  # of indices on the host
-    "training/sharded/compute.py tolist": 1,  # in a validation
-    "training/sharded/process.py item": 1,  # of a step's loss, which the processes add up on the host
-    "training/sharded/process.py tolist": 2,  # of tensors on the host
-    "training/validation.py tolist": 3,  # after a validation
+    "training/script/batches.py tolist": 1,  # of indices on the host
+    "training/worker/session.py item": 1,  # only for a loss on a CPU
+    "training/script/sharded_batches.py tolist": 1,  # of indices on the host
+    "training/builtin_loop/sharded_compute.py tolist": 1,  # in a validation
+    "training/worker/sharded_process.py item": 1,  # of a step's loss, which the processes add up on the host
+    "training/worker/sharded_process.py tolist": 2,  # of tensors on the host
+    "training/builtin_loop/validation.py tolist": 3,  # after a validation
 }
 
 

@@ -1,41 +1,36 @@
-"""Imports point down, and only the rooms at the network's edge know torch.distributed."""
+"""Imports point down, and only the packages at the network's edge know torch.distributed."""
 
 import ast
 from pathlib import Path
 
 PACKAGE = Path(__file__).parents[1] / "disttrain"
-KNOW_TORCH_DISTRIBUTED = (
-    "worlds/", "process/", "launch/", "integrations/", "driver/"
-)  # fmt: skip
-ORDER = [  # from the top to the bottom; a room imports from its own and lower lines only
-    {"legacy"},  # no other room imports it
+KNOW_TORCH_DISTRIBUTED = ("worlds/", "driver/", "training/integrations/", "cli/launch/")
+ORDER = [  # from the top to the bottom; a package imports from itself and from lower lines only
+    {"legacy"},  # no other package imports it
     {"__main__"},
     {"cli"},
-    {"templates"},
-    {"doctor", "selftest"},
-    {"emulation"},
-    {"launch"},
-    {"run", "consortium", "coordinating", "merging", "exporting", "evaluating", "integrations", "planning"},
-    {"simulation"},
-    {"training"},
-    {"checkpoint"},
-    {"config"},
+    {"training.script", "training.integrations", "training.consortium"},
+    {"training.simulation"},
+    {"training.worker", "training.builtin_loop"},  # these two may import each other
+    {"training.checkpoint"},
+    {"training.config"},
     {"driver"},
-    {"balance"},
+    {"driver.balance"},
     {"strategies", "federated"},
-    {"models", "objectives"},
-    {"compression", "topology", "optim", "data"},
-    {"recording", "huggingface_files"},
-    {"process", "frozen"},
+    {"strategies.topology"},
+    {"tasks"},
+    {"compression", "optim"},
+    {"recording"},
+    {"worlds.process"},
     {"worlds"},
-    {"elastic"},
-    {"parameters", "random", "consensus", "products"},
-    {"versions"},
-    {"component"},
-    {"import_path", "batching", "quantities", "wrapping"},
-    {"errors", "log", "forwarding", "disk", "waits"},
+    {"hub"},
+    {"core"},
 ]
 HEIGHT = {name: -level for level, names in enumerate(ORDER) for name in names}
+
+
+def package_of(module):
+    return max((name for name in HEIGHT if f"{module}.".startswith(f"disttrain.{name}.")), key=len, default=None)
 
 
 def imports(path):
@@ -55,16 +50,22 @@ def test_only_worlds_launch_and_attach_import_torch_distributed():
 
 def test_imports_point_down():
     for path in PACKAGE.rglob("*.py"):
-        own = path.relative_to(PACKAGE).parts[0].removesuffix(".py")
-        for name in imports(path):
-            if name.startswith("disttrain.") and own != "__init__" and name != "disttrain.__version__":
-                room = name.split(".")[1]
-                assert room == own or HEIGHT[room] < HEIGHT[own], f"{own} imports {room}"
+        own = package_of(".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts))
+        for other in filter(None, map(package_of, imports(path))) if own else ():
+            are_twins = {own, other} == {"training.worker", "training.builtin_loop"}
+            assert other == own or are_twins or HEIGHT[other] < HEIGHT[own], f"{path} imports {other}"
+
+
+def test_there_are_twelve_packages_beside_legacy_and_no_loose_modules():
+    packages = {path.parent.name for path in PACKAGE.glob("*/__init__.py")}
+    assert packages == {name.partition(".")[0] for name in HEIGHT} - {"__main__"}
+    assert len(packages - {"legacy"}) <= 12
+    assert {path.name for path in PACKAGE.glob("*.py")} == {"__init__.py", "__main__.py"}
 
 
 def test_a_store_knows_nothing_of_rounds():
-    for path in (PACKAGE / "elastic" / "store").glob("*.py"):
-        assert not [name for name in imports(path) if name.startswith("disttrain.elastic.protocol")], path.name
+    for path in (PACKAGE / "hub" / "store").glob("*.py"):
+        assert not [name for name in imports(path) if name.startswith("disttrain.hub.protocol")], path.name
 
 
 def test_no_two_files_import_each_other():
@@ -80,8 +81,9 @@ def test_no_two_files_import_each_other():
 def test_what_runs_inside_a_users_loop_names_the_device_of_every_new_tensor():
     """A script may have called ``torch.set_default_device("cuda")``."""
     factories = {"tensor", "zeros", "ones", "empty", "full", "arange", "rand", "randn", "randint", "randperm", "eye", "linspace"}
-    rooms = ("driver", "worlds", "strategies", "balance", "compression", "topology", "integrations", "training", "checkpoint")
-    for path in [PACKAGE / "run.py", *(path for room in (*rooms, "optim") for path in (PACKAGE / room).rglob("*.py"))]:
+    of_training = (f"training/{each}" for each in ("worker", "builtin_loop", "script", "integrations", "checkpoint"))
+    folders = ("driver", "worlds", "strategies", "compression", "optim", *of_training)
+    for path in {path for each in folders for path in (PACKAGE / each).rglob("*.py")} - {*PACKAGE.glob("worlds/process/*")}:
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Call) and ast.unparse(node.func) in {f"torch.{name}" for name in factories}:
                 assert {"device", None} & {each.arg for each in node.keywords}, f"{path}:{node.lineno}"

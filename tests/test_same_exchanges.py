@@ -10,17 +10,17 @@ from collections import defaultdict
 import pytest
 import torch
 
-from disttrain.elastic.private.owning import invite
-from disttrain.elastic.protocol.log import Log
-from disttrain.elastic.protocol.messages import RunTerms
-from disttrain.elastic.store.joining import new_line
-from tests.integrations.sites import Site
-from tests.integrations.test_broken_sites import STRATEGIES, noise
-from tests.integrations.test_fixed_sites import UNEQUAL, Loop
-from tests.integrations.test_sharded_site import AUTO, ISOTROPIC, LoneSite
-from tests.private.conftest import study as study
-from tests.private.test_sites import coordinator as coordinator, started
+from disttrain.hub.private.owner import invite
+from disttrain.hub.protocol.log import Log
+from disttrain.hub.protocol.messages import RunTerms
+from disttrain.hub.store.joining import new_line
+from tests.hub.private.conftest import study as study
+from tests.hub.private.test_sites import coordinator as coordinator, started
 from tests.test_same_weights import same as same
+from tests.training.integrations.sites import Site
+from tests.training.integrations.test_broken_sites import STRATEGIES, noise
+from tests.training.integrations.test_fixed_sites import UNEQUAL, Loop
+from tests.training.integrations.test_sharded_site import AUTO, ISOTROPIC, LoneSite
 from tests.training.small_run import write_config
 from tests.training.test_sharded import SHARDED, in_turn, succeed
 

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from disttrain.component import ComponentConfig, Registry
+from disttrain.core.component import ComponentConfig, Registry
 
 
 @dataclass(frozen=True)

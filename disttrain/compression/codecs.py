@@ -7,10 +7,10 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
-from disttrain.compression.averaging import Runs, by_vectors, compressor_of_mean, recipe_for
 from disttrain.compression.base import Compressor
-from disttrain.elastic.protocol.messages import Recipe
-from disttrain.parameters import Layout, Unit
+from disttrain.compression.coordinator_mean import Runs, by_vectors, compressor_of_mean, recipe_for
+from disttrain.core.parameters import Layout, Unit
+from disttrain.hub.protocol.messages import Recipe
 from disttrain.worlds.messages import Codec, Floats, packed
 
 

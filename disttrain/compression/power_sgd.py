@@ -25,12 +25,12 @@ from pydantic import Field
 from torch import Tensor
 
 from disttrain.compression.base import Bound, Compressor, Contraction, compressors, pack, unpack
-from disttrain.compression.feedback import Exchanged
+from disttrain.compression.error_feedback import Exchanged
 from disttrain.compression.reducers import Exchange, Proposal, as_sent, averaged, cut
 from disttrain.compression.zeros import may_have_zeros
-from disttrain.parameters import Unit
-from disttrain.products import product
-from disttrain.random import Stream, generator
+from disttrain.core.parameters import Unit
+from disttrain.core.products import product
+from disttrain.core.random import Stream, generator
 from disttrain.worlds.messages import PLAIN, Attendance, Header, Message
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 from disttrain.worlds.weighing import Weights

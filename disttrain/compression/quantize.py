@@ -10,7 +10,6 @@ import torch.nn.functional as F
 from pydantic import Field
 from torch import Tensor
 
-from disttrain import random
 from disttrain.compression import sign_kernels, zeros
 from disttrain.compression.base import (
     HEADER_BYTES,
@@ -28,7 +27,8 @@ from disttrain.compression.base import (
     unpack,
     weighted_,
 )
-from disttrain.compression.sweeps import count, is_at_least, is_on_cpu, is_zero, may_be_any, pieces
+from disttrain.compression.vector_passes import count, is_at_least, is_on_cpu, is_zero, may_be_any, pieces
+from disttrain.core import random
 
 SCALE_BYTES = 4
 INT8_MAX = 127

@@ -14,13 +14,13 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from disttrain import random
 from disttrain.compression.base import Compressor, is_finite
 from disttrain.compression.codecs import Encoded, PackedFloats
-from disttrain.compression.feedback import Exchanged, State
+from disttrain.compression.error_feedback import Exchanged, State
 from disttrain.compression.quantize import OddLevels
 from disttrain.compression.zeros import TINY
-from disttrain.parameters import Unit
+from disttrain.core import random
+from disttrain.core.parameters import Unit
 from disttrain.worlds.messages import PLAIN, Attendance, Header, Message
 from disttrain.worlds.traffic import all_gather_wire_bytes, all_reduce_wire_bytes, transpose_wire_bytes
 from disttrain.worlds.world import World
@@ -79,7 +79,7 @@ class Gather(Exchange):
     """Every worker gathers all payloads, and sums the decoded vectors in the workers' order.
 
     One message, and bitwise equal results on all workers; but the bytes that a worker sends grow with the number of workers.
-    In an elastic run, a coordinator may answer with the mean instead: see `averaging.py`.
+    In an elastic run, a coordinator may answer with the mean instead: see `coordinator_mean.py`.
     """
 
     compressor: Compressor

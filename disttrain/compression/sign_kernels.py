@@ -18,8 +18,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from disttrain.compression.sweeps import is_on_cpu, pieces
-from disttrain.log import logger
+from disttrain.compression.vector_passes import is_on_cpu, pieces
+from disttrain.core.log import logger
 
 LEAST_ENTRIES = 2**17
 """For shorter vectors, compiling does not pay."""

@@ -17,7 +17,6 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from disttrain import random
 from disttrain.compression.base import (
     Bound,
     Cast,
@@ -35,6 +34,7 @@ from disttrain.compression.base import (
     weighted_,
 )
 from disttrain.compression.quantize import QSGD, Int8, LowBit, ScaledSign, needed
+from disttrain.core import random
 
 KEY_BYTES = 8
 DRAWN_AT_ONCE = 2**16

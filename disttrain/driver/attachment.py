@@ -13,23 +13,23 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from disttrain.driver.buffers import settle_buffers
-from disttrain.driver.copies import merge_average
-from disttrain.driver.ddp_hook import in_ddp
-from disttrain.driver.ddp_join import CatchUpHook
-from disttrain.driver.ddp_switches import check_own_exchanges, own_hook_of
-from disttrain.driver.lineage import Lineage
-from disttrain.driver.rates import WARM_UP_STEPS as WARM_UP_STEPS
+from disttrain.core.log import logger
+from disttrain.core.parameters import Layout, ParameterVector, first_difference, sha256_of
+from disttrain.core.versions import ATTACH_STATE
+from disttrain.driver.ddp.hook import in_ddp
+from disttrain.driver.ddp.join import CatchUpHook
+from disttrain.driver.ddp.switches import check_own_exchanges, own_hook_of
+from disttrain.driver.elastic.lineage import Lineage
+from disttrain.driver.model_state.buffers import settle_buffers
+from disttrain.driver.model_state.copies import merge_average
+from disttrain.driver.model_state.weights import in_16_bits, is_quantized, rounding_warning
+from disttrain.driver.optimizers.learning_rates import WARM_UP_STEPS as WARM_UP_STEPS
 from disttrain.driver.stepping import PassesMissing as PassesMissing, StepCounts as StepCounts, Stepping, followed as followed
-from disttrain.driver.trained import in_16_bits, is_quantized, rounding_warning
-from disttrain.log import logger
-from disttrain.parameters import Layout, ParameterVector, first_difference, sha256_of
 from disttrain.strategies.anywhere import world_for
 from disttrain.strategies.base import Strategy, buffer_policy
 from disttrain.strategies.roles import TrainsOn, rounds_of
-from disttrain.versions import ATTACH_STATE
 from disttrain.worlds.gathering_world import sampled_places
-from disttrain.worlds.rules import tensors_in
+from disttrain.worlds.lane_rules import tensors_in
 from disttrain.worlds.same_start import speaks, start_alike
 from disttrain.worlds.stacked_world import StackedWorld
 from disttrain.worlds.torch_world import TorchWorld

@@ -16,6 +16,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed import distributed_c10d
 
+from disttrain.core.wrapping import wrapped
 from disttrain.worlds.traffic import (
     Traffic,
     all_gather_wire_bytes,
@@ -24,7 +25,6 @@ from disttrain.worlds.traffic import (
     transpose_wire_bytes,
 )
 from disttrain.worlds.world import CPU
-from disttrain.wrapping import wrapped
 
 Sent = tuple[Tensor, int]
 """The tensor that this worker contributes, and the bytes that it sends for it."""

@@ -15,7 +15,7 @@ from enum import IntEnum
 import torch
 from torch import Tensor
 
-from disttrain.errors import UserError
+from disttrain.core.errors import UserError
 from disttrain.worlds.world import InFlight, World
 
 

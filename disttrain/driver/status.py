@@ -6,7 +6,7 @@ their own clocks would drift apart and hang.
 
 Some strategies do not wait for all workers in every step. Their workers do not wait for a status either: they hear it some steps
 later, so a stop request takes up to two intervals. The logged loss is then each worker's own, and ``mean_loss`` the last mean
-over workers. In an elastic run, the status rides with the rounds: see `riding_status.py`.
+over workers. In an elastic run, the status rides with the rounds: see `driver/elastic/status.py`.
 """
 
 import sys
@@ -16,7 +16,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from disttrain.balance.balancer import Balancer
+from disttrain.driver.balance.balancer import Balancer
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import rounds_of
 from disttrain.worlds.timer import Effort

@@ -6,8 +6,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from disttrain.errors import UserError
-from disttrain.parameters import shard_of
+from disttrain.core.errors import UserError
+from disttrain.core.parameters import shard_of
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.local_updates.fragments import fragments_of
 

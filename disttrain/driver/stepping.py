@@ -1,7 +1,7 @@
 """Connects a strategy to a module and its optimizer by torch's own seams. Nothing is wrapped: both stay what the user made.
 
 - DDP's communication hook reduces the gradients while backward runs.
-- The switch behind DDP's ``no_sync()`` keeps DDP silent in steps without such an exchange: see ``ddp_switches.py``.
+- The switch behind DDP's ``no_sync()`` keeps DDP silent in steps without such an exchange: see ``driver/ddp/switches.py``.
 - The optimizer's step hooks run everything else before and after each step: clipping, schedule, and the strategy's rounds.
 """
 
@@ -18,27 +18,28 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from disttrain.balance.balancer import Balancer
-from disttrain.driver.accumulation import Accumulation
-from disttrain.driver.buffer_broadcast import BufferWatch
-from disttrain.driver.buffers import RunningStatistics
-from disttrain.driver.ddp_hook import GradientHook
-from disttrain.driver.ddp_switches import DDPSwitches, shares_buffers
-from disttrain.driver.forgetting import Forgetting
-from disttrain.driver.optimizer_traffic import OptimizerTraffic
-from disttrain.driver.rates import WARM_UP_STEPS, Rates
-from disttrain.driver.riding_status import RidingStatus
-from disttrain.driver.scaling import Scaling
-from disttrain.driver.several import SeveralOptimizers, members_of
+from disttrain.core.errors import UserError
+from disttrain.core.log import logger
+from disttrain.core.parameters import ParameterVector, training_mode
+from disttrain.core.wrapping import replaced
+from disttrain.driver.balance.balancer import Balancer
+from disttrain.driver.ddp.hook import GradientHook
+from disttrain.driver.ddp.switches import DDPSwitches, shares_buffers
+from disttrain.driver.elastic.status import RidingStatus
+from disttrain.driver.elastic.ticks import Ticks
+from disttrain.driver.model_state.buffer_broadcast import BufferWatch
+from disttrain.driver.model_state.buffers import RunningStatistics
+from disttrain.driver.model_state.weights import Weights
+from disttrain.driver.optimizers.accumulation import Accumulation
+from disttrain.driver.optimizers.learning_rates import WARM_UP_STEPS, Rates
+from disttrain.driver.optimizers.loss_scaling import Scaling
+from disttrain.driver.optimizers.resetting import Forgetting
+from disttrain.driver.optimizers.several import SeveralOptimizers, members_of
+from disttrain.driver.optimizers.traffic import OptimizerTraffic
 from disttrain.driver.status import StatusExchange
 from disttrain.driver.step_gradients import StepGradients
-from disttrain.driver.ticks import Ticks
-from disttrain.driver.weights import Weights
-from disttrain.errors import UserError
-from disttrain.log import logger
 from disttrain.optim import MatrixOptimizer
 from disttrain.optim.base import refuse_closures
-from disttrain.parameters import ParameterVector, training_mode
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.optimizer_kind import OptimizerKind
 from disttrain.strategies.roles import ForwardOnly
@@ -46,7 +47,6 @@ from disttrain.worlds.drift import Drift, replicated_state
 from disttrain.worlds.elastic_world import hub_of
 from disttrain.worlds.same_start import speaks
 from disttrain.worlds.torch_world import TorchWorld
-from disttrain.wrapping import replaced
 
 MOST_NON_FINITE = 20
 """After so many steps in a row whose gradients are not finite, a worker ends as diverged."""

@@ -9,13 +9,13 @@ A round, from the outside in::
     links.py          compression of both ways, with error feedback
     decentralized.py  rounds without a server. member.py: what each member does then
 
-``disttrain.simulation.federated`` is the run around them: it trains a config's model on a config's data.
-``disttrain.consortium`` makes the same rounds between real sites.
+``disttrain.training.simulation.federated`` is the run around them: it trains a config's model on a config's data.
+``disttrain.training.consortium`` makes the same rounds between real sites.
 """
 
 from disttrain.federated.algorithms import fedamd, fedavg, feddyn, fedpage, mifa, rerce, scallion  # registers them
+from disttrain.federated.config import FederatedConfig as FederatedConfig
 from disttrain.federated.rounds import BatchedEngine as BatchedEngine, Federation as Federation
-from disttrain.federated.section import FederatedConfig as FederatedConfig
 from disttrain.federated.work import AlgorithmConfig as AlgorithmConfig, federated_algorithms as federated_algorithms
 
 __all__ = ["AlgorithmConfig", "BatchedEngine", "FederatedConfig", "Federation", "federated_algorithms"]

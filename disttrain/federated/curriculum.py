@@ -20,8 +20,8 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from disttrain import random
-from disttrain.component import ComponentConfig, Config, Registry
+from disttrain.core import random
+from disttrain.core.component import ComponentConfig, Config, Registry
 from disttrain.federated.participation import UniformConfig, participations
 from disttrain.federated.work import AlgorithmConfig, Part, Problem, Reply, Vectors, Work
 

@@ -23,12 +23,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from disttrain.errors import UserError
+from disttrain.core.errors import UserError
 from disttrain.federated.member import HEADER, HEADER_BYTES, WATCHER, Kind, Member, Message
 from disttrain.federated.rounds import Block, BlockEngine, BlockResult, Counts, EngineFailed, Federation, cost_of
 from disttrain.federated.work import Plan
-from disttrain.process.shutdown import stop_with_parent
-from disttrain.process.start import start_cpu
+from disttrain.worlds.process.shutdown import stop_with_parent
+from disttrain.worlds.process.start import start_cpu
 
 MESSAGE_SECONDS = 0.05
 """How long a virtual message takes. Transfers of models are part of the time that local steps take."""
@@ -152,7 +152,7 @@ class MemberProcesses(Members):
 
     def _start(self) -> None:
         context, self._now, self._heard = get_context("forkserver"), time.monotonic(), SimpleQueue[Any]()
-        context.set_forkserver_preload([__name__, "disttrain.simulation.federated", "torch._dynamo"])
+        context.set_forkserver_preload([__name__, "disttrain.training.simulation.federated", "torch._dynamo"])
         secret, listeners = secrets.token_bytes(), [socket.create_server(("127.0.0.1", 0)) for _ in self.sizes]
         ports = [listener.getsockname()[1] for listener in listeners]
         plans = [self.plan(number) for number in range(self.config.rounds + 1)]

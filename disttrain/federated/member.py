@@ -24,11 +24,11 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from disttrain import random
-from disttrain.component import Config
+from disttrain.core import random
+from disttrain.core.component import Config
+from disttrain.core.quantities import Duration
 from disttrain.federated.participation import UniformConfig
 from disttrain.federated.work import Count, Sum
-from disttrain.quantities import Duration
 
 WATCHER = -1
 """Gets the model of every round that begins, and is no member."""

@@ -21,10 +21,10 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from disttrain import random
-from disttrain.component import ComponentConfig, Config, Registry
-from disttrain.data.rows import TableLine, column_named, read_records
-from disttrain.quantities import Duration
+from disttrain.core import random
+from disttrain.core.component import ComponentConfig, Config, Registry
+from disttrain.core.quantities import Duration
+from disttrain.tasks.data.rows import TableLine, column_named, read_records
 
 TRACE_COLUMNS = ("client", "from", "until")
 NUMBER = re.compile(r"[0-9]{1,18}([.,]00?)?|[0-9]([.,][0-9]{1,17})?[eE]\+?[0-9]{1,2}")  # not 1.000, which may be a thousand

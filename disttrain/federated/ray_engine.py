@@ -25,10 +25,10 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
-from disttrain.errors import UserError
+from disttrain.core.errors import UserError
 from disttrain.federated.rounds import Block, BlockEngine, BlockResult, EngineFailed
-from disttrain.process.ray_cluster import FETCH_SECONDS, ActorLost, result_of
-from disttrain.process.start import start_cpu
+from disttrain.worlds.process.ray_cluster import FETCH_SECONDS, ActorLost, result_of
+from disttrain.worlds.process.start import start_cpu
 
 RETRIES = 2
 """How often a block is computed again after its process has died."""

@@ -28,10 +28,10 @@ from torch import Tensor
 from torch.utils._pytree import register_dataclass, tree_map
 
 from disttrain.compression.base import all_finite
+from disttrain.federated.config import FederatedConfig
 from disttrain.federated.curriculum import LOSS, EasyClientsConfig
-from disttrain.federated.links import HELD, Downlink, compresses
+from disttrain.federated.link_compression import HELD, Downlink, compresses
 from disttrain.federated.participation import Arrivals, answering
-from disttrain.federated.section import FederatedConfig
 from disttrain.federated.work import Clients, Ledger, Part, Plan, Problem, Reply, Sum, Vectors, Work
 
 

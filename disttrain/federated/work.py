@@ -30,10 +30,10 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from disttrain import random
-from disttrain.component import ComponentConfig, Config, Registry
 from disttrain.compression import Compressor
-from disttrain.errors import UserError
+from disttrain.core import random
+from disttrain.core.component import ComponentConfig, Config, Registry
+from disttrain.core.errors import UserError
 
 MOST_DRAWS = 2**20
 CLIPPING_EPSILON = 1e-6  # of torch.nn.utils.clip_grads_with_norm_

@@ -1,4 +1,5 @@
-"""Names and stored formats of earlier releases. Nothing imports this package until something old is used: see ``forwarding.py``.
+"""Names and stored formats of earlier releases. Nothing imports this package until something old is used: see
+``core/forwarding.py``.
 
 To keep something working, add a line to one of the tables::
 

@@ -9,14 +9,14 @@ from typing import Annotated, Any, Literal
 from pydantic import BeforeValidator
 from torch import Tensor
 
+from disttrain.cli.planning.memory import of_a_trial
+from disttrain.cli.planning.trial import Trial
 from disttrain.compression import EF21, Compressor
 from disttrain.compression.reducers import averaged
 from disttrain.compression.sparse import VALUES, Sparsifier
 from disttrain.legacy.old_optimizers import NO_DECAY as NO_DECAY, Decay as Decay
 from disttrain.legacy.variants import variant
 from disttrain.optim import WSDConfig
-from disttrain.planning.memory import of_a_trial
-from disttrain.planning.trial import Trial
 from disttrain.recording.report import reading
 from disttrain.worlds.messages import PLAIN, Header
 from disttrain.worlds.world import World

@@ -9,11 +9,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from disttrain.data import Dataset, order
 from disttrain.legacy.old_data import RandomTokensConfig as RandomTokensConfig
+from disttrain.tasks.data import Dataset, order
 
 INSTEAD = {
-    "GlobalOrder": "write disttrain.data.order.GlobalOrder(EpochOrder(num_samples, seed).line, size)",
+    "GlobalOrder": "write disttrain.tasks.data.order.GlobalOrder(EpochOrder(num_samples, seed).line, size)",
     "RandomTokensConfig": "data.name=import loads tokens that you draw yourself",
     "share": "write indices.view(world, -1)[worker]",
     "microbatches": "write indices.chunk(count)",

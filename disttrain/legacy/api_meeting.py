@@ -19,15 +19,15 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from disttrain.elastic.protocol import rules
-from disttrain.elastic.protocol.log import Log
-from disttrain.elastic.protocol.run_state import RunState, new_spec
-from disttrain.elastic.store.hub_client import HubStore
-from disttrain.elastic.store.joining import JoinLine, OwnHub, open_store
-from disttrain.elastic.store.lines import parse_hub
-from disttrain.elastic.store.places import HubPlace, join_host
-from disttrain.elastic.store.secret import SECRET_BYTES, Secret
-from disttrain.errors import UserError
+from disttrain.core.errors import UserError
+from disttrain.hub.protocol import rules
+from disttrain.hub.protocol.log import Log
+from disttrain.hub.protocol.run_state import RunState, new_spec
+from disttrain.hub.store.hub_client import HubStore
+from disttrain.hub.store.join_lines import parse_hub
+from disttrain.hub.store.joining import JoinLine, OwnHub, open_store
+from disttrain.hub.store.places import HubPlace, join_host
+from disttrain.hub.store.secret import SECRET_BYTES, Secret
 from disttrain.worlds import ElasticWorld
 
 INSTEAD = {

@@ -10,7 +10,8 @@ import torch
 from torch import Tensor
 
 from disttrain.compression import EF14
-from disttrain.driver.ddp_hook import GradientHook
+from disttrain.core.parameters import first_difference, lay_out
+from disttrain.driver.ddp.hook import GradientHook
 from disttrain.legacy import old_strategies
 from disttrain.legacy.old_strategies import (
     CoCoDSGDConfig as CoCoDSGDConfig,
@@ -18,10 +19,9 @@ from disttrain.legacy.old_strategies import (
     PredictedMeanConfig as PredictedMeanConfig,
 )
 from disttrain.legacy.variants import variant
-from disttrain.parameters import first_difference, lay_out
 from disttrain.strategies import CompressedConfig, DDPCastConfig, DDPConfig, Strategy
 from disttrain.strategies.gossip import choco, dpsgd, engine as gossip, gradient_push, noloco, quasi_global, tracking
-from disttrain.strategies.local_updates import co2, diloco, engine, outer as outer_steps, overlap_local_sgd
+from disttrain.strategies.local_updates import co2, diloco, engine, outer_step as outer_steps, overlap_local_sgd
 from disttrain.worlds import TorchWorld
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 

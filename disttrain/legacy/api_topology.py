@@ -10,11 +10,11 @@ import numpy as np
 from pydantic import BeforeValidator
 from torch import Tensor
 
-from disttrain import topology as today
 from disttrain.legacy import old_strategies
 from disttrain.legacy.members import degree, links
-from disttrain.topology import Mixing, Topology
-from disttrain.topology.base import Ints, Links, Periodic, both_ways
+from disttrain.strategies import topology as today
+from disttrain.strategies.topology import Mixing, Topology
+from disttrain.strategies.topology.base import Ints, Links, Periodic, both_ways
 
 INSTEAD = {
     "base_graph complete exponential hypercube ring star torus one_peer_exponential random_matching random_push": (

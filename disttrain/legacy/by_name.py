@@ -3,7 +3,7 @@
 from typing import Any
 
 from disttrain.strategies.local_updates.engine import Landing
-from disttrain.strategies.local_updates.outer import OuterStep
+from disttrain.strategies.local_updates.outer_step import OuterStep
 
 
 def complete(cls: type) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from disttrain.compression import Compressor
-from disttrain.forwarding import OLD_PLUGINS, legacy
+from disttrain.core.forwarding import OLD_PLUGINS, legacy
 from disttrain.legacy import deprecated
 from disttrain.legacy.settings import translate_section, warn_of
 
@@ -170,7 +170,7 @@ ADAPTERS: dict[str, Any] = {
     "Federation.__init__": _federation,
     "BatchedEngine.__init__": partial(_renamed, "algorithm", "clients"),
 }
-"""One for each entry of ``OLD_CALLS`` in ``forwarding.py``."""
+"""One for each entry of ``OLD_CALLS`` in ``core/forwarding.py``."""
 
 
 def delegate(cls: Any) -> None:

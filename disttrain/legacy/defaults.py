@@ -8,14 +8,14 @@ from typing import Any
 
 from safetensors import SafetensorError
 
-from disttrain.checkpoint.store import SHARED, CheckpointError, CheckpointStore, Manifest
-from disttrain.config.load import DEFAULT, Settings
-from disttrain.config.schema import RunConfig
-from disttrain.errors import UserError
+from disttrain.core.errors import UserError
 from disttrain.legacy import format_1
 from disttrain.legacy.migrations import config_in_checkpoint
 from disttrain.legacy.settings import translated
-from disttrain.recording.output import RunFolder, step_folder
+from disttrain.recording.run_folder import RunFolder, step_folder
+from disttrain.training.checkpoint.store import SHARED, CheckpointError, CheckpointStore, Manifest
+from disttrain.training.config.load import DEFAULT, Settings
+from disttrain.training.config.schema import RunConfig
 
 _ROUNDS = "co2 diloco local_sgd overlap_local_sgd slowmo streaming_diloco"
 _FILES = "text answers preferences"

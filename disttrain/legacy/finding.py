@@ -3,26 +3,35 @@
 import sys
 from importlib import import_module
 from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
 from types import CodeType, ModuleType
 from typing import Any
 
 from disttrain.legacy import deprecated
-from disttrain.legacy.names import GONE, MODULES, NAMES
+from disttrain.legacy.names import GONE, MODULES, NAMES, PACKAGES, SILENT
 
 
 def module_spec(name: str) -> ModuleSpec | None:
     """Returns how to import a module that exists no more; None if it never did."""
-    short = name.removeprefix("disttrain.")
-    if short not in MODULES:
+    old = name.removeprefix("disttrain.")
+    moved = _after_its_packages_move(old)
+    home = MODULES.get(moved, moved)
+    if moved not in MODULES and (moved == old or find_spec(f"disttrain.{moved}") is None):
         return None
-    return ModuleSpec(name, _OldModule(short), is_package=any(other.startswith(f"{short}.") for other in MODULES))  # type: ignore[arg-type]
+    is_package = home is None and any(other.startswith(f"{moved}.") for other in MODULES)
+    return ModuleSpec(name, _OldModule(home, is_silent=old in SILENT), is_package=is_package)  # type: ignore[arg-type]
+
+
+def _after_its_packages_move(module: str) -> str:
+    package = next((each for each in PACKAGES if f"{module}.".startswith(f"{each}.")), None)
+    return module if package is None else PACKAGES[package] + module.removeprefix(package)
 
 
 class _OldModule:
-    """Loads a moved module as that very module, and a dissolved one as an empty one with forwarded names."""
+    """Loads a moved module as its ``home`` itself, and a dissolved one as an empty one with forwarded names."""
 
-    def __init__(self, name: str) -> None:
-        self._home = MODULES[name]
+    def __init__(self, home: str | None, is_silent: bool) -> None:
+        self._home, self._is_silent = home, is_silent
 
     def create_module(self, spec: ModuleSpec) -> None:
         return None
@@ -30,13 +39,15 @@ class _OldModule:
     def exec_module(self, module: ModuleType) -> None:
         if self._home is None:
             vars(module)["__getattr__"] = lambda name: attribute(module, name)
-        else:
+            return
+        if not self._is_silent:
             deprecated(module.__name__, f"import disttrain.{self._home}")
-            sys.modules[module.__name__] = import_module(f"disttrain.{self._home}")
+        sys.modules[module.__name__] = import_module(f"disttrain.{self._home}")
 
     def get_code(self, name: str) -> CodeType:
         """Returns the program that ``python -m`` runs."""
-        print(f"note: {name} is deprecated: run disttrain.{self._home}", file=sys.stderr)
+        if not self._is_silent:
+            print(f"note: {name} is deprecated: run disttrain.{self._home}", file=sys.stderr)
         return compile(
             f"import runpy; runpy.run_module('disttrain.{self._home}', run_name='__main__', alter_sys=True)", name, "exec"
         )
@@ -44,7 +55,7 @@ class _OldModule:
 
 def attribute(module: ModuleType, name: str) -> Any:
     """Returns what ``name`` was in ``module``, with a warning; the module has it from then on."""
-    short = module.__name__.removeprefix("disttrain").removeprefix(".")
+    short = _after_its_packages_move(module.__name__.removeprefix("disttrain").removeprefix("."))
     old = f"{module.__name__}.{name}"
     if (short, name) in GONE:
         raise ImportError(f"{old} is gone: {GONE[short, name]}")
@@ -56,7 +67,7 @@ def attribute(module: ModuleType, name: str) -> Any:
             deprecated(old, _instead(home, name, new))
             setattr(module, name, found)
             return found
-    if old.removeprefix("disttrain.") in MODULES:
+    if old.removeprefix("disttrain.") in MODULES.keys() | PACKAGES.keys():
         return import_module(old)
     raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
 

@@ -18,10 +18,10 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
-from disttrain.checkpoint.store import CheckpointError, Manifest
-from disttrain.errors import UserError
+from disttrain.core.errors import UserError
+from disttrain.core.versions import Fresh, Stored
 from disttrain.legacy.settings import translated
-from disttrain.versions import Fresh, Stored
+from disttrain.training.checkpoint.store import CheckpointError, Manifest
 
 SHARED = "shared.safetensors"
 UNRELEASED = (2, 3, 4)

@@ -1,4 +1,4 @@
-"""Methods and properties that public classes have lost. ``OLD_MEMBERS`` in ``forwarding.py`` lists them."""
+"""Methods and properties that public classes have lost. ``OLD_MEMBERS`` in ``core/forwarding.py`` lists them."""
 
 from collections.abc import Callable
 from functools import reduce, wraps
@@ -8,12 +8,12 @@ import numpy as np
 from scipy.sparse import coo_array
 from scipy.sparse.csgraph import connected_components
 
-from disttrain.forwarding import IN_THE_CONTEXT, OF_ROUNDS
+from disttrain.core.forwarding import IN_THE_CONTEXT, OF_ROUNDS
+from disttrain.core.log import logger
 from disttrain.legacy import api_elastic, deprecated
-from disttrain.log import logger
 from disttrain.recording.weights import stored_weights
 from disttrain.strategies import base, roles
-from disttrain.topology.base import together
+from disttrain.strategies.topology.base import together
 
 _MEMBERS: dict[tuple[str, str], Any] = {}
 

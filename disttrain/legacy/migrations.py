@@ -5,9 +5,9 @@ A step takes plain containers and returns new ones. It changes neither its argum
 
 from collections.abc import Callable
 
-from disttrain.errors import UserError
-from disttrain.forwarding import legacy
-from disttrain.versions import (
+from disttrain.core.errors import UserError
+from disttrain.core.forwarding import legacy
+from disttrain.core.versions import (
     ATTACH_STATE,
     CHECKPOINT,
     CONFIG,

@@ -10,13 +10,13 @@ import torch
 from pydantic import Field, Strict
 from torch import Tensor
 
-from disttrain import random
-from disttrain.data.base import Corpus, Dataset, TokenDataConfig, TokenTask
-from disttrain.data.documents import encode_documents
-from disttrain.data.encoders import load_encoder
-from disttrain.data.finding import documents_at
-from disttrain.data.tokenizer_files import BYTES
-from disttrain.errors import UserError
+from disttrain.core import random
+from disttrain.core.errors import UserError
+from disttrain.tasks.data.base import Corpus, Dataset, TokenDataConfig, TokenTask
+from disttrain.tasks.data.documents import encode_documents
+from disttrain.tasks.data.encoders import load_encoder
+from disttrain.tasks.data.finding import documents_at
+from disttrain.tasks.data.tokenizer_files import BYTES
 
 
 @dataclass(frozen=True)

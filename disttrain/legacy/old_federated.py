@@ -9,7 +9,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from disttrain import random
+from disttrain.core import random
 from disttrain.federated.curriculum import Eligible, Ordered, eligible
 from disttrain.federated.work import Reply, Vectors, Work
 

@@ -8,13 +8,13 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from disttrain.parameters import Layout
+from disttrain.core.parameters import Layout
 from disttrain.strategies.gossip.communication import Affordable
 from disttrain.strategies.local_updates.co2 import CO2
 from disttrain.strategies.local_updates.engine import LocalUpdates, LocalUpdatesConfig
 from disttrain.strategies.local_updates.fragments import Fragment
-from disttrain.strategies.local_updates.outer import OuterStep
-from disttrain.topology import EdgesConfig, Topology
+from disttrain.strategies.local_updates.outer_step import OuterStep
+from disttrain.strategies.topology import EdgesConfig, Topology
 from disttrain.worlds.world import World
 
 

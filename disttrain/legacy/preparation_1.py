@@ -3,10 +3,10 @@
 from pathlib import Path
 from typing import Any
 
-from disttrain.data.opening import opened
-from disttrain.data.preparation import Bookmark
-from disttrain.data.rows import kind_of
-from disttrain.errors import UserError
+from disttrain.core.errors import UserError
+from disttrain.tasks.data.opening import opened
+from disttrain.tasks.data.preparation import Bookmark
+from disttrain.tasks.data.rows import kind_of
 
 
 def refuse_misread(folder: Path, recipe: dict[str, Any], progress: Bookmark) -> None:

@@ -32,9 +32,9 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.modules.conv import _ConvNd
 from torch.optim import Optimizer
 
-from disttrain.component import ComponentConfig, Registry
-from disttrain.errors import UserError, did_you_mean
-from disttrain.parameters import output_layer
+from disttrain.core.component import ComponentConfig, Registry
+from disttrain.core.errors import UserError, did_you_mean
+from disttrain.core.parameters import output_layer
 from disttrain.worlds.world import World
 
 Role = Literal["embedding", "head", "norm", "bias", "conv", "other", "matrix"]

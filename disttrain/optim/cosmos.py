@@ -33,13 +33,13 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from disttrain.core.products import add_product, product
 from disttrain.optim.base import optimizers
 from disttrain.optim.matrices import MatrixOptimizerConfig, NSDtype, blocks
 from disttrain.optim.matrix_optimizer import State
 from disttrain.optim.muon import OrthogonalMomentum, newton_schulz
 from disttrain.optim.subspace import initial_basis, orthonormalise
 from disttrain.optim.torch_optimizers import Beta
-from disttrain.products import add_product, product
 
 LEAST_RESIDUAL = 1e-5
 """A residual outside the basis with less than this share of the gradient's norm counts as a rounding error."""

@@ -22,10 +22,10 @@ from pydantic import Field
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from disttrain.errors import UserError
+from disttrain.core.errors import UserError
+from disttrain.core.parameters import named, shard_of
 from disttrain.optim.base import OptimizerConfig, Role
 from disttrain.optim.torch_optimizers import Beta
-from disttrain.parameters import named, shard_of
 from disttrain.worlds.shards import division_of, own_gradient
 from disttrain.worlds.world import World
 

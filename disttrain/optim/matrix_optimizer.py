@@ -22,8 +22,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import ParamsT
 
-from disttrain.errors import UserError
-from disttrain.log import logger
+from disttrain.core.errors import UserError
+from disttrain.core.log import logger
+from disttrain.core.parameters import named, shard_of
 from disttrain.optim.matrices import (
     ADAMW,
     OF_THE_MODULE,
@@ -38,7 +39,6 @@ from disttrain.optim.precision import AUTO, ChosenDtype
 from disttrain.optim.saved_state import OwnersEntries, StateHooks
 from disttrain.optim.sharded_matrices import ShardedMatrices
 from disttrain.optim.wide_adamw import adamw_state, step_adamw
-from disttrain.parameters import named, shard_of
 from disttrain.worlds.shards import holds_everywhere
 from disttrain.worlds.world import World
 

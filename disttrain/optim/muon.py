@@ -21,10 +21,10 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from disttrain.core.products import add_product, product
 from disttrain.optim.base import optimizers
 from disttrain.optim.matrices import MatrixOptimizerConfig, NSDtype, blocks
 from disttrain.optim.matrix_optimizer import MatrixOptimizer, State
-from disttrain.products import add_product, product
 
 COEFFICIENTS = (3.4445, -4.7750, 2.0315)
 """a, b and c, by Jordan. Five iterations multiply small σ by 485, and bring the largest to at most 1.2."""

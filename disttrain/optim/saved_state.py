@@ -7,9 +7,9 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from disttrain.core.parameters import named
 from disttrain.optim.matrices import MatrixBlock
 from disttrain.optim.sharded_matrices import ShardedMatrices
-from disttrain.parameters import named
 from disttrain.worlds.shards import placed_like
 
 OwnersEntries = Mapping[tuple[Tensor, str], tuple[MatrixBlock, tuple[int, ...]]]

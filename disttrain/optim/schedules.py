@@ -19,7 +19,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from disttrain.component import ComponentConfig, Registry
+from disttrain.core.component import ComponentConfig, Registry
 
 Ratio = Annotated[float, Field(ge=0, le=1)]
 Shape = Literal["1-sqrt", "linear", "cosine"]

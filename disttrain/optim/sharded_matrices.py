@@ -15,8 +15,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from disttrain.core.parameters import shard_of
 from disttrain.optim.matrices import MatrixBlock, deal, state_dtype
-from disttrain.parameters import shard_of
 from disttrain.worlds.shards import Cut, Holders, division_of, own_gradient
 
 Directions = Callable[[Mapping[MatrixBlock, Tensor]], Iterable[tuple[MatrixBlock, Tensor]]]

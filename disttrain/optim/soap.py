@@ -22,12 +22,12 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from disttrain.core.products import product
 from disttrain.optim.base import optimizers
 from disttrain.optim.matrices import MatrixOptimizerConfig
 from disttrain.optim.matrix_optimizer import MatrixOptimizer, State
 from disttrain.optim.subspace import orthonormalise
 from disttrain.optim.torch_optimizers import Beta
-from disttrain.products import product
 
 Bases = tuple[Tensor | None, Tensor | None]
 

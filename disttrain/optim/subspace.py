@@ -6,8 +6,8 @@ All functions take stacks: any number of leading axes, the matrices in the last 
 import torch
 from torch import Tensor
 
-from disttrain.products import product
-from disttrain.random import uniform
+from disttrain.core.products import product
+from disttrain.core.random import uniform
 
 ROUNDS = 4
 """Iterations for a first basis: 0.1 s for 768 × 3072 on one core. A more exact basis does not lower the loss."""

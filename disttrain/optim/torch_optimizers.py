@@ -7,9 +7,9 @@ from pydantic import Field
 from torch import nn
 from torch.optim import SGD, AdamW, Optimizer
 
-from disttrain.component import Imported
-from disttrain.errors import did_you_mean
-from disttrain.import_path import resolve
+from disttrain.core.component import Imported
+from disttrain.core.errors import did_you_mean
+from disttrain.core.import_path import resolve
 from disttrain.optim.base import OptimizerConfig, fused_by_default, optimizers
 
 Beta = Annotated[float, Field(ge=0, lt=1)]

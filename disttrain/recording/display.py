@@ -11,7 +11,7 @@ from rich.filesize import decimal
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn
 from rich.table import Table
 
-from disttrain.log import STDERR, keep_messages, writes_into
+from disttrain.core.log import STDERR, keep_messages, writes_into
 
 SECONDS_BETWEEN_LINES = 1.0
 

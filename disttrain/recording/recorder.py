@@ -1,4 +1,7 @@
-"""Sends a run's numbers to file, screen and trackers, and writes the summary and the pictures at the end."""
+"""Sends a run's numbers to file, screen and trackers, and writes the summary and the pictures at the end.
+
+A script's own metrics in a record, beside disttrain's keys, which they never replace: resuming and the report go by those.
+"""
 
 import shlex
 from collections.abc import Callable, Mapping
@@ -6,11 +9,29 @@ from typing import Any
 
 from disttrain.recording.commands import resuming_options
 from disttrain.recording.display import Display
-from disttrain.recording.output import RunFolder, from_the_end, step_folder, to_json, write_atomically
-from disttrain.recording.own_metrics import free_names
 from disttrain.recording.report import draw_pictures
+from disttrain.recording.run_folder import RunFolder, from_the_end, step_folder, to_json, write_atomically
 from disttrain.recording.summary import summary_lines
 from disttrain.recording.trackers import Trackers
+
+PREFIX = "own_"
+IN_SOME_RECORDS = frozenset({
+    "bytes_up", "communication_seconds", "compute", "interface_received_bytes", "interface_sent_bytes", "mean_loss",
+    "overlap_ratio",
+})  # fmt: skip
+"""Keys that are disttrain's also in records that lack them."""
+
+
+def free_names(metrics: Mapping[str, Any], record: Mapping[str, Any]) -> dict[str, str]:
+    """Returns the key for each metric: its name, or that with :data:`PREFIX` if disttrain uses the name itself."""
+    keys = {}
+    for name in metrics:
+        key = name
+        while key in record or key in IN_SOME_RECORDS or (key != name and key in metrics):
+            key = PREFIX + key
+        keys[name] = key
+    return keys
+
 
 RECORDS_CHECKED = 1000
 """A run that continues looks for damage in so many of its last records. So that takes no longer after a month."""

@@ -8,9 +8,9 @@ import json
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
-from disttrain.elastic.protocol.messages import Record
-from disttrain.elastic.protocol.sites import Seat
-from disttrain.recording.output import RunFolder
+from disttrain.hub.protocol.messages import Record
+from disttrain.hub.protocol.sites import Seat
+from disttrain.recording.run_folder import RunFolder
 
 
 class RoundsFile:

@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from disttrain.recording.output import RunFolder, read_object, write_atomically
+from disttrain.recording.run_folder import RunFolder, read_object, write_atomically
 
 Changes = Sequence[tuple[int, Sequence[int]]]
 

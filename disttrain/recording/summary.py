@@ -1,16 +1,111 @@
-"""A run's summary.json, and the closing lines that tell it."""
+"""A run's summary.json, and the closing lines that tell it.
 
-from collections.abc import Mapping
-from typing import Any
+Tells each worker's speed and share, from a run's summary: for its closing lines, and for the report.
+
+Tells of a run's sites: their names, their figures on their own held-out data, and their faults.
+"""
+
+import math
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 
-from disttrain.process.memory import peak_memory_bytes as peak_memory_bytes
+from disttrain.hub.waits import WORDS
 from disttrain.recording.display import _shown, counted_things, readable_bytes, readable_seconds
-from disttrain.recording.sites import label_in, site_lines
-from disttrain.recording.speeds import speed_lines
-from disttrain.waits import WORDS
+from disttrain.worlds.process.memory import peak_memory_bytes as peak_memory_bytes
+
+MOST_LINES = 8
+"""With more workers, the closing lines name the fastest and the slowest only."""
+
+
+class WorkerRow(NamedTuple):
+    worker: str
+    speed: str
+    share: str
+
+
+def worker_rows(summary: Mapping[str, Any]) -> list[WorkerRow]:
+    """Returns a row for each worker of which something is known. The summary may have been read from a damaged file."""
+    speeds, shares = _by_worker(summary.get("worker_speeds")), _by_worker(summary.get("shares"))
+    rates = _rates(summary)
+    workers = dict.fromkeys([*speeds, *shares])
+    return [
+        WorkerRow(worker, _speed(speeds.get(worker), bool(shares)), _share(shares.get(worker), rates.get(worker, 1.0)))
+        for worker in workers
+    ]
+
+
+def speed_lines(summary: Mapping[str, Any]) -> list[str]:
+    rows, speeds = worker_rows(summary), _by_worker(summary.get("worker_speeds"))
+    if len(rows) > MOST_LINES:
+        shares = _by_worker(summary.get("shares"))
+        ranked = sorted(rows, key=lambda row: speeds.get(row.worker, {}).get("samples_per_second", shares.get(row.worker, 0)))
+        rows = [ranked[-1], ranked[0]]
+    return [f"{label_in(summary, row.worker):<16} {', '.join(filter(None, row[1:]))}" for row in rows if len(rows) > 1]
+
+
+def _by_worker(table: Any) -> dict[str, Any]:
+    return {str(worker): value for worker, value in table.items()} if isinstance(table, dict) else {}
+
+
+def _positive(value: Any) -> float:
+    return float(value) if isinstance(value, int | float) and 0 < value < 1e18 and math.isfinite(value) else 0.0
+
+
+def _rates(summary: Mapping[str, Any]) -> dict[str, float]:
+    """Returns the share of the steps in which each worker trained at the end."""
+    *_, counts = [[], *_by_worker(summary.get("pace")).values()]
+    counts = [_positive(each) for each in counts] if isinstance(counts, list | tuple) else []
+    return {str(worker): count / max(counts) for worker, count in enumerate(counts) if count}
+
+
+def _speed(facts: Any, counts_samples: bool) -> str:
+    """Without shares, the batches were a loop's own, and their sizes may be unknown."""
+    work, steps, busy = (_positive(_by_worker(facts).get(key)) for key in ("work", "steps", "busy_seconds"))
+    if not (busy and steps):
+        return ""
+    speed, things = (work / busy, "samples") if counts_samples or work != steps else (steps / busy, "steps")
+    return f"{speed:{',.0f' if speed >= 100 else '.3g'}} {things}/s"
+
+
+def _share(samples: Any, rate: float) -> str:
+    own = f"{count:,.0f} sample{'s' * (count > 1)}" if (count := _positive(samples)) else ""
+    if rate < 1:
+        return f"{own or 'trains'} in {rate:.0%} of the steps"
+    return own and f"{own} in a step"
+
+
+def label_in(summary: Mapping[str, Any], worker: int | str) -> str:
+    """Returns a worker's name in a summary, which may have been read from a damaged file."""
+    names = summary.get("sites")
+    name = {str(key): each for key, each in names.items()}.get(str(worker)) if isinstance(names, dict) else None
+    return name if isinstance(name, str) else f"worker {worker}"
+
+
+def figures_text(figures: Mapping[int, Mapping[str, Any]], label: Callable[[int], str]) -> str:
+    return "; ".join(f"{_figure(each)} at {label(site)}" for site, each in sorted(figures.items()))
+
+
+def site_lines(summary: Mapping[str, Any]) -> list[str]:
+    """Returns closing lines."""
+    lines = []
+    for site, each in summary.get("site_validation", {}).items():
+        when = "" if each["step"] == summary["steps"] else f", at step {each['step']}"
+        alone = f"; trained alone, {each['alone']:.4f} at best" if "alone" in each else ""
+        lines.append(f"validation at    {label_in(summary, site)}: loss {_figure(each)}{when}{alone}")
+    if count := summary.get("non_finite_steps"):
+        lines.append(f"not finite       the gradients of {count:,} step{'s' * (count > 1)} here, which changed nothing")
+    if count := summary.get("recoveries"):
+        lines.append(f"left out         this site's updates, {count} time{'s' * (count > 1)}, because they were not sound")
+    return lines
+
+
+def _figure(figure: Mapping[str, Any]) -> str:
+    loss = "unknown" if figure["loss"] is None else f"{figure['loss']:.4f}"
+    return f"{loss} on {figure['samples']:,} sample{'s' * (figure['samples'] != 1)}"
+
 
 MEASURED = ("validation_", "worker_validation_", "mean_model_")
 """Prefixes of the names of validation metrics."""

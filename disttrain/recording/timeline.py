@@ -13,8 +13,8 @@ from typing import Any, Generic, Literal, TypeVar
 from pydantic import BaseModel, ConfigDict, NonNegativeFloat, NonNegativeInt, PositiveInt
 from torch import Tensor
 
-from disttrain.errors import UserError
-from disttrain.versions import TIMELINE
+from disttrain.core.errors import UserError
+from disttrain.core.versions import TIMELINE
 
 
 class Entry(BaseModel):

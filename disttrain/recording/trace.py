@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from disttrain.recording.output import RunFolder, write_atomically
+from disttrain.recording.run_folder import RunFolder, write_atomically
 from disttrain.worlds.trace import Span, Trace
 
 ROWS = ("step", "compute", "optimizer", "strategy", "exposed communication")

@@ -17,8 +17,8 @@ from disttrain.strategies.gossip.tracking import GradientTrackingConfig
 from disttrain.strategies.local_updates.co2 import CO2Config
 from disttrain.strategies.local_updates.diloco import DiLoCoConfig, LocalSGDConfig, SlowMoConfig, StreamingDiLoCoConfig
 from disttrain.strategies.local_updates.overlap_local_sgd import OverlapLocalSGDConfig
-from disttrain.strategies.local_updates.thin_link import ThinLinkConfig
 from disttrain.strategies.one_byte import OneByteConfig
+from disttrain.strategies.thin_link.strategy import ThinLinkConfig
 
 __all__ = [
     "A2CiD2Config",

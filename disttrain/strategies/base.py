@@ -12,8 +12,8 @@ from typing import Any, ClassVar, Literal
 from torch import Tensor
 from torch.optim import Optimizer
 
-from disttrain.component import ComponentConfig, Registry
-from disttrain.parameters import Layout, Unit
+from disttrain.core.component import ComponentConfig, Registry
+from disttrain.core.parameters import Layout, Unit
 from disttrain.strategies.context import RunContext
 from disttrain.strategies.needs import ELASTIC, Facility, Need, refuse_unmet
 from disttrain.worlds.traffic import all_reduce_wire_bytes

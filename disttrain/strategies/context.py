@@ -6,7 +6,7 @@ from typing import Any
 
 from torch import Tensor
 
-from disttrain.log import logger
+from disttrain.core.log import logger
 from disttrain.strategies.soundness import Soundness
 from disttrain.worlds.timer import StepTimer
 from disttrain.worlds.world import World

@@ -12,10 +12,10 @@ from pydantic import Field
 from torch import Tensor
 
 from disttrain.compression.base import DTYPES
-from disttrain.compression.mean import CompressedMean, CompressedMeanConfig
+from disttrain.compression.compressed_mean import CompressedMean, CompressedMeanConfig
 from disttrain.compression.power_sgd import PowerSGD
 from disttrain.compression.reducers import cut
-from disttrain.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, Unit
 from disttrain.strategies.base import Strategy, StrategyConfig, share_of_ddp, strategies
 from disttrain.strategies.needs import Facility, Need, needs_of_compression
 from disttrain.strategies.roles import Blocks, HasBlocks

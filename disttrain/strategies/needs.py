@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 from enum import Enum
 from typing import NamedTuple
 
-from disttrain.compression.mean import CompressedMeanConfig
+from disttrain.compression.compressed_mean import CompressedMeanConfig
 from disttrain.compression.power_sgd import PowerSGD
 
 OUR_BEST = "take auto, thin_link or diloco"

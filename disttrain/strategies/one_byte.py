@@ -22,8 +22,8 @@ from pydantic import Field
 from torch import Tensor
 from torch.optim import SGD, Optimizer
 
-from disttrain.parameters import Layout
-from disttrain.random import Stream, bits, key
+from disttrain.core.parameters import Layout
+from disttrain.core.random import Stream, bits, key
 from disttrain.strategies.base import Strategy, StrategyConfig, strategies
 from disttrain.strategies.needs import Facility, Need
 from disttrain.strategies.roles import ForwardOnly

@@ -91,7 +91,7 @@ def rounds_of(strategy: Strategy) -> Rounds:
 
 
 class TrainsOn(ABC):
-    """Lets workers train on while rounds are late. ``after_step`` is then a tick: see `driver/ticks.py`."""
+    """Lets workers train on while rounds are late. ``after_step`` is then a tick: see `driver/elastic/ticks.py`."""
 
     backlog: Backlog | None = None
     """Set by ``begin``; None if workers wait for every round."""

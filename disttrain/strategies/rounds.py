@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 import torch
 from torch import Tensor
 
-from disttrain.parameters import Layout
+from disttrain.core.parameters import Layout
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import Rounds
 from disttrain.worlds.site_group import SiteGroup

@@ -1,4 +1,4 @@
-"""A strategy's side of the guards, which are in `elastic/protocol/guards.py`."""
+"""A strategy's side of the guards, which are in `hub/protocol/guards.py`."""
 
 import math
 from collections.abc import Callable
@@ -6,7 +6,7 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from disttrain.elastic.protocol.guards import BOUND_STEPS, bound_for, scale_of
+from disttrain.hub.protocol.guards import BOUND_STEPS, bound_for, scale_of
 from disttrain.strategies.optimizer_kind import OptimizerKind, Steps
 from disttrain.worlds.messages import Attendance, Refusal, Update, length_of
 

@@ -15,9 +15,9 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from disttrain.log import logger
-from disttrain.parameters import checksum
-from disttrain.worlds.rules import tensors_in
+from disttrain.core.log import logger
+from disttrain.core.parameters import checksum
+from disttrain.worlds.lane_rules import tensors_in
 from disttrain.worlds.same_start import make_equal, speaks
 from disttrain.worlds.world import World
 

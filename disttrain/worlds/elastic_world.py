@@ -1,4 +1,4 @@
-"""A world whose workers come and go. They share nothing but a log in a hub or bucket; see `elastic/protocol/`.
+"""A world whose workers come and go. They share nothing but a log in a hub or bucket; see `hub/protocol/`.
 
 Its one primitive is the gather, from which the mean and the broadcast follow. Who has contributed is known only afterwards.
 
@@ -18,16 +18,16 @@ from typing import Any, Self
 import torch
 from torch import Tensor
 
-from disttrain.elastic.protocol import entering, sites
-from disttrain.elastic.protocol.connection import Patience, as_user_errors
-from disttrain.elastic.protocol.log import Log, Outcome
-from disttrain.elastic.protocol.messages import Facts, Meeting, Record, printable
-from disttrain.elastic.protocol.rules import LEFT as LEFT
-from disttrain.elastic.protocol.run_state import RunState
-from disttrain.elastic.store.base import Store
-from disttrain.forwarding import legacy
-from disttrain.log import logger
-from disttrain.waits import Cause
+from disttrain.core.forwarding import legacy
+from disttrain.core.log import logger
+from disttrain.hub.protocol import entering, sites
+from disttrain.hub.protocol.connection import Patience, as_user_errors
+from disttrain.hub.protocol.log import Log, Outcome
+from disttrain.hub.protocol.messages import Facts, Meeting, Record, printable
+from disttrain.hub.protocol.rules import LEFT as LEFT
+from disttrain.hub.protocol.run_state import RunState
+from disttrain.hub.store.base import Store
+from disttrain.hub.waits import Cause
 from disttrain.worlds.gathering_world import GatheringWorld
 from disttrain.worlds.messages import Message
 from disttrain.worlds.round_lane import RoundLane

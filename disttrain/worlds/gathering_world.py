@@ -9,8 +9,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from disttrain.elastic.protocol.log import Log, Outcome
-from disttrain.elastic.protocol.messages import Progress, Record
+from disttrain.hub.protocol.log import Log, Outcome
+from disttrain.hub.protocol.messages import Progress, Record
 from disttrain.worlds.messages import Attendance, Message, Refusal, Result
 from disttrain.worlds.side_stream import PinnedCopy
 from disttrain.worlds.torch_world import TorchWorld, raw

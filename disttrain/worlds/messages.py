@@ -14,8 +14,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from disttrain.elastic.protocol.messages import Recipe
-from disttrain.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, Unit
+from disttrain.hub.protocol.messages import Recipe
 from disttrain.worlds.weighing import Weights, norm_beside_work, with_work, without_work
 
 NO_FRAGMENT = -1
@@ -107,7 +107,7 @@ ONE_VECTOR = Vectors()
 
 
 class Update(NamedTuple):
-    """Describes a delta to the guards of an elastic run: see `elastic/protocol/guards.py`."""
+    """Describes a delta to the guards of an elastic run: see `hub/protocol/guards.py`."""
 
     steps: int
     scale: float

@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import ProcessGroup, distributed_c10d
 
-from disttrain.wrapping import replaced
+from disttrain.core.wrapping import replaced
 
 CPU = torch.device("cpu")
 BOTH = "cpu:gloo,cuda:nccl"

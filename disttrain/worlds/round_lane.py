@@ -11,14 +11,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from disttrain.elastic.protocol.guards import Guard, Payload
-from disttrain.elastic.protocol.log import Outcome
-from disttrain.elastic.protocol.messages import Progress
-from disttrain.waits import Cause
+from disttrain.hub.protocol.guards import Guard, Payload
+from disttrain.hub.protocol.log import Outcome
+from disttrain.hub.protocol.messages import Progress
+from disttrain.hub.waits import Cause
 from disttrain.worlds.gathering_world import GatheringWorld
+from disttrain.worlds.lane_rules import LaneError
 from disttrain.worlds.messages import NO_FRAGMENT, Message, Update
 from disttrain.worlds.pipelined_lane import PipelinedJob, PipelinedLane
-from disttrain.worlds.rules import LaneError
 from disttrain.worlds.torch_world import raw
 from disttrain.worlds.world import CPU, InFlight, name_of
 

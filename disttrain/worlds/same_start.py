@@ -16,10 +16,10 @@ import torch
 from rich.filesize import decimal
 from torch import Tensor, nn
 
-from disttrain.batching import in_batches
-from disttrain.errors import UserError
-from disttrain.log import logger
-from disttrain.parameters import checksum, sha256_of
+from disttrain.core.batching import in_batches
+from disttrain.core.errors import UserError
+from disttrain.core.log import logger
+from disttrain.core.parameters import checksum, sha256_of
 from disttrain.worlds.by_value import DTYPES, is_frozen, round_alike, sample_of
 from disttrain.worlds.weighing import rank_ordered_mean
 from disttrain.worlds.world import MixingRound, World

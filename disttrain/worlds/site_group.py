@@ -8,10 +8,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from disttrain.errors import UserError
+from disttrain.core.errors import UserError
+from disttrain.core.wrapping import replaced
 from disttrain.worlds.packing import pack, unpack
 from disttrain.worlds.process_groups import new_group
-from disttrain.wrapping import replaced
 
 Value = TypeVar("Value")
 WAIT_FOR_THE_LEADER = timedelta(days=1)

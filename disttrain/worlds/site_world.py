@@ -16,10 +16,10 @@ from weakref import WeakSet
 import torch
 from torch import Tensor
 
-from disttrain.parameters import Fragment, Layout
+from disttrain.core.parameters import Fragment, Layout
 from disttrain.worlds.around import WorldAround
 from disttrain.worlds.messages import ONE_VECTOR, Attendance, Codec, Message, Refusal, Result
-from disttrain.worlds.part import FILLER, ModelPart
+from disttrain.worlds.model_part import FILLER, ModelPart
 from disttrain.worlds.pipelined_lane import PipelinedLane
 from disttrain.worlds.site_group import MAIN, ShardGroup, Value
 from disttrain.worlds.stacked_world import StackedWorld

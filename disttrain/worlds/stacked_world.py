@@ -6,8 +6,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from disttrain.worlds.lane_rules import LaneError
 from disttrain.worlds.messages import ONE_VECTOR, Codec
-from disttrain.worlds.rules import LaneError
 from disttrain.worlds.traffic import Traffic
 from disttrain.worlds.weighing import rank_ordered_mean
 from disttrain.worlds.world import InFlight, Lane, MixingRound, World, members_of, name_of, row_bytes

@@ -17,8 +17,8 @@ from torch import Tensor
 from torch.distributed import ProcessGroup
 from torch.distributed.constants import default_pg_nccl_timeout
 
+from disttrain.worlds.lane_rules import LaneError
 from disttrain.worlds.process_groups import new_group
-from disttrain.worlds.rules import LaneError
 from disttrain.worlds.side_stream import PinnedCopy, SideStream
 from disttrain.worlds.stacked_world import AbsentLane
 from disttrain.worlds.traffic import Traffic, all_reduce_wire_bytes

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, fields
 
 import torch
 
-from disttrain.waits import Cause
+from disttrain.hub.waits import Cause
 from disttrain.worlds.trace import Trace
 
 _COUNTING = threading.Lock()  # a worker's lanes count into the same totals

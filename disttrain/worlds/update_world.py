@@ -6,7 +6,7 @@ from typing import Any, NoReturn, cast
 import torch
 from torch import Tensor
 
-from disttrain.errors import UserError
+from disttrain.core.errors import UserError
 from disttrain.worlds.around import WorldAround
 from disttrain.worlds.messages import Attendance, Floats, Header, Message
 from disttrain.worlds.world import InFlight, Lane, World

@@ -23,9 +23,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from disttrain.worlds.lane_rules import check_lent, owned, tensors_in
 from disttrain.worlds.messages import ONE_VECTOR, Attendance, Codec, Header, Message, Result, Update
-from disttrain.worlds.part import ModelPart
-from disttrain.worlds.rules import check_lent, owned, tensors_in
+from disttrain.worlds.model_part import ModelPart
 from disttrain.worlds.side_stream import SideStream
 from disttrain.worlds.site_group import SiteGroup, Value
 from disttrain.worlds.traffic import (

@@ -21,8 +21,8 @@ from pydoc_data.topics import topics
 import torch
 import transformers
 
-from disttrain import huggingface_files
-from disttrain.data.preferences import PreferencesConfig
+from disttrain.tasks import huggingface_files
+from disttrain.tasks.data.preferences import PreferencesConfig
 from simulations.shared.resident_memory import CLEAR, resident
 
 

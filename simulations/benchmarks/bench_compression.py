@@ -50,10 +50,10 @@ from disttrain.compression import (
     TopK,
 )
 from disttrain.compression.reducers import Exchange, Gather, TwoPhase
-from disttrain.parameters import Layout, Unit
-from disttrain.process.start import keep_freed_memory
+from disttrain.core.parameters import Layout, Unit
 from disttrain.strategies import CompressedConfig
 from disttrain.worlds import StackedWorld
+from disttrain.worlds.process.start import keep_freed_memory
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 from simulations.shared.places import RESULTS
 

@@ -34,18 +34,18 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 
-from disttrain.config import load_config
-from disttrain.data import LabelledDataset
 from disttrain.federated import BatchedEngine, FederatedConfig, Federation
 from disttrain.federated.algorithms.fedavg import FedAvg
 from disttrain.federated.algorithms.scallion import SCAFFOLD
 from disttrain.federated.work import AlgorithmConfig
-from disttrain.objectives import Classification
-from disttrain.process.shutdown import StopRequest
-from disttrain.process.start import start_cpu
-from disttrain.recording.output import RunFolder
+from disttrain.recording.run_folder import RunFolder
 from disttrain.recording.summary import peak_memory_bytes
-from disttrain.simulation.federated import FederatedRun, ModelProblem
+from disttrain.tasks.data import LabelledDataset
+from disttrain.tasks.objectives import Classification
+from disttrain.training.config import load_config
+from disttrain.training.simulation.federated import FederatedRun, ModelProblem
+from disttrain.worlds.process.shutdown import StopRequest
+from disttrain.worlds.process.start import start_cpu
 from simulations.shared.emulated_runs import machine
 from simulations.shared.mlp import build
 from simulations.shared.places import RESULTS, ROOT

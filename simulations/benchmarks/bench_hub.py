@@ -22,9 +22,9 @@ from typing import NamedTuple
 
 import psutil
 
-from disttrain.elastic.protocol.connection import Connection
-from disttrain.elastic.protocol.pieces import Streams, Transfer
-from disttrain.elastic.store.joining import JoinLine, OwnHub, new_line, open_store
+from disttrain.hub.protocol.connection import Connection
+from disttrain.hub.protocol.pieces import Streams, Transfer
+from disttrain.hub.store.joining import JoinLine, OwnHub, new_line, open_store
 from simulations.shared.tables import markdown
 
 WAIT_SECONDS = 5.0
@@ -66,8 +66,8 @@ def site(line: str, folder: str, size: int, num_rounds: int, rank: int) -> dict[
     import torch  # here, because a hub's process has no torch
     import torch.distributed as dist
 
-    from disttrain.process.network import loopback
-    from disttrain.process.start import keep_freed_memory
+    from disttrain.worlds.process.network import loopback
+    from disttrain.worlds.process.start import keep_freed_memory
 
     torch.set_num_threads(1)
     keep_freed_memory()  # as a worker does

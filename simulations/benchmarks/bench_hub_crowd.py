@@ -19,9 +19,9 @@ from statistics import median
 import aiohttp
 import psutil
 
-from disttrain.elastic.store.hub_requests import ROOT
-from disttrain.elastic.store.joining import JoinLine, new_line
-from disttrain.elastic.store.places import HubPlace
+from disttrain.hub.store.hub_requests import ROOT
+from disttrain.hub.store.joining import JoinLine, new_line
+from disttrain.hub.store.places import HubPlace
 from simulations.shared.tables import markdown
 
 PAYLOAD = os.urandom(64_000)

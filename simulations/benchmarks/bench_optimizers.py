@@ -21,11 +21,11 @@ from torch import nn
 from torch.distributed.tensor import Shard, distribute_tensor, init_device_mesh
 from torch.optim import Optimizer
 
-from disttrain.data.base import TokenTask
-from disttrain.models import PlmConfig
 from disttrain.optim import COSMOS, SOAP, Muon, build_param_groups
-from disttrain.process.start import avoid_broken_amx, round_alike_at_any_address
+from disttrain.tasks.data.base import TokenTask
+from disttrain.tasks.models import PlmConfig
 from disttrain.worlds import TorchWorld
+from disttrain.worlds.process.start import avoid_broken_amx, round_alike_at_any_address
 from tests.reference.cosmos_loop import CosmosLoop
 from tests.reference.newton_schulz import newton_schulz_flops
 

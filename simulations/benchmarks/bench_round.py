@@ -29,10 +29,10 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
-from disttrain.parameters import Layout, Unit, checksum
-from disttrain.process.start import keep_freed_memory
+from disttrain.core.parameters import Layout, Unit, checksum
 from disttrain.strategies import AutoConfig, Strategy, ThinLinkConfig
-from disttrain.strategies.local_updates import defaults
+from disttrain.strategies.thin_link import defaults
+from disttrain.worlds.process.start import keep_freed_memory
 from disttrain.worlds.stacked_world import StackedLane
 from disttrain.worlds.world import Lane
 

@@ -10,8 +10,8 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
-from disttrain.driver.riding_status import RidingStatus
-from disttrain.parameters import sha256_of
+from disttrain.core.parameters import sha256_of
+from disttrain.driver.elastic.status import RidingStatus
 from disttrain.strategies.local_updates.engine import LocalUpdates
 
 VARIABLE = "DISTTRAIN_DIARIES"

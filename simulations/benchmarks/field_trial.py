@@ -28,14 +28,14 @@ from typing import Any
 
 from huggingface_hub import snapshot_download
 
-from disttrain.elastic.protocol.run_state import RunState
-from disttrain.elastic.store.joining import JoinLine, open_store
-from disttrain.emulation.network import check_machine, isolated
-from disttrain.process.shutdown import StopRequest
-from disttrain.quantities import parse_duration
+from disttrain.cli.emulation.network import check_machine, isolated
+from disttrain.core.quantities import parse_duration
+from disttrain.hub.protocol.run_state import RunState
+from disttrain.hub.store.joining import JoinLine, open_store
 from disttrain.recording.display import readable_bytes
-from disttrain.strategies.auto.fitting import FRAGMENTS, SHORTEST_ROUND
-from disttrain.strategies.local_updates.defaults import Steps, for_fragments
+from disttrain.strategies.auto.decision import FRAGMENTS, SHORTEST_ROUND
+from disttrain.strategies.thin_link.defaults import Steps, for_fragments
+from disttrain.worlds.process.shutdown import StopRequest
 from simulations.shared.python_functions import functions, write_rows
 from simulations.shared.tables import markdown
 from simulations.shared.wide_area import DISTTRAIN, Line, Program, WideArea, wait_for

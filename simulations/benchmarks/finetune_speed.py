@@ -19,13 +19,13 @@ from peft import LoraConfig
 from transformers import TrainerCallback
 from trl import SFTConfig, SFTTrainer
 
-from disttrain.config import RunConfig, load_config
-from disttrain.data import Corpus, Order, make_order
-from disttrain.data.base import UNSCORED
-from disttrain.process.rank_info import RankInfo
-from disttrain.process.shutdown import StopRequest, leave
-from disttrain.training.loop import steps
-from disttrain.training.session import Session
+from disttrain.tasks.data import Corpus, Order, make_order
+from disttrain.tasks.data.base import UNSCORED
+from disttrain.training.builtin_loop.loop import steps
+from disttrain.training.config import RunConfig, load_config
+from disttrain.training.worker.session import Session
+from disttrain.worlds.process.rank_info import RankInfo
+from disttrain.worlds.process.shutdown import StopRequest, leave
 from simulations.shared.python_functions import functions, write_rows
 
 BATCH_SIZE = 4

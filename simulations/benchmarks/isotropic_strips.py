@@ -16,7 +16,7 @@ from contextlib import redirect_stdout
 from pathlib import Path
 from unittest.mock import patch
 
-from disttrain.strategies.local_updates import defaults
+from disttrain.strategies.thin_link import defaults
 from simulations.shared.tables import markdown
 from simulations.shared.trainings import Task, simulate
 

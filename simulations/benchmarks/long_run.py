@@ -26,9 +26,9 @@ from statistics import median
 
 import psutil
 
-from disttrain.elastic.protocol.run_state import RunState
-from disttrain.elastic.store.joining import JoinLine, open_store
-from disttrain.elastic.store.places import HubPlace
+from disttrain.hub.protocol.run_state import RunState
+from disttrain.hub.store.joining import JoinLine, open_store
+from disttrain.hub.store.places import HubPlace
 from simulations.shared.tables import markdown
 
 LATENCY_SECONDS = 0.02

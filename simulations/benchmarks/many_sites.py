@@ -30,14 +30,14 @@ import torch
 
 import disttrain
 from disttrain.compression import ScaledSign
-from disttrain.compression.averaging import recipe_for
-from disttrain.elastic.protocol.guards import Guard
-from disttrain.elastic.protocol.log import Log
-from disttrain.elastic.protocol.messages import Progress, RunSpec
-from disttrain.elastic.protocol.run_state import RunState, new_spec
-from disttrain.elastic.store.joining import JoinLine, open_store
-from disttrain.log import logger
-from disttrain.parameters import sha256_of
+from disttrain.compression.coordinator_mean import recipe_for
+from disttrain.core.log import logger
+from disttrain.core.parameters import sha256_of
+from disttrain.hub.protocol.guards import Guard
+from disttrain.hub.protocol.log import Log
+from disttrain.hub.protocol.messages import Progress, RunSpec
+from disttrain.hub.protocol.run_state import RunState, new_spec
+from disttrain.hub.store.joining import JoinLine, open_store
 from simulations.shared.tables import markdown
 
 COMMAND = [sys.executable, "-m", "disttrain"]

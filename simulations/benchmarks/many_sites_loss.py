@@ -19,10 +19,10 @@ from collections.abc import Iterator
 from dataclasses import astuple, dataclass, replace
 from statistics import fmean
 
-from disttrain.config import load_config
-from disttrain.process.start import start_cpu
-from disttrain.simulation.coordinated_world import Closed, CoordinatedWorld
+from disttrain.training.config import load_config
+from disttrain.training.simulation.coordinated_world import Closed, CoordinatedWorld
 from disttrain.worlds import StackedWorld, World
+from disttrain.worlds.process.start import start_cpu
 from simulations.shared import small_pythia
 from simulations.shared.gain import share_with_range
 from simulations.shared.learning_rates import TUNING_SEED

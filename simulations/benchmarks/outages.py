@@ -17,12 +17,12 @@ from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
 from typing import Literal, NamedTuple
 
-from disttrain.process.shutdown import stop_with_parent
-from disttrain.process.start import start_cpu
-from disttrain.random import seed_model
+from disttrain.core.random import seed_model
 from disttrain.recording.timeline import Head, Timeline
-from disttrain.simulation.coordinated_world import Closed
-from disttrain.simulation.late_rows import LateRows
+from disttrain.training.simulation.coordinated_world import Closed
+from disttrain.training.simulation.late_rows import LateRows
+from disttrain.worlds.process.shutdown import stop_with_parent
+from disttrain.worlds.process.start import start_cpu
 from simulations.benchmarks.second_machine import methods
 from simulations.benchmarks.second_machine.study import SEEDS, Study
 from simulations.benchmarks.second_machine.tasks import CASES, Case

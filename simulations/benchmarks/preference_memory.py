@@ -11,10 +11,10 @@ import gc
 
 import torch
 
-from disttrain.data.base import CERTAIN, PairTask
-from disttrain.models.plm import PlmConfig
-from disttrain.objectives import Preference, preference
-from disttrain.objectives.preference_losses import preference_losses
+from disttrain.tasks.data.base import CERTAIN, PairTask
+from disttrain.tasks.models.plm import PlmConfig
+from disttrain.tasks.objectives import Preference, preference
+from disttrain.tasks.objectives.preference_losses import preference_losses
 from simulations.shared.resident_memory import CLEAR, resident
 
 AT_ONCE = {"all": 2**62, "some": preference.LOGITS_AT_ONCE}

@@ -24,11 +24,11 @@ import torch.nn.functional as F
 from torch.distributed.fsdp import fully_shard
 
 import disttrain
-from disttrain.data.base import TokenTask
 from disttrain.driver.sharded.building import blocks_of
-from disttrain.elastic.store.joining import new_line
-from disttrain.models import PlmConfig
+from disttrain.hub.store.joining import new_line
 from disttrain.optim import COSMOS, build_param_groups
+from disttrain.tasks.data.base import TokenTask
+from disttrain.tasks.models import PlmConfig
 from simulations.shared.tables import markdown
 
 VOCABULARY, TOKENS = 256, 128

@@ -34,10 +34,10 @@ from typing import Any
 
 from matplotlib.figure import Figure
 
-from disttrain.quantities import parse_bit_rate
+from disttrain.core.quantities import parse_bit_rate
 from disttrain.recording.display import readable_bytes
-from disttrain.recording.output import read_metrics
 from disttrain.recording.report.figures import COLOURS
+from disttrain.recording.run_folder import read_metrics
 from simulations.benchmarks.thin_link_loss import train
 from simulations.benchmarks.utilisation import WARM_UP_STEPS, Times
 from simulations.shared.emulated_runs import EMULATE, machine, verdict

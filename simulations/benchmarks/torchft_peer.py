@@ -15,11 +15,11 @@ import yaml
 from torch.distributed import TCPStore
 from torch.nn.functional import cross_entropy
 
-from disttrain.data.digits import DigitsConfig
-from disttrain.emulation.network import BRIDGE
-from disttrain.models.classifiers import MlpConfig
-from disttrain.parameters import sha256_of
-from disttrain.process.shutdown import leave
+from disttrain.cli.emulation.network import BRIDGE
+from disttrain.core.parameters import sha256_of
+from disttrain.tasks.data.digits import DigitsConfig
+from disttrain.tasks.models.classifiers import MlpConfig
+from disttrain.worlds.process.shutdown import leave
 from simulations.benchmarks.elastic_diary import CONFIG, VARIABLE, note, stretch_step
 
 if TYPE_CHECKING:

@@ -29,13 +29,13 @@ from pathlib import Path
 
 import torch
 
-from disttrain.config import load_config
-from disttrain.data import make_order
-from disttrain.process.rank_info import RankInfo
-from disttrain.process.shutdown import DONE, StopRequest, leave
-from disttrain.training.loop import steps
-from disttrain.training.session import Session
-from disttrain.training.settling import settle_strategy
+from disttrain.tasks.data import make_order
+from disttrain.training.builtin_loop.loop import steps
+from disttrain.training.config import load_config
+from disttrain.training.worker.session import Session
+from disttrain.training.worker.settling import settle_strategy
+from disttrain.worlds.process.rank_info import RankInfo
+from disttrain.worlds.process.shutdown import DONE, StopRequest, leave
 
 WARM_UP_STEPS = 2
 SWAP_SECONDS = 1 / 3

@@ -22,7 +22,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from disttrain.recording.output import read_metrics
+from disttrain.recording.run_folder import read_metrics
 from simulations.shared.emulated_runs import link_rate
 
 # 0.44 MB of gradients: one bucket of DDP, so that no communication overlaps backward.
@@ -122,7 +122,7 @@ def machine() -> dict[str, int]:
     namespaces = subprocess.run(["lsns", "--noheadings", "-t", "net", "-o", "NS"], capture_output=True, text=True, check=True)
     links = subprocess.run(["ip", "-brief", "link"], capture_output=True, text=True, check=True)
     commands = [path.read_bytes() for path in Path("/proc").glob("[0-9]*/cmdline") if path.exists()]
-    processes = [each for each in commands if b"disttrain.launch.worker" in each or b"disttrain.emulation" in each]
+    processes = [each for each in commands if b"disttrain.cli.launch.worker" in each or b"disttrain.cli.emulation" in each]
     return {
         "network namespaces": len(namespaces.stdout.split()),
         "links": len(links.stdout.splitlines()),

@@ -3,8 +3,8 @@
 import argparse
 import sys
 
-from disttrain.errors import UserError
-from disttrain.selftest.running import self_test
+from disttrain.cli.selftest.running import self_test
+from disttrain.core.errors import UserError
 
 
 def main() -> None:

@@ -15,9 +15,9 @@ from tempfile import TemporaryDirectory
 
 import torch
 
-from disttrain.config import RunConfig, load_config
-from disttrain.planning.memory import of_an_outline, outline_of
-from disttrain.planning.trial import Trial
+from disttrain.cli.planning.memory import of_an_outline, outline_of
+from disttrain.cli.planning.trial import Trial
+from disttrain.training.config import RunConfig, load_config
 from disttrain.worlds.world import CPU
 from simulations.shared.resident_memory import CLEAR, resident
 

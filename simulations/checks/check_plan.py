@@ -21,14 +21,14 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from disttrain.config import dump, load_config
-from disttrain.planning.choice import Situation, Worker, forecast, rehearsal_of
-from disttrain.planning.prediction import Link
-from disttrain.planning.trial import Trial
-from disttrain.process.start import available_cores, start_cpu
-from disttrain.quantities import parse_bit_rate
-from disttrain.recording.output import read_metrics
+from disttrain.cli.planning.choice import Situation, Worker, forecast, rehearsal_of
+from disttrain.cli.planning.prediction import Link
+from disttrain.cli.planning.trial import Trial
+from disttrain.core.quantities import parse_bit_rate
+from disttrain.recording.run_folder import read_metrics
 from disttrain.strategies import StrategyConfig
+from disttrain.training.config import dump, load_config
+from disttrain.worlds.process.start import available_cores, start_cpu
 from disttrain.worlds.world import CPU
 from simulations.shared.emulated_runs import EMULATE, EmulatedRun, verdict
 

@@ -5,11 +5,11 @@ sudo disttrain emulate simulations/checks/in_turn.py --workers 2 --bandwidth 10m
 
 import sys
 
-from disttrain.config import load_config
-from disttrain.process.rank_info import RankInfo
-from disttrain.process.shutdown import StopRequest, leave_world
-from disttrain.training.loop import fit
-from disttrain.training.session import Session
+from disttrain.training.builtin_loop.loop import fit
+from disttrain.training.config import load_config
+from disttrain.training.worker.session import Session
+from disttrain.worlds.process.rank_info import RankInfo
+from disttrain.worlds.process.shutdown import StopRequest, leave_world
 
 
 def main() -> None:

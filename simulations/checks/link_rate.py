@@ -10,10 +10,10 @@ import time
 
 import torch
 
-from disttrain.emulation.network import INTERFACE
-from disttrain.process.rank_info import RankInfo
-from disttrain.process.shutdown import leave_world
-from disttrain.process.start import start_world
+from disttrain.cli.emulation.network import INTERFACE
+from disttrain.worlds.process.rank_info import RankInfo
+from disttrain.worlds.process.shutdown import leave_world
+from disttrain.worlds.process.start import start_world
 from disttrain.worlds.world import World
 
 LONG_ENOUGH, REPEATS = 1.0, 3

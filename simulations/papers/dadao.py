@@ -22,7 +22,7 @@ from importlib.util import find_spec
 import numpy as np
 
 from disttrain.strategies.gossip.a2cid2 import chis
-from disttrain.topology.base import Floats, Ints
+from disttrain.strategies.topology.base import Floats, Ints
 
 SIZE, DIMENSION = 10, 5
 LIMIT = 5000

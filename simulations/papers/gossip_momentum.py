@@ -14,11 +14,11 @@ from statistics import mean
 import numpy as np
 import torch
 
-from disttrain.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, Unit
 from disttrain.strategies import A2CiD2Config, DPSGDConfig
 from disttrain.strategies.gossip.a2cid2 import chances, chis
 from disttrain.strategies.gossip.engine import GossipConfig
-from disttrain.topology import RingConfig
+from disttrain.strategies.topology import RingConfig
 from disttrain.worlds import StackedWorld
 
 NUMEL = 64

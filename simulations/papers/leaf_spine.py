@@ -22,8 +22,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from disttrain.topology import BaseGraphConfig, RandomMatchingConfig, RandomPushConfig, TopologyConfig
-from disttrain.topology.base import Ints
+from disttrain.strategies.topology import BaseGraphConfig, RandomMatchingConfig, RandomPushConfig, TopologyConfig
+from disttrain.strategies.topology.base import Ints
 
 SPINES, FLOWS_PER_SPINE = (4, 8, 16, 32, 64), (1, 2, 4, 8, 16)
 MILLISECONDS = 80

@@ -16,11 +16,11 @@ from pathlib import Path
 
 import torch
 
-from disttrain.data.base import TokenTask
 from disttrain.driver.attachment import attach
-from disttrain.models import PlmConfig
-from disttrain.objectives import NextToken
 from disttrain.strategies import OneByteConfig
+from disttrain.tasks.data.base import TokenTask
+from disttrain.tasks.models import PlmConfig
+from disttrain.tasks.objectives import NextToken
 from disttrain.worlds import StackedWorld
 from simulations.shared.resident_memory import CLEAR, resident
 from simulations.shared.trainings import Task, simulate

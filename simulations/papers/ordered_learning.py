@@ -29,8 +29,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import cross_entropy
 
-from disttrain import random
-from disttrain.data import LabelledDataset
+from disttrain.core import random
 from disttrain.federated import BatchedEngine, FederatedConfig, Federation
 from disttrain.federated.curriculum import (
     EasyClientsConfig,
@@ -42,8 +41,9 @@ from disttrain.federated.curriculum import (
     RandomOrderingConfig,
 )
 from disttrain.federated.participation import UniformConfig
-from disttrain.objectives import Classification
-from disttrain.simulation.federated import ModelProblem
+from disttrain.tasks.data import LabelledDataset
+from disttrain.tasks.objectives import Classification
+from disttrain.training.simulation.federated import ModelProblem
 from simulations.shared.mlp import build
 from simulations.shared.places import RESULTS
 

@@ -23,7 +23,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from disttrain import random
+from disttrain.core import random
 from disttrain.federated import BatchedEngine, FederatedConfig, Federation
 from disttrain.federated.work import NoiseConfig, Work
 from simulations.papers.exact_admm import ExactContinualRERCE, ExactRERCE, LeastSquares

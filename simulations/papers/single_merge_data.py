@@ -10,10 +10,10 @@ from typing import Literal
 import numpy as np
 from pydantic import Field
 
-from disttrain import random
-from disttrain.data.base import Dataset
-from disttrain.data.partitions import Part, PartitionConfig, partitions
-from disttrain.errors import UserError
+from disttrain.core import random
+from disttrain.core.errors import UserError
+from disttrain.tasks.data.base import Dataset
+from disttrain.tasks.data.partitions import Part, PartitionConfig, partitions
 
 
 @partitions.register

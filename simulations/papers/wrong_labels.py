@@ -14,11 +14,11 @@ from dataclasses import replace
 
 import torch
 
-from disttrain.data import Corpus
-from disttrain.data.preferences import NextLineConfig
-from disttrain.models.plm import PlmConfig
-from disttrain.objectives import Preference
 from disttrain.optim import optimizers
+from disttrain.tasks.data import Corpus
+from disttrain.tasks.data.preferences import NextLineConfig
+from disttrain.tasks.models.plm import PlmConfig
+from disttrain.tasks.objectives import Preference
 
 BATCH = 32
 LOSSES = {

@@ -18,7 +18,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from disttrain.recording.output import read_metrics
+from disttrain.recording.run_folder import read_metrics
 from simulations.shared.places import ROOT
 
 EMULATE = (sys.executable, "-m", "disttrain.cli", "emulate")

@@ -5,7 +5,7 @@ import json
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from disttrain.data.text import PythonSourceConfig
+from disttrain.tasks.data.text import PythonSourceConfig
 
 LONGEST_BODY = 150
 """In characters, so that nearly all rows fit into the sequence's length."""

@@ -9,13 +9,13 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor, nn
 
-from disttrain.config import RunConfig
-from disttrain.data import make_order
-from disttrain.random import seed_model
-from disttrain.simulation.gradients import Method, WorkerGradients, stacked_batches
-from disttrain.simulation.replicas import Replicas, measure
+from disttrain.core.random import seed_model
 from disttrain.strategies import StrategyConfig
 from disttrain.strategies.base import Strategy
+from disttrain.tasks.data import make_order
+from disttrain.training.config import RunConfig
+from disttrain.training.simulation.gradients import Method, WorkerGradients, stacked_batches
+from disttrain.training.simulation.replicas import Replicas, measure
 from disttrain.worlds import StackedWorld, World
 
 MakesWorld = Callable[[int], World]

@@ -9,9 +9,9 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from disttrain.data.base import Corpus, TokenDataset, TokenTask, fingerprint
-from disttrain.data.documents import held_out
-from disttrain.data.text import PythonSourceConfig
+from disttrain.tasks.data.base import Corpus, TokenDataset, TokenTask, fingerprint
+from disttrain.tasks.data.documents import held_out
+from disttrain.tasks.data.text import PythonSourceConfig
 
 NAME, VOCABULARY, LENGTH = "EleutherAI/pythia-14m", 1024, 32
 

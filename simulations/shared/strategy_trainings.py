@@ -14,8 +14,8 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
-from disttrain.process.shutdown import stop_with_parent
-from disttrain.recording.output import read_metrics
+from disttrain.recording.run_folder import read_metrics
+from disttrain.worlds.process.shutdown import stop_with_parent
 from simulations.shared.trainings import Task, simulate
 
 WITHOUT_ROUNDS = ("ddp", "local")

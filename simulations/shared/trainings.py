@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from disttrain.config import load_config
-from disttrain.process.shutdown import StopRequest
-from disttrain.recording.output import RunFolder, read_metrics
-from disttrain.simulation.gradients import Method
-from disttrain.simulation.in_process import Diverged
-from disttrain.simulation.run import Simulation, check
+from disttrain.recording.run_folder import RunFolder, read_metrics
+from disttrain.training.config import load_config
+from disttrain.training.simulation.gradients import Method
+from disttrain.training.simulation.in_process import Diverged
+from disttrain.training.simulation.run import Simulation, check
+from disttrain.worlds.process.shutdown import StopRequest
 from simulations.shared.places import CONFIGS
 
 

@@ -3,7 +3,7 @@
 import torch
 
 from disttrain.compression import EF14
-from disttrain.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, Unit
 from disttrain.strategies import CompressedConfig
 from disttrain.worlds import StackedWorld
 

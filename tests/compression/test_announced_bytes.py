@@ -4,8 +4,8 @@ import pytest
 import torch
 
 from disttrain.compression import Int8, PowerSGD, ScaledSign, TopK
-from disttrain.compression.mean import CompressedMean, CompressedMeanConfig
-from disttrain.parameters import lay_out
+from disttrain.compression.compressed_mean import CompressedMean, CompressedMeanConfig
+from disttrain.core.parameters import lay_out
 from disttrain.worlds import StackedWorld
 
 

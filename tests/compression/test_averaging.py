@@ -6,9 +6,9 @@ import pytest
 import torch
 from hypothesis import given, settings, strategies as st
 
-from disttrain.compression import QSGD, Cast, Int8, LowBit, ScaledSign, TopK, averaging
-from disttrain.compression.averaging import Averager, compressor_of_mean, recipe_for
-from disttrain.elastic.protocol.messages import Recipe
+from disttrain.compression import QSGD, Cast, Int8, LowBit, ScaledSign, TopK, coordinator_mean
+from disttrain.compression.coordinator_mean import Averager, compressor_of_mean, recipe_for
+from disttrain.hub.protocol.messages import Recipe
 from disttrain.worlds.weighing import Weights
 
 SIZES = [700, 700, 1, 3000, 700]
@@ -38,7 +38,7 @@ def averager_for(compressor, has_work=False):
 @pytest.mark.parametrize("compressor", COMPRESSORS, ids=str)
 @pytest.mark.parametrize("work", [None, [1.0, 0.0, 5.0, 2.0]])
 def test_all_means_together_lack_only_one_rounding_error(compressor, work, monkeypatch):
-    monkeypatch.setattr(averaging, "MOST_STACKED", 1000)
+    monkeypatch.setattr(coordinator_mean, "MOST_STACKED", 1000)
     torch.manual_seed(0)
     (averager, recipe), owed, errors = averager_for(compressor, work is not None), 0, []
     weights = torch.tensor(work or [1.0] * 4) / sum(work or [1.0] * 4)

@@ -5,8 +5,8 @@ import pytest
 import torch
 from hypothesis import given, settings, strategies as st
 
-from disttrain import random
 from disttrain.compression import QSGD, BlockTopK, Cast, Identity, Int8, LowBit, RandK, ScaledSign, TopK
+from disttrain.core import random
 from tests.compression.vectors import COMPRESSORS, SEEDS, decoded, gaussian, keys
 from tests.reference import compressors as reference
 

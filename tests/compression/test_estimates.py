@@ -6,17 +6,17 @@ import pytest
 import torch
 from hypothesis import given, settings, strategies as st
 
-from disttrain.elastic.private.owning import invite
-from disttrain.elastic.protocol.messages import RunTerms
-from disttrain.elastic.store.joining import new_line
-from disttrain.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, Unit
+from disttrain.hub.private.owner import invite
+from disttrain.hub.protocol.messages import RunTerms
+from disttrain.hub.store.joining import new_line
 from disttrain.strategies import strategies
 from disttrain.worlds import StackedWorld
 from disttrain.worlds.recorded_world import RecordedWorld
-from tests.integrations.sites import Site
-from tests.integrations.test_broken_sites import LEARNED, noise
-from tests.private.conftest import study as study
-from tests.private.test_sites import coordinator as coordinator, started
+from tests.hub.private.conftest import study as study
+from tests.hub.private.test_sites import coordinator as coordinator, started
+from tests.training.integrations.sites import Site
+from tests.training.integrations.test_broken_sites import LEARNED, noise
 
 WORKERS, ENTRIES = 4, 32
 LAYOUT = Layout((Unit("weight", (ENTRIES,), 0),), ENTRIES)

@@ -9,7 +9,7 @@ import pytest
 import torch
 from hypothesis import given, settings, strategies as st
 
-from disttrain.compression import LowBit, ScaledSign, quantize, sign_kernels, sweeps, zeros
+from disttrain.compression import LowBit, ScaledSign, quantize, sign_kernels, vector_passes, zeros
 
 SPECIAL = [0.0, -0.0, 1.0, -1.0, 1e-40, -1e-40, 1e-7, torch.inf, -torch.inf, torch.nan]
 
@@ -26,19 +26,19 @@ def with_zeros(shape, ratio, seed):
 @pytest.mark.parametrize("shape", [(0,), (70,), (1, 1, 70), (3, 70), (0, 70), (2, 0)])
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float32, torch.float64])
 def test_passes_are_their_torch_expressions(monkeypatch, dtype, shape):
-    monkeypatch.setitem(sweeps.PIECES, "cpu", 32)
+    monkeypatch.setitem(vector_passes.PIECES, "cpu", 32)
     x = torch.tensor(SPECIAL, dtype=dtype)[torch.randint(len(SPECIAL), (*shape, 2))][..., 0]  # not contiguous
-    assert_same(sweeps.is_zero(x), x == 0)
-    assert sweeps.num_zeros(x) == (x == 0).sum()
-    assert_same(sweeps.is_at_least(x, 0), x >= 0)
-    assert_same(sweeps.count(x > 0), (x > 0).sum(-1))
-    assert_same(sweeps.all_along(x != 1), (x != 1).all(-1))
-    assert_same(sweeps.fill_(x.float().clone(), x > 0, 2.0**-100), x.float().masked_fill(x > 0, 2.0**-100))
+    assert_same(vector_passes.is_zero(x), x == 0)
+    assert vector_passes.num_zeros(x) == (x == 0).sum()
+    assert_same(vector_passes.is_at_least(x, 0), x >= 0)
+    assert_same(vector_passes.count(x > 0), (x > 0).sum(-1))
+    assert_same(vector_passes.all_along(x != 1), (x != 1).all(-1))
+    assert_same(vector_passes.fill_(x.float().clone(), x > 0, 2.0**-100), x.float().masked_fill(x > 0, 2.0**-100))
 
 
 def test_large_zeros_are_aligned_as_torchs_own():
-    like = torch.empty(2, sweeps.LARGE_BYTES // 8 + 1, dtype=torch.bfloat16)
-    made = sweeps.fresh_zeros(like, torch.float32)
+    like = torch.empty(2, vector_passes.LARGE_BYTES // 8 + 1, dtype=torch.bfloat16)
+    made = vector_passes.fresh_zeros(like, torch.float32)
     assert_same(made, torch.zeros_like(like, dtype=torch.float32))
     assert made.data_ptr() % 64 == 0
 
@@ -62,11 +62,11 @@ def test_a_cpu_codes_as_other_devices_do(compressor, d, zeros_ratio, weights, di
         return payloads[1], compressor.decode(payloads, d), own, mean
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(sweeps.PIECES, "cpu", 1024)
+        patch.setitem(vector_passes.PIECES, "cpu", 1024)
         without_kernels = results()
         patch.setattr(sign_kernels, "LEAST_ENTRIES", 1)
         with_kernels = results()
-        for module in (sweeps, quantize, sign_kernels, zeros):
+        for module in (vector_passes, quantize, sign_kernels, zeros):
             patch.setattr(module, "is_on_cpu", lambda _: False)
         plain = results()
     assert_same(without_kernels, plain)

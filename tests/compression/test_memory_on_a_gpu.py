@@ -3,9 +3,9 @@
 import pytest
 import torch
 
-from disttrain.compression import ScaledSign, sweeps
-from disttrain.compression.mean import CompressedMean, CompressedMeanConfig
-from disttrain.parameters import lay_out
+from disttrain.compression import ScaledSign, vector_passes
+from disttrain.compression.compressed_mean import CompressedMean, CompressedMeanConfig
+from disttrain.core.parameters import lay_out
 from disttrain.worlds import StackedWorld
 from tests.compression.vectors import gaussian
 from tests.fake_cuda import FakeCuda
@@ -42,7 +42,7 @@ def begun(shapes, world, reducer="gather"):
 
 
 def test_twice_the_layers_need_no_more_temporary_memory_than_their_payloads(monkeypatch):
-    monkeypatch.setattr(sweeps, "OTHER_PIECES", 2 * 64 * 64)
+    monkeypatch.setattr(vector_passes, "OTHER_PIECES", 2 * 64 * 64)
 
     def temporary_bytes(num_layers):
         with FakeCuda(counts_memory=True) as gpu:
@@ -58,7 +58,7 @@ def test_twice_the_layers_need_no_more_temporary_memory_than_their_payloads(monk
 @pytest.mark.parametrize("reducer", ["gather", "two_phase"])
 def test_payloads_means_and_errors_do_not_depend_on_what_is_stacked(monkeypatch, reducer):
     def exchanged(piece_entries):
-        monkeypatch.setattr(sweeps, "OTHER_PIECES", piece_entries)
+        monkeypatch.setattr(vector_passes, "OTHER_PIECES", piece_entries)
         with FakeCuda():
             world = Listening(2)
             mean, exchange = begun([(16, 32), (8, 8), (16, 32), (8, 8), (16, 32)], world, reducer)

@@ -5,9 +5,9 @@ from itertools import pairwise
 import pytest
 import torch
 
-from disttrain import random
-from disttrain.compression import QSGD, BlockTopK, Cast, Identity, Int8, RandK, ScaledSign, sparse, sweeps
-from disttrain.compression.sweeps import pieces
+from disttrain.compression import QSGD, BlockTopK, Cast, Identity, Int8, RandK, ScaledSign, sparse, vector_passes
+from disttrain.compression.vector_passes import pieces
+from disttrain.core import random
 
 QUANTIZERS = [
     Identity(),
@@ -39,7 +39,7 @@ def test_pieces_change_no_bits(monkeypatch, compressor, d):
     x = torch.randn(2, d)
     x[1, d // 2 :] = torch.nan
     whole = results(compressor, x)
-    monkeypatch.setitem(sweeps.PIECES, "cpu", 2048)
+    monkeypatch.setitem(vector_passes.PIECES, "cpu", 2048)
     for one, other in zip(whole, results(compressor, x), strict=True):
         torch.testing.assert_close(one, other, rtol=0, atol=0, equal_nan=True)
 

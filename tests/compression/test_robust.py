@@ -7,10 +7,10 @@ import torch
 from hypothesis import given, settings, strategies as st
 from scipy.stats import trim_mean
 
-from disttrain.compression import averaging, robust
-from disttrain.compression.averaging import Averager, compressor_of_mean
-from disttrain.compression.robust import MeanConfig
-from disttrain.elastic.protocol.messages import Recipe
+from disttrain.compression import coordinator_mean, robust_means
+from disttrain.compression.coordinator_mean import Averager, compressor_of_mean
+from disttrain.compression.robust_means import MeanConfig
+from disttrain.hub.protocol.messages import Recipe
 from tests.compression.test_averaging import COMPRESSORS, SIZES, as_bytes, averager_for, decoded, encoded
 
 CLIPPED, TRIMMED, LIMITED = MeanConfig(rule="clipped"), MeanConfig(rule="trimmed"), MeanConfig(max_weight=2.0)
@@ -23,7 +23,7 @@ def drawn(sites, entries=40):
 
 @pytest.mark.parametrize(("sites", "trim"), [(5, 0.2), (8, 0.2), (8, 0.25), (10, 0.3), (9, 0.49)])
 def test_equal_weights_give_scipys_trimmed_mean(sites, trim, monkeypatch):
-    monkeypatch.setattr(robust, "MOST_SORTED", 64)
+    monkeypatch.setattr(robust_means, "MOST_SORTED", 64)
     mean = MeanConfig(rule="trimmed", trim=trim).mean(drawn(sites), [7.0] * sites)
     torch.testing.assert_close(mean, torch.from_numpy(trim_mean(drawn(sites).numpy(), trim)))
 
@@ -67,7 +67,7 @@ def test_fewer_than_five_sites_and_a_needless_setting_are_named():
 @each_config
 @pytest.mark.parametrize("compressor", COMPRESSORS, ids=str)
 def test_a_coordinator_takes_that_mean_of_the_whole_decoded_payloads(config, compressor, monkeypatch):
-    monkeypatch.setattr(averaging, "MOST_STACKED", 1500)
+    monkeypatch.setattr(coordinator_mean, "MOST_STACKED", 1500)
     rows, work = drawn(6, sum(SIZES)), [1.0, 2.0, 0.0, 1.0, 1.0, 1e9]
     rows[-1, :700] *= 50
     payloads = [encoded(compressor, *each) for each in zip(rows, work, strict=True)]

@@ -7,14 +7,14 @@ import torch
 from hypothesis import given, settings, strategies as st
 
 from disttrain.compression import EF14, EF21, BlockTopK, Cast, Identity, Int8, NoFeedback, PowerSGD, ScaledSign
-from disttrain.compression.mean import CompressedMean, CompressedMeanConfig
-from disttrain.elastic.protocol.run_state import new_spec
-from disttrain.parameters import Layout, Unit
+from disttrain.compression.compressed_mean import CompressedMean, CompressedMeanConfig
+from disttrain.core.parameters import Layout, Unit
+from disttrain.hub.protocol.run_state import new_spec
 from disttrain.strategies import OneByteConfig
 from disttrain.strategies.groups import Groups
 from disttrain.worlds import ElasticWorld, StackedWorld
 from disttrain.worlds.messages import Floats, Header, Message
-from tests.store.memory import MemoryObjects, MemoryStore
+from tests.hub.store.memory import MemoryObjects, MemoryStore
 
 LAYOUT = Layout((Unit("a", (12, 9), 0), Unit("b", (7,), 108), Unit("c", (7,), 115)), 122)
 RIDING = [(ScaledSign(block=16), "gather"), (Int8(), "gather"), (BlockTopK(ratio=0.1, block=20), "gather"), (Cast(), "gather")]

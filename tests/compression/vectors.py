@@ -3,8 +3,8 @@
 import torch
 from hypothesis import strategies as st
 
-from disttrain import random
 from disttrain.compression import QSGD, BlockTopK, Cast, Identity, Int8, LowBit, RandK, ScaledSign, TopK
+from disttrain.core import random
 
 COMPRESSORS = {
     "identity": Identity(),

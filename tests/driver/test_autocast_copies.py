@@ -12,11 +12,11 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.checkpoint import checkpoint
 
 import disttrain
-from disttrain.config import RunConfig
-from disttrain.models import recomputation
 from disttrain.optim import SGDConfig
 from disttrain.strategies import LocalSGDConfig
-from disttrain.training.assembly import assemble
+from disttrain.tasks.models import recomputation
+from disttrain.training.config import RunConfig
+from disttrain.training.worker.assembly import assemble
 from tests.optim.test_dtensors import mesh_of
 from tests.training.small_run import write_config
 from tests.training.test_sharded import SHARDED, in_turn, succeed

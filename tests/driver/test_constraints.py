@@ -5,8 +5,8 @@ import torch
 from torch import nn
 from torch.overrides import TorchFunctionMode
 
-from disttrain.driver.constraints import BLOCK, block_sums
-from disttrain.parameters import ParameterVector
+from disttrain.core.parameters import ParameterVector
+from disttrain.driver.model_state.constraints import BLOCK, block_sums
 
 
 class Sums(TorchFunctionMode):

@@ -10,9 +10,9 @@ import torch.distributed as dist
 from torch import nn
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
+from disttrain.core.parameters import ParameterVector
 from disttrain.driver.attachment import attach
-from disttrain.driver.copies import OptimizerCopies
-from disttrain.parameters import ParameterVector
+from disttrain.driver.model_state.copies import OptimizerCopies
 from disttrain.strategies import strategies
 from disttrain.worlds import TorchWorld
 from tests.driver.loops import ROUNDS, adamw, all_equal, begun, flat, loss, results_of, slow_after, small_model, train

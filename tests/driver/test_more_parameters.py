@@ -8,7 +8,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from disttrain.errors import UserError
+from disttrain.core.errors import UserError
 from disttrain.optim import MuonConfig
 from tests.driver.loops import adamw, all_equal, attached, batch, flat, loss, results_of, slow_after, small_model, started, train
 

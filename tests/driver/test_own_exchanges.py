@@ -10,7 +10,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compr
 from torch.nn.parallel import DistributedDataParallel
 
 import disttrain
-from disttrain.errors import UserError
+from disttrain.core.errors import UserError
 from tests.driver.loops import adamw, all_equal, flat, logged, loss, results_of, small_model, train
 from tests.sockets import bytes_sent
 

@@ -6,7 +6,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import disttrain
-from disttrain.selftest.problem import loss_of, network, samples, weights_of
+from disttrain.cli.selftest.problem import loss_of, network, samples, weights_of
 from disttrain.strategies import strategies
 from disttrain.worlds.world import CPU
 

@@ -7,7 +7,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 import disttrain
-from disttrain.errors import UserError
+from disttrain.core.errors import UserError
 from disttrain.optim import Muon
 from tests.driver.loops import SETTINGS, all_equal, flat, logged, loss, results_of, slow_after, small_model
 

@@ -8,8 +8,8 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
-from disttrain.driver.streams import EveryNth
-from disttrain.random import seed_worker
+from disttrain.core.random import seed_worker
+from disttrain.driver.iterable_data import EveryNth
 from tests.driver.loops import started
 
 SIZE = 48

@@ -8,8 +8,8 @@ import torch
 import torch.distributed as dist
 from torch.distributed.algorithms.join import Join
 
+from disttrain.core.errors import UserError
 from disttrain.driver.attachment import attach
-from disttrain.errors import UserError
 from disttrain.strategies import strategies
 from disttrain.worlds import TorchWorld
 from tests.driver.loops import (

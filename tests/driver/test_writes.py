@@ -10,8 +10,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import disttrain
+from disttrain.core.wrapping import replaced
 from disttrain.worlds import TorchWorld
-from disttrain.wrapping import replaced
 from tests.driver.loops import SETTINGS, adamw, all_equal, flat, logged, results_of, slow_after, small_model, started, train
 
 results = results_of(2)

@@ -4,7 +4,7 @@ import os
 import time
 from pathlib import Path
 
-from disttrain.errors import UserError
+from disttrain.core.errors import UserError
 from tests.federated.quadratics import Quadratics
 
 

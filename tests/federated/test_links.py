@@ -5,7 +5,7 @@ import torch
 from hypothesis import given, strategies as st
 
 from disttrain.compression import QSGD, LowBit, RandK, ScaledSign, TopK
-from disttrain.compression.robust import MeanConfig
+from disttrain.compression.robust_means import MeanConfig
 from disttrain.federated import FederatedConfig, federated_algorithms
 from tests.federated.quadratics import FullGradients, Quadratics, federation, run
 

@@ -17,18 +17,18 @@ import pytest
 import torch
 
 from disttrain.compression import compressors
-from disttrain.errors import UserError
+from disttrain.core.errors import UserError
 from disttrain.federated.algorithms.fedamd import FedAMD
 from disttrain.federated.algorithms.fedavg import FedAvg
 from disttrain.federated.algorithms.scallion import SCAFCOM
 from disttrain.federated.curriculum import EasyFirstConfig, Ordered, PacingConfig
 from disttrain.federated.ray_engine import RayEngine
 from disttrain.federated.rounds import EngineFailed, SerialEngine
-from disttrain.process import ray_cluster
+from disttrain.worlds.process import ray_cluster
 from tests.federated.faults import Faulty
 from tests.federated.quadratics import federation, run
 from tests.federated.test_rounds import equal
-from tests.simulation.test_federated import CONFIG, algorithm, federate, summary_of
+from tests.training.simulation.test_federated import CONFIG, algorithm, federate, summary_of
 
 # Importing Ray takes every process seconds.
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(find_spec("ray") is None, reason="needs Ray")]

@@ -7,9 +7,9 @@ from pathlib import Path
 import torch
 from torch.utils.data import TensorDataset
 
-from disttrain.templates.example_data import conversations
+from disttrain.cli.templates.example_data import conversations
 from tests.manual.blocks import ROOT
-from tests.models.pretrained import save_model
+from tests.tasks.models.pretrained import save_model
 
 PRETRAINED = "HuggingFaceTB/SmolLM2-135M-Instruct"
 

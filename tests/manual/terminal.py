@@ -17,10 +17,10 @@ from unittest.mock import patch
 import pytest
 from torch.distributed.run import get_args_parser
 
-from disttrain.emulation.network import check_machine
-from disttrain.errors import UserError
+from disttrain.cli.emulation.network import check_machine
+from disttrain.core.errors import UserError
+from tests.cli.launch.launchers import ROOT, Launched
 from tests.kit import WorkerFailed, run_workers
-from tests.launch.launchers import ROOT, Launched
 
 TIMEOUT_SECONDS = 400
 FEW_STEPS = ["training.steps=16", "training.validation_batches=1", "recording.trace_from=0", "recording.report=false"]
@@ -35,7 +35,7 @@ def installs(words):
 
 
 def trains_by_config(words):
-    is_training = {"train", "simulate", "emulate", "federated", "disttrain.launch.mpi"} & set(words)
+    is_training = {"train", "simulate", "emulate", "federated", "disttrain.cli.launch.mpi"} & set(words)
     return bool(is_training) and any(word.endswith(".yaml") for word in words)
 
 
@@ -150,7 +150,7 @@ def python(arguments):
     sys.path.insert(0, os.getcwd())
     code = 0
     try:
-        with patch("disttrain.launch.worker.leave", sys.exit):
+        with patch("disttrain.cli.launch.worker.leave", sys.exit):
             (runpy.run_module if is_module else runpy.run_path)(sys.argv[0], run_name="__main__")
     except SystemExit as end:
         code = end.code

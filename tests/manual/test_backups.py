@@ -7,11 +7,11 @@ from contextlib import closing
 
 import pytest
 
-from disttrain.elastic.private.owning import admitting, invite
-from disttrain.elastic.protocol.run_state import RunState, new_spec
-from disttrain.elastic.store.joining import JoinLine, open_store
-from tests.consortium.study import NAMES, ended, study as study
+from disttrain.hub.private.owner import admitting, invite
+from disttrain.hub.protocol.run_state import RunState, new_spec
+from disttrain.hub.store.joining import JoinLine, open_store
 from tests.manual.blocks import BLOCKS
+from tests.training.consortium.study import NAMES, ended, study as study
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow

@@ -5,8 +5,8 @@ import tomllib
 
 import pytest
 
-from disttrain.cli import app
-from disttrain.config import load_config
+from disttrain.cli.commands import app
+from disttrain.training.config import load_config
 from tests.manual import frames
 from tests.manual.accounts import ELSEWHERE, FRAMES, way_to_run
 from tests.manual.blocks import BLOCKS, GENERATED, PAGES, ROOT, Block

@@ -7,9 +7,9 @@ import pytest
 import torch
 from torch import nn
 
-from disttrain.errors import UserError
+from disttrain.core.errors import UserError
+from disttrain.core.parameters import gathered, is_sharded, shard_of
 from disttrain.optim import COSMOS, SOAP, Muon, build_param_groups, matrix_optimizer
-from disttrain.parameters import gathered, is_sharded, shard_of
 from disttrain.worlds.shards import placed_like
 
 SETTINGS = {

@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import nn
 
+from disttrain.core.parameters import gathered
 from disttrain.optim import COSMOS, SOAP, Muon
-from disttrain.parameters import gathered
 from disttrain.worlds.shards import placed_like
 from tests.fake_cuda import FakeCuda
 from tests.optim.contract import OPTIMIZERS

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from disttrain.errors import UserError
+from disttrain.core.errors import UserError
 from disttrain.optim import COSMOS, SOAP, COSMOSConfig, Muon, MuonConfig, SOAPConfig, build_param_groups
 from disttrain.optim.matrices import blocks
 from disttrain.optim.precision import ChosenDtype

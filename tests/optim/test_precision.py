@@ -8,8 +8,8 @@ import torch
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from disttrain.core.log import logger
 from disttrain.driver.attachment import attach
-from disttrain.log import logger
 from disttrain.optim import COSMOS, SOAP, Muon, build_param_groups
 from disttrain.optim.precision import has_fast_bfloat16
 from disttrain.strategies import strategies

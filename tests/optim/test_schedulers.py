@@ -133,7 +133,7 @@ def test_a_loop_that_sets_muons_momentum_in_all_groups_leaves_adamw_alone():
 
 def cycled_under_zero1(world, config):
     """Returns the weights after a cycle with a whole optimizer, and with one whose state is divided."""
-    from disttrain.driver.zero import ZeroOptimizer  # takes half a second to import
+    from disttrain.driver.optimizers.zero import ZeroOptimizer  # takes half a second to import
 
     found = []
     for divide in (lambda optimizer: optimizer, partial(ZeroOptimizer, lane=world)):

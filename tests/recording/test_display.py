@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from disttrain.log import logger
+from disttrain.core.log import logger
 from disttrain.recording.display import Display, progress_line, readable_bytes, readable_seconds
 from disttrain.recording.summary import summary_lines
 

@@ -12,20 +12,20 @@ from http.client import HTTPConnection
 
 import pytest
 
-from disttrain.elastic.protocol import sites
-from disttrain.elastic.protocol.messages import PROTOCOL, RunSpec
-from disttrain.elastic.store.base import NobodyListens, Refused, Unreachable
-from disttrain.elastic.store.joining import new_line, open_store
-from disttrain.errors import UserError
-from disttrain.recording.watching import watch as watching
-from disttrain.recording.watching.history import MOST_STRETCHES, RECENT_ROUNDS, History
-from disttrain.recording.watching.server import PageServer
-from disttrain.recording.watching.watch import Watch
+from disttrain.core.errors import UserError
+from disttrain.hub.protocol import sites
+from disttrain.hub.protocol.messages import PROTOCOL, RunSpec
+from disttrain.hub.store.base import NobodyListens, Refused, Unreachable
+from disttrain.hub.store.joining import new_line, open_store
+from disttrain.recording.status import watch as watching
+from disttrain.recording.status.history import MOST_STRETCHES, RECENT_ROUNDS, History
+from disttrain.recording.status.server import PageServer
+from disttrain.recording.status.watch import Watch
 from tests.browser import chromium, needs_chromium
-from tests.launch.launchers import Launched
-from tests.protocol.test_status import PATIENT, beating, record_of, with_records, written
-from tests.protocol.workers import QUICK
-from tests.store.memory import MemoryStore
+from tests.cli.launch.launchers import Launched
+from tests.hub.protocol.test_status import PATIENT, beating, record_of, with_records, written
+from tests.hub.protocol.workers import QUICK
+from tests.hub.store.memory import MemoryStore
 from tests.training.small_run import train, write_config
 from tests.waiting import wait_until
 

@@ -14,13 +14,13 @@ from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 
 from disttrain.cli import main
-from disttrain.config import RunConfig
-from disttrain.errors import UserError
-from disttrain.recording.output import RunFolder
+from disttrain.core.errors import UserError
 from disttrain.recording.recorder import Recorder
 from disttrain.recording.report import draw_pictures, figures, read_run, read_runs, reading, render, report_on
 from disttrain.recording.report.figures import SENT, STEPS, axes_of, split_of
 from disttrain.recording.report.page import differences, summary_table
+from disttrain.recording.run_folder import RunFolder
+from disttrain.training.config import RunConfig
 
 
 def records(wire_bytes, loss=2.0, steps=30):

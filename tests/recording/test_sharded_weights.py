@@ -5,11 +5,10 @@ import safetensors.torch
 import torch
 from torch import nn
 
-from disttrain.errors import UserError
-from disttrain.frozen import left_out, mark_base
-from disttrain.parameters import sha256_of
-from disttrain.recording.tensor_files import DTYPES
-from disttrain.recording.weights import export_weights, load_weights, write_weights
+from disttrain.core.errors import UserError
+from disttrain.core.frozen_base import left_out, mark_base
+from disttrain.core.parameters import sha256_of
+from disttrain.recording.weights import DTYPES, export_weights, load_weights, write_weights
 
 
 def test_a_file_has_the_bytes_that_safetensors_writes(tmp_path):

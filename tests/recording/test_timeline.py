@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from disttrain.errors import UserError
+from disttrain.core.errors import UserError
+from disttrain.core.versions import TIMELINE
 from disttrain.recording.timeline import Head, TimelineFile, read_timeline
-from disttrain.versions import TIMELINE
 
 
 @pytest.fixture

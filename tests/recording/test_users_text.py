@@ -9,13 +9,12 @@ from pathlib import Path
 import pytest
 import torch
 
-from disttrain.config import load_config
 from disttrain.federated.rounds import Counts
 from disttrain.recording.display import Display
-from disttrain.recording.output import RunFolder, read_metrics, step_folder
-from disttrain.recording.own_metrics import IN_SOME_RECORDS
-from disttrain.recording.recorder import Recorder
+from disttrain.recording.recorder import IN_SOME_RECORDS, Recorder
+from disttrain.recording.run_folder import RunFolder, read_metrics, step_folder
 from disttrain.recording.summary import peak_memory_bytes
+from disttrain.training.config import load_config
 from tests.training.small_run import train, write_config
 
 ROOT = Path(__file__).parents[2]
@@ -122,7 +121,7 @@ for name in ("SIGHUP", "SIGUSR1", "SIGKILL", "SIGSTOP"):
 del os.fork, os.register_at_fork
 import disttrain.cli
 from disttrain import Run, attach
-from disttrain.process.shutdown import StopRequest
+from disttrain.worlds.process.shutdown import StopRequest
 StopRequest().listen()
 """
 

@@ -5,8 +5,8 @@ import torch
 from safetensors import safe_open
 from torch import nn
 
-from disttrain.errors import UserError
-from disttrain.recording.output import RunFolder
+from disttrain.core.errors import UserError
+from disttrain.recording.run_folder import RunFolder
 from disttrain.recording.weights import export_weights, load_weights, write_weights
 
 

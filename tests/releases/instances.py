@@ -10,9 +10,9 @@ import torch
 from torch import nn
 
 import disttrain
-from disttrain.objectives import Preference
-from disttrain.parameters import lay_out
+from disttrain.core.parameters import lay_out
 from disttrain.strategies import Strategy
+from disttrain.tasks.objectives import Preference
 from disttrain.worlds import StackedWorld
 from tests.releases import surface
 
@@ -39,7 +39,7 @@ def _strategy():
 MAKERS = {
     "disttrain:Handle": _handle,
     "disttrain:Run": _run,
-    "disttrain.objectives:Preference": Preference,
+    "disttrain.tasks.objectives:Preference": Preference,
     "disttrain.strategies:Strategy": _strategy,
     "disttrain.worlds:World": lambda: StackedWorld(1),
 }

@@ -44,7 +44,7 @@ def record_run(server, folder, name, config):
     """Stores a run that has stopped, and the weights with which it ends without a stop. Returns how to resume it."""
     config = config | {"recording": {"report": False}}
     (folder / "configs" / f"{name}.yaml").write_text("".join(f"{key}: {json.dumps(value)}\n" for key, value in config.items()))
-    program, workers = ["-m", "disttrain.launch.worker"], 2
+    program, workers = ["-m", "disttrain.cli.launch.worker"], 2
     if name == "own_script":
         program = ["programs/own_script.py"]
     if "federated" in config:
@@ -118,7 +118,9 @@ def main():
     if target.exists():
         sys.exit(f"{target} exists: a release is recorded once")
     server = multiprocessing.get_context("forkserver")
-    server.set_forkserver_preload(["torch._dynamo", "sklearn.datasets", "disttrain.run", "tests.releases.processes"])
+    server.set_forkserver_preload(
+        ["torch._dynamo", "sklearn.datasets", "disttrain.training.script.run", "tests.releases.processes"]
+    )
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch, "release")
         offered = {"config": surface.config(), "commands": surface.commands(), "python": python_names(server)}

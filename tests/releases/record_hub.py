@@ -12,11 +12,11 @@ from pathlib import Path
 from unittest import mock
 from urllib.parse import urlsplit
 
-from disttrain.elastic.store.base import Refused
-from disttrain.elastic.store.hub_requests import ANY_START, START_HEADER
-from disttrain.elastic.store.joining import JoinLine, OwnHub, new_line, open_store
-from disttrain.elastic.store.secret import Secret
-from disttrain.elastic.store.transport import Transport
+from disttrain.hub.store.base import Refused
+from disttrain.hub.store.hub_requests import ANY_START, START_HEADER
+from disttrain.hub.store.joining import JoinLine, OwnHub, new_line, open_store
+from disttrain.hub.store.secret import Secret
+from disttrain.hub.store.transport import Transport
 from tests.releases.processes import succeed
 
 LISTEN = "127.0.0.1:24242"

@@ -38,7 +38,7 @@ def fits(shown, parameters):
 def test_every_item_of_the_page_is_read():
     assert STABLE["disttrain:Run.prepare"] == "module, optimizer=None, scaler=None, tokenizer=None"
     assert STABLE["disttrain:Handle.traffic.wire_bytes"] is None
-    assert {"disttrain.launch.mpi:main", "disttrain.strategies:Strategy.metrics"} <= STABLE.keys()
+    assert {"disttrain.cli.launch.mpi:main", "disttrain.strategies:Strategy.metrics"} <= STABLE.keys()
     last_parts = {re.split(r"[:.]", name)[-1] for name in STABLE}
     for item in re.findall(r"(?m)^ *- (.*)", PAGE.read_text(encoding="utf-8")):
         assert re.match(r"`(?:\w+\.)*(\w+)", item)[1] in last_parts, item

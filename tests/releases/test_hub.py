@@ -15,10 +15,10 @@ from contextlib import ExitStack, closing, suppress
 
 import pytest
 
-from disttrain.elastic.protocol.messages import PROTOCOL
-from disttrain.elastic.protocol.run_state import RunState
-from disttrain.elastic.store.joining import JoinLine, OwnHub, new_line, open_store
-from disttrain.recording.watching.text import status
+from disttrain.hub.protocol.messages import PROTOCOL
+from disttrain.hub.protocol.run_state import RunState
+from disttrain.hub.store.joining import JoinLine, OwnHub, new_line, open_store
+from disttrain.recording.status.text import status
 from tests.releases.conftest import HERE, having
 from tests.releases.record_hub import SITE, digests
 from tests.releases.test_stored import assert_ends_as_stored

@@ -7,9 +7,9 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from disttrain.config import RunConfig, dump, load_config
-from disttrain.models import PlmConfig
-from tests.data.test_text import save_bpe
+from disttrain.tasks.models import PlmConfig
+from disttrain.training.config import RunConfig, dump, load_config
+from tests.tasks.data.test_text import save_bpe
 
 
 @pytest.fixture

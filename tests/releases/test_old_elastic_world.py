@@ -8,16 +8,16 @@ import pytest
 import torch
 from torch import nn
 
-from disttrain.elastic.protocol.run_state import new_spec
-from disttrain.errors import UserError
+from disttrain.core.errors import UserError
+from disttrain.core.parameters import ParameterVector
+from disttrain.hub.protocol.run_state import new_spec
 from disttrain.legacy import api_meeting
 from disttrain.legacy.api_meeting import Membership
-from disttrain.parameters import ParameterVector
 from disttrain.strategies import LocalSGDConfig
 from disttrain.worlds import ElasticWorld, MixingRound
-from disttrain.worlds.rules import LaneError
+from disttrain.worlds.lane_rules import LaneError
 from disttrain.worlds.traffic import Traffic
-from tests.store.memory import MemoryObjects, MemoryStore
+from tests.hub.store.memory import MemoryObjects, MemoryStore
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 TIMEOUT = timedelta(seconds=30)

@@ -14,15 +14,15 @@ from safetensors.torch import save_file
 from torch import nn
 
 import disttrain
-from disttrain import forwarding
 from disttrain.compression import EF14, QSGD, BlockTopK, Cast, Int8, RandK, TopK
-from disttrain.config import ConfigError, dump, load_config
+from disttrain.core import forwarding
+from disttrain.core.parameters import lay_out
 from disttrain.federated import AlgorithmConfig, BatchedEngine, Federation
 from disttrain.legacy import calls, flags, names
 from disttrain.optim import COSMOS, AdamWConfig, Muon, build_param_groups
-from disttrain.parameters import lay_out
 from disttrain.strategies import Strategy
 from disttrain.strategies.roles import ForwardOnly, rounds_of
+from disttrain.training.config import ConfigError, dump, load_config
 from disttrain.worlds import StackedWorld
 from tests.releases.conftest import HERE
 from tests.releases.processes import succeed
@@ -86,15 +86,33 @@ def test_a_forwarded_name_warns_once_at_the_users_line(left, home, listed):
             assert getattr(module, old) is getattr(importlib.import_module(f"disttrain.{home}"), new or old)
 
 
-@pytest.mark.parametrize("old", [old for old, home in names.MODULES.items() if home])
+MOVED = {old: home for old, home in (names.MODULES | names.PACKAGES).items() if home and old not in names.SILENT}
+
+
+@pytest.mark.parametrize("old", MOVED)
 def test_a_moved_module_is_the_module_that_it_has_become(old):
     sys.modules.pop(f"disttrain.{old}", None)
-    with pytest.warns(DeprecationWarning, match=f"import disttrain.{names.MODULES[old]}"):
-        assert importlib.import_module(f"disttrain.{old}") is importlib.import_module(f"disttrain.{names.MODULES[old]}")
+    with pytest.warns(DeprecationWarning, match=f"import disttrain.{MOVED[old]}"):
+        assert importlib.import_module(f"disttrain.{old}") is importlib.import_module(f"disttrain.{MOVED[old]}")
+
+
+def test_a_module_of_a_moved_package_is_not_loaded_twice():
+    with pytest.warns(DeprecationWarning, match="is deprecated: import disttrain.hub"):
+        old = [importlib.import_module(f"disttrain.elastic.protocol.{name}") for name in ("rules", "looks")]
+    assert old == [importlib.import_module(f"disttrain.hub.protocol.{name}") for name in ("rules", "polling")]
+    with pytest.raises(ModuleNotFoundError):
+        importlib.import_module("disttrain.elastic.protocol.nothing")
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("old", names.SILENT)
+def test_a_path_that_a_release_has_listed_gives_no_warning(old):
+    sys.modules.pop(f"disttrain.{old}", None)
+    assert importlib.import_module(f"disttrain.{old}").__name__.endswith(f".{old}")
 
 
 def test_what_never_existed_is_missing_as_always_and_what_is_gone_says_why():
-    assert not hasattr(disttrain.topology, "nothing")
+    assert not hasattr(disttrain.strategies.topology, "nothing")
     with pytest.raises(ModuleNotFoundError):
         importlib.import_module("disttrain.nothing")
     with pytest.raises(ImportError, match="use --elastic"):
@@ -112,7 +130,7 @@ def test_todays_commands_do_not_load_the_old_names(server, tmp_path):
     (tmp_path / "today.py").write_text(
         "import sys\n"
         "from disttrain.cli import app\n"
-        "from disttrain.launch.claimed import exit_code_of\n"
+        "from disttrain.cli.launch.exit_codes import exit_code_of\n"
         f"for words in (['--help'], ['config', 'show', {str(HERE.parents[1] / 'configs/quickstart.yaml')!r}]):\n"
         "    assert exit_code_of(app, words) == 0\n"
         "assert 'disttrain.legacy' not in sys.modules\n"
@@ -144,7 +162,7 @@ def test_optimizers_take_their_old_arguments():
 
 
 def test_topologies_have_their_functions_and_methods(tmp_path):
-    topology = disttrain.topology
+    topology = disttrain.strategies.topology
     assert topology.base_graph(33).is_finite_time()
     assert topology.ring(4).spectral_gap() == pytest.approx(2 / 3)
     assert np.allclose(topology.complete(5).matrix(), 0.2)
@@ -160,14 +178,14 @@ def test_topologies_have_their_functions_and_methods(tmp_path):
 
 
 def test_partitions_are_reported_and_drawn(tmp_path):
-    from disttrain.data import GlobalOrder, LabelledDataset
-    from disttrain.data.partitions import plot_partition, report
+    from disttrain.tasks.data import GlobalOrder, LabelledDataset
+    from disttrain.tasks.data.partitions import plot_partition, report
 
     dataset, parts = LabelledDataset(torch.zeros(6, 1), torch.tensor([0, 0, 1, 1, 2, 2])), [np.arange(2), np.arange(2, 6)]
     assert str(report(parts, dataset)).endswith("each owns 2 to 4 (median 3), of 1 to 2 (median 1.5) of the 3 classes")
     plot_partition(parts, dataset, tmp_path / "parts.png")
     assert GlobalOrder(6, 2, 0, shuffle=False).batch(1, 4, torch.tensor([1])).tolist() == [[0, 1]]
-    assert disttrain.data.EpochOrder(3, 0, shuffle=False).batch_indices(1, 2).tolist() == [2, 0]
+    assert disttrain.tasks.data.EpochOrder(3, 0, shuffle=False).batch_indices(1, 2).tolist() == [2, 0]
 
 
 def trained(strategy):
@@ -185,7 +203,7 @@ def test_strategies_built_the_old_way_train_as_their_configs_do():
     from disttrain import strategies as today
     from disttrain.strategies import gossip, local_updates as old
 
-    ring, co2 = disttrain.topology.RingConfig(), {"period": 2, "warmup_rounds": 0, "clip": 0.1}
+    ring, co2 = disttrain.strategies.topology.RingConfig(), {"period": 2, "warmup_rounds": 0, "clip": 0.1}
     for strategy, config in [
         (old.DiLoCo(2, old.OuterStep(0.7, 0.9, nesterov=True)), today.DiLoCoConfig(period=2)),
         (old.OneBehind(2, old.OuterStep(1.0, 0.2, clip=old.Clip(0.1)), "wait", old.Penalty("gap")), today.CO2Config(**co2)),
@@ -335,7 +353,7 @@ def test_a_strategy_may_take_those_members_from_a_mixin():
 
 def test_a_class_with_the_name_of_todays_equal_takes_its_old_name():
     assert disttrain.optim.WSDCConfig(name="wsdc") == disttrain.optim.WSDCConfig()
-    assert disttrain.topology.OnePeerHypercubeConfig(name="one_peer_hypercube").name == "base_graph"
+    assert disttrain.strategies.topology.OnePeerHypercubeConfig(name="one_peer_hypercube").name == "base_graph"
 
 
 def test_a_server_optimizer_steps_on_its_own():

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from disttrain.config import RunConfig
+from disttrain.training.config import RunConfig
 from tests.releases.stable import stable_names
 
 ROOT = Path(__file__).parents[2]
@@ -79,9 +79,9 @@ def test_only_stable_names_are_used(pattern):
         ("from disttrain.optim import (\n    Muon,\n    table as rows,\n)", "disttrain.optim.table"),
         ("from disttrain.optim.muon import Muon", "disttrain.optim.muon.Muon"),
         ("from disttrain.optim import *", "disttrain.optim.*"),
-        ("from disttrain import versions", "disttrain.versions"),
-        ("import disttrain.versions", "disttrain.versions"),
-        ("Call `disttrain.consensus.consensus_distance`.", "disttrain.consensus.consensus_distance"),
+        ("from disttrain import versions", "disttrain.core.versions"),
+        ("import disttrain.core.versions", "disttrain.core.versions"),
+        ("Call `disttrain.core.consensus.consensus_distance`.", "disttrain.core.consensus.consensus_distance"),
         ("disttrain.Run.begin(self)", "disttrain.Run.begin"),
         ("Then `run.stopping.at` is the last step.", "disttrain.Run.stopping.at"),
         ("print(exchange.traffic.trace)", "disttrain.Handle.traffic.trace"),

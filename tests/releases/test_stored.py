@@ -10,11 +10,11 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from disttrain.cli import app
-from disttrain.config import load_config
-from disttrain.import_path import preload
-from disttrain.launch.claimed import exit_code_of
+from disttrain.cli.commands import app
+from disttrain.cli.launch.exit_codes import exit_code_of
+from disttrain.core.import_path import preload
 from disttrain.legacy import format_1
+from disttrain.training.config import load_config
 from tests.releases.conftest import HERE, RELEASES, having
 from tests.releases.processes import python, succeed
 from tests.releases.record import elastic

@@ -7,14 +7,14 @@ import torch
 from packaging.version import Version
 
 import disttrain
-from disttrain import versions
-from disttrain.checkpoint.resume import newest_agreed, refuse_other_run
-from disttrain.checkpoint.store import CheckpointStore, Snapshot
-from disttrain.config import RunConfig, dump, load_config
-from disttrain.data.prepared import read_manifest
-from disttrain.errors import UserError
+from disttrain.core import versions
+from disttrain.core.errors import UserError
 from disttrain.legacy import migrations
 from disttrain.legacy.migrations import STEPS
+from disttrain.tasks.data.prepared import read_manifest
+from disttrain.training.checkpoint.resume import newest_agreed, refuse_other_run
+from disttrain.training.checkpoint.store import CheckpointStore, Snapshot
+from disttrain.training.config import RunConfig, dump, load_config
 from disttrain.worlds import StackedWorld
 from tests.releases.conftest import HERE
 from tests.releases.version_numbers import FORMATS, numbers
@@ -113,7 +113,7 @@ def resumed_with(monkeypatch, tmp_path, stored_data, written_data):
     """Loads a user's config for a stopped run of version 0.1, whose checkpoint has this data."""
     stored = load_config(HERE / "6120b63/stopped/text/config.yaml").config.model_dump(mode="json") | {"data": stored_data}
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr("disttrain.checkpoint.store.CHECKPOINT", versions.Format("checkpoint", 5))
+        earlier_release.setattr("disttrain.training.checkpoint.store.CHECKPOINT", versions.Format("checkpoint", 5))
         store = CheckpointStore(tmp_path / "checkpoints", 0, lambda: [0], token="t")
         store.save(1, Snapshot({"config": stored}, {}), lambda waited: True)
     (tmp_path / "mine.yaml").write_text(json.dumps({"data": written_data}))

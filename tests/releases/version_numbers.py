@@ -1,8 +1,8 @@
 """The version numbers of the present code: its own, and those of everything that it stores or sends."""
 
 import disttrain
-from disttrain import versions
-from disttrain.elastic.protocol.messages import PROTOCOL
+from disttrain.core import versions
+from disttrain.hub.protocol.messages import PROTOCOL
 
 FORMATS = [each for each in vars(versions).values() if isinstance(each, versions.Format)]
 

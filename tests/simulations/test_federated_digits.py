@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from disttrain.recording.output import RunFolder
+from disttrain.recording.run_folder import RunFolder
 from simulations.benchmarks import federated_digits
 
 

@@ -58,7 +58,7 @@ def test_a_replaced_benchmark_leads_to_its_successor_and_says_so(name, monkeypat
 
 
 def test_an_old_import_path_gives_the_same_function():
-    from disttrain.import_path import resolve
+    from disttrain.core.import_path import resolve
     from simulations.papers import wrong_labels
 
     assert resolve("simulations.wrong_labels:people") is wrong_labels.people

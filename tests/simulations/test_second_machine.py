@@ -8,7 +8,7 @@ from statistics import fmean
 
 import pytest
 
-from disttrain.quantities import PAYLOAD_SHARE
+from disttrain.core.quantities import PAYLOAD_SHARE
 from disttrain.strategies.auto import speedup
 from simulations.benchmarks.second_machine import methods, picture, speeds, tables, tasks
 from simulations.benchmarks.second_machine.__main__ import main

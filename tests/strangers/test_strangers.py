@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from disttrain.process.rank_info import RankInfo
-from disttrain.worlds.store import serve_store
-from tests.launch.programs import Program
+from disttrain.worlds.process.key_value_stores import serve_store
+from disttrain.worlds.process.rank_info import RankInfo
+from tests.cli.launch.programs import Program
 
 SCRIPT = Path(__file__).with_name("script.py").read_text()
 CONFIG = "training: {steps: 8, batch_size: 8}\nstrategy: {name: local_sgd, period: 2}\nrun: {directory: run}\n"
@@ -72,7 +72,7 @@ def run_script(folder):
 
 
 def in_a_fork(server, folder, script, **environment):
-    """The script in a program of its own, see tests/launch/programs.py."""
+    """The script in a program of its own, see tests/cli/launch/programs.py."""
     write(folder, script)
     return Program(server, partial(run_script, folder), os.environ | environment)
 
@@ -142,7 +142,7 @@ def test_a_typo_is_named_under_torchrun(tmp_path):
     check_typo(done.stderr)
 
 
-@pytest.mark.slow  # tests/test_run.py has the same without starting Python three times
+@pytest.mark.slow  # tests/training/test_run.py has the same without starting Python three times
 def test_a_loop_that_is_left_early_is_saved_and_continued(tmp_path):
     """Then the same folder again: it holds a run, which nobody may overwrite."""
     left = SCRIPT.replace("    run.record(loss=loss)\n", "    run.record(loss=loss)\n    if run.step == 3:\n        break\n")

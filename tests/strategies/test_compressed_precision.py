@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from disttrain.compression import EF21, BlockTopK, EControl, TopK
-from disttrain.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, Unit
 from disttrain.worlds import StackedWorld
 from tests.compression.drive import compressed
 

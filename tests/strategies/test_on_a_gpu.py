@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from disttrain.compression import compressors, feedbacks
-from disttrain.parameters import lay_out
+from disttrain.core.parameters import lay_out
 from disttrain.strategies import CompressedConfig, strategies
 from disttrain.worlds import StackedWorld
 from tests.fake_cuda import FakeCuda

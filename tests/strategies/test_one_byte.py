@@ -10,15 +10,15 @@ from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import disttrain
-from disttrain.checkpoint.state import TrainingState
-from disttrain.config import ConfigError, RunConfig
-from disttrain.data.base import TokenTask
+from disttrain.core.errors import UserError
+from disttrain.core.parameters import lay_out
 from disttrain.driver.attachment import attach
-from disttrain.errors import UserError
-from disttrain.models import HuggingFaceConfig
-from disttrain.objectives import NextToken
-from disttrain.parameters import lay_out
 from disttrain.strategies import OneByteConfig, one_byte
+from disttrain.tasks.data.base import TokenTask
+from disttrain.tasks.models import HuggingFaceConfig
+from disttrain.tasks.objectives import NextToken
+from disttrain.training.checkpoint.state import TrainingState
+from disttrain.training.config import ConfigError, RunConfig
 from disttrain.worlds import StackedWorld
 from tests.sockets import bytes_sent
 

@@ -9,21 +9,21 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import disttrain
-from disttrain.elastic.private.owning import invite
-from disttrain.elastic.protocol.messages import RunTerms
-from disttrain.elastic.store.joining import new_line
-from disttrain.errors import UserError
-from disttrain.integrations import attach as attaching
-from disttrain.simulation.coordinated_world import Closed, CoordinatedWorld
-from disttrain.simulation.engine import Engine
-from disttrain.simulation.replicas import Replicas
+from disttrain.core.errors import UserError
+from disttrain.hub.private.owner import invite
+from disttrain.hub.protocol.messages import RunTerms
+from disttrain.hub.store.joining import new_line
 from disttrain.strategies import strategies
 from disttrain.strategies.roles import ForwardOnly
+from disttrain.training.integrations import attach as attaching
+from disttrain.training.simulation.coordinated_world import Closed, CoordinatedWorld
+from disttrain.training.simulation.engine import Engine
+from disttrain.training.simulation.replicas import Replicas
 from disttrain.worlds import StackedWorld
 from docs.write_compatibility import PAGE
-from tests.integrations.test_fixed_sites import UNEQUAL, sharded, site_and_mesh, weights_of
-from tests.private.conftest import study as study
-from tests.private.test_sites import coordinator as coordinator, started
+from tests.hub.private.conftest import study as study
+from tests.hub.private.test_sites import coordinator as coordinator, started
+from tests.training.integrations.test_fixed_sites import UNEQUAL, sharded, site_and_mesh, weights_of
 from tests.training.small_run import write_config
 from tests.training.test_sharded import in_turn, succeed
 

@@ -13,14 +13,14 @@ from unittest.mock import patch
 import pytest
 
 from disttrain.cli import main
-from disttrain.elastic.private.owning import invite
-from disttrain.emulation.network import check_machine
-from disttrain.errors import UserError
+from disttrain.cli.emulation.network import check_machine
+from disttrain.core.errors import UserError
+from disttrain.hub.private.owner import invite
 from disttrain.strategies import strategies
-from tests.integrations.sites import Site
-from tests.integrations.test_broken_sites import noise
-from tests.private.conftest import study as study
-from tests.private.test_sites import coordinator as coordinator, started
+from tests.hub.private.conftest import study as study
+from tests.hub.private.test_sites import coordinator as coordinator, started
+from tests.training.integrations.sites import Site
+from tests.training.integrations.test_broken_sites import noise
 from tests.training.small_run import train
 from tests.training.test_sharded import SHARDED, distance, in_turn, succeed
 

@@ -5,8 +5,8 @@ import copy
 import pytest
 import torch
 
-from disttrain.checkpoint.state import TrainingState
 from disttrain.driver.attachment import attach
+from disttrain.training.checkpoint.state import TrainingState
 from tests.parity import build_model, loss
 
 every_size = pytest.mark.parametrize("size", [3, *(pytest.param(size, marks=pytest.mark.slow) for size in (2, 4, 5))])

@@ -2,13 +2,13 @@
 
 from pathlib import Path
 
-from disttrain.config import load_config
-from disttrain.parameters import sha256_of
-from disttrain.process.rank_info import RankInfo
-from disttrain.process.shutdown import StopRequest
-from disttrain.training.loop import fit
-from disttrain.training.session import Session
-from disttrain.training.settling import settle
+from disttrain.core.parameters import sha256_of
+from disttrain.training.builtin_loop.loop import fit
+from disttrain.training.config import load_config
+from disttrain.training.worker.session import Session
+from disttrain.training.worker.settling import settle
+from disttrain.worlds.process.rank_info import RankInfo
+from disttrain.worlds.process.shutdown import StopRequest
 
 CONFIG = """
 model: {name: plm, width: 32, layers: 2, heads: 2}

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import disttrain
-from disttrain.process.shutdown import describe
+from disttrain.worlds.process.shutdown import describe
 
 ON = "training.deterministic=true"
 

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from disttrain.errors import UserError
-from disttrain.recording.output import read_metrics
+from disttrain.core.errors import UserError
+from disttrain.recording.run_folder import read_metrics
 from tests.training.small_run import train
 
 CONFIG = Path(__file__).parents[2] / "configs" / "digits.yaml"

@@ -11,15 +11,15 @@ from unittest.mock import Mock, patch
 import pytest
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from disttrain.config import load_config
-from disttrain.driver.riding_status import RidingStatus
-from disttrain.parameters import sha256_of
-from disttrain.process.rank_info import RankInfo
-from disttrain.process.shutdown import StopRequest
-from disttrain.recording.output import RunFolder
-from disttrain.training.loop import fit
-from disttrain.training.session import Session
-from disttrain.training.validation import validate
+from disttrain.core.parameters import sha256_of
+from disttrain.driver.elastic.status import RidingStatus
+from disttrain.recording.run_folder import RunFolder
+from disttrain.training.builtin_loop.loop import fit
+from disttrain.training.builtin_loop.validation import validate
+from disttrain.training.config import load_config
+from disttrain.training.worker.session import Session
+from disttrain.worlds.process.rank_info import RankInfo
+from disttrain.worlds.process.shutdown import StopRequest
 from tests.training.small_run import train
 
 CONFIG = """
@@ -126,7 +126,7 @@ def second_dies_before_the_last_validation(config, directory, *overrides):
             os.kill(os.getpid(), signal.SIGKILL)
         return validate(session, *arguments)
 
-    with patch("disttrain.training.loop.validate", deadly):
+    with patch("disttrain.training.builtin_loop.loop.validate", deadly):
         return with_a_diary(config, directory, 0.0, *overrides)
 
 

@@ -7,9 +7,9 @@ import pytest
 import torch
 from torch import nn
 
-from disttrain.errors import UserError
-from disttrain.training import emulated_compute
-from disttrain.training.emulated_compute import FORWARD_SHARE, GRADIENT_RATIO, emulate_compute
+from disttrain.core.errors import UserError
+from disttrain.training.builtin_loop import emulated_compute
+from disttrain.training.builtin_loop.emulated_compute import FORWARD_SHARE, GRADIENT_RATIO, emulate_compute
 from tests.training.small_run import train, write_config
 
 EMULATED = ("launch.emulated_step_time=20ms", "recording.log_every=1")

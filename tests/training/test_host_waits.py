@@ -10,21 +10,22 @@ import torch
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
-from disttrain.balance.allocation import Allocation, Row
-from disttrain.balance.settings import BatchRules
-from disttrain.checkpoint.state import OptimizerState
-from disttrain.config import load_config
-from disttrain.config.schema import TrainingConfig
 from disttrain.driver.attachment import attach
-from disttrain.objectives.base import Classification
+from disttrain.driver.balance.allocation import Allocation, Row
+from disttrain.driver.balance.settings import BatchRules
 from disttrain.optim import optimizers
-from disttrain.process.rank_info import RankInfo
-from disttrain.process.shutdown import StopRequest
 from disttrain.strategies import LocalConfig, strategies
-from disttrain.training import loop, meeting
-from disttrain.training.reading import Reader
-from disttrain.training.session import Session
+from disttrain.tasks.objectives.base import Classification
+from disttrain.training.builtin_loop import loop
+from disttrain.training.builtin_loop.reading import Reader
+from disttrain.training.checkpoint.state import OptimizerState
+from disttrain.training.config import load_config
+from disttrain.training.config.schema import TrainingConfig
+from disttrain.training.worker import handshake
+from disttrain.training.worker.session import Session
 from disttrain.worlds import StackedWorld
+from disttrain.worlds.process.rank_info import RankInfo
+from disttrain.worlds.process.shutdown import StopRequest
 from disttrain.worlds.world import LaneThread
 from tests.fake_cuda import CudaTensor, FakeCuda
 from tests.parity import build_model
@@ -155,7 +156,7 @@ def pretend(gpu):
     DistributedDataParallel.forward = lambda self, *inputs: self.module(*inputs)  # it would time the GPU
     LaneThread.run = lambda thread: (gpu.enter_thread(), Thread.run(thread))
     OptimizerState.capture = lambda self: {}  # no checkpoint could hold a fake tensor
-    meeting.choose_device = lambda *_: GPU
+    handshake.choose_device = lambda *_: GPU
 
 
 def backward(session):

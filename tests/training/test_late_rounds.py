@@ -8,18 +8,18 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from disttrain import coordinating
-from disttrain.cli.in_process import simulate
-from disttrain.config import load_config
-from disttrain.elastic.protocol import rules
-from disttrain.errors import UserError
-from disttrain.parameters import sha256_of
-from disttrain.process.rank_info import RankInfo
-from disttrain.process.shutdown import StopRequest
-from disttrain.recording.output import RunFolder, read_metrics
-from disttrain.simulation.repeat import Recording
-from disttrain.training.loop import fit
-from disttrain.training.session import Session
+from disttrain.cli import coordinator
+from disttrain.cli.commands.in_process import simulate
+from disttrain.core.errors import UserError
+from disttrain.core.parameters import sha256_of
+from disttrain.hub.protocol import rules
+from disttrain.recording.run_folder import RunFolder, read_metrics
+from disttrain.training.builtin_loop.loop import fit
+from disttrain.training.config import load_config
+from disttrain.training.simulation.repeat import Recording
+from disttrain.training.worker.session import Session
+from disttrain.worlds.process.rank_info import RankInfo
+from disttrain.worlds.process.shutdown import StopRequest
 from tests.faults import cut_the_link
 from tests.training.test_elastic import summary_of
 
@@ -96,11 +96,11 @@ def test_workers_train_validate_and_save_through_an_outage_and_the_simulator_rep
 
 
 def test_the_simulator_repeats_the_means_of_a_coordinator_that_comes_in_mid_run(elastic, launched, config, tmp_path, monkeypatch):
-    monkeypatch.setattr(coordinating, "start_cpu", lambda *_: None)
+    monkeypatch.setattr(coordinator, "start_cpu", lambda *_: None)
     settings = ["model.hidden=[256, 256]", "training.steps=80"]
     run = elastic(2, train, config, tmp_path / "run", {}, (0.03, 0.03), *settings)
     run.wait_until(lambda: run.run_state.newest.number > 8)
-    ThreadPoolExecutor(1).submit(coordinating.coordinate, run.line)
+    ThreadPoolExecutor(1).submit(coordinator.coordinate, run.line)
     results = run.results()
     deltas = [each for each in read_metrics(RunFolder(tmp_path / "run").rounds) if "fragment" in each]
     assert ("coordinator" in deltas[0], "coordinator" in deltas[-1]) == (False, True), run.accounts()

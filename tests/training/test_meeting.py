@@ -14,13 +14,13 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import disttrain
-from disttrain.config import load_config
-from disttrain.errors import UserError
-from disttrain.process import waiting
-from disttrain.process.network import Route
-from disttrain.process.rank_info import RankInfo
-from disttrain.process.rendezvous import Rendezvous, _meetings, own_address
-from disttrain.training.meeting import meet, shared_settings
+from disttrain.core.errors import UserError
+from disttrain.training.config import load_config
+from disttrain.training.worker.handshake import meet, shared_settings
+from disttrain.worlds.process import waiting
+from disttrain.worlds.process.network import Route
+from disttrain.worlds.process.rank_info import RankInfo
+from disttrain.worlds.process.rendezvous import Rendezvous, _meetings, own_address
 from tests.training.small_run import train, write_config
 from tests.waiting import wait_until
 
@@ -168,8 +168,8 @@ def test_restarted_workers_hear_nothing_of_their_earlier_start():
 
 
 def test_the_first_host_takes_the_address_at_which_it_was_reached_or_else_its_route_back(monkeypatch):
-    monkeypatch.setattr("disttrain.process.rendezvous.interface_of", {"198.18.1.2": "eth0"}.get)
-    monkeypatch.setattr("disttrain.process.rendezvous.route_to", lambda target: Route("10.0.0.5", target))
+    monkeypatch.setattr("disttrain.worlds.process.rendezvous.interface_of", {"198.18.1.2": "eth0"}.get)
+    monkeypatch.setattr("disttrain.worlds.process.rendezvous.route_to", lambda target: Route("10.0.0.5", target))
     own = Route("127.0.0.1", "127.0.1.1")
     direct, through_a_cloud = Route("198.18.2.2", "198.18.1.2"), Route("198.18.2.2", "203.0.113.7")
     assert own_address(own, [own, direct], one_host=False) == "198.18.1.2"

@@ -9,11 +9,11 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from disttrain.checkpoint.store import CheckpointStore, seal
-from disttrain.config import ConfigError, load_config
-from disttrain.driver.member import Diverged
-from disttrain.errors import UserError
+from disttrain.core.errors import UserError
+from disttrain.driver.elastic.member import Diverged
 from disttrain.recording.summary import summary_lines
+from disttrain.training.checkpoint.store import CheckpointStore, seal
+from disttrain.training.config import ConfigError, load_config
 from tests.training.small_run import interrupted, train, write_config
 
 CONFIG = """
@@ -130,7 +130,7 @@ def blows_up_on_a_slow_disk(config, folder):
         time.sleep(0.5)
         return seal(path)
 
-    with patch("disttrain.checkpoint.store.seal", seal_slowly):
+    with patch("disttrain.training.checkpoint.store.seal", seal_slowly):
         return blows_up(config, folder)
 
 

@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from disttrain.data.digits import DigitsConfig
-from disttrain.data.partitions import ShardsConfig
-from disttrain.errors import UserError
-from disttrain.recording.output import read_metrics
+from disttrain.core.errors import UserError
+from disttrain.recording.run_folder import read_metrics
+from disttrain.tasks.data.digits import DigitsConfig
+from disttrain.tasks.data.partitions import ShardsConfig
 from tests.training.small_run import train, write_config
 
 DIGITS = """
@@ -33,7 +33,7 @@ def visited(config, directory, *overrides):
     seen = []
 
     def watch(session):
-        from disttrain.training import loop
+        from disttrain.training.builtin_loop import loop
 
         make_order = loop.make_order
 

@@ -1,4 +1,4 @@
-from disttrain.process import memory
+from disttrain.worlds.process import memory
 
 
 def test_processes_of_a_sharded_model_keep_freed_memory_only_where_there_is_room(monkeypatch):

@@ -11,14 +11,14 @@ import torch
 import torch.distributed as dist
 from safetensors.torch import load_file
 
-from disttrain.checkpoint import store
-from disttrain.config import ConfigError, load_config
+from disttrain.cli.launch.worker import work
 from disttrain.driver.sharded import building
-from disttrain.launch.worker import work
-from disttrain.process.shutdown import StopRequest
 from disttrain.strategies.auto.strategy import Auto
-from disttrain.strategies.local_updates.thin_link import ThinLink
-from disttrain.training.session import Session
+from disttrain.strategies.thin_link.strategy import ThinLink
+from disttrain.training.checkpoint import store
+from disttrain.training.config import ConfigError, load_config
+from disttrain.training.worker.session import Session
+from disttrain.worlds.process.shutdown import StopRequest
 from tests.sockets import bytes_sent
 from tests.training.small_run import CONFIG, PREFERENCE
 

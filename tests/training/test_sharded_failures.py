@@ -9,11 +9,11 @@ import pytest
 import torch
 
 from disttrain import Run
-from disttrain.process import shutdown
-from disttrain.process.rank_info import SCRIPTS_FOLDER
-from tests.integrations.hosts import said
-from tests.launch.launchers import ROOT
+from disttrain.worlds.process import shutdown
+from disttrain.worlds.process.rank_info import SCRIPTS_FOLDER
+from tests.cli.launch.launchers import ROOT
 from tests.optim.test_dtensors import mesh_of
+from tests.training.integrations.hosts import said
 from tests.training.small_run import write_config
 from tests.training.test_sharded import SHARDED, distance, in_turn, succeed
 
@@ -27,7 +27,7 @@ def short_of_memory(config, folder, settings, place):
         return in_turn(config, folder, [("run", *settings)])
 
 
-@pytest.mark.parametrize("place", ["torch.Tensor.backward", pytest.param("disttrain.models.PlmConfig.build", marks=slow)])
+@pytest.mark.parametrize("place", ["torch.Tensor.backward", pytest.param("disttrain.tasks.models.PlmConfig.build", marks=slow)])
 def test_a_lack_of_memory_names_sharding_as_a_cure_or_more_of_it(launched, tmp_path, place):
     config = write_config(tmp_path)
     [[whole]] = launched(1, short_of_memory, config, tmp_path / "whole", (), place)

@@ -6,13 +6,13 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from disttrain.core.parameters import is_sharded, reshard
 from disttrain.driver.attachment import Attachment
-from disttrain.models.recomputation import is_recomputed
-from disttrain.parameters import is_sharded, reshard
-from tests.launch.launchers import ROOT
-from tests.models import pretrained
-from tests.models.test_fine_tuning import SMOL
-from tests.models.test_published_plm import SETTINGS, published  # noqa: F401
+from disttrain.tasks.models.recomputation import is_recomputed
+from tests.cli.launch.launchers import ROOT
+from tests.tasks.models import pretrained
+from tests.tasks.models.test_fine_tuning import SMOL
+from tests.tasks.models.test_published_plm import SETTINGS, published  # noqa: F401
 from tests.training.small_run import write_config
 from tests.training.test_sharded import SHARDED, distance, in_turn, records, succeed
 

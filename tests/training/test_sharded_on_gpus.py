@@ -8,9 +8,9 @@ import torch
 import torch.distributed as dist
 
 from disttrain import Run
-from disttrain.models import four_bits
+from disttrain.tasks.models import four_bits
 from tests.fake_nccl import gpus_with_nccl
-from tests.models import pretrained
+from tests.tasks.models import pretrained
 from tests.training import test_sharded_script
 from tests.training.small_run import write_config
 from tests.training.test_sharded import SHARDED, in_turn, records, succeed

@@ -14,8 +14,8 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from disttrain import Run
-from disttrain.elastic.store.joining import new_line
-from disttrain.parameters import gathered
+from disttrain.core.parameters import gathered
+from disttrain.hub.store.joining import new_line
 from tests.training.test_sharded import SHARDED, distance, records
 
 CONFIG = """

@@ -7,15 +7,15 @@ import torch
 from torch import nn
 
 from disttrain.compression import EF14, Identity, ScaledSign
-from disttrain.elastic.protocol.connection import Patience
-from disttrain.elastic.protocol.run_state import new_spec
-from disttrain.parameters import ParameterVector
+from disttrain.core.parameters import ParameterVector
+from disttrain.hub.protocol.connection import Patience
+from disttrain.hub.protocol.run_state import new_spec
 from disttrain.strategies import ThinLinkConfig
 from disttrain.worlds import ElasticWorld
 from disttrain.worlds.gathering_world import Participant
+from disttrain.worlds.lane_rules import LaneError
 from disttrain.worlds.packing import pack, unpack
-from disttrain.worlds.rules import LaneError
-from tests.store.memory import FaultyStore, MemoryObjects, MemoryStore
+from tests.hub.store.memory import FaultyStore, MemoryObjects, MemoryStore
 from tests.waiting import wait_until
 
 TIMEOUT_SECONDS = 1.5  # a worker is silent after a third of this

@@ -8,9 +8,9 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from disttrain.process.shutdown import describe
 from disttrain.worlds import MixingRound, StackedWorld, TorchWorld
-from disttrain.worlds.rules import LaneError
+from disttrain.worlds.lane_rules import LaneError
+from disttrain.worlds.process.shutdown import describe
 
 RING = MixingRound(torch.tensor([[3, 1], [0, 2], [1, 3], [2, 0]]))
 ODD = MixingRound(torch.tensor([[0, 0], [0, 2], [1, 0]]))  # worker 0 hears nobody, everybody hears it once or not at all

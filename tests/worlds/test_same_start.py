@@ -7,8 +7,8 @@ import pytest
 import torch
 from torch import nn
 
-from disttrain.errors import UserError
-from disttrain.parameters import sha256_of
+from disttrain.core.errors import UserError
+from disttrain.core.parameters import sha256_of
 from disttrain.worlds import same_start
 from disttrain.worlds.same_start import make_equal, start_alike
 from tests.kit import _in_world, run_workers

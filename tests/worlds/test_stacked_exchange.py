@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from disttrain.topology import CompleteConfig, OnePeerExponentialConfig, RandomMatchingConfig
+from disttrain.strategies.topology import CompleteConfig, OnePeerExponentialConfig, RandomMatchingConfig
 from disttrain.worlds import MixingRound, StackedWorld, stacked_world
 
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import example, given, strategies as st
 
 import disttrain.worlds.trace as tracing
-from disttrain.recording.output import RunFolder
+from disttrain.recording.run_folder import RunFolder
 from disttrain.recording.trace import TOUCHING, join_parts, write_part
 from disttrain.worlds.trace import Trace
 from disttrain.worlds.traffic import EXPOSED, Traffic

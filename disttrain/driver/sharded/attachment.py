@@ -8,23 +8,23 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from disttrain.driver.constraints import means_of, memory_of, written_by_anybody
-from disttrain.driver.copies import averages_of, merge_common
-from disttrain.driver.loading import Written
+from disttrain.core.errors import UserError
+from disttrain.core.log import logger
+from disttrain.core.parameters import Unit, as_shard, is_sharded, sha256_of, shard_of
+from disttrain.driver.model_state.constraints import means_of, memory_of, written_by_anybody
+from disttrain.driver.model_state.copies import averages_of, merge_common
+from disttrain.driver.model_state.loading import Written
+from disttrain.driver.model_state.weights import LOADED_IN_THE_MIDDLE
 from disttrain.driver.sharded.base import Sharded
 from disttrain.driver.sharded.part import ShardedPart
 from disttrain.driver.sharded.state import DividedState
 from disttrain.driver.sharded.writes import NOT_ALIKE, SAME_START, ShardWrites
 from disttrain.driver.step_gradients import StepGradients
-from disttrain.driver.weights import LOADED_IN_THE_MIDDLE
-from disttrain.errors import UserError
-from disttrain.log import logger
-from disttrain.parameters import Unit, as_shard, is_sharded, sha256_of, shard_of
-from disttrain.process.differences import refuse_differences
 from disttrain.strategies.anywhere import runs_anywhere, world_for
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import counted_steps, rounds_of
 from disttrain.worlds.messages import Floats, Message
+from disttrain.worlds.process.differences import refuse_differences
 from disttrain.worlds.same_start import make_equal
 from disttrain.worlds.shards import own_gradient
 from disttrain.worlds.site_world import SiteWorld

@@ -7,13 +7,13 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor, nn
 
+from disttrain.core.errors import UserError
+from disttrain.core.log import logger
+from disttrain.core.parameters import lay_out, shard_of
 from disttrain.driver.attachment import Attachment
+from disttrain.driver.model_state.weights import NO_MORE_PARAMETERS
 from disttrain.driver.sharded.model import ShardedModel
 from disttrain.driver.stepping import SPOILED_WEIGHT
-from disttrain.driver.weights import NO_MORE_PARAMETERS
-from disttrain.errors import UserError
-from disttrain.log import logger
-from disttrain.parameters import lay_out, shard_of
 from disttrain.strategies.base import Strategy
 from disttrain.worlds.site_world import SiteWorld
 

@@ -10,9 +10,9 @@ from typing import Any
 from torch import Tensor, nn
 from torch.distributed import ProcessGroup
 
+from disttrain.core.log import logger
 from disttrain.driver.sharded.autocast import free_autocast_copies
 from disttrain.driver.sharded.paging import Paging
-from disttrain.log import logger
 
 LARGE = 100_000_000
 """The parameters from which it matters whether a model is whole during a pass."""

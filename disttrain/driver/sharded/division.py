@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from math import prod
 from typing import NamedTuple
 
+from disttrain.core.parameters import Fragment, Layout, Unit
 from disttrain.optim.matrices import deal
-from disttrain.parameters import Fragment, Layout, Unit
-from disttrain.worlds.part import FILLER
+from disttrain.worlds.model_part import FILLER
 
 
 class Piece(NamedTuple):

@@ -15,22 +15,22 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
 
+from disttrain.core.errors import UserError
+from disttrain.core.log import logger
+from disttrain.core.parameters import check_alike, checksum, gathered, lay_out, reshard, shard_of
+from disttrain.core.products import lengths
 from disttrain.driver.attachment import Attachment
-from disttrain.driver.constraints import memory_of
+from disttrain.driver.model_state.constraints import memory_of
 from disttrain.driver.sharded import building
 from disttrain.driver.sharded.counting import count_exchanges
 from disttrain.driver.sharded.unused import reduce_unused_parameters
 from disttrain.driver.sharded.writes import NOT_ALIKE, ShardWrites
-from disttrain.errors import UserError
-from disttrain.log import logger
-from disttrain.parameters import check_alike, checksum, gathered, lay_out, reshard, shard_of
-from disttrain.products import lengths
 from disttrain.strategies.groups import Average, Groups
 from disttrain.strategies.local_updates.engine import LocalUpdates
 from disttrain.strategies.local_updates.fragments import Fragment
 from disttrain.strategies.roles import rounds_of
 from disttrain.worlds.around import WorldAround
-from disttrain.worlds.part import ModelPart
+from disttrain.worlds.model_part import ModelPart
 from disttrain.worlds.same_start import speaks, start_alike
 from disttrain.worlds.torch_world import TorchWorld
 from disttrain.worlds.traffic import all_reduce_wire_bytes

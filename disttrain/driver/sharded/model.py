@@ -6,11 +6,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from disttrain.batching import in_batches
+from disttrain.core.batching import in_batches
+from disttrain.core.parameters import check_alike, gathered, is_sharded, reshard, shard_of
 from disttrain.driver.sharded.autocast import free_autocast_copies
 from disttrain.driver.sharded.division import Piece
 from disttrain.driver.sharded.unused import reduce_unused_parameters
-from disttrain.parameters import check_alike, gathered, is_sharded, reshard, shard_of
 from disttrain.worlds.same_start import start_alike
 from disttrain.worlds.shards import Cut, Holders
 from disttrain.worlds.site_group import ShardGroup

@@ -7,19 +7,19 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor, nn
 
+from disttrain.core.parameters import Fragment, Layout, Unit, alignment_of, lay_out
+from disttrain.core.products import lengths
+from disttrain.core.wrapping import replaced
 from disttrain.driver.sharded.division import Division
 from disttrain.driver.sharded.model import ShardedModel
-from disttrain.parameters import Fragment, Layout, Unit, alignment_of, lay_out
-from disttrain.products import lengths
 from disttrain.strategies.base import StrategyConfig
 from disttrain.strategies.local_updates.engine import LocalUpdates
 from disttrain.strategies.local_updates.fragments import fragments_of
 from disttrain.strategies.needs import SHARDED, refuse_unmet
 from disttrain.worlds.messages import length_of
-from disttrain.worlds.part import Deltas, ModelPart
+from disttrain.worlds.model_part import Deltas, ModelPart
 from disttrain.worlds.shards import Cut
 from disttrain.worlds.site_group import ShardGroup
-from disttrain.wrapping import replaced
 
 
 class ShardedPart(ModelPart):

@@ -5,11 +5,11 @@ from typing import NamedTuple
 
 from torch import Tensor
 
+from disttrain.core.parameters import Fragment
 from disttrain.driver.sharded.division import Division
-from disttrain.parameters import Fragment
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import Blocks, HasBlocks
-from disttrain.worlds.part import FILLER
+from disttrain.worlds.model_part import FILLER
 from disttrain.worlds.site_group import ShardGroup
 
 States = Mapping[str, Tensor]

@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from disttrain.parameters import is_sharded, reshard, shard_of, sharded_parts
+from disttrain.core.parameters import is_sharded, reshard, shard_of, sharded_parts
 from disttrain.worlds.shards import COUNTED
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 

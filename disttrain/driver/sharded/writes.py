@@ -1,4 +1,5 @@
-"""Notices what a script writes into this process's shards of a model, as ``driver/loading.py`` does for a whole one."""
+"""Notices what a script writes into this process's shards of a model, as ``driver/model_state/loading.py`` does for a whole
+one."""
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -8,11 +9,11 @@ from weakref import ref
 import torch
 from torch import Tensor, nn
 
-from disttrain.driver.loading import SAMPLED, Overwrites, Written, sampled_places
-from disttrain.driver.state_dicts import keep_writes
-from disttrain.parameters import is_sharded, reshard
+from disttrain.core.parameters import is_sharded, reshard
+from disttrain.core.wrapping import UncopiedHook
+from disttrain.driver.model_state.loading import SAMPLED, Overwrites, Written, sampled_places
+from disttrain.driver.model_state.state_dicts import keep_writes
 from disttrain.worlds.world import CPU
-from disttrain.wrapping import UncopiedHook
 
 SAME_START = (
     "Sharded sites do not send each other whole models: set one seed before the model is made, or load the same weights. "

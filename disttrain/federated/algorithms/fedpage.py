@@ -27,7 +27,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from disttrain import random
+from disttrain.core import random
 from disttrain.federated.work import AlgorithmConfig, Plan, Replies, Reply, Vectors, Work, federated_algorithms
 
 

@@ -1,6 +1,8 @@
 """Draws the report's figures, each as an SVG, and the loss alone as a PNG, for the run folder and the README.
 
 Curves show runs against their cost in steps, tokens, seconds or bytes. matplotlib is imported when it is needed.
+
+The sentences under the titles of the report's figures, for metrics whose names do not explain them.
 """
 
 import io
@@ -12,8 +14,37 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from disttrain.recording.display import readable_bytes
-from disttrain.recording.report.captions import CAPTIONS
 from disttrain.recording.report.reading import RunRecord
+
+CAPTIONS = {
+    "anchor_norm": "The length of the weights that workers last agreed on. It should change slowly.",
+    "mean_loss": "The training loss, averaged over all workers.",
+    "communication_seconds": "The time of all exchanges so far, whether or not training went on meanwhile.",
+    "overlap_ratio": "The share of the exchanges’ time in which training went on.",
+    "period": "The steps in a round, as auto has chosen them.",
+    "delay": "The steps for which training goes on while an exchange is under way.",
+    "contributors": "The workers that took part in the last exchange.",
+    "penalty": "The number by which co2 divides an update that comes late.",
+    "outer_step_norm": "How far the last round has moved the common weights.",
+    "fraction_clipped": "The share of the last outer step’s entries that reached strategy.clip.",
+    "peer_distance": "The mean squared distance between a worker’s model and those of its last peers.",
+    "sent_by_all": "The models that all workers have sent so far.",
+    "exchange_ratio": "The share of the rounds in which workers have exchanged models.",
+    "consensus_distance": "How far the workers’ models are from their mean.",
+    "estimated_consensus_distance": "The workers’ own estimate of how far their models are apart.",
+    "push_weight": "The weight by which worker 0 corrects for links that go one way.",
+    "loss_min": "The lowest training loss of any worker.",
+    "loss_max": "The highest training loss of any worker.",
+    "mean_model_loss": "The validation loss of the mean of all workers’ models.",
+    "validation_margin": "By how much the model prefers the chosen answer to the rejected one.",
+    "skipped_steps": "The steps so far that changed nothing, because their gradients were not finite.",
+    "clients_used": "The clients’ answers that were used so far.",
+    "clients_lost": "The clients that were asked in vain so far.",
+    "clients_refused": "The answers so far that were not finite.",
+    "clients_dropped": "The answers so far that were lost with the process that computed them.",
+    "void_rounds": "The rounds so far that had no effect.",
+}
+
 
 COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#B8860B", "#56B4E9", "#000000", "#8C564B")
 """The palette of Okabe and Ito, which colour-blind readers can tell apart. The yellow is darkened for white paper."""

@@ -13,9 +13,9 @@ from typing import Any
 from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 
-from disttrain.errors import UserError
-from disttrain.recording.output import TRAINERS_RECORDS, RunFolder, read_metrics, read_object
-from disttrain.recording.report.rounds import Rounds, read_rounds
+from disttrain.core.errors import UserError
+from disttrain.recording.report.contributors import Rounds, read_rounds
+from disttrain.recording.run_folder import TRAINERS_RECORDS, RunFolder, read_metrics, read_object
 
 MOST_RECORDS = 300
 """The maximum number of a run's records, and so of a curve's points. More would be invisible and make the page large."""

@@ -5,9 +5,8 @@ import statistics
 import torch
 from torch import Tensor
 
-from disttrain.strategies.auto.decision import Load
-from disttrain.strategies.auto.fitting import AMPLE, SECOND
-from disttrain.strategies.auto.measuring import LinkSpeed, Measures
+from disttrain.strategies.auto.decision import AMPLE, Load
+from disttrain.strategies.auto.measuring import SECOND, LinkSpeed, Measures
 from disttrain.worlds.world import CPU
 
 REMEMBERED = 3

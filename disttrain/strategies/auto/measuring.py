@@ -8,11 +8,11 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from disttrain.strategies.auto.fitting import SECOND
 from disttrain.worlds.timer import StepTimer
 from disttrain.worlds.world import CPU, World
 
 FIRST_PROBE, LARGEST_PROBE = 2**12, 2**24
+SECOND = 1_000_000
 LONG_ENOUGH = SECOND // 5
 """Probes grow until one takes this long, besides its latency. So the thinnest link is measured in about a second, too."""
 MOST_GROWTH = 4

@@ -19,32 +19,32 @@ from pydantic import Field
 from torch import Tensor
 from torch.optim import Optimizer
 
-from disttrain.parameters import Layout
-from disttrain.quantities import PAYLOAD_SHARE, BitRate, Duration
+from disttrain.core.parameters import Layout
+from disttrain.core.quantities import PAYLOAD_SHARE, BitRate, Duration
 from disttrain.strategies.auto import optimizers
-from disttrain.strategies.auto.decision import Load, decide
-from disttrain.strategies.auto.estimates import Estimates
-from disttrain.strategies.auto.fitting import (
+from disttrain.strategies.auto.announcements import Chosen, Teller
+from disttrain.strategies.auto.decision import (
     FRAGMENTS,
-    SECOND,
     SHORTEST_ROUND,
+    Load,
     RoundSettings,
+    Thrift,
     Timing,
     adapted,
+    decide,
     suits_gradients,
 )
-from disttrain.strategies.auto.measuring import LinkSpeed, Measures, Reporter, probe, summed_up
+from disttrain.strategies.auto.estimates import Estimates
+from disttrain.strategies.auto.measuring import SECOND, LinkSpeed, Measures, Reporter, probe, summed_up
 from disttrain.strategies.auto.speedup import Speedup
-from disttrain.strategies.auto.telling import Chosen, Teller
-from disttrain.strategies.auto.thrift import Thrift
 from disttrain.strategies.base import StrategyConfig, strategies
-from disttrain.strategies.local_updates.defaults import FEWEST_STEPS_TO_REFINE
 from disttrain.strategies.local_updates.engine import Arrival
 from disttrain.strategies.local_updates.fragments import Fragment
-from disttrain.strategies.local_updates.thin_link import ThinLink, ThinLinkConfig
 from disttrain.strategies.needs import Need
 from disttrain.strategies.roles import Cadence, counted_steps
 from disttrain.strategies.rounds import Pending
+from disttrain.strategies.thin_link.defaults import FEWEST_STEPS_TO_REFINE
+from disttrain.strategies.thin_link.strategy import ThinLink, ThinLinkConfig
 from disttrain.worlds.messages import Attendance, Header
 from disttrain.worlds.world import CPU, InFlight, World
 

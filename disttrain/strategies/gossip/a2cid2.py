@@ -26,13 +26,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from disttrain import random
-from disttrain.parameters import Layout
+from disttrain.core import random
+from disttrain.core.parameters import Layout
 from disttrain.strategies.base import strategies
 from disttrain.strategies.gossip.communication import pair_numbers
 from disttrain.strategies.gossip.engine import Gossip, GossipConfig
-from disttrain.topology import Mixing, RingConfig, Topology, TopologyConfig
-from disttrain.topology.base import Floats
+from disttrain.strategies.topology import Mixing, RingConfig, Topology, TopologyConfig
+from disttrain.strategies.topology.base import Floats
 from disttrain.worlds.world import World
 
 

@@ -24,12 +24,12 @@ from pydantic import Field
 from torch import Tensor
 
 from disttrain.compression import Compressor, Int8, PowerSGD, Variance
-from disttrain.compression.mean import draw_keys
-from disttrain.parameters import Layout
+from disttrain.compression.compressed_mean import draw_keys
+from disttrain.core.parameters import Layout
 from disttrain.strategies.base import strategies
 from disttrain.strategies.gossip.communication import SometimesConfig
 from disttrain.strategies.gossip.engine import Gossip, GossipConfig
-from disttrain.topology import Mixing, RingConfig, TopologyConfig
+from disttrain.strategies.topology import Mixing, RingConfig, TopologyConfig
 from disttrain.worlds.messages import Packed
 from disttrain.worlds.world import World
 

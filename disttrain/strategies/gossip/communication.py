@@ -29,10 +29,10 @@ from pydantic import Field
 from torch import Tensor
 from torch.nn.functional import pad
 
-from disttrain import random
-from disttrain.component import ComponentConfig, Registry
-from disttrain.quantities import Size
-from disttrain.topology import Mixing
+from disttrain.core import random
+from disttrain.core.component import ComponentConfig, Registry
+from disttrain.core.quantities import Size
+from disttrain.strategies.topology import Mixing
 from disttrain.worlds.messages import Codec
 from disttrain.worlds.world import Lane
 

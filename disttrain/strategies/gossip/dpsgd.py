@@ -35,7 +35,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from disttrain.parameters import Layout
+from disttrain.core.parameters import Layout
 from disttrain.strategies.base import strategies
 from disttrain.strategies.gossip.communication import WindowConfig
 from disttrain.strategies.gossip.engine import Gossip, GossipConfig
@@ -43,7 +43,7 @@ from disttrain.strategies.groups import check_division, needs_of_groups
 from disttrain.strategies.needs import Need
 from disttrain.strategies.roles import Blocks, Cadence, HasBlocks
 from disttrain.strategies.rounds import Pending
-from disttrain.topology import Mixing, Topology
+from disttrain.strategies.topology import Mixing, Topology
 from disttrain.worlds.world import Lane, World
 
 

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from disttrain.compression.bounded_mean import bounded_mean, sent_entries
 from disttrain.compression.peers import Peers
-from disttrain.parameters import Layout
+from disttrain.core.parameters import Layout
 from disttrain.strategies.base import StrategyConfig, share_of_ddp
 from disttrain.strategies.gossip.communication import (
     AlwaysConfig,
@@ -31,7 +31,15 @@ from disttrain.strategies.gossip.communication import (
 from disttrain.strategies.groups import Groups
 from disttrain.strategies.needs import Facility, Need
 from disttrain.strategies.rounds import InRounds
-from disttrain.topology import BaseGraphConfig, CompleteConfig, Mixing, Topology, TopologyConfig, check_keeps_mean, in_sites
+from disttrain.strategies.topology import (
+    BaseGraphConfig,
+    CompleteConfig,
+    Mixing,
+    Topology,
+    TopologyConfig,
+    check_keeps_mean,
+    in_sites,
+)
 from disttrain.worlds.messages import PLAIN, Attendance, Header, Vectors
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 from disttrain.worlds.world import InFlight, Lane, World
@@ -273,7 +281,8 @@ class GossipConfig(StrategyConfig):
     adds_flows: ClassVar[bool] = False
     """Whether the new parameters are the mixed ones, as a trigger assumes."""
     works_on_parts: ClassVar[bool] = False
-    """Whether the strategy touches its parameters only where they are live: see :class:`~disttrain.worlds.part.ModelPart`."""
+    """Whether the strategy touches its parameters only where they are live: see
+    :class:`~disttrain.worlds.model_part.ModelPart`."""
     bound_to_peers: ClassVar[str] = "its state depends on who the peers are"
     """The reason why workers cannot come and go; empty if they can."""
     fixed_peers: ClassVar[bool] = False

@@ -18,10 +18,10 @@ import torch
 from torch import Tensor
 
 from disttrain.compression.base import from_bytes
-from disttrain.parameters import Layout
+from disttrain.core.parameters import Layout
 from disttrain.strategies.base import strategies
 from disttrain.strategies.gossip.engine import Gossip, GossipConfig
-from disttrain.topology import Mixing, RandomPushConfig, TopologyConfig
+from disttrain.strategies.topology import Mixing, RandomPushConfig, TopologyConfig
 from disttrain.worlds.messages import Header, Vectors
 from disttrain.worlds.world import World
 

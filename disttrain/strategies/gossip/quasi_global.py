@@ -17,7 +17,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from disttrain.parameters import Layout
+from disttrain.core.parameters import Layout
 from disttrain.strategies.base import strategies
 from disttrain.strategies.gossip.engine import Gossip, GossipConfig
 from disttrain.worlds.world import World

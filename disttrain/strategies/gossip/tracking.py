@@ -14,10 +14,10 @@ from typing import ClassVar, Literal
 import torch
 from torch import Tensor
 
-from disttrain.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, Unit
 from disttrain.strategies.base import strategies
 from disttrain.strategies.gossip.engine import Gossip, GossipConfig
-from disttrain.topology import Mixing
+from disttrain.strategies.topology import Mixing
 from disttrain.worlds.world import World
 
 

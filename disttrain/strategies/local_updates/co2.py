@@ -9,12 +9,12 @@ from typing import Annotated, ClassVar, Literal
 from pydantic import Field
 from torch import Tensor
 
-from disttrain.parameters import Layout
+from disttrain.core.parameters import Layout
 from disttrain.strategies.base import strategies
 from disttrain.strategies.local_updates.diloco import SlowMoConfig
 from disttrain.strategies.local_updates.engine import Landing, LocalUpdates
 from disttrain.strategies.local_updates.fragments import Fragment
-from disttrain.strategies.local_updates.outer import OuterStep
+from disttrain.strategies.local_updates.outer_step import OuterStep
 from disttrain.worlds.world import World
 
 MOST_WARMUP_ROUNDS = 10

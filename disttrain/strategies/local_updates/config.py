@@ -6,10 +6,10 @@ from typing import Literal, NamedTuple
 from pydantic import Field
 
 from disttrain.compression import Compressor, Identity
-from disttrain.compression.mean import CompressedMeanConfig
+from disttrain.compression.compressed_mean import CompressedMeanConfig
 from disttrain.strategies.base import StrategyConfig
 from disttrain.strategies.groups import check_division, needs_of_groups
-from disttrain.strategies.local_updates.outer import OuterStep
+from disttrain.strategies.local_updates.outer_step import OuterStep
 from disttrain.strategies.needs import Facility, Need, needs_of_compression
 
 

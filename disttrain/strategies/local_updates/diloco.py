@@ -8,7 +8,7 @@ from torch import Tensor
 from disttrain.strategies.base import strategies
 from disttrain.strategies.local_updates.engine import Landing, LocalUpdates, LocalUpdatesConfig
 from disttrain.strategies.local_updates.fragments import Fragment
-from disttrain.strategies.local_updates.outer import OuterStep
+from disttrain.strategies.local_updates.outer_step import OuterStep
 
 
 class DiLoCo(LocalUpdates):

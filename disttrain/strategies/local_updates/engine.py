@@ -19,11 +19,11 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from disttrain import random
 from disttrain.compression import EF14
-from disttrain.compression.mean import CompressedMean
-from disttrain.compression.sweeps import fresh_zeros, in_pieces
-from disttrain.parameters import Layout
+from disttrain.compression.compressed_mean import CompressedMean
+from disttrain.compression.vector_passes import fresh_zeros, in_pieces
+from disttrain.core import random
+from disttrain.core.parameters import Layout
 from disttrain.strategies.base import share_of_ddp
 from disttrain.strategies.groups import Groups
 from disttrain.strategies.local_updates.config import Landing as Landing, LocalUpdatesConfig as LocalUpdatesConfig

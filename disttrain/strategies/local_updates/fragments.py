@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from math import prod
 
-from disttrain.parameters import Fragment as Fragment, Layout, Unit
+from disttrain.core.parameters import Fragment as Fragment, Layout, Unit
 
 LEEWAY = 1 / 16
 """The share of a fragment's size by which a cut moves to keep a parameter whole."""

@@ -12,7 +12,7 @@ from pydantic import Field
 from disttrain.strategies.base import strategies
 from disttrain.strategies.local_updates.engine import Landing, LocalUpdates, LocalUpdatesConfig
 from disttrain.strategies.local_updates.fragments import Fragment
-from disttrain.strategies.local_updates.outer import OuterStep
+from disttrain.strategies.local_updates.outer_step import OuterStep
 
 
 class OverlapLocalSGD(LocalUpdates):

@@ -7,8 +7,8 @@ import numpy as np
 import torch
 from torch import nn
 
-from disttrain.data import Corpus, LabelledDataset
-from disttrain.data.base import ClassificationTask
+from disttrain.tasks.data import Corpus, LabelledDataset
+from disttrain.tasks.data.base import ClassificationTask
 from simulations.benchmarks.beside_flower import perceptron
 from simulations.shared.mlp import build
 

@@ -25,9 +25,9 @@ from importlib.util import find_spec
 from multiprocessing import get_context
 from pathlib import Path
 
-from disttrain.log import logger
-from disttrain.process.shutdown import stop_with_parent
-from disttrain.process.start import start_cpu
+from disttrain.core.log import logger
+from disttrain.worlds.process.shutdown import stop_with_parent
+from disttrain.worlds.process.start import start_cpu
 from simulations.benchmarks.second_machine.picture import draw
 from simulations.benchmarks.second_machine.study import OUTCOMES, NotMeasured, Study
 from simulations.benchmarks.second_machine.tables import TABLES, measure

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable
 
-from disttrain.quantities import PAYLOAD_SHARE
+from disttrain.core.quantities import PAYLOAD_SHARE
 from simulations.benchmarks.second_machine.tasks import TASKS, Case
 from simulations.benchmarks.second_machine.training import Training
 

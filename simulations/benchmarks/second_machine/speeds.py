@@ -2,8 +2,8 @@
 
 from statistics import fmean
 
-from disttrain.planning.choice import Situation, Worker, forecast_of_auto
-from disttrain.planning.prediction import Link
+from disttrain.cli.planning.choice import Situation, Worker, forecast_of_auto
+from disttrain.cli.planning.prediction import Link
 from disttrain.strategies.auto.speedup import Speedup
 from disttrain.strategies.auto.strategy import FIRST_STEPS, Auto
 from simulations.benchmarks.second_machine import methods

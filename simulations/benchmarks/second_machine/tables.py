@@ -6,7 +6,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
-from disttrain.process.start import start_cpu
+from disttrain.worlds.process.start import start_cpu
 from simulations.benchmarks.second_machine import methods, speeds
 from simulations.benchmarks.second_machine.methods import RIVALS, THIN, THINNEST, WIDE, Method
 from simulations.benchmarks.second_machine.study import NotMeasured, Study

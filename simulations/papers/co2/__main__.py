@@ -26,7 +26,7 @@ from typing import Any
 
 import torch
 
-from disttrain.recording.output import to_json
+from disttrain.recording.run_folder import to_json
 from simulations.papers.co2.picture import draw
 from simulations.papers.co2.plan import Findings, Rows, compare
 from simulations.papers.co2.report import classifier_table, plm_table, sentences

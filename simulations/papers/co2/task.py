@@ -5,7 +5,7 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from disttrain.data.base import ClassificationTask, Corpus, DataConfig, LabelledDataset, data_sources, fingerprint
+from disttrain.tasks.data.base import ClassificationTask, Corpus, DataConfig, LabelledDataset, data_sources, fingerprint
 
 ENTRIES, HIDDEN, CLASSES = 16, 32, 10
 TRAINING, VALIDATION = 60_000, 6_000

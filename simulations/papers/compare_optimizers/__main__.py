@@ -34,7 +34,7 @@ from typing import Any
 
 import torch
 
-from disttrain.recording.output import to_json
+from disttrain.recording.run_folder import to_json
 from simulations.papers.compare_optimizers.memory import memory_figures
 from simulations.papers.compare_optimizers.runs import (
     AT_ONCE,

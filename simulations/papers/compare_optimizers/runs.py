@@ -15,7 +15,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from disttrain.recording.output import read_metrics
+from disttrain.recording.run_folder import read_metrics
 from simulations.shared.places import CONFIGS
 
 CONFIG = CONFIGS / "quickstart.yaml"

@@ -34,7 +34,7 @@ from typing import Any, TypeVar
 
 import torch
 
-from disttrain.recording.output import to_json
+from disttrain.recording.run_folder import to_json
 from simulations.papers.error_feedback.claims import (
     LOGISTIC_TARGET,
     Floor,

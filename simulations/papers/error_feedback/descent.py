@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from disttrain.compression import Compressor, Feedback, NoFeedback
-from disttrain.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, Unit
 from disttrain.strategies import CompressedConfig
 from disttrain.worlds import StackedWorld
 from simulations.papers.error_feedback.problems import Problem

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from disttrain import random
+from disttrain.core import random
 
 PIXELS, CLASSES, HELD_OUT = 64, 10, 397
 

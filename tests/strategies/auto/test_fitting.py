@@ -2,10 +2,9 @@
 
 from hypothesis import given, strategies as st
 
-from disttrain.planning.prediction import Compute, Link, Send, Wait, replay
-from disttrain.strategies.auto.fitting import SHORTEST_ROUND, RoundSettings, Timing, adapted, fitting, suits_gradients
+from disttrain.cli.planning.prediction import Compute, Link, Send, Wait, replay
+from disttrain.strategies.auto.decision import SHORTEST_ROUND, RoundSettings, Thrift, Timing, adapted, fitting, suits_gradients
 from disttrain.strategies.auto.speedup import PERIODS, share_of_gain, speedup_of_rounds
-from disttrain.strategies.auto.thrift import Thrift
 from disttrain.strategies.local_updates.timetable import Timetable
 
 STEP = 100_000

@@ -3,7 +3,7 @@
 import pytest
 from hypothesis import given, strategies as st
 
-from disttrain.strategies.auto.learning_rate import RateFactors
+from disttrain.strategies.auto.speedup import RateFactors
 from disttrain.strategies.optimizer_kind import Steps
 from simulations.benchmarks import many_sites_loss
 from simulations.benchmarks.second_machine import methods, tasks

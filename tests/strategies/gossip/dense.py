@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from disttrain.topology import (
+from disttrain.strategies.topology import (
     BaseGraphConfig,
     CompleteConfig,
     ExponentialConfig,

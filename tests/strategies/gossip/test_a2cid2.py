@@ -10,7 +10,14 @@ from hypothesis import given, settings, strategies as st
 from disttrain.strategies import A2CiD2Config, DPSGDConfig
 from disttrain.strategies.gossip.a2cid2 import Meetings, chances, chis
 from disttrain.strategies.gossip.communication import SometimesConfig, WindowConfig
-from disttrain.topology import CompleteConfig, EdgesConfig, ExponentialConfig, RandomMatchingConfig, RingConfig, StarConfig
+from disttrain.strategies.topology import (
+    CompleteConfig,
+    EdgesConfig,
+    ExponentialConfig,
+    RandomMatchingConfig,
+    RingConfig,
+    StarConfig,
+)
 from tests.reference.gossip import a2cid2
 from tests.strategies.gossip.dense import matrices
 from tests.strategies.local_updates.drive import GAMMA, begun, close, quadratic, run, start

@@ -6,10 +6,10 @@ from hypothesis import given, settings, strategies as st
 
 from disttrain.strategies import DPSGDConfig
 from disttrain.strategies.gossip.communication import AlwaysConfig, SometimesConfig, WindowConfig
-from disttrain.topology import CompleteConfig, ExponentialConfig, RandomMatchingConfig, RingConfig, StarConfig
+from disttrain.strategies.topology import CompleteConfig, ExponentialConfig, RandomMatchingConfig, RingConfig, StarConfig
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 from tests.strategies.local_updates.drive import GAMMA, begun, local_step, run
-from tests.topology.kinds import spectral_gap
+from tests.strategies.topology.kinds import spectral_gap
 
 D, BYTES = 3, 8
 

@@ -5,11 +5,17 @@ import pytest
 import torch
 from hypothesis import given, strategies as st
 
-from disttrain.config import RunConfig
 from disttrain.strategies import DPSGDConfig, GradientTrackingConfig
 from disttrain.strategies.gossip.communication import Affordable, BudgetConfig, SometimesConfig
-from disttrain.topology import CompleteConfig, ExponentialConfig, OnePeerExponentialConfig, RandomMatchingConfig, RingConfig
-from disttrain.topology.base import TopologyConfig
+from disttrain.strategies.topology import (
+    CompleteConfig,
+    ExponentialConfig,
+    OnePeerExponentialConfig,
+    RandomMatchingConfig,
+    RingConfig,
+)
+from disttrain.strategies.topology.base import TopologyConfig
+from disttrain.training.config import RunConfig
 from tests.strategies.gossip.dense import TOPOLOGIES
 from tests.strategies.gossip.test_mixers import track
 from tests.strategies.local_updates.drive import begun, local_step, quadratic, start

@@ -6,12 +6,12 @@ import torch
 from hypothesis import given, settings, strategies as st
 
 from disttrain.compression import QSGD, BlockTopK, Cast, Identity, Int8, PowerSGD, RandK, ScaledSign, TopK
-from disttrain.compression.mean import draw_keys
+from disttrain.compression.compressed_mean import draw_keys
 from disttrain.strategies import ChocoConfig, DPSGDConfig
 from disttrain.strategies.gossip.choco import Choco
 from disttrain.strategies.gossip.communication import AlwaysConfig, SometimesConfig, WindowConfig
 from disttrain.strategies.gossip.dpsgd import DPSGD
-from disttrain.topology import (
+from disttrain.strategies.topology import (
     BaseGraphConfig,
     CompleteConfig,
     EdgesConfig,

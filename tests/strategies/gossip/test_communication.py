@@ -5,7 +5,7 @@ import torch
 from hypothesis import given, strategies as st
 
 from disttrain.strategies.gossip.communication import SometimesConfig, WindowConfig, active_pairs
-from disttrain.topology import OnePeerExponentialConfig, RandomMatchingConfig, RingConfig
+from disttrain.strategies.topology import OnePeerExponentialConfig, RandomMatchingConfig, RingConfig
 
 
 @given(st.integers(2, 40), st.integers(0, 2**20), st.integers(0, 100), st.floats(0.05, 0.95))

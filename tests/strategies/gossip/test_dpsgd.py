@@ -7,7 +7,7 @@ from hypothesis import given, strategies as st
 
 from disttrain.strategies import DPSGDConfig
 from disttrain.strategies.gossip.communication import AlwaysConfig, SometimesConfig, WindowConfig
-from disttrain.topology import CompleteConfig, RandomMatchingConfig, RingConfig
+from disttrain.strategies.topology import CompleteConfig, RandomMatchingConfig, RingConfig
 from tests.reference.gossip import dpsgd
 from tests.strategies.gossip.dense import TOPOLOGIES, matrices
 from tests.strategies.local_updates.drive import GAMMA, begun, close, local_step, quadratic, recorded, run, start

@@ -3,9 +3,9 @@
 import pytest
 import torch
 
-from disttrain.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, Unit
 from disttrain.strategies import DPSGDConfig
-from disttrain.topology import CompleteConfig, OnePeerExponentialConfig, RandomMatchingConfig, RingConfig
+from disttrain.strategies.topology import CompleteConfig, OnePeerExponentialConfig, RandomMatchingConfig, RingConfig
 from disttrain.worlds import StackedWorld, stacked_world
 
 N, D = 12, 4810

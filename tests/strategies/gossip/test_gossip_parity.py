@@ -14,7 +14,7 @@ from disttrain.strategies import (
 )
 from disttrain.strategies.gossip.communication import BudgetConfig, SometimesConfig, TriggeredConfig
 from disttrain.strategies.gossip.dpsgd import DPSGD
-from disttrain.topology import (
+from disttrain.strategies.topology import (
     BaseGraphConfig,
     CompleteConfig,
     ExponentialConfig,

@@ -7,7 +7,7 @@ from hypothesis import given, settings, strategies as st
 
 from disttrain.strategies import DPSGDConfig, StochasticGradientPushConfig
 from disttrain.strategies.gossip.communication import AlwaysConfig, SometimesConfig, WindowConfig
-from disttrain.topology import RandomPushConfig
+from disttrain.strategies.topology import RandomPushConfig
 from tests.reference.gossip import gradient_push
 from tests.strategies.gossip.dense import TOPOLOGIES
 from tests.strategies.local_updates.drive import GAMMA, begun, close, local_step, quadratic, recorded, run, start

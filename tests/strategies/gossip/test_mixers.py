@@ -6,7 +6,7 @@ from hypothesis import given, strategies as st
 
 from disttrain.strategies import DPSGDConfig, GradientTrackingConfig, NoLoCoConfig, QuasiGlobalMomentumConfig, SlowMoConfig
 from disttrain.strategies.gossip.communication import AlwaysConfig, SometimesConfig
-from disttrain.topology import CompleteConfig, RingConfig
+from disttrain.strategies.topology import CompleteConfig, RingConfig
 from tests.reference.gossip import gradient_tracking, noloco, quasi_global
 from tests.strategies.gossip.dense import TOPOLOGIES, matrices
 from tests.strategies.local_updates.drive import GAMMA, begun, close, quadratic, run, start

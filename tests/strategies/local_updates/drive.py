@@ -3,7 +3,7 @@
 import numpy as np
 import torch
 
-from disttrain.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, Unit
 from disttrain.strategies import StrategyConfig
 from disttrain.worlds import StackedWorld
 

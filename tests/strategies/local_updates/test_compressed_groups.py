@@ -6,8 +6,8 @@ import torch
 from torch import nn
 
 from disttrain.compression import QSGD, NoFeedback, PowerSGD
+from disttrain.core.parameters import Layout, Unit
 from disttrain.driver.attachment import attach
-from disttrain.parameters import Layout, Unit
 from disttrain.strategies import DiLoCoConfig, ThinLinkConfig
 from disttrain.worlds import TorchWorld
 from tests.strategies.local_updates.drive import begun, quadratic, start

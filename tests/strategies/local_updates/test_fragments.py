@@ -8,7 +8,7 @@ import torch
 from hypothesis import given, settings, strategies as st
 
 from disttrain.compression import Int8
-from disttrain.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, Unit
 from disttrain.strategies import LocalSGDConfig, StreamingDiLoCoConfig
 from disttrain.strategies.local_updates.fragments import fragments_of, layers_of
 from disttrain.worlds import StackedWorld

@@ -10,19 +10,19 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from disttrain.checkpoint.state import TrainingState
 from disttrain.compression import Identity
-from disttrain.config import RunConfig
-from disttrain.config.schema import LaunchConfig, TrainingConfig
+from disttrain.core.errors import UserError
 from disttrain.driver.sharded import counting
 from disttrain.driver.sharded.building import blocks_of
-from disttrain.errors import UserError
-from disttrain.models.gpt import Gpt
-from disttrain.models.transformer import Sizes
 from disttrain.optim import AdamWConfig, COSMOSConfig, MuonConfig, SGDConfig, SOAPConfig
-from disttrain.recording.output import read_metrics
+from disttrain.recording.run_folder import read_metrics
 from disttrain.strategies import CO2Config, LocalSGDConfig, StreamingDiLoCoConfig, ThinLinkConfig
-from disttrain.training.assembly import assemble
+from disttrain.tasks.models.gpt import Gpt
+from disttrain.tasks.models.transformer import Sizes
+from disttrain.training.checkpoint.state import TrainingState
+from disttrain.training.config import RunConfig
+from disttrain.training.config.schema import LaunchConfig, TrainingConfig
+from disttrain.training.worker.assembly import assemble
 from tests.parity import loss
 from tests.sockets import bytes_sent
 from tests.training.small_run import train, write_config

@@ -14,7 +14,7 @@ from disttrain.strategies import (
     StreamingDiLoCoConfig,
     ThinLinkConfig,
 )
-from disttrain.strategies.local_updates.outer import OuterStep
+from disttrain.strategies.local_updates.outer_step import OuterStep
 from tests.strategies.local_updates.drive import GAMMA, begun, close, layout_of, local_step, quadratic, recorded, run, start
 
 N, D, PERIOD = 3, 8, 4

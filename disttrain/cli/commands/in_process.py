@@ -1,0 +1,147 @@
+"""The commands that stand in for many machines in this one process: ``plan``, ``simulate`` and ``federated``."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from disttrain.cli.commands.options import Config, Folders, Gradients, OptionalOutput, Overrides, Workers, speeds_of
+from disttrain.cli.launch.exit_codes import claimed_folder
+from disttrain.core.errors import UserError
+from disttrain.core.import_path import preload
+from disttrain.worlds.process.shutdown import DONE, FAILED, STOPPED, StopRequest
+
+if TYPE_CHECKING:
+    from disttrain.recording.run_folder import RunFolder
+    from disttrain.training.config import LoadedConfig
+    from disttrain.training.simulation.in_process import InProcessRun
+
+
+def plan(
+    path: Config,
+    /,
+    *overrides: Overrides,
+    workers: Workers = 2,
+    link: str | None = None,
+    latency: str | None = None,
+    step_time: str | None = None,
+    speeds: str | None = None,
+    memory: str | None = None,
+    devices: int | None = None,
+) -> None:
+    """Say which strategy suits a link, what it costs in time, bytes and memory, and whether it beats one machine. Does not train.
+
+    Measures a step of the config's model in this process. With --step-time it loads no weights, and also takes a model's name on
+    Hugging Face, or its folder, in place of a config.
+
+    Args:
+        link: The bandwidth of each worker's link, such as 10mbit. 100mbit/20mbit: to and from it. With commas: one for each
+            worker. Default: strategy.link, else 100mbit.
+        latency: The time that a message takes from one worker to another, such as 20ms. Default: none.
+        step_time: How long the fastest worker takes for a step with an equal share of the batch, such as 150ms.
+        speeds: Each worker's speed, compared with the others', such as 3,1. Default: all are equal.
+        memory: The memory of a worker's GPU, such as 24GB, to be told whether the run fits. With launch.device=cpu, its host's.
+        devices: With training.sharding=fsdp, the GPUs of each worker. Without it, --workers are the GPUs of a single one.
+    """
+    preload("disttrain.cli.planning")
+    from disttrain.cli.planning.command import load_subject, plan
+
+    plan(load_subject(path, overrides, step_time), workers, link, latency, step_time, speeds, memory, devices)
+
+
+def simulate(
+    path: Config,
+    /,
+    *overrides: Overrides,
+    workers: Workers | None = None,
+    gradients: Gradients | None = None,
+    speeds: str | None = None,
+    repeat: Folders = None,
+) -> int:
+    """Train many workers in this process, as rows of tensors: the same config, data, strategy and result as so many processes.
+
+    Args:
+        gradients: How gradients are computed. Default: chosen by the model's size.
+        speeds: Each worker's speed, such as 3,1. They get the shares of the batch that fit these.
+        repeat: The folder of a finished elastic run, once for each of its hosts. The workers are that run's, and their rounds
+            are as late as they were there.
+    """
+    if repeat and (workers or gradients or speeds):
+        raise UserError("--repeat takes the workers as they were in the run: remove --workers, --gradients and --speeds")
+    if repeat:
+        return _repeat(path, overrides, repeat)
+    if workers is None:
+        raise UserError("say how many workers to simulate, such as --workers 4")
+    preload("disttrain.training.config")
+    from disttrain.training.config import load_config
+    from disttrain.training.simulation.run import Simulation, check
+
+    shares = [] if speeds is None else [f"training.shares={speeds_of(speeds, workers)}"]
+    loaded = load_config(path, [*overrides, *shares])
+    check(loaded, workers)
+    return _run_here(loaded, lambda folder, stop_request: Simulation(loaded, workers, folder, stop_request, gradients))
+
+
+def _repeat(path: str, overrides: Sequence[str], folders: Sequence[Path]) -> int:
+    preload("disttrain.training.config")
+    from disttrain.training.config import load_config
+    from disttrain.training.simulation.repeat import Recording, Repetition
+    from disttrain.training.simulation.run import check
+
+    recording, loaded = Recording(folders), load_config(path, list(overrides))
+    check(loaded, recording.founders)
+    return _run_here(loaded, lambda folder, stop_request: Repetition(loaded, recording, folder, stop_request))
+
+
+def federated(
+    path: Config, /, *overrides: Overrides, workers: Workers | None = None, hub: str | None = None, repeat: OptionalOutput = None
+) -> int:
+    """Train one model on data that stay with their owners. With --hub these are real sites, and otherwise they are simulated.
+
+    Args:
+        workers: Start so many processes, each of which is a client. Only for runs without a server.
+        hub: The address that `disttrain hub` has printed. This process then owns a private run there, and needs no data. It
+            prints the line OWNER, for `disttrain invite`. Given again, the command continues its run.
+        repeat: The owner's folder of a real run. Each simulated round has the sites that have counted there.
+    """
+    from disttrain.training.config import load_config
+    from disttrain.training.simulation.federated import FederatedRun, check, site_paths
+    from disttrain.training.simulation.federated_sites import SitesRun
+
+    if hub is not None:
+        from disttrain.cli.launch.federated import own
+
+        if workers or repeat:
+            raise UserError("--workers and --repeat are for simulations, and --hub is for real sites: leave out one of them")
+        return own(load_config(path, overrides), hub)
+    loaded = load_config(path, [*overrides, *([f"federated.clients={workers}"] if workers else [])])
+    check(loaded, workers is not None)
+    if site_paths(loaded.config):
+        return _run_here(loaded, lambda folder, stop_request: SitesRun(loaded, folder, stop_request, repeat))
+    if repeat is not None:
+        raise UserError("--repeat needs the sites' data: give data.paths one entry for each site, and remove partition")
+    return _run_here(loaded, lambda folder, stop_request: FederatedRun(loaded, folder, stop_request, workers is not None))
+
+
+def _run_here(loaded: LoadedConfig, make: Callable[[RunFolder, StopRequest], InProcessRun]) -> int:
+    from disttrain.federated.rounds import EngineFailed
+    from disttrain.training.simulation.in_process import Diverged
+
+    loaded.print_notices()
+    if os.environ.get("WORLD_SIZE", "1") != "1":
+        print("disttrain: warning: this command simulates everything in one process, so each of the launcher's processes makes a "
+              "whole run of its own: start only one", file=sys.stderr)  # fmt: skip
+    stop_request = StopRequest().listen()
+    with claimed_folder(loaded) as folder:
+        run = make(folder, stop_request)
+        try:
+            run.run()
+        except (Diverged, EngineFailed) as error:
+            print(f"disttrain: {error}", file=sys.stderr)
+            return FAILED
+        finally:
+            run.close()
+    return STOPPED if stop_request and not run.completed else DONE

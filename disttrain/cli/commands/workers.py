@@ -1,0 +1,181 @@
+"""The commands that start worker processes on this host: ``train``, ``join`` and ``emulate``."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+from cyclopts import Parameter
+
+from disttrain.cli.commands.options import Config, Overrides, Restarts, Workers, speeds_of
+from disttrain.cli.launch.exit_codes import claimed_folder, unless_mistaken, with_directory
+from disttrain.core.errors import UserError, users_mistakes
+from disttrain.core.import_path import preload
+
+if TYPE_CHECKING:
+    from disttrain.training.config import LoadedConfig
+
+
+def train(
+    path: Config,
+    /,
+    *overrides: Overrides,
+    workers: Workers = 1,
+    max_restarts: Restarts = 0,
+    elastic: bool = False,
+    hub: str | None = None,
+    listen: str = "127.0.0.1",
+    min_workers: Workers = 1,
+    stop_with_first_host: bool = False,
+    name: str | None = None,
+) -> int:
+    """Train over worker processes of this host. For several hosts, see --elastic, or start it on each of them by torchrun.
+
+    `torchrun OPTIONS -m disttrain train CONFIG` makes this command one of torchrun's workers.
+
+    In place of a config, takes a Python script of your own, with its arguments.
+
+    Args:
+        elastic: Go on when workers are lost, and let others join, here or on other hosts. Prints the command by which they do.
+        hub: Where an elastic run keeps its rounds: the address that `disttrain hub` has printed, s3://BUCKET/FOLDER, or a folder
+            that all hosts share. Or a line from `disttrain new-run` whose run nobody has begun. Default: this host serves a hub
+            itself.
+        listen: Where this host serves that hub: one of its addresses, such as 10.0.0.1, 10.0.0.1:4242 or [2001:db8::1]:4242.
+        min_workers: An elastic run waits while it has fewer workers.
+        stop_with_first_host: If an elastic run loses this host, the others save and stop. Otherwise they go on.
+        name: The name under which an elastic run knows this host. Default: its working folder and its own name.
+    """
+    by_torchrun = "TORCHELASTIC_RUN_ID" in os.environ
+    one_of_several = os.environ.get("WORLD_SIZE", "1") != "1"  # also in a pod, or with variables that are set by hand
+    if (by_torchrun or one_of_several) and (workers, max_restarts, elastic) == (1, 0, False) and not path.endswith(".py"):
+        from disttrain.cli.launch.worker import main as be_a_worker
+
+        be_a_worker([path, *overrides])
+    if by_torchrun and one_of_several:
+        raise UserError("torchrun starts the workers itself: leave out --workers, --max-restarts and --elastic, and give a "
+                        "script to torchrun directly")  # fmt: skip
+    preload("disttrain.training.config")
+    from disttrain.cli.launch import elastic as elastic_run, supervision
+    from disttrain.hub.site_names import check_name
+
+    check_name(name)
+    options = elastic_run.ElasticOptions(listen, min_workers, stop_with_first_host, hub, name)
+    if not elastic and options != elastic_run.ElasticOptions():
+        raise UserError("--hub, --listen, --name, --min-workers and --stop-with-first-host are for elastic runs: add --elastic")
+    if hub is not None and listen != elastic_run.ElasticOptions().listen:
+        raise UserError("--listen is for a hub that this host serves, and --hub names another one: leave out one of them")
+    if path.endswith(".py"):
+        if elastic:
+            raise UserError("--elastic takes a config: in a script, pass join=LINE to attach() or Run.from_config()")
+        return supervision.train([path, *overrides], _scripts_folder(path, overrides), workers, max_restarts, is_sharded=None)
+    loaded = _checked(path, overrides, workers)
+    if elastic:
+        with users_mistakes("--elastic: strategy: "):
+            loaded.config.strategy.check_elastic()
+    with claimed_folder(loaded) as folder:
+        command = [*supervision.WORKER, path, *with_directory(overrides, loaded, folder)]
+        if elastic:
+            return unless_mistaken(elastic_run.train(command, folder.path, loaded.config, workers, options, max_restarts))
+        return unless_mistaken(supervision.train(command, folder.path, workers, max_restarts, loaded.config.is_sharded))
+
+
+def join(
+    line: Annotated[str, Parameter(name="LINE")],
+    /,
+    *overrides: Overrides,
+    workers: Workers = 1,
+    max_restarts: Restarts = 0,
+    yes: bool = False,
+    name: str | None = None,
+    alone: bool = False,
+) -> int:
+    """Join an elastic run, with worker processes of this host. Its first host prints the whole command.
+
+    The config comes from there. Ctrl-C leaves the run, and the others go on.
+
+    A site of a federated run gives the line of its invitation, and names its data: "data.paths=[ours.jsonl]".
+
+    Args:
+        yes: Run the code that the run's config names, without asking.
+        name: The name under which the run knows this host, and under which it comes back. Default: its working folder and its own
+            name.
+        alone: After a federated run, also train on this site's data alone, and show both validation losses.
+    """
+    from disttrain.cli.launch.joining import join
+    from disttrain.hub.site_names import check_name
+
+    check_name(name)
+    return join(line, workers, overrides, max_restarts, yes, name, alone)
+
+
+def emulate(
+    path: Config,
+    /,
+    *overrides: Overrides,
+    workers: Workers,
+    bandwidth: str,
+    step_time: str | None = None,
+    speeds: str | None = None,
+    events: str | None = None,
+    max_restarts: Restarts = 0,
+) -> int:
+    """Train over worker processes of this host, each in a network namespace of its own, joined by links of the given bandwidth.
+
+    Linux and root only. Bandwidth is emulated; latency and loss are not. Leaves nothing behind, however it ends.
+
+    In place of a config, takes a Python script of your own, with its arguments. Its process group has to use gloo.
+
+    Args:
+        bandwidth: Of each worker's link, such as 100mbit. 100mbit/10mbit: to and from it. With commas: one for each worker.
+        step_time: Emulate compute too: a step takes so long, such as 50ms. Only for configs.
+        speeds: Each worker's speed, such as 3,1. --step-time is the fastest one's, with an equal share of the batch.
+        events: A YAML file of what happens during the run.
+    """
+    os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # or torch warns of each address that no name server knows
+    preload("disttrain.cli.emulation.command")
+    from disttrain.cli.emulation.command import Emulation, check_config, check_options, command_of, settings
+    from disttrain.cli.emulation.network import check_machine, isolated
+    from disttrain.recording.run_folder import RunFolder
+
+    links, timeline = check_options(workers, bandwidth, events)
+    if path.endswith(".py"):
+        if step_time is not None or speeds is not None:
+            option = "--speeds" if step_time is None else "--step-time"
+            raise UserError(f"{option} takes a config: what a script computes in its own loop is not emulated")
+        check_machine()
+        folder = RunFolder(_scripts_folder(path, overrides))
+        return isolated(Emulation([path, *overrides], folder, links, timeline, max_restarts).run)
+    overrides = (*overrides, *settings(step_time, speeds_of(speeds, workers)))
+    loaded = _checked(path, overrides, workers)
+    if loaded.config.is_sharded:
+        raise UserError(
+            "emulate gives each process a link of its own, and training.sharding=fsdp makes one worker of them: remove it"
+        )
+    check_config(loaded.config)
+    check_machine()
+    with claimed_folder(loaded) as folder:
+        command = command_of(loaded, with_directory(overrides, loaded, folder))
+        compute = "real" if loaded.config.launch.emulated_step_time is None else "emulated"
+        return unless_mistaken(isolated(Emulation(command, folder, links, timeline, max_restarts, compute).run))
+
+
+def _scripts_folder(path: str, arguments: Sequence[str]) -> Path:
+    from disttrain.recording.run_folder import unused_directory
+
+    if not Path(path).is_file():
+        raise UserError(f"{path} does not exist")
+    given = [each.removeprefix("run.directory=") for each in arguments if each.startswith("run.directory=")]
+    return Path(os.path.expanduser(given[-1])) if given else unused_directory(Path(path).stem)
+
+
+def _checked(path: str, overrides: Sequence[str], workers: int) -> LoadedConfig:
+    """The config, after all checks that are possible before a worker process starts."""
+    from disttrain.training.config import load_config
+    from disttrain.training.worker.settling import check_files
+
+    loaded = load_config(path, overrides)
+    loaded.config.check_world(loaded.config.workers_of(workers))
+    check_files(loaded.config)
+    return loaded

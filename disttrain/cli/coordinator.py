@@ -1,0 +1,115 @@
+"""``disttrain coordinate``: waits until a run exists, and is its coordinator until it is over."""
+
+from contextlib import nullcontext
+from functools import partial
+
+from pydantic import ValidationError
+
+from disttrain.compression.coordinator_mean import Averager, can_average
+from disttrain.compression.robust_means import MeanConfig, OwnersMean
+from disttrain.core.errors import UserError
+from disttrain.core.log import logger
+from disttrain.hub.private.owner import admitting, declare_over
+from disttrain.hub.private.store import PrivateStore
+from disttrain.hub.protocol.connection import Cancelled, Connection, Patience, as_user_errors
+from disttrain.hub.protocol.coordinator import Coordinator
+from disttrain.hub.protocol.messages import Recipe, Record
+from disttrain.hub.protocol.polling import Looks
+from disttrain.hub.protocol.private_coordinator import PrivateCoordinator
+from disttrain.hub.protocol.run_state import RunState, name_of_spec
+from disttrain.hub.store.base import Store
+from disttrain.hub.store.join_lines import OwnerLine
+from disttrain.hub.store.joining import JoinLine, open_store
+from disttrain.recording.display import readable_bytes
+from disttrain.worlds.process.start import start_cpu
+
+SECONDS_BETWEEN_LINES = 60.0
+BEGINS_AGAIN = "the run begins again"
+
+
+def coordinate(line: JoinLine, patience: Patience | None = None, mean: MeanConfig | None = None) -> None:
+    """Returns when the run is over. Raises a UserError if its store refuses the line, or cannot be reached for long."""
+    patience = patience or Patience()
+    start_cpu(None, 1)
+    with open_store(line) as store, as_user_errors(), admitting(store) if store.is_private else nullcontext():
+        try:
+            while not _serve_an_attempt(store, patience, mean):
+                logger.info(BEGINS_AGAIN)
+        except Cancelled as error:
+            if isinstance(store, PrivateStore):
+                raise UserError(f"{error}. If the hub has lost the run, `disttrain continue-run` lets it go on") from None
+            raise
+
+
+def _serve_an_attempt(store: Store, patience: Patience, given: MeanConfig | None) -> bool:
+    """Returns whether the run is over."""
+    _await_the_run(store, patience)
+    run_state = RunState.open(store, patience)
+    if run_state.is_private and run_state.spec.config:
+        run_state.stop_following()
+        raise UserError("this is a federated run, which `disttrain federated` coordinates: start that command again")
+    connection, mean = run_state.connection, OwnersMean(run_state, given)
+    kind = partial(PrivateCoordinator, can_average=can_average) if store.is_private else Coordinator
+    coordinator = kind(run_state, lambda recipe: _averager_for(recipe, mean.read()))
+    coordinator.on_record = _Progress(connection, mean).note
+
+    def end_with_the_attempt() -> None:
+        run_state.await_next_attempt()
+        connection.give_up(BEGINS_AGAIN)
+
+    connection.spawn(end_with_the_attempt)
+    try:
+        coordinator.run()
+    except Cancelled:
+        if connection.given_up != BEGINS_AGAIN:
+            raise
+        return False
+    finally:
+        run_state.stop_following()
+    if run_state.is_over and isinstance(store, PrivateStore) and isinstance(store.line, OwnerLine):
+        declare_over(store.line)
+    ending = "the run is over" if run_state.is_over else "no site trains in the run any more"
+    logger.info(f"step {run_state.newest.step}: {ending}; this coordinator has closed {coordinator.rounds:,} of its rounds")
+    return True
+
+
+def _await_the_run(store: Store, patience: Patience) -> None:
+    briefly = Connection(store, Patience(patience.silence, patience.stuck, unreachable=patience.silence))
+    briefly.speaks = False
+    if briefly.get(name := name_of_spec(briefly.first_free("attempt/", 0))) is None:
+        logger.info("waiting for the run's first site")
+        connection = Connection(store, patience)
+        looks = Looks(connection.clock.monotonic(), patience.silence, shortest=patience.beat)
+        while connection.look(name, looks) is None:
+            if store.is_private:  # its owner may begin a new log meanwhile
+                name = name_of_spec(connection.first_free("attempt/", 0))
+
+
+def _averager_for(recipe: Recipe, mean: MeanConfig) -> Averager:
+    try:
+        return Averager(recipe, mean)
+    except ValidationError:
+        raise UserError("the sites use a compressor that this host does not know: install their version of disttrain") from None
+
+
+class _Progress:
+    """Tells of the first mean, and then of one now and then."""
+
+    def __init__(self, connection: Connection, mean: OwnersMean) -> None:
+        self._mean = mean
+        self._is_private = connection.store.is_private
+        self._clock = connection.clock
+        self._next_at = self._clock.monotonic()
+
+    def note(self, record: Record) -> None:
+        self._mean.note(record)
+        if record.mean is None or record.is_withheld or self._clock.monotonic() < self._next_at:
+            return
+        self._next_at = self._clock.monotonic() + SECONDS_BETWEEN_LINES
+        sites, size = len(record.contributions), record.contributions[0].size
+        least = record.mean.size // size + 2
+        remark = f"; a coordinator saves bytes only from {least} sites on" if sites < least and not self._is_private else ""
+        logger.info(
+            f"step {record.step}: {sites} update{'s' * (sites != 1)} of {readable_bytes(size)}; each site downloads a mean of "
+            f"{readable_bytes(record.mean.size)}, in place of {readable_bytes((sites - 1) * size)}{remark}"
+        )

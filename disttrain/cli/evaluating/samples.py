@@ -1,0 +1,86 @@
+"""The samples on which a model is evaluated: all of a file's, encoded as the run's were, or those that the run validated on."""
+
+import re
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import numpy as np
+from torch import Tensor
+
+from disttrain.core.errors import UserError
+from disttrain.tasks.data import Corpus, DataConfig
+from disttrain.tasks.data.base import UNSCORED, TokenDataset, TokenTask
+from disttrain.tasks.data.configs import BytesConfig, FilesConfig
+from disttrain.tasks.data.documents import encode_documents
+from disttrain.tasks.data.notes import Notes
+from disttrain.tasks.data.order import JoinedDataset
+from disttrain.tasks.data.preferences import NextLineConfig, PreferencesConfig
+from disttrain.tasks.data.prepared import MANIFEST, PreparedConfig
+from disttrain.tasks.data.text import PythonSourceConfig, TextConfig
+from disttrain.tasks.data.tokenizer_files import BYTES
+from disttrain.training.config import RunConfig
+
+SPLIT = re.compile(r"[\d,]+ ([a-z ]+) to train on, [\d,]+ to validate on")
+"""The part of a corpus's description that counts its two sides."""
+
+
+def corpus_for(config: RunConfig, file: str | None) -> Corpus:
+    """Returns a corpus whose validation data are the samples to evaluate on. Without ``file``, it is the run's own."""
+    if file is None:
+        return config.build_corpus()
+    data = _reading(config.data_for_model(), file)
+    if isinstance(data, FilesConfig) and getattr(config.data, "tokenizer", "") is None:
+        data = data.model_copy(update={"tokenizer": None, "tokenizer_revision": None})  # so that it is fitted to the model
+    corpus = config.model_copy(update={"data": data}).build_corpus()
+    if isinstance(data, PreparedConfig):
+        return replace(corpus, description=f"the prepared tokens in {file}")
+    if isinstance(data, WholeText):
+        return corpus
+    both = JoinedDataset((corpus.train, corpus.validation))
+    return replace(corpus, validation=both, description=SPLIT.sub(rf"{len(both):,} \1", corpus.description, count=1))
+
+
+def _reading(data: DataConfig, file: str) -> DataConfig:
+    """Returns the config that reads ``file`` as ``data`` reads its own."""
+    if not isinstance(data, FilesConfig | PreparedConfig | PythonSourceConfig | NextLineConfig):
+        cure = "give your function other data by data.arguments" if data.name == "import" else "leave it out"
+        raise UserError(f"data.name={data.name} reads no files, so it cannot read {file}: {cure}. Without a file, the run's "
+                        "held-out samples are taken")  # fmt: skip
+    length, tokenizer = data.sequence_length, tokenizer_of(data)
+    if (Path(file).expanduser() / MANIFEST).is_file():
+        return PreparedConfig(folders=[file], validation=file, tokenizer=tokenizer, sequence_length=length)
+    if isinstance(data, TextConfig):
+        return WholeText.model_validate(dict(data) | {"paths": [file]})
+    if isinstance(data, FilesConfig):
+        return data.model_copy(update={"paths": [file]})
+    kind = PreferencesConfig if isinstance(data, NextLineConfig) else WholeText
+    return kind(paths=[file], tokenizer=tokenizer, sequence_length=length)
+
+
+def tokenizer_of(data: FilesConfig | PreparedConfig | BytesConfig) -> str:
+    """Prepared folders hold a copy of theirs."""
+    return data.tokenizer or (data._own_tokenizer if isinstance(data, PreparedConfig) else BYTES)
+
+
+class WholeText(TextConfig):
+    """Text of which nothing is held out, and whose last tokens count although they do not fill a sequence."""
+
+    def build(self, seed: int) -> Corpus:
+        notes, encoder, length = Notes(), self._encoder(), self.sequence_length
+        tokens = encode_documents(self.documents(notes), encoder, self.field, notes).tokens
+        if len(tokens) < 2:
+            raise ValueError(f"{self.paths[0]} has one token, and the first one is never predicted: give more text")
+        text = PaddedText(np.pad(tokens, (0, -(len(tokens) - 1) % length)), length, num_tokens=len(tokens))
+        description = f"{self.paths[0]}: {len(tokens):,} {encoder.unit}s, in sequences of {length:,}{notes}"
+        return Corpus(text, text, TokenTask(encoder.vocabulary_size, length), encoder.unit, description, fingerprint="")
+
+
+@dataclass(frozen=True, eq=False)
+class PaddedText(TokenDataset):
+    num_tokens: int = 0
+    """The tokens before the padding."""
+
+    def batch(self, indices: Tensor) -> tuple[Tensor, Tensor]:
+        inputs, targets = super().batch(indices)
+        places = indices[:, None] * self.sequence_length + indices.new_tensor(range(1, self.sequence_length + 1))
+        return inputs, targets.masked_fill(places >= self.num_tokens, UNSCORED)

@@ -1,0 +1,169 @@
+"""``disttrain export`` writes a run's language model as a folder of Hugging Face's ``transformers``, with its tokenizer."""
+
+import json
+import shutil
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from disttrain.core.errors import UserError
+from disttrain.recording.run_folder import RunFolder, new_output, refuse_used, write_atomically
+from disttrain.tasks import huggingface_files
+from disttrain.tasks.data.tokenizer_files import export_tokenizer, has_template
+from disttrain.tasks.models import HuggingFaceConfig, ModelConfig, trainers_folder
+from disttrain.tasks.models.base import Export
+from disttrain.tasks.models.lora import ADAPTER_WEIGHTS
+from disttrain.tasks.models.pretrained import ADAPTER_SETTINGS, GENERATION_SETTINGS, SETTINGS, read_settings
+from disttrain.training.config import load_config
+
+SPECIAL_TOKENS = ("bos_token_id", "eos_token_id", "pad_token_id")
+OF_A_MODEL = (*huggingface_files.DESCRIPTION, *huggingface_files.WEIGHTS, *huggingface_files.TOKENIZER, "*processor_config.json")
+"""The files that are copied from a Trainer's folder. Its pickles and the state of its training stay behind."""
+
+
+class Result(NamedTuple):
+    """A trained model, ready to be written."""
+
+    home: Path
+    model: ModelConfig
+    write: Export
+    write_tokenizer: Callable[[Path], list[int]]
+    """Returns the tokens that end an answer. Raises a ValueError if there is no tokenizer."""
+
+
+def export_run(run: Path, output: Path | None = None, adapter: bool = False) -> Path:
+    """Writes the model of a run's folder, of weights in one, or of a Trainer's folder; returns the new folder.
+
+    LoRA's adapters are merged into the model, unless the ``adapter`` alone is asked for.
+    """
+    refuse_used(output)
+    saved = trainers_folder.saved_model(run)
+    if saved is not None and not trainers_folder.is_adapter(saved):
+        return _copy_model(saved, _home(saved), output, adapter)
+    result = _of_a_run(run, adapter) if saved is None else _of_an_adapter(saved, _home(saved), adapter)
+    folder = new_output(output, "adapter" if adapter else "transformers", result.home)
+    result.write(folder)
+    try:
+        ends, missing = result.write_tokenizer(folder), ""
+    except ValueError as error:
+        ends, missing = [], f" without tokenizer: {error}. Copy its files there"
+    if adapter:
+        what = "a LoRA adapter"
+        _write_generation_settings(result.model.generation_settings, ends, folder)
+    else:
+        settings = _complete_settings(ends, folder)
+        what = f"a model of type {settings['model_type']}"
+        special = {key: settings[key] for key in SPECIAL_TOKENS if settings.get(key) is not None}
+        _write_generation_settings(special | result.model.generation_settings, ends, folder)
+    _share_weights(folder)
+    print(f"written {folder}, {what}{missing}" + f", from {saved}" * (saved is not None and not missing))
+    print(_how_to_use(folder, in_4_bits=isinstance(result.model, HuggingFaceConfig) and result.model.has_4_bits))
+    return folder
+
+
+def _of_a_run(run: Path, adapter: bool) -> Result:
+    source = RunFolder(run.parent if run.is_file() else run)
+    if not source.config.is_file():
+        raise UserError(f"{source.path} is not a run's folder: there is no {source.config}")
+    config = load_config(source.config).config
+    write = config.model.export(run, adapter)
+    return Result(source.path, config.model, write, lambda folder: config.data_for_model().export_tokenizer(folder))
+
+
+# --- a Trainer's folder ------------------------------------------------------------------------------------------------------
+
+
+def _home(saved: Path) -> Path:
+    """Returns the folder that gets the export. A checkpoint's is the one around it, because Trainers remove old checkpoints."""
+    return saved.parent if (saved / trainers_folder.STATE).is_file() and saved.name.startswith("checkpoint-") else saved
+
+
+def _of_an_adapter(saved: Path, home: Path, adapter: bool) -> Result:
+    if kind := trainers_folder.other_task(saved):
+        raise UserError(f"{saved} holds an adapter for {kind}, and only those of causal language models can be exported. Load it "
+                        "with peft's AutoPeftModel.from_pretrained(), whose merge_and_unload() gives a whole model")  # fmt: skip
+    model = HuggingFaceConfig(path=str(saved.absolute()))
+    write = partial(_copy_adapter, saved, model.sources[-1].name) if adapter else model.export_as_it_is()
+    return Result(home, model, write, partial(_copy_tokenizer, model))
+
+
+def _copy_adapter(saved: Path, base: str, folder: Path) -> None:
+    shutil.copyfile(saved / ADAPTER_WEIGHTS, folder / ADAPTER_WEIGHTS)
+    found_anywhere = {"base_model_name_or_path": base if huggingface_files.is_name(base) else str(Path(base).resolve())}
+    write_atomically(folder / ADAPTER_SETTINGS, json.dumps(read_settings(saved / ADAPTER_SETTINGS) | found_anywhere, indent=2))
+
+
+def _copy_tokenizer(model: ModelConfig, folder: Path) -> list[int]:
+    if (source := model.tokenizer_source) is None:
+        raise ValueError("neither the adapter nor its base has one")
+    return export_tokenizer(source.name, folder, source.revision)
+
+
+def _copy_model(saved: Path, home: Path, output: Path | None, adapter: bool) -> Path:
+    """Copies a whole model of any kind as it is."""
+    if adapter:
+        raise UserError(f"--adapter: {saved} holds a whole model, and no adapter: export it without --adapter")
+    if not trainers_folder.is_trainers(saved):
+        raise UserError(f"{saved} needs no export: it holds a model in Hugging Face's format. Load it with from_pretrained()")
+    kind, folder = trainers_folder.other_task(saved), new_output(output, "transformers", home)
+    for file in {file for pattern in OF_A_MODEL for file in saved.glob(pattern)}:
+        (folder / file.relative_to(saved)).parent.mkdir(exist_ok=True)
+        shutil.copyfile(file, folder / file.relative_to(saved))
+    missing = "" if any(folder.glob("tokenizer*")) else " without tokenizer, for the Trainer has saved none"
+    print(f"written {folder}, a model of type {read_settings(folder / SETTINGS)['model_type']}{missing}, from {saved}")
+    print(f"\nLoad it with transformers.{kind}.from_pretrained({_quoted(folder)})" if kind else _how_to_use(folder, False))
+    return folder
+
+
+# --- the new folder ----------------------------------------------------------------------------------------------------------
+
+
+def _how_to_use(folder: Path, in_4_bits: bool) -> str:
+    """Returns a few lines of Python that let the model write."""
+    path, imports, loading = _quoted(folder), ["from transformers import pipeline"], list[str]()
+    arguments = path
+    if trainers_folder.is_adapter(folder):
+        imports = ["from peft import AutoPeftModelForCausalLM", *imports]
+        loading = [f"model = AutoPeftModelForCausalLM.from_pretrained({path}{', quantization_config=nf4' * in_4_bits})"]
+        arguments = f"model.get_base_model(), tokenizer={path}"
+        if in_4_bits:
+            imports[1] = "from transformers import BitsAndBytesConfig, pipeline"
+            loading.insert(0, 'nf4 = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")  # as in training')
+    prompt = '[{"role": "user", "content": "Hello!"}]' if has_template(folder) else '"The "'
+    using = [
+        f'write = pipeline("text-generation", {arguments})',
+        f'print(write({prompt}, max_new_tokens=40)[0]["generated_text"])',
+    ]
+    return "\nTo try it, in Python:\n\n" + "\n".join(f"    {line}" for line in [*imports, *loading, *using])
+
+
+def _quoted(folder: Path) -> str:
+    return json.dumps(str(folder), ensure_ascii=False)
+
+
+def _share_weights(folder: Path) -> None:
+    """Gives the weights the mode of the other files. safetensors writes files that only their owner can read."""
+    for file in folder.glob("*.safetensors"):
+        with suppress(OSError):  # some file systems have no modes
+            shutil.copymode(folder / GENERATION_SETTINGS, file)
+
+
+def _complete_settings(ends: list[int], folder: Path) -> dict[str, Any]:
+    """Gives a model that has no end token that of its tokenizer; returns its ``config.json``."""
+    settings = read_settings(folder / SETTINGS)
+    if settings.get("eos_token_id") is None and ends:
+        settings["eos_token_id"] = ends[0]
+        write_atomically(folder / SETTINGS, json.dumps(settings, indent=2))
+    return settings
+
+
+def _write_generation_settings(settings: dict[str, Any], ends: list[int], folder: Path) -> None:
+    """Writes the model's own settings, and lets generation also stop at the tokens with which answers were trained to end."""
+    own = settings.get("eos_token_id")
+    stops = [token for token in dict.fromkeys([*(own if isinstance(own, list) else [own]), *ends]) if token is not None]
+    if stops:
+        settings = settings | {"eos_token_id": stops if len(stops) > 1 else stops[0]}
+    settings = {key: value for key, value in settings.items() if key != "_from_model_config"}  # or config.json may overrule it
+    write_atomically(folder / GENERATION_SETTINGS, json.dumps(settings, indent=2))

@@ -1,0 +1,113 @@
+"""``disttrain hub --coordinate``: the hub keeps one run of its own at a time, and coordinates it.
+
+The coordinator is a child process. So its work does not hold up the hub's requests, its memory is returned after each run, and
+its failure costs the hub's other runs nothing.
+"""
+
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from contextlib import suppress
+from dataclasses import replace
+from importlib.util import find_spec
+from pathlib import Path
+
+from disttrain.core.errors import UserError, tell_plainly
+from disttrain.core.log import logger
+from disttrain.hub.server.serving import OwnHub
+from disttrain.hub.store.join_lines import JoinLine
+from disttrain.hub.store.secret import Secret
+from disttrain.worlds.process.shutdown import DONE, STOPPED, stop_with_parent
+
+LINE = "DISTTRAIN_COORDINATED_LINE"
+FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 2.0, 60.0
+"""The time until a coordinator that has failed is started again. It doubles."""
+SECONDS_TO_RESIGN = 10.0
+
+
+def check_installation() -> None:
+    if not all(map(find_spec, ("torch", "numpy"))):
+        raise UserError(f"--coordinate needs numpy, and torch for the CPU: {sys.executable} -m pip install torch numpy")
+
+
+def coordinate_runs(hub: OwnHub, folder: Path, stop: threading.Event) -> None:
+    """Prints the line of each run in turn, until ``stop`` is set. The file ``line`` in the hub's folder has the present one."""
+    secret = _earlier_secret(hub, folder / "line")
+    while not stop.is_set():
+        news = "a new run is made" if secret is None else "the run goes on"
+        line = JoinLine(secret or Secret.new(), hub.place)
+        hub.disk.add_run(line.secret.run)
+        hub.disk.keep("line", line.text() + "\n")
+        logger.info(f"{news}, {line.secret.run[:8]}; its line is for --hub on the first host, and for join on all others:")
+        print(line.text(), flush=True)
+        _coordinate(hub, replace(line, place=hub.local_place), stop)
+        secret = None
+
+
+def _earlier_secret(hub: OwnHub, path: Path) -> Secret | None:
+    if not path.exists():
+        return None
+    try:
+        secret = JoinLine.parse(f"@{path}").secret
+    except UserError:
+        raise UserError(f"{path} holds no line: restore it, or delete it to let the hub make a new run") from None
+    return secret if hub.disk.has_run(secret.run) else None
+
+
+def _coordinate(hub: OwnHub, line: JoinLine, stop: threading.Event) -> None:
+    """Returns once the run is over or removed, or ``stop`` is set."""
+
+    def is_needless(seconds: float) -> bool:
+        deadline = time.monotonic() + seconds
+        while not stop.is_set() and hub.disk.has_run(line.secret.run):
+            if time.monotonic() >= deadline:
+                return False
+            time.sleep(0.1)  # stop.wait() holds a lock that the signal's handler needs
+        return True
+
+    pause = FIRST_PAUSE_SECONDS
+    while True:
+        variables = os.environ | {LINE: line.text()}
+        child = subprocess.Popen([sys.executable, "-m", __name__], env=variables, stdin=subprocess.DEVNULL, process_group=0)
+        try:
+            while child.poll() is None and not is_needless(0.1):
+                pass
+        finally:
+            _end(child)
+        if child.returncode == DONE or is_needless(0.5):  # a service manager signals both processes at once
+            return
+        logger.warning(
+            f"the coordinator has ended with code {child.returncode}, and is started again in {pause:g} s; sites go on without "
+            "it. `disttrain remove-run` makes room for the next run"
+        )
+        if is_needless(pause):
+            return
+        pause = min(2 * pause, LONGEST_PAUSE_SECONDS)
+
+
+def _end(child: subprocess.Popen[bytes]) -> None:
+    child.terminate()
+    with suppress(subprocess.TimeoutExpired):
+        child.wait(SECONDS_TO_RESIGN)
+    child.kill()
+    child.wait()
+
+
+def _be_the_coordinator() -> None:
+    """Has the exit code 0 only if the run is over."""
+    stop_with_parent()
+    from disttrain.cli.coordinator import coordinate
+
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(STOPPED))  # it resigns on its way out
+    try:
+        coordinate(JoinLine.parse(os.environ[LINE]))
+    except UserError as error:
+        tell_plainly(error)
+        raise
+
+
+if __name__ == "__main__":
+    _be_the_coordinator()

@@ -1,0 +1,197 @@
+"""``disttrain train --elastic``: begins a run whose workers come and go. `joining.py` is the other hosts' side.
+
+The launcher writes the run's spec, and starts its first workers. Unless the run has a hub or bucket elsewhere, it also serves
+the hub, for as long as anybody trains.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from contextlib import ExitStack, closing, nullcontext, suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from disttrain.cli.launch.log_relay import say
+from disttrain.cli.launch.restarts import clear_away, may_begin_again, resuming
+from disttrain.cli.launch.supervision import Ending, forget_reports, say_ending, supervise
+from disttrain.core.errors import UserError
+from disttrain.hub.protocol import rules
+from disttrain.hub.protocol.connection import Cancelled, Patience, as_user_errors
+from disttrain.hub.protocol.messages import RunSpec, RunTerms
+from disttrain.hub.protocol.run_state import RunState, new_spec
+from disttrain.hub.site_names import Claim, claims
+from disttrain.hub.store.places import is_loopback
+from disttrain.training.config import RunConfig, dump
+from disttrain.worlds.process.shutdown import DONE, FAILED, STOPPED, StopRequest
+
+if TYPE_CHECKING:
+    from disttrain.cli.launch.worker_pool import Crew
+    from disttrain.hub.store.joining import JoinLine
+
+SILENCES_TO_LINGER = 3
+USED = (
+    "--hub: the run of this line has been begun already, and a line serves one run. If it still trains, take part by "
+    "`disttrain join`. Otherwise give --hub a new line from `disttrain new-run`, or the hub's address"
+)
+
+
+class Overtaken(UserError):
+    """Another host has been quicker to begin the run of this line."""
+
+
+class ElasticOptions(NamedTuple):
+    """The options of an elastic run: its ``hub``, or else where to ``listen``; the ``least`` workers that it needs; and whether
+    it ``stops`` if its first host is lost. ``name`` is this host's."""
+
+    listen: str = "127.0.0.1"
+    least: int = 1
+    stops: bool = False
+    hub: str | None = None
+    name: str | None = None
+
+
+def open_run_state(line: JoinLine, timeout_seconds: float, spec: RunSpec | None = None, only_reads: bool = False) -> RunState:
+    """Opens a launcher's view of a run. It leaves it to the workers to speak of outages."""
+    from disttrain.hub.store.joining import open_store
+
+    run_state = RunState.open(open_store(line), Patience.from_timeout(timeout_seconds), spec, only_reads=only_reads)
+    run_state.connection.speaks = False
+    return run_state
+
+
+def train(command: Sequence[str], folder: Path, config: RunConfig, workers: int, options: ElasticOptions, restarts: int) -> int:
+    """Runs the first host's part to its end; returns the exit code. ``command`` is what follows ``python`` for a worker."""
+    from disttrain.cli.launch.failover import own_hub
+
+    stop = StopRequest().listen()
+    with own_hub(options.listen, folder) if options.hub is None else nullcontext(_line_at(options.hub, options.least)) as line:
+        return say_ending(lead(line, command, folder, config, workers, options, restarts, stop), folder)
+
+
+def _line_at(hub: str, least: int) -> JoinLine:
+    """Returns a new line at the place that ``--hub`` names, or the line that it names."""
+    from disttrain.hub.store.join_lines import is_join_line
+    from disttrain.hub.store.joining import JoinLine, new_line, open_store
+    from disttrain.hub.store.secret import look_up
+
+    hub = look_up(hub)  # only once, for the file may be a pipe
+    if not is_join_line(hub):
+        return new_line(hub)
+    line = JoinLine.parse(hub)
+    if line.is_private:
+        raise UserError(
+            "`disttrain train` cannot begin a private run: use `disttrain federated --hub`, or scripts with join=LINE"
+        )
+    with as_user_errors(), open_store(line) as store:
+        if store.get("run") is not None:
+            raise UserError(USED)
+        if (terms := store.get("terms")) and least not in (1, named := RunTerms.decode(terms).least):
+            raise UserError(f"the line was made with --min-workers {named}, and this command has {least}: leave it out here")
+    return line
+
+
+def lead(
+    line: JoinLine,
+    command: Sequence[str],
+    folder: Path,
+    config: RunConfig,
+    workers: int,
+    options: ElasticOptions,
+    restarts: int,
+    stop: StopRequest,
+    failed: RunState | None = None,
+) -> Ending:
+    """Begins the run of ``line`` with workers of this host. Without ``options.hub``, this process serves its hub.
+
+    If the line has had an attempt that has ``failed``, this is the next. Further ones follow while ``restarts`` are left.
+    """
+    from disttrain.cli.launch.worker_pool import Crew
+
+    processes, workers = workers * config.is_sharded, config.workers_of(workers)
+    with ExitStack() as stack:
+        claim = next(claims(options.name))
+        stack.callback(claim.release)
+
+        def begin(failed: RunState | None) -> RunState:
+            return stack.enter_context(closing(_begin(line, config, workers, options, claim, failed)))
+
+        run_state = begin(failed)
+        _say_how_to_join(line, folder, serves=options.hub is None)
+        while True:
+            forget_reports(folder)
+            crew = Crew(command, folder, run_state, line, range(workers), restarts, processes=processes)
+            ending = supervise(crew.processes, stop, folder, partial(_watch, crew, run_state))
+            crew.report_the_rest()
+            if ending.final or stop or not crew.restarts or not may_begin_again(ending, run_state, folder, is_first_host=True):
+                return _end(run_state, stop, ending, folder)
+            try:
+                run_state = begin(run_state)
+            except Overtaken:
+                return Ending(FAILED, "another host has been quicker to begin the run again: take part by `disttrain join LINE`")
+            except UserError as error:
+                return Ending(FAILED, f"the run cannot begin again: {error}")
+            command, restarts = resuming(command), crew.restarts - 1
+            say(f"the line for joining stays the same ({restarts} restarts left)", folder)
+
+
+def _begin(
+    line: JoinLine, config: RunConfig, workers: int, options: ElasticOptions, claim: Claim, failed: RunState | None
+) -> RunState:
+    spec = new_spec(
+        workers,
+        config=dump(config.in_new_folder(config.run.name)),
+        least=options.least,
+        stops=options.stops,
+        serves_hub=options.hub is None,
+        names=claim.of_workers(workers),
+        claim=claim.token,
+    )
+    if failed is not None:
+        with as_user_errors():
+            failed.end_attempt()
+    run_state = open_run_state(line, config.launch.timeout, spec)
+    if run_state.spec.place != spec.place:
+        run_state.close()
+        raise Overtaken(USED)
+    run_state.answers_for = set(range(workers))
+    if failed is not None:
+        clear_away(failed)
+        failed.close()
+    return run_state
+
+
+def _say_how_to_join(line: JoinLine, folder: Path, serves: bool) -> None:
+    print(f"run folder {folder}", flush=True)
+    print(f"disttrain: workers can join by:  disttrain join {line.text()}", file=sys.stderr, flush=True)
+    if serves and is_loopback(line.host):
+        print("disttrain: only this host can join; for others, use --hub, or --listen with this host's address", file=sys.stderr)
+
+
+def _watch(crew: Crew, run_state: RunState, codes: dict[int, int]) -> Ending | None:
+    failed = any(codes.values()) and not run_state.is_over
+    return crew.end() if failed and run_state.newest.number == 0 else crew.watch(codes)
+
+
+def _end(run_state: RunState, stop: StopRequest, ending: Ending, folder: Path) -> Ending:
+    """Returns how the whole run has ended, after this host's workers have."""
+    if run_state.spec.serves_hub:
+        _serve_the_others(run_state, stop, ending, folder)
+    if ending.code == FAILED and any(notice.kind == "done" for notice in run_state.notices) and not stop:
+        return Ending(DONE, "the run has ended on other hosts, and its results are there")
+    if ending == Ending(STOPPED) and rules.stopper(run_state.notices) is not None:
+        return Ending(STOPPED, "the run was stopped from elsewhere, and saved")
+    return ending
+
+
+def _serve_the_others(run_state: RunState, stop: StopRequest, ending: Ending, folder: Path) -> None:
+    """Keeps the hub until the workers of other hosts have ended. They may lag behind, or go on without this host's."""
+    goes_on = ending.code == FAILED and bool(run_state.present) and not stop
+    if goes_on:
+        say("this host has no worker left, and serves the hub for the others", folder)
+    with suppress(Cancelled):
+        run_state.wait_while_anybody_lives(lambda: not run_state.present or (goes_on and stop), SILENCES_TO_LINGER)
+        if run_state.present and stop:
+            run_state.post_briefly("halt", 0)
+            run_state.connection.wait_for(lambda: not run_state.present, run_state.connection.patience.beat)

@@ -1,0 +1,109 @@
+"""The parts that all commands share: exit codes, and a run folder that is removed if the run was the user's mistake."""
+
+from __future__ import annotations
+
+import os
+import select
+import shutil
+import signal
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from cyclopts import App, CycloptsError
+
+from disttrain.core.errors import AlreadyReported, UserError
+from disttrain.core.forwarding import legacy
+from disttrain.worlds.process.shutdown import DONE, FAILED, USERS_MISTAKE, describe, first_line_of, lacks_memory
+
+if TYPE_CHECKING:
+    from disttrain.recording.run_folder import RunFolder
+    from disttrain.training.config import LoadedConfig
+
+STDOUT = 1
+CURES_FOR_MEMORY = (
+    "Give this command more memory or a larger GPU, and see whether `ulimit -v` limits it. A model needs less with adapters "
+    "(model.lora), with model.gradient_checkpointing=true, or with a smaller batch_size"
+)
+
+
+def _nobody_reads_the_output() -> bool:
+    """As after ``| head``. Any other broken pipe is a fault."""
+    faults = select.poll()
+    faults.register(STDOUT, select.POLLERR)
+    return bool(faults.poll(0))
+
+
+def _shortage(error: Exception) -> str:
+    """Returns the message for a lack of memory or of room on a disk. Any other error has none, and keeps its traceback."""
+    if lacks_memory(error):
+        return f"out of memory ({first_line_of(error) or type(error).__name__}). {CURES_FOR_MEMORY}"
+    kind, reason = describe(error)
+    return reason if kind == "disk" else ""
+
+
+def _run(app: App, arguments: Sequence[str]) -> int:
+    try:
+        return int(app(arguments, exit_on_error=False, print_error=False, result_action="return_value") or DONE)
+    except CycloptsError:
+        todays = legacy("flags").translated(app.name[0], arguments)
+        if todays is None:
+            raise
+    return _run(app, todays)
+
+
+def exit_code_of(app: App, arguments: Sequence[str] | None) -> int:
+    """Runs a command line. Returns 0 for done, 1 for an error, 2 for a mistake of the user, 143 for stopped and saved."""
+    try:
+        code = _run(app, sys.argv[1:] if arguments is None else arguments)
+        if sys.stdout is not None:
+            sys.stdout.flush()
+        return code
+    except (UserError, CycloptsError) as error:
+        print(f"disttrain: {error}", file=sys.stderr)
+        return USERS_MISTAKE
+    except AlreadyReported:
+        return USERS_MISTAKE
+    except Exception as error:
+        if isinstance(error, BrokenPipeError) and _nobody_reads_the_output():
+            os.dup2(os.open(os.devnull, os.O_WRONLY), STDOUT)  # or Python's last flush would complain
+            return 128 + signal.SIGPIPE
+        if not (reason := _shortage(error)):
+            raise
+        print(f"disttrain: {reason}", file=sys.stderr)
+        return FAILED
+    except KeyboardInterrupt:
+        return 130
+
+
+@contextmanager
+def claimed_folder(loaded: LoadedConfig) -> Iterator[RunFolder]:
+    """The folder that the config names, or a new one; a mistake that is found before the first checkpoint removes a new one."""
+    from disttrain.recording.run_folder import RunFolder, unused_directory
+
+    directory = loaded.config.run.directory
+    new = directory is None or not os.path.exists(directory)
+    folder = RunFolder(unused_directory(str(loaded.config.run.name)) if directory is None else Path(directory))
+    folder.claim(resume=loaded.config.training.resume == "auto")
+    try:
+        yield folder
+    except (UserError, AlreadyReported):
+        if new and not folder.holds_checkpoints():
+            shutil.rmtree(folder.path, ignore_errors=True)
+        raise
+
+
+def unless_mistaken(code: int) -> int:
+    """Returns the workers' exit code, unless it is that of a user's mistake: then the run folder has to be removed."""
+    if code == USERS_MISTAKE:
+        raise AlreadyReported
+    return code
+
+
+def with_directory(overrides: Sequence[str], loaded: LoadedConfig, folder: RunFolder) -> list[str]:
+    """The overrides for worker processes. They name the run folder if it is new, so that all workers use the same one."""
+    from disttrain.recording.commands import directory_override
+
+    return [*overrides, *([directory_override(folder.path)] if loaded.config.run.directory is None else [])]

@@ -1,0 +1,243 @@
+"""``disttrain federated --hub`` and ``disttrain join`` of its sites. Given again, each finds its folder and continues."""
+
+import secrets
+import shlex
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import replace
+
+import torch
+
+from disttrain.cli.launch import federated_folders as folders
+from disttrain.core.disk import write_atomically
+from disttrain.core.errors import UserError
+from disttrain.core.log import logger
+from disttrain.hub.private.continuing import begin_a_new_log, words_for_sites
+from disttrain.hub.private.owner import admitting, declare_over, new_run, open_as_owner
+from disttrain.hub.private.store import PrivateStore
+from disttrain.hub.protocol import entering, rules
+from disttrain.hub.protocol.connection import Cancelled, Forgotten, Patience, as_user_errors
+from disttrain.hub.protocol.messages import PROTOCOL
+from disttrain.hub.protocol.run_state import RunState, new_spec
+from disttrain.hub.store.hub_requests import HAS_REVOKED
+from disttrain.hub.store.join_lines import HubAddress, OwnerLine, parse_private_hub
+from disttrain.hub.store.joining import JoinLine, open_store
+from disttrain.recording.run_folder import RunFolder
+from disttrain.training.config import LoadedConfig, RunConfig, dump, load_config
+from disttrain.training.consortium import continuation, terms
+from disttrain.training.consortium.owner import Owner
+from disttrain.training.consortium.site import Site
+from disttrain.training.consortium.states import States
+from disttrain.training.simulation.in_process import Diverged
+from disttrain.worlds.process.shutdown import DONE, FAILED, STOPPED, StopRequest
+from disttrain.worlds.process.start import be_deterministic, num_gpus, start_cpu
+
+SECONDS_BETWEEN_LOOKS = 0.2
+"""A signal's handler cannot wake a thread."""
+LONGEST_STEM_BYTES = 250
+"""A folder's name has at most 255 bytes, and may get a number."""
+NEW_LOG = "the owner has begun a new log"
+TO_CONTINUE = "The same command continues it"
+FOR_THE_OWNER = f"{TO_CONTINUE}, also on a hub that is new or has another address"
+FOR_A_SITE = f"{TO_CONTINUE}. If the run has moved to another hub, the owner has the new ending of your line"
+
+
+class _EnterAgain(Exception):
+    """The log that this process has followed is lost, or has ended. The run goes on."""
+
+
+# --- the owner ---------------------------------------------------------------------------------------------------------------
+
+
+def own(loaded: LoadedConfig, hub: str) -> int:
+    """Is the owner of a new run on a hub, or of the unfinished one in its folder; returns the exit code."""
+    terms.check(loaded)
+    loaded.print_notices()
+    address = parse_private_hub(hub)
+    config, folder, before = _owners_run(loaded.config, address)
+    line = replace(before, place=address.place)
+    start_cpu(config.launch.threads, 1)
+    with folders.locked(folder):
+        _find_a_log(config, folder, before, address)
+        folders.keep_line(line)
+        write_atomically(folder.config, dump(config))
+        stop = StopRequest("leaving the run; the sites wait").listen()
+        print(f"OWNER={shlex.quote(line.text())}", flush=True)
+        print('disttrain: keep that line secret. Invite each site with: disttrain invite "$OWNER" NAME', file=sys.stderr)
+        while True:
+            try:
+                return _own_a_log(config, folder, line, stop)
+            except _EnterAgain as error:
+                logger.warning(str(error))
+                _find_a_log(config, folder, line, address)
+
+
+def _owners_run(config: RunConfig, address: HubAddress) -> tuple[RunConfig, RunFolder, OwnerLine]:
+    if (folder := folders.earlier(config, str(config.run.name), {"is_over": False})) is not None:
+        print(f"disttrain: continuing the run in {folder.path}; for a new one, name another run.directory", file=sys.stderr)
+        earlier = load_config(folder.config).config if folder.config.is_file() else None
+        return config.pinned(earlier), folder, folders.kept_line(folder)
+    config = config.pinned()
+    config.model.check()
+    line = new_run(address, 1)
+    folders.keep_line(line)
+    return config, folders.new(config, str(config.run.name), {"run": line.run, "is_over": False}), line
+
+
+def _find_a_log(config: RunConfig, folder: RunFolder, before: OwnerLine, address: HubAddress) -> None:
+    """Makes sure that the hub at ``address`` has a log that leads to the owner's state. ``before`` is its line so far."""
+    line, states = replace(before, place=address.place), States(folder.checkpoints)
+    with open_as_owner(line) as store:
+        found = continuation.examine(store, states)
+    published = found.config or (terms.for_sites(load_config(folder.config).config) if folder.config.is_file() else "")
+    if changed := terms.differences(config, published):
+        raise UserError(f"{folder.path} has an unfinished run with other settings ({'; '.join(changed)}): restore them to "
+                        "continue it, or begin another with a new run.directory")  # fmt: skip
+    if found.fault:
+        start = max((continuation.rounds_of(states.facts(each)) for each in states.versions()), default=0)
+        begin_a_new_log(line, address, new_spec(0, config=terms.for_sites(config), start=start))
+        logger.info(f"{found.fault}, so it goes on from {folder.path}, which has round {start}. {words_for_sites(before, line)}")
+    elif before.place != line.place:
+        logger.info(f"the run's hub has another address now. {words_for_sites(before, line)}")
+
+
+def _own_a_log(config: RunConfig, folder: RunFolder, line: OwnerLine, stop: StopRequest) -> int:
+    patience, spec = Patience.from_timeout(config.launch.timeout), new_spec(0, config=terms.for_sites(config))
+    with (
+        open_as_owner(line) as store,
+        _heeding_losses(store),
+        admitting(store),
+        closing(RunState.open(store, patience, spec)) as run_state,
+    ):
+        code = _until_the_end(run_state, Owner(config, folder, run_state).run, stop, FOR_THE_OWNER)
+        if run_state.is_over and not run_state.connection.given_up:
+            folders.note_the_end(folder)
+            declare_over(line)
+        return code
+
+
+# --- a site ------------------------------------------------------------------------------------------------------------------
+
+
+def take_part(line: JoinLine, run_state: RunState, overrides: Sequence[str], also_alone: bool) -> int:
+    """Is a site of the run; returns the exit code. The user has approved the code that its config names."""
+    name = run_state.connection.store.site_name
+    if name is None:
+        raise UserError("a site joins a federated run by a line of its own, which `disttrain invite OWNER NAME` prints")
+    if run_state.spec.protocol != PROTOCOL and not run_state.is_over:
+        raise UserError("an earlier version of disttrain has begun this run: join again when its owner has continued it with "
+                        "this version")  # fmt: skip
+    config = terms.at_a_site(run_state.spec.config, overrides)
+    config.check_data()
+    device, patience = _start_device(config), Patience.from_timeout(config.launch.timeout)
+    identity = {"run": line.run, "site": name}
+    stem = f"{config.run.name}-{name}".encode()[:LONGEST_STEM_BYTES].decode(errors="ignore")
+    folder = folders.earlier(config, stem, identity) or folders.new(config, stem, identity)
+    with folders.locked(folder):
+        site = Site(config, folder, name, device, run_state.newest.number)
+        write_atomically(folder.config, dump(config))
+        stop = StopRequest("leaving the run; the others go on").listen()
+        entered: RunState | None = run_state
+        while entered is not None:
+            try:
+                with closing(entered):
+                    entered.set_patience(patience)
+                    return _be_in_a_log(entered, site, name, stop, also_alone)
+            except _EnterAgain as error:
+                logger.warning(f"{error}; this site enters the run again")
+                entered = _await_the_run(line, patience, stop)
+    return STOPPED
+
+
+def _be_in_a_log(run_state: RunState, site: Site, name: str, stop: StopRequest, also_alone: bool) -> int:
+    connection = run_state.connection
+    connection.speaks = True
+
+    def end_with_the_log() -> None:
+        run_state.await_next_attempt()
+        connection.give_up(NEW_LOG)
+
+    assert isinstance(connection.store, PrivateStore)
+    with _heeding_losses(connection.store), as_user_errors():
+        claim = entering.take_name(run_state, name)
+        run_state.closing.callback(claim.release)
+        run_state.worker = worker = entering.enrol(run_state, claim, name, secrets.token_hex(8))
+        connection.spawn(end_with_the_log)
+        try:
+            return _until_the_end(run_state, lambda: site.run(run_state, worker, also_alone), stop, FOR_A_SITE)
+        except _EnterAgain:
+            raise
+        except Exception:
+            run_state.post_briefly("gone", worker, rules.FAILED)
+            raise
+
+
+def _await_the_run(line: JoinLine, patience: Patience, stop: StopRequest) -> RunState | None:
+    """Waits until the hub knows this site again, for as long as it would wait for the hub. Returns None if it does not."""
+    deadline, has_told = time.monotonic() + patience.unreachable, False
+    while not stop and time.monotonic() < deadline:
+        try:
+            with ExitStack() as stack:
+                run_state = RunState.open(stack.enter_context(open_store(line, redeems=False)), patience)
+                stack.pop_all()
+                return run_state
+        except UserError as error:
+            if HAS_REVOKED in str(error):
+                raise
+        if not has_told:
+            has_told = True
+            logger.info("this site waits until the owner has given the hub the run again")
+        time.sleep(patience.beat / 2)
+    print(f"disttrain: the hub does not have the run, or not this site. {FOR_A_SITE}", file=sys.stderr)
+    return None
+
+
+def _start_device(config: RunConfig) -> torch.device:
+    start_cpu(config.launch.threads, 1)
+    if config.training.deterministic:
+        be_deterministic()
+    if config.launch.device == "cuda" and not num_gpus():
+        raise UserError("launch.device=cuda, but torch finds no GPU here: see `disttrain doctor`")
+    return torch.device("cuda", 0) if config.launch.device != "cpu" and num_gpus() else torch.device("cpu")
+
+
+# --- both --------------------------------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def _heeding_losses(store: PrivateStore) -> Iterator[None]:
+    try:
+        yield
+    except UserError as error:
+        if store.hub.has_lost:
+            raise _EnterAgain(error) from None
+        raise
+
+
+def _until_the_end(run_state: RunState, run: Callable[[], bool], stop: StopRequest, to_continue: str) -> int:
+    """Everything is saved at all times, so a signal only has to give up the connection."""
+    connection = run_state.connection
+
+    def leave_on_request() -> None:
+        while not connection.wait_for(lambda: stop, SECONDS_BETWEEN_LOOKS):
+            pass
+        if run_state.worker is not None:
+            run_state.post_briefly("gone", run_state.worker, rules.LEFT)
+        connection.give_up("this process has left the run")
+
+    connection.spawn(leave_on_request)
+    try:
+        return DONE if run() else STOPPED
+    except Cancelled as error:
+        assert isinstance(connection.store, PrivateStore)
+        if not stop and (connection.store.hub.has_lost or connection.given_up == NEW_LOG or isinstance(error, Forgotten)):
+            raise _EnterAgain(error) from None
+        if not stop and connection.is_in_touch:  # the hub has refused it
+            raise UserError(str(error)) from None
+        print(f"disttrain: {error}. {TO_CONTINUE if stop else to_continue}", file=sys.stderr)
+        return STOPPED
+    except Diverged as error:
+        print(f"disttrain: {error}", file=sys.stderr)
+        return FAILED

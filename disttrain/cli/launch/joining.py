@@ -1,0 +1,303 @@
+"""``disttrain join``: adds workers of this host to an elastic run, whose config comes from there.
+
+If the first host serves the hub, this one offers itself as an heir: it keeps a hub of its own ready. Should the first host say
+that its launcher has died (`failover.py`), one heir continues the run from its checkpoint, and the others join it there. Neither
+silence nor refused connections are ever enough for that.
+"""
+
+import re
+import secrets
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from disttrain.cli.launch.elastic import ElasticOptions, Overtaken, lead, open_run_state
+from disttrain.cli.launch.exit_codes import claimed_folder, with_directory
+from disttrain.cli.launch.failover import own_hub
+from disttrain.cli.launch.federated import take_part
+from disttrain.cli.launch.log_relay import say
+from disttrain.cli.launch.restarts import has_begun_again, may_begin_again, resuming
+from disttrain.cli.launch.supervision import WORKER, Ending, forget_reports, say_ending, supervise
+from disttrain.cli.launch.worker_pool import Crew
+from disttrain.core.errors import UserError
+from disttrain.hub.protocol import entering, rules
+from disttrain.hub.protocol.connection import Cancelled, Patience, as_user_errors
+from disttrain.hub.protocol.entering import TOO_LATE
+from disttrain.hub.protocol.run_state import RunState, check_protocol
+from disttrain.hub.protocol.snapshots import DESERTED
+from disttrain.hub.site_names import Claim
+from disttrain.hub.store.base import StoreError
+from disttrain.hub.store.joining import JoinLine, open_store
+from disttrain.hub.store.places import is_loopback, join_host
+from disttrain.recording.run_folder import RunFolder
+from disttrain.training.config import RunConfig, load_config
+from disttrain.training.config.yaml import Origin, dotted, leaves, read_yaml
+from disttrain.training.consortium.terms import is_federated
+from disttrain.worlds.process.network import route_to
+from disttrain.worlds.process.shutdown import DONE, FAILED, STOPPED, StopRequest
+
+IMPORT_PATH = re.compile(r"'[^\W\d][\w.]*:[^\W\d][\w.]*'")
+"""Finds ``package.module:attribute`` in the ``repr`` of a value, however deep it stands there."""
+TURN_SECONDS = 15.0
+"""The time for which an heir lets each earlier one claim the run."""
+HEIR_SECONDS = 300.0
+"""The time that an heir gets to begin the run anew."""
+
+
+def join(
+    text: str,
+    workers: int,
+    overrides: Sequence[str],
+    restarts: int = 0,
+    approved: bool = False,
+    name: str | None = None,
+    also_alone: bool = False,
+) -> int:
+    """Runs this host's part of the run of a join line to its end; returns the exit code."""
+    line = JoinLine.parse(text)
+    with TemporaryDirectory() as place, closing(open_run_state(line, Patience.stuck, only_reads=True)) as run_state:
+        if not is_federated(run_state.spec.config):  # a federated run outlives the protocol with which it began
+            check_protocol(run_state.spec)
+        if not run_state.spec.config:
+            raise UserError("every site of this run has a script of its own: pass the line to yours, as join=LINE")
+        if is_federated(run_state.spec.config):
+            if (workers, restarts, name) != (1, 0, None):
+                raise UserError("a federated site is one process, with the name of its invitation: leave out --workers, "
+                                "--max-restarts and --name")  # fmt: skip
+            if not approved:
+                ask_about_code(run_state.spec.config)
+            return take_part(line, run_state, overrides, also_alone)
+        if also_alone:
+            raise UserError("--alone is for the sites of a federated run, and this is none: leave it out")
+        if run_state.is_over:
+            print(f"disttrain: {TOO_LATE}", file=sys.stderr)
+            return DONE
+        if not approved:
+            ask_about_code(run_state.spec.config)
+        path = Path(place) / "run.yaml"
+        path.write_text(run_state.spec.config)
+        loaded = load_config(path, overrides)
+        if (slowed := loaded.config.launch.emulated_sample_time) and not any("emulated_sample" in each for each in overrides):
+            print(f"disttrain: as on the first host, launch.emulated_sample_time is {slowed:g} s", file=sys.stderr)
+        with claimed_folder(loaded) as folder, ExitStack() as stack:
+            guest = Guest(path, with_directory(overrides, loaded, folder), folder, workers, restarts, stack, name)
+            print(f"disttrain: logs are in {folder.path / 'logs'}", file=sys.stderr, flush=True)
+            return say_ending(guest.take_part(line, run_state), folder.path)
+
+
+def named_code(config: str) -> list[str]:
+    """Returns the settings of a config that name code, and the arguments of that code. Loading the config would import it."""
+    tree = read_yaml(config, (), lambda _: Origin("the run's config")).value
+    settings = {dotted(path): value for path, value in leaves(tree if isinstance(tree, dict) else {})}
+    named = [key for key, value in settings.items() if (key == "imports" and value) or IMPORT_PATH.search(repr(value))]
+    arguments = tuple(key.removesuffix("target") + "arguments" for key in named if key.endswith("target"))
+    return [
+        f"{key.encode('unicode_escape').decode()}: {value!r}"
+        for key, value in settings.items()
+        if key in named or key.startswith(arguments)
+    ]
+
+
+def ask_about_code(config: str) -> None:
+    """Raises a UserError unless the config names no code, or the user agrees to run it."""
+    if not (settings := named_code(config)):
+        return
+    print("disttrain: the run's config names code, which would run on this host:", *settings, sep="\n    ", file=sys.stderr)
+    if not sys.stdin.isatty():
+        raise UserError("nothing was run: if you trust this run, add --yes")
+    with suppress(EOFError):
+        if input("Run it? [y/N] ").strip().lower() in ("y", "yes"):
+            return
+    raise UserError("nothing was run")
+
+
+class Guest:
+    """A host that has joined. ``path`` and ``overrides`` give its workers' config; ``stack`` closes what it opens."""
+
+    def __init__(
+        self,
+        path: Path,
+        overrides: Sequence[str],
+        folder: RunFolder,
+        workers: int,
+        restarts: int,
+        stack: ExitStack,
+        name: str | None = None,
+    ) -> None:
+        self._path, self._overrides, self._folder = path, overrides, folder
+        self._processes, self._restarts, self._stack = workers, restarts, stack
+        config = load_config(path, overrides).config
+        self._workers, self._is_sharded = config.workers_of(workers), config.is_sharded
+        self._stop = StopRequest("saving and leaving the run").listen()
+        self._name = name
+        self._own_line: JoinLine | None = None
+        self._successor: JoinLine | None = None
+
+    def take_part(self, line: JoinLine, run_state: RunState) -> Ending:
+        ending = self._work(line, run_state)
+        if not self._stop and not ending.final and self._restarts:
+            return self._restart(ending, line, run_state)
+        if (
+            not self._stop
+            and _may_be_superseded(ending, run_state)
+            and has_begun_again(run_state, run_state.connection.patience.beat)
+        ):
+            return self._join_again(line, run_state)
+        if self._stop and ending.code == STOPPED:
+            return Ending(STOPPED, "this host has left the run")
+        if ending.code != STOPPED:
+            return ending
+        if not run_state.is_abandoned:
+            return Ending(STOPPED, "the run was stopped from elsewhere, and saved" if run_state.is_over else "")
+        if run_state.spec.stops:
+            return Ending(STOPPED, "stopped by the loss of the first host and saved")
+        return self._go_on_elsewhere(run_state)
+
+    def _work(self, line: JoinLine, run_state: RunState) -> Ending:
+        with as_user_errors():
+            claim = entering.take_name(run_state, self._name, self._workers)
+        try:
+            return self._work_as(claim, line, run_state)
+        finally:
+            claim.release()
+
+    def _work_as(self, claim: Claim, line: JoinLine, run_state: RunState) -> Ending:
+        place = secrets.token_hex(8)
+        with as_user_errors():
+            numbers = [entering.enrol(run_state, claim, name, place) for name in claim.of_workers(self._workers)]
+            self._offer_to_inherit(line, run_state, place)
+        forget_reports(self._folder.path)
+        others_here = run_state.spec.founders if is_loopback(line.host) else 0
+        command = [*WORKER, str(self._path), *self._overrides]
+        processes = self._processes * self._is_sharded
+        crew = Crew(command, self._folder.path, run_state, line, numbers, self._restarts, others_here, processes)
+        ending = supervise(crew.processes, self._stop, self._folder.path, crew.watch)
+        self._restarts = crew.restarts
+        self._successor = self._agree_on_a_successor(run_state) if ending.code == STOPPED and not self._stop else None
+        crew.report_the_rest()  # only now, for the first host's failover ends once all have reported
+        return ending
+
+    # --- when no worker has the run's state -----------------------------------------------------------------------
+
+    def _restart(self, ending: Ending, line: JoinLine, run_state: RunState) -> Ending:
+        """Begins the run again from this host's checkpoint. The first host may have failed too, and has the first turn."""
+        self._restarts -= 1
+        if has_begun_again(run_state, run_state.connection.patience.silence):
+            return self._join_again(line, run_state)
+        if self._stop or not may_begin_again(ending, run_state, self._folder.path, is_first_host=False):
+            return ending
+        if not run_state.spec.serves_hub:
+            say(f"the line for joining stays the same ({self._restarts} restarts left)", self._folder.path)
+            with suppress(Overtaken):
+                return self._lead(line, run_state, is_same_line=True)
+            return self._join_again(line, run_state)
+        if self._own_line is None:
+            say("--max-restarts cannot help: the hub ends with the first host, and this one could open none", self._folder.path)
+            return ending
+        say(f"the hub ends with the first host, so the run gets a new line ({self._restarts} restarts left)", self._folder.path)
+        return self._lead(self._own_line, run_state)
+
+    def _join_again(self, line: JoinLine, run_state: RunState) -> Ending:
+        say("another host has begun the run again from its checkpoint, and this one joins it", self._folder.path)
+        return self._follow(line, run_state)
+
+    # --- when the first host is gone ---------------------------------------------------------------------------------
+
+    def _offer_to_inherit(self, line: JoinLine, run_state: RunState, place: str) -> None:
+        if not run_state.spec.serves_hub or run_state.spec.stops or line.host is None:
+            return
+        try:
+            self._own_line = self._own_line or self._stack.enter_context(own_hub(_address_towards(line.host), self._folder.path))
+        except (OSError, UserError) as error:
+            say(f"warning: this host could not take the first one's place: {error}", self._folder.path)
+        else:
+            run_state.post("heir", text=self._own_line.text(), place=place)
+
+    def _agree_on_a_successor(self, run_state: RunState) -> JoinLine | None:
+        """Returns the line of the heir that continues an abandoned run. Heirs claim it in turn, and the first claim stands."""
+        connection = run_state.connection
+        if not run_state.spec.serves_hub or run_state.spec.stops:
+            return None
+        with suppress(Cancelled):  # the workers may have heard of the end sooner than their launcher
+            connection.wait_for(lambda: run_state.is_over or run_state.is_abandoned, connection.patience.silence)
+            if not run_state.is_abandoned:
+                return None
+            heirs, own = _heirs(run_state), self._own_line and self._own_line.text()
+            claims = own in heirs and self._folder.holds_checkpoints()
+            for _ in range(heirs.index(own) if own and claims else len(heirs)):
+                if found := connection.get("successor", TURN_SECONDS):
+                    return JoinLine.parse(found.decode())
+            if own and claims:
+                connection.create("successor", own.encode())
+                return JoinLine.parse(connection.await_object("successor").decode())
+        return None
+
+    def _go_on_elsewhere(self, run_state: RunState) -> Ending:
+        """Continues with the successor, which may be this host."""
+        line = self._successor
+        if line is None:
+            return Ending(STOPPED, "the run's first host is lost, and this one knows of no other that has taken its place")
+        if self._own_line is not None and line.text() == self._own_line.text():
+            say("the run's first host is lost, and this one has taken its place", self._folder.path)
+            return self._lead(line, run_state)
+        if not _has_begun(line, self._stop):
+            return Ending(STOPPED, f"the run's first host is lost, and {line.host}, which takes its place, cannot be reached")
+        say(f"the run's first host is lost, and {line.host} has taken its place", self._folder.path)
+        return self._follow(line, run_state)
+
+    def _follow(self, line: JoinLine, run_state: RunState) -> Ending:
+        """Joins the run that another host has begun in the place of the one of ``run_state``."""
+        with closing(open_run_state(line, Patience.stuck)) as next_run_state:
+            if named_code(next_run_state.spec.config) != named_code(run_state.spec.config):
+                ask_about_code(next_run_state.spec.config)
+            self._path.write_text(next_run_state.spec.config)
+            return self.take_part(line, next_run_state)
+
+    def _lead(self, line: JoinLine, run_state: RunState, is_same_line: bool = False) -> Ending:
+        """Continues the run of ``run_state`` from this host's checkpoint, as its first host."""
+        before: RunConfig = load_config(self._path, self._overrides).config
+        batch_size = before.training.batch_size // run_state.spec.founders * self._workers  # each worker's stays
+        kept = [each for each in self._overrides if not each.startswith("training.batch_size=")]
+        overrides = resuming([*kept, f"training.batch_size={batch_size}"])
+        command, config = [*WORKER, str(self._path), *overrides], load_config(self._path, overrides).config
+        options = ElasticOptions(least=run_state.spec.least, hub=line.text() if is_same_line else None, name=self._name)
+        failed, stop = run_state if is_same_line else None, StopRequest().listen()
+        try:
+            return lead(line, command, self._folder.path, config, self._processes, options, self._restarts, stop, failed)
+        finally:
+            self._stop.listen()
+
+
+def _may_be_superseded(ending: Ending, run_state: RunState) -> bool:
+    """Whether this host's workers have ended as they do when another host begins the run again."""
+    return ending.code != FAILED and (DESERTED in ending.reason or any(each.kind == "halt" for each in run_state.notices))
+
+
+def _heirs(run_state: RunState) -> list[str]:
+    """Returns the lines of the hosts that have offered to inherit the run and still had a worker, the earliest first."""
+    places = rules.places(run_state.spec, run_state.notices)
+    alive = {place for worker, place in enumerate(places) if worker not in run_state.ended}
+    return [each.text for each in run_state.notices if each.kind == "heir" and each.place in alive]
+
+
+def _has_begun(line: JoinLine, stop: StopRequest) -> bool:
+    """Waits for an heir's run."""
+    deadline = time.monotonic() + HEIR_SECONDS
+    with open_store(line) as store:
+        while time.monotonic() < deadline and not stop:
+            try:
+                if store.get("run", wait=2.0) is not None:
+                    return True
+            except StoreError:
+                time.sleep(2.0)
+    return False
+
+
+def _address_towards(host: str) -> str:
+    """Returns this host's address on the route to another one, as ``--listen`` takes it. Nothing is sent."""
+    if (route := route_to(host)) is None:
+        raise UserError(f"it has no route to {host}")
+    return join_host(route.source, None)

@@ -1,0 +1,171 @@
+"""The workers that one launcher has started in an elastic run. It reports those that die, and may start others for them.
+
+The processes of one sharded worker of an elastic run, which its launcher watches as if they were one.
+"""
+
+import signal
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from disttrain.cli.launch.log_relay import say
+from disttrain.cli.launch.supervision import (
+    GRACE_SECONDS,
+    Ending,
+    Process,
+    Processes,
+    ending_of,
+    log_stems,
+    public_reason_of,
+    reason_of,
+    start_worker,
+)
+from disttrain.hub.protocol import rules
+from disttrain.hub.protocol.connection import Cancelled
+from disttrain.hub.protocol.run_state import RunState
+from disttrain.hub.protocol.snapshots import DESERTED
+from disttrain.hub.store.joining import JoinLine
+from disttrain.worlds.process.key_value_stores import serve_store
+from disttrain.worlds.process.rank_info import RankInfo
+from disttrain.worlds.process.shutdown import DONE, FAILED, STOPPED, USERS_MISTAKE
+
+
+class Gang:
+    """Starts ``info.processes`` of them. When one fails, or the first has ended, the others cannot go on."""
+
+    def __init__(self, python: Sequence[str], folder: Path, info: RankInfo, stem: Path) -> None:
+        self._store = serve_store(one_host=True)
+        self._deadline: float | None = None
+        self._code: int | None = None
+        self._processes = []
+        for number in range(info.processes):
+            variables = replace(info, local_rank=number).variables("127.0.0.1", self._store.port)
+            own = stem.with_name(f"process{number}-of-{stem.name}") if number else stem
+            self._processes.append(start_worker(python, folder, variables, own, on_terminal=not number, hears_ctrl_c=False))
+
+    def poll(self) -> int | None:
+        """Returns the worker's exit code once all have ended. That of a process that has only lost a peer counts least."""
+        if self._code is not None:
+            return self._code
+        codes = [process.poll() for process in self._processes]
+        if any(code is not None for code in codes):
+            self._deadline = self._deadline or time.monotonic() + GRACE_SECONDS
+        if self._deadline is None or (None in codes and time.monotonic() < self._deadline):
+            return None
+        self.send_signal(signal.SIGKILL)
+        first, *_ = [process.wait() for process in self._processes]
+        telling = (code for code in codes if code not in (None, DONE, STOPPED, FAILED))
+        self._code = first if first in (DONE, STOPPED) else next(telling, FAILED)
+        return self._code
+
+    def send_signal(self, number: int, /) -> None:
+        for process in self._processes:
+            process.send_signal(number)
+
+    def wait(self) -> int:
+        while (code := self.poll()) is None:
+            time.sleep(0.02)
+        return code
+
+
+class Crew:
+    """Starts the workers ``numbers``. When one is lost, it is started again as the same site, up to ``restarts`` times.
+
+    ``others_here`` workers of other launchers share this machine's cores. All write to the terminal, where one of them speaks.
+    A sharded worker has several ``processes``.
+
+    A new worker needs the state from a living one. If there is none, the crew ends with ``restarts`` left, and its launcher may
+    continue from a checkpoint.
+    """
+
+    def __init__(
+        self,
+        command: Sequence[str],
+        folder: Path,
+        run_state: RunState,
+        line: JoinLine,
+        numbers: Sequence[int],
+        restarts: int = 0,
+        others_here: int = 0,
+        processes: int = 0,
+    ) -> None:
+        self._command, self._folder, self._run_state, self._line = command, folder, run_state, line
+        self._each = processes
+        self._sharing = (processes or len(numbers)) + others_here
+        self.restarts = restarts
+        self._has_restarted = False
+        self._lost: set[int] = set()
+        self._first_end: float | None = None
+        self.numbers = list(numbers)
+        self.processes = Processes(self._start, len(numbers))
+
+    def _start(self, place: int) -> Process:
+        number = self.numbers[place]
+        founders, attempt = self._run_state.spec.founders, self._run_state.failed_attempts
+        info = RankInfo(number, founders, place, self._sharing, meeting_point=self._line.text(), attempt=attempt)
+        stem = log_stems(self._folder / "logs", [number])[number]
+        python = [sys.executable, "-u", *self._command]
+        if self._each:
+            return Gang(python, self._folder, replace(info, processes=self._each), stem)
+        return start_worker(python, self._folder, info.variables("", 0), stem, on_terminal=True, hears_ctrl_c=False)
+
+    def watch(self, codes: dict[int, int]) -> Ending | None:
+        """Notes lost workers; returns how this host's part of the run has ended, if it has."""
+        if USERS_MISTAKE in codes.values():
+            return self._end_by_a_mistake()
+        for place, code in codes.items():
+            if code not in (DONE, STOPPED) and place not in self._lost:
+                self._lose(place, code)
+        running = [number for place, number in enumerate(self.numbers) if place not in self.processes.exit_codes()]
+        if not {DONE, STOPPED} & set(codes.values()):
+            return None if running or len(codes) < len(self.numbers) else self.end()
+        self._first_end = self._first_end or time.monotonic()
+        lost = self._run_state.lost_by(self._run_state.newest)
+        are_frozen = set(running) <= lost.keys() and time.monotonic() > self._first_end + GRACE_SECONDS
+        if len(codes) < len(self.numbers) and not are_frozen:
+            return None
+        return Ending(STOPPED) if STOPPED in codes.values() else Ending(DONE)
+
+    def end(self) -> Ending:
+        codes = self.processes.end(GRACE_SECONDS)
+        return ending_of({self.numbers[place]: code for place, code in codes.items()}, self._folder)
+
+    def _end_by_a_mistake(self) -> Ending:
+        """It is nobody's mistake if a worker finds no state after a failure. Its restart then does not count."""
+        ending = self.end()
+        if DESERTED not in ending.reason or not (self._has_restarted or self._lost):
+            return ending
+        self.restarts += self._has_restarted
+        return Ending(FAILED, "a worker has waited in vain for a snapshot", final=False)
+
+    def report_the_rest(self) -> None:
+        """Tells the run of the workers that have ended without a word. Otherwise it would wait for them."""
+        for number in self.numbers:
+            if number not in self._run_state.ended:
+                self._run_state.post_briefly("gone", number, "its host has ended it")
+
+    def _lose(self, place: int, code: int) -> None:
+        run_state, number = self._run_state, self.numbers[place]
+        run_state.post_briefly("gone", number, public_reason_of(number, code, self._folder))
+        self._lost.add(place)
+        seat = run_state.seats[number]
+        what = f"{seat.label} has ended: {reason_of(number, code, self._folder)}"
+        with suppress(Cancelled):
+            if self.restarts and self._may_get_the_state():
+                self.numbers[place] = run_state.enrol(seat.place, name=seat.name, claim=seat.claim, replaces=number)
+                self.restarts -= 1
+                self._has_restarted = True
+                self._lost.remove(place)
+                self.processes.start_again(place)
+                what += f"; it is started again ({self.restarts} restarts left)"
+        say(what, self._folder)
+
+    def _may_get_the_state(self) -> bool:
+        """Whether a worker that has it may still live. One that pauses to evaluate counts too."""
+        run_state = self._run_state
+        holders = {*rules.awaited(run_state.newest, run_state.notices, also_paused=True), *run_state.newest.paused}
+        dead = {self.numbers[place] for place in self.processes.exit_codes()}
+        return bool(holders - dead - run_state.ended.keys())

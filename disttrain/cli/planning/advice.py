@@ -1,0 +1,83 @@
+"""The lines of ``disttrain plan`` on a further worker, and on a coordinator.
+
+The line of ``disttrain plan`` on what a run takes of a bucket in a day.
+"""
+
+from disttrain.cli.planning.choice import LONGEST_REHEARSAL, Situation, forecast, rehearsal_of, rounds_that_gain
+from disttrain.compression.coordinator_mean import compressor_of_mean
+from disttrain.hub.protocol.announcements import WORTH_A_COORDINATOR
+from disttrain.hub.protocol.bucket_costs import DailyUse
+from disttrain.recording.display import readable_bytes
+from disttrain.strategies import StrategyConfig
+from disttrain.strategies.auto.decision import Load, Thrift, decide
+from disttrain.strategies.auto.measuring import SECOND
+from disttrain.strategies.auto.speedup import OneMore
+from disttrain.strategies.gossip.engine import GossipConfig
+from disttrain.strategies.local_updates.config import LocalUpdatesConfig
+from disttrain.strategies.thin_link.strategy import ThinLinkConfig
+
+REPORT_BYTES = 48
+"""``auto``'s workers exchange their measurements once in a round."""
+
+
+def through_a_bucket(strategy: StrategyConfig, situation: Situation) -> str:
+    """Tells of the config's strategy if an elastic run can have it and its payloads are known, and otherwise of ``auto``."""
+    if len(situation.workers) == 1:
+        return ""
+    own = use_of(strategy, situation) if _can_be_planned(strategy) else None
+    how, use = use_of_auto(situation) if own is None else (strategy.name, own)
+    return f"if the run goes through one, with {how}: {use}"
+
+
+def _can_be_planned(strategy: StrategyConfig) -> bool:
+    try:
+        strategy.check_elastic()
+    except ValueError:
+        return False
+    return isinstance(strategy, LocalUpdatesConfig | GossipConfig)
+
+
+def use_of_auto(situation: Situation) -> tuple[str, DailyUse]:
+    sites, step = len(situation.workers), max(1, round(situation.compute_seconds * SECOND))
+    thrift = Thrift.for_a_bucket(situation.steps)
+    load = Load.of(situation.layout, situation.entry_bytes, sites, elastic=True, thrift=thrift)
+    rounds = decide(load, situation.link.speed, step, step, may_average_gradients=False)
+    assert rounds is not None
+    sizes = [load.fragment_bytes] * load.fragments + [REPORT_BYTES]
+    return f"auto's rounds of {rounds.period} steps", DailyUse.of(sites, sizes, rounds.period * situation.compute_seconds)
+
+
+def use_of(strategy: StrategyConfig, situation: Situation) -> DailyUse | None:
+    """Returns None if its first rounds have no exchange."""
+    sites, rehearsed = len(situation.workers), strategy
+    if isinstance(strategy, ThinLinkConfig) and strategy.period > LONGEST_REHEARSAL:  # the same exchanges, in fewer steps
+        rehearsed = strategy.model_copy(update={"period": LONGEST_REHEARSAL, "delay": 0})
+    if isinstance(strategy, GossipConfig):  # through a store, every site fetches all models
+        rehearsal = rehearsal_of(strategy, situation.layout, sites)
+        sizes = [situation.layout.d * situation.entry_bytes] * len(rehearsal.sent)
+    else:  # each of two workers sends its payload once, as a site does
+        rehearsal = rehearsal_of(rehearsed, situation.layout, 2)
+        sizes = [message.wire_bytes for message in rehearsal.sent]
+    steps = (rehearsal.steps - rehearsal.first_steps) * strategy.build().period / rehearsed.build().period
+    return DailyUse.of(sites, sizes, steps * forecast(strategy, situation).step_seconds) if sizes else None
+
+
+def one_more(situation: Situation) -> str:
+    """Tells nothing unless ``auto`` would make rounds that beat one machine."""
+    if (rounds := rounds_that_gain(situation)) is None:
+        return ""
+    return OneMore.beside(len(situation.workers), situation.speed, rounds.period, situation.optimizer, situation.steps).verdict
+
+
+def coordinator(situation: Situation) -> str:
+    """Tells nothing unless an elastic run would gain by one."""
+    signs = ThinLinkConfig().compressor
+    sizes = [unit.numel for unit in situation.layout.units]
+    payload, mean = (sum(map(each.payload_bytes, sizes)) for each in (signs, compressor_of_mean(signs)))
+    gathered = (len(situation.workers) - 1) * payload
+    if gathered < WORTH_A_COORDINATOR * mean:
+        return ""
+    return (
+        f"in an elastic run under auto, a site uploads {readable_bytes(payload)} in a round, and downloads "
+        f"{readable_bytes(gathered)}; with `disttrain coordinate`, it downloads {readable_bytes(mean)}"
+    )

@@ -1,0 +1,225 @@
+"""Compares strategies for a link, and with one machine alone, for ``disttrain plan``.
+
+A strategy that sends less makes more steps in the same time, and learns a little less in each. A forecast has both.
+Which strategy to take is decided in ``strategies/auto/decision.py``, as it is for ``auto``.
+"""
+
+from collections.abc import Iterator
+from functools import lru_cache
+from typing import NamedTuple
+
+import torch
+
+from disttrain.cli.planning.prediction import Link, Rehearsal, rehearse, stand_in
+from disttrain.compression import PowerSGD
+from disttrain.core.component import Config
+from disttrain.core.parameters import Layout
+from disttrain.strategies.auto.decision import FRAGMENTS, Load, RoundSettings, decide
+from disttrain.strategies.auto.measuring import SECOND
+from disttrain.strategies.auto.speedup import NEARLY, Speedup, speedup_of_gradients, speedup_of_rounds
+from disttrain.strategies.base import StrategyConfig
+from disttrain.strategies.every_step import DDPCastConfig, DDPConfig
+from disttrain.strategies.optimizer_kind import Steps
+from disttrain.strategies.thin_link.defaults import FEWEST_STEPS_TO_REFINE
+from disttrain.strategies.thin_link.strategy import ThinLinkConfig
+
+ALONE = "one machine alone"
+LONGEST_REHEARSAL = 256
+"""Longer rounds of thin_link are rehearsed with fewer steps, which are longer in turn."""
+
+
+class Worker(NamedTuple):
+    step_seconds: float
+    """The time in which it would compute an equal share of the batch."""
+    link: Link
+
+
+class Situation(NamedTuple):
+    layout: Layout
+    workers: tuple[Worker, ...]
+    optimizer: str = "muon"
+    steps: int | None = None
+    is_here: bool = False
+    """Whether workers compute on processors like this one, so that compression takes as long as it does here."""
+    entry_bytes: int = 4
+    """The size of a trained parameter."""
+    is_sharded: bool = False
+    """Whether workers shard their models, so that they make rounds on any link."""
+
+    @property
+    def compute_seconds(self) -> float:
+        """The time of a step, once each worker's share fits its speed."""
+        return self.batch_seconds / self.speed
+
+    @property
+    def batch_seconds(self) -> float:
+        """The time in which the fastest worker would compute the whole batch."""
+        return len(self.workers) * min(each.step_seconds for each in self.workers)
+
+    @property
+    def has_adam(self) -> bool:
+        """An imported optimizer is taken for one of its kin."""
+        return self.optimizer in ("adamw", "import")
+
+    @property
+    def kind_of_steps(self) -> Steps:
+        if self.has_adam:
+            return Steps.NORMALISED
+        return Steps.ISOTROPIC if self.optimizer in ("muon", "cosmos", "soap") else Steps.PROPORTIONAL
+
+    @property
+    def speed(self) -> float:
+        """The sum of the workers' speeds, over the fastest one's."""
+        least = min(each.step_seconds for each in self.workers)
+        return sum(least / each.step_seconds for each in self.workers)
+
+    @property
+    def link(self) -> Link:
+        """The slowest one. Every exchange waits for it."""
+        return min(each.link for each in self.workers)
+
+    @property
+    def load(self) -> Load:
+        return Load.of(self.layout, self.entry_bytes, len(self.workers))
+
+    def decision(self, may_average_gradients: bool = True) -> RoundSettings | None:
+        """Returns what ``auto`` decides once each worker's share fits its speed, so that all steps take equally long."""
+        step = max(1, round(self.compute_seconds * SECOND))
+        return decide(self.load, self.link.speed, step, step, may_average_gradients and not self.is_sharded)
+
+    def without(self, number: int) -> "Situation":
+        """Returns the situation in which the other workers divide the same batch."""
+        others, longer = self.workers[:number] + self.workers[number + 1 :], len(self.workers) / (len(self.workers) - 1)
+        return self._replace(workers=tuple(each._replace(step_seconds=each.step_seconds * longer) for each in others))
+
+
+class Forecast(NamedTuple):
+    strategy: StrategyConfig | None
+    """None for the fastest machine alone."""
+    step_seconds: float
+    waiting: float
+    """The share of the time in which a worker waits for the others."""
+    wire_bytes: float
+    memory_bytes: int
+    """The strategy's state, and what an exchange needs for a time."""
+    worth: Speedup | None
+    """None if it was not measured how well this strategy learns."""
+
+    @property
+    def speedup(self) -> float:
+        return 0.0 if self.worth is None else self.worth.speedup
+
+    @property
+    def settings(self) -> dict[str, str]:
+        """The settings that choose this strategy, as on the command line."""
+        if self.strategy is None:
+            return {}
+        settings = {"name": self.strategy.name} | dict(_changed(self.strategy))
+        if not isinstance(config := self.strategy, ThinLinkConfig) or config.fragments == 1:
+            return settings
+        if config.feedback == ThinLinkConfig(fragments=config.fragments).feedback:  # fragments have other defaults
+            settings = {key: value for key, value in settings.items() if not key.startswith("feedback")}
+        return settings | {"delay": str(config.delay)}
+
+    def __str__(self) -> str:
+        words = (value if key == "name" else f"{key}={value}" for key, value in self.settings.items())
+        return " ".join(words) or ALONE
+
+
+def _changed(config: Config) -> Iterator[tuple[str, str]]:
+    """The dotted keys and values of a config that are not its defaults."""
+    for key, value in config:
+        default = type(config).model_fields[key].default
+        if type(value) is type(default) and isinstance(value, Config):
+            own = (inner for inner in value if inner[1] != getattr(default, inner[0]))
+            yield from ((f"{key}.{name}", str(setting)) for name, setting in own)
+        elif value != default:
+            yield key, str(value).lower() if isinstance(value, bool) else getattr(value, "name", str(value))
+
+
+@lru_cache(maxsize=16)
+def rehearsal_of(
+    config: StrategyConfig, layout: Layout, num_workers: int, has_adam: bool = False, is_sharded: bool = False
+) -> Rehearsal:
+    """Rehearses a strategy for a model of any size, in little time and memory."""
+    small = stand_in(layout)
+    size = bytes_sent = layout.numel / small.numel
+    if isinstance(compressor := getattr(config, "compressor", None), PowerSGD):  # its bytes follow the matrices' sides
+        bytes_sent = compressor.wire_bytes(layout.units, 2) / compressor.wire_bytes(small.units, 2)
+    rehearsal = rehearse(config.build(), torch.zeros(1, small.d), small, num_workers, size, has_adam, is_sharded)
+    return rehearsal.scaled(size, bytes_sent)
+
+
+def forecast(config: StrategyConfig, situation: Situation) -> Forecast:
+    rehearsed, longer = config, 1.0
+    if isinstance(config, ThinLinkConfig) and config.period > LONGEST_REHEARSAL:
+        longer = config.period / LONGEST_REHEARSAL
+        rehearsed = config.model_copy(update={"period": LONGEST_REHEARSAL, "delay": round(config.delay / longer)})
+    rehearsal = rehearsal_of(rehearsed, situation.layout, len(situation.workers), situation.has_adam, situation.is_sharded)
+    compute = situation.compute_seconds + situation.is_here * rehearsal.own_seconds / longer
+    seconds = rehearsal.step_seconds(compute * longer, situation.link) / longer
+    memory = rehearsal.state_bytes + round(config.build().temporary_copies * 4 * situation.layout.numel)
+    computing, worth = situation.compute_seconds / seconds, None
+    if isinstance(config, DDPConfig | DDPCastConfig):
+        worth = speedup_of_gradients(situation.speed, computing)
+    elif isinstance(config, ThinLinkConfig) and _is_as_under_auto(config, situation.steps):
+        link_steps = config.period * rehearsal.link_seconds(situation.link) / longer / situation.compute_seconds
+        worth = speedup_of_rounds(situation.speed, computing, config.period, link_steps, situation.optimizer, situation.steps)
+    return Forecast(config, seconds, max(0.0, 1 - compute / seconds), rehearsal.wire_bytes / longer, memory, worth)
+
+
+def _is_as_under_auto(config: ThinLinkConfig, steps: int | None) -> bool:
+    return config == strategy_for(RoundSettings(config.period, config.delay), steps)
+
+
+def strategy_for(rounds: RoundSettings | None, steps: int | None = None) -> StrategyConfig:
+    """Returns the strategy that does what ``auto`` does after this decision, in a run of so many steps."""
+    if rounds is None:
+        return DDPConfig()
+    refines = not steps or steps >= FEWEST_STEPS_TO_REFINE
+    return ThinLinkConfig(period=rounds.period, fragments=FRAGMENTS, delay=rounds.delay, refines_steps=refines)
+
+
+def forecasts(situation: Situation) -> list[Forecast]:
+    """Returns the usual ones: of one machine alone, ddp, ddp_cast, and thin_link with the rounds that fit the link."""
+    alone = Forecast(None, situation.batch_seconds, 0.0, 0.0, 0, Speedup(1.0))
+    if len(situation.workers) == 1:
+        return [alone]
+    thin_link = strategy_for(situation.decision(may_average_gradients=False), situation.steps)
+    every_step = () if situation.is_sharded else (DDPConfig(), DDPCastConfig())
+    return [alone, *(forecast(config, situation) for config in (*every_step, thin_link))]
+
+
+def forecast_of_auto(situation: Situation) -> Forecast:
+    """Returns the forecast of what ``auto`` takes for several workers."""
+    return forecast(strategy_for(situation.decision(), situation.steps), situation)
+
+
+def rounds_that_gain(situation: Situation) -> RoundSettings | None:
+    """Returns the rounds of ``auto``, if it makes any and they beat one machine."""
+    if len(situation.workers) == 1 or forecast_of_auto(situation).speedup < NEARLY:
+        return None
+    return situation.decision()
+
+
+def not_worth_adding(situation: Situation) -> dict[int, float]:
+    """Returns the workers without which the others learn nearly as fast or faster, and how many times as fast they do with it.
+
+    They are left out one after another, the least useful first. The last one always stays.
+    """
+    numbers, found = list(range(len(situation.workers))), {}
+    while len(set(situation.workers)) > 1:
+        kinds = {worker: place for place, worker in enumerate(situation.workers)}
+        rates = {place: _rate_of_learning(situation.without(place)) for place in kinds.values()}
+        place = max(rates, key=rates.__getitem__)
+        if (gain := _rate_of_learning(situation) / rates[place]) >= NEARLY:
+            break
+        found[numbers.pop(place)] = gain
+        situation = situation.without(place)
+    return found
+
+
+def _rate_of_learning(situation: Situation) -> float:
+    """Returns the batches in a second that one machine would need to learn as fast as these workers do together."""
+    speedup = forecast_of_auto(situation).speedup if len(situation.workers) > 1 else 1.0
+    return speedup / situation.batch_seconds

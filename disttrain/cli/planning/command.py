@@ -1,0 +1,324 @@
+"""``disttrain plan``: predicts what strategies cost over a link. At most the time of a step is measured."""
+
+import json
+from collections.abc import Callable, Sequence
+from functools import cache, partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import NamedTuple, TypeVar
+
+import torch
+
+from disttrain.cli.planning import advice as many_sites
+from disttrain.cli.planning.advice import through_a_bucket
+from disttrain.cli.planning.choice import (
+    ALONE,
+    Forecast,
+    Situation,
+    Worker,
+    forecast,
+    forecast_of_auto,
+    forecasts,
+    not_worth_adding,
+    rounds_that_gain,
+)
+from disttrain.cli.planning.memory import Memory, of_a_trial, of_an_outline, outline_of
+from disttrain.cli.planning.prediction import Link
+from disttrain.cli.planning.sharding import advice_on_sharding, is_plain_fsdp, to_be_sharded, workers_and_devices
+from disttrain.cli.planning.trial import Trial
+from disttrain.core.errors import UserError, users_mistakes
+from disttrain.core.import_path import preload
+from disttrain.core.parameters import CACHE_LINE_BYTES, Layout, lay_out
+from disttrain.core.quantities import parse_both_ways, parse_duration, parse_size, parse_speeds, split_links
+from disttrain.core.random import seed_model
+from disttrain.optim.matrices import MatrixOptimizerConfig
+from disttrain.recording.display import Display, readable_bytes
+from disttrain.strategies import AutoConfig, DDPConfig, StrategyConfig
+from disttrain.strategies.auto.announcements import CURES, budget_text, decision_text, rounded_time
+from disttrain.strategies.auto.decision import BEARABLE
+from disttrain.strategies.auto.measuring import SECOND
+from disttrain.strategies.auto.speedup import NEARLY, RateFactors
+from disttrain.strategies.roles import ForwardOnly
+from disttrain.strategies.thin_link.defaults import has_adapters
+from disttrain.tasks.models.four_bits import num_parameters
+from disttrain.training.config import LoadedConfig, RunConfig, load_config
+from disttrain.training.worker.settling import check_files
+from disttrain.worlds.process.rank_info import RankInfo
+from disttrain.worlds.process.start import own_gpu, start_cpu
+from disttrain.worlds.world import CPU
+
+COLUMNS = ("strategy", "step", "waiting", "sent/step", "memory", "learns")
+ASSUMED_LINK = 100_000_000
+GPU = torch.device("cuda")
+T = TypeVar("T")
+
+
+class Subject(NamedTuple):
+    """The model that a plan is for, and its step."""
+
+    layout: Layout
+    entry_bytes: int
+    step_seconds: float
+    lines: dict[str, str]
+    memory: Memory
+    """The needs of a worker without a strategy."""
+    is_here: bool = False
+
+
+def load_subject(path: str, overrides: Sequence[str], step_time: str | None) -> LoadedConfig:
+    """Loads a config, or makes one for a model on Hugging Face or in a folder."""
+    is_model = (Path(path) / "config.json").is_file() or not (Path(path).exists() or path.endswith((".yaml", ".yml")))
+    if not is_model:
+        return load_config(path, overrides)
+    if step_time is None:
+        raise UserError(f"{path} is no config file. To plan for a model of that name, say how long its steps take: --step-time")
+    with TemporaryDirectory() as folder:
+        file = Path(folder) / "model.yaml"
+        file.write_text(json.dumps({"model": {"name": "huggingface", "path": path}, "optimizer": {"name": "adamw"}}))
+        return load_config(file, overrides)
+
+
+def plan(
+    loaded: LoadedConfig,
+    num_workers: int,
+    bandwidth: str | None,
+    latency: str | None,
+    step_time: str | None = None,
+    speeds: str | None = None,
+    memory: str | None = None,
+    devices: int | None = None,
+) -> None:
+    display, strategy = Display(0, speaks=True), loaded.config.strategy
+    loaded.print_notices()
+    num_workers, devices = workers_and_devices(loaded.config, num_workers, devices)
+    if loaded.config.is_sharded and num_workers > 1 and is_plain_fsdp(loaded, num_workers):
+        raise UserError("under strategy.name=ddp, all processes share one model, and no plan sees what they exchange inside it. "
+                        f"For their memory, give --workers {num_workers * devices} without --devices; for a link between "
+                        "hosts, set strategy.name=auto")  # fmt: skip
+    links, origin = link_of(strategy, bandwidth, latency, num_workers)
+    relative = (
+        [1.0] * num_workers if speeds is None else option("--speeds", speeds, partial(parse_speeds, num_workers=num_workers))
+    )
+    seconds = getattr(strategy, "step_time", None) if step_time is None else option("--step-time", step_time, _step_seconds)
+    capacity = None if memory is None else option("--memory", memory, _capacity)
+    config = loaded.config.pinned()
+    elsewhere = CPU if config.launch.device == "cpu" else GPU
+    if seconds is None:
+        subject = measured(config, num_workers, None if capacity is None else elsewhere)
+        subject = subject._replace(step_seconds=subject.step_seconds / devices)
+    else:
+        subject = outlined(config, num_workers, seconds, elsewhere)
+    workers = (Worker(subject.step_seconds * max(relative) / speed, link) for speed, link in zip(relative, links, strict=True))
+    situation = Situation(
+        subject.layout,
+        tuple(workers),
+        config.optimizer.name,
+        config.training.steps,
+        subject.is_here,
+        subject.entry_bytes,
+        config.is_sharded,
+    )
+    display.announce(subject.lines | {
+        "run": f"{num_workers} worker{'s' * (num_workers > 1)}, {config.training.steps:,} steps, {config.optimizer.name}",
+        "sharded": _sharded_line(devices, seconds is None) if config.is_sharded else "",
+        "speeds": f"together {situation.speed:.2f} times the fastest one's, with shares that fit them" if speeds else "",
+        "link": f"{situation.link}, {origin}",
+        "budget": budget_text(situation.link.bits_per_second, situation.compute_seconds, subject.layout.numel),
+    })  # fmt: skip
+    among, own = compared(config, situation)
+    rows = [row(each, subject.memory.total, each in own) for each in among + own]
+    if config.is_sharded:
+        totals = (to_be_sharded(subject.memory, loaded, situation, each).sharded(devices).total for each in among + own)
+        rows = [(*cells[:4], readable_bytes(total), *cells[5:]) for cells, total in zip(rows, totals, strict=True)]
+    display.table(COLUMNS, rows)
+    _advise(display, strategy, situation, among)
+    _show_memory(display, loaded, situation, subject.memory, _to_be_run(loaded, situation, among + own), devices, capacity)
+
+
+def _show_memory(
+    display: Display,
+    loaded: LoadedConfig,
+    situation: Situation,
+    memory: Memory,
+    taken: Forecast,
+    devices: int,
+    capacity: int | None,
+) -> None:
+    """Shows what a device needs under the strategy ``taken``, and how to shard if that exceeds its ``capacity``."""
+    config, num_workers = loaded.config, len(situation.workers)
+    is_as_configured = taken.strategy == config.strategy and num_workers > 1
+    name = str(taken).partition(" fragments=")[0] + ", as in the config" * is_as_configured
+    shared = to_be_sharded(memory, loaded, situation, taken)
+    needs = shared.sharded(devices) if config.is_sharded else memory.with_strategy(name, taken.memory_bytes)
+    needs.show(display, capacity, num_workers, devices if config.is_sharded else None)
+    if capacity is not None and needs.with_reserve > capacity:
+        display.announce({"shard": advice_on_sharding(shared, capacity)})
+
+
+def _advise(display: Display, strategy: StrategyConfig, situation: Situation, among: Sequence[Forecast]) -> None:
+    display.announce({"learns": "an estimate of how many times as fast as one machine a loss is reached"} | advice(situation))
+    display.announce({"or": better_row(situation, among), "rate": learning_rate(situation)})
+    display.announce({"more": many_sites.one_more(situation), "hub": many_sites.coordinator(situation)})
+    display.announce({"bucket": through_a_bucket(strategy, situation)})
+    for number, gain in not_worth_adding(situation).items():
+        effect = f"makes the others learn only {gain - 1:.0%} faster" if gain >= 1 else f"slows the others down by {1 - gain:.0%}"
+        display.announce({"leave out": f"worker {number} is not worth adding: it {effect}"})
+
+
+def _sharded_line(devices: int, is_measured: bool) -> str:
+    faster = f", and are assumed to take 1/{devices} of the measured time" * is_measured
+    return (
+        f"{devices} devices are one worker on the link{faster}. For several such hosts, give --workers HOSTS --devices {devices}"
+    )
+
+
+def _to_be_run(loaded: LoadedConfig, situation: Situation, rows: list[Forecast]) -> Forecast:
+    """Returns the forecast of the strategy that the config names, or else of the one that ``auto`` takes."""
+    if len(situation.workers) == 1:
+        return rows[0]
+    is_named = loaded.origins.get("strategy.name", "default") != "default"
+    own = (each for each in rows if is_named and each.strategy == loaded.config.strategy)
+    return next(own, None) or forecast_of_auto(situation)
+
+
+def advice(situation: Situation) -> dict[str, str]:
+    """Advises what ``auto`` takes, unless that does not beat one machine alone."""
+    if len(situation.workers) == 1:
+        return {"take": ALONE}
+    taken = forecast_of_auto(situation)
+    assert taken.worth is not None
+    settings = " ".join(f"strategy.{key}={value}" for key, value in taken.settings.items())
+    is_the_links_fault = not taken.worth.beats_one_machine and taken.speedup < 0.9 * situation.speed
+    return {
+        "take": settings if taken.worth.beats_one_machine else ALONE,
+        "because": taken.worth.verdict(len(situation.workers)) + f"; {CURES}" * is_the_links_fault,
+        "auto": f"would take {decision_text(situation.decision(), situation.load.fragments)}",
+    }
+
+
+def learning_rate(situation: Situation) -> str:
+    """Tells nothing unless ``auto`` would make rounds that beat one machine."""
+    if rounds_that_gain(situation) is None:
+        return ""
+    factors = RateFactors.of(situation.speed, situation.kind_of_steps, has_adapters(situation.layout))
+    return "" if factors is None else factors.advice(len(situation.workers))
+
+
+def better_row(situation: Situation, rows: Sequence[Forecast]) -> str:
+    """Names a strategy that is estimated to learn clearly faster than ``auto``'s; empty if there is none."""
+    best = max(rows, key=lambda each: each.speedup)
+    if best.strategy is None or best.speedup < NEARLY * max(1.0, forecast_of_auto(situation).speedup):
+        return ""
+    rule = f"auto averages whole gradients if workers would wait for at most {BEARABLE} % of a step, and otherwise makes rounds"
+    return f"{best}, which may learn faster in this run. But {rule}"
+
+
+# --- options -----------------------------------------------------------------------------------------------------------------
+
+
+def option(name: str, text: str, parse: Callable[[str], T]) -> T:
+    try:
+        return parse(text)
+    except ValueError as error:
+        raise UserError(f"{name}: {error} (got {text!r})") from None
+
+
+def link_of(strategy: StrategyConfig, bandwidth: str | None, latency: str | None, num_workers: int) -> tuple[list[Link], str]:
+    """Returns each worker's link in its slower direction, because a worker sends as much as it receives; and their origin."""
+    own = strategy if isinstance(strategy, AutoConfig) else AutoConfig()
+    rates = [own.link or ASSUMED_LINK] * num_workers
+    origin = "as given" if bandwidth or own.link else "assumed: set --link"
+    if bandwidth is not None:
+        given = option("--link", bandwidth, lambda text: list(map(parse_both_ways, split_links(text, num_workers))))
+        rates = [min(each) for each in given]
+        origin = "the slowest of those given" if len({rate for each in given for rate in each}) > 1 else origin
+    seconds = own.latency if latency is None else option("--latency", latency, parse_duration)
+    return [Link(rate, seconds, measured=False) for rate in rates], origin
+
+
+def _step_seconds(text: str) -> float:
+    if not (seconds := parse_duration(text)):
+        raise ValueError("must be more than 0")
+    return seconds
+
+
+def _capacity(text: str) -> int:
+    if not (size := parse_size(text)):
+        raise ValueError("must be more than 0")
+    return size
+
+
+# --- the model ---------------------------------------------------------------------------------------------------------------
+
+
+def measured(config: RunConfig, num_workers: int, planned_for: torch.device | None = None) -> Subject:
+    """Times a step here. The memory is for the device that it ran on, unless the plan is for another one."""
+    config.check_world(num_workers)
+    check_files(config)
+    threads = start_cpu(config.launch.threads, local_world_size=1)
+    device = (None if config.launch.device == "cpu" else own_gpu(RankInfo())) or CPU
+    if not isinstance(config.optimizer, MatrixOptimizerConfig):
+        preload("torch._dynamo")  # which every optimizer of torch imports
+    seed_model(config.training.seed)
+    trial = Trial(config, num_workers, device)
+    layout, seconds = trial.attached.strategy.layout, trial.median_seconds()
+    lines = {
+        "model": f"{config.model.description}, {layout.numel:,} trained parameters",
+        **config.model.choices_made(trial.attached.module),
+        "compute": f"{seconds * 1e3:,.1f} ms a step, measured here on {device.type}; threads: {threads}",
+    }
+    memory = of_a_trial(trial, planned_for or device)
+    return Subject(layout, trial.attached.strategy.x.element_size(), seconds, lines, memory, is_here=device == CPU)
+
+
+def outlined(config: RunConfig, num_workers: int, step_seconds: float, device: torch.device = GPU) -> Subject:
+    """Counts the model's parameters without making or fetching them."""
+    with users_mistakes("strategy: "):
+        config.strategy.check_world(num_workers)
+    task = cache(lambda: config.build_corpus().task)
+    module = outline_of(config, task, device)
+    trained = [(name, parameter) for name, parameter in module.named_parameters() if parameter.requires_grad]
+    numel = sum(parameter.numel() for _, parameter in trained)
+    if not numel:
+        raise UserError("the model has no parameter that is trained")
+    entry_bytes = max(parameter.element_size() for _, parameter in trained)
+    total = num_parameters(module)
+    share = f", of which {numel:,} are trained" if numel < total else ""
+    lines = {
+        "model": f"{getattr(config.model, 'path', None) or config.model.name}, {total:,} parameters{share}",
+        "compute": f"{step_seconds * 1e3:,.1f} ms a step, as given",
+    }
+    with users_mistakes():
+        memory = of_an_outline(config, module, task, num_workers, device)
+    return Subject(lay_out(trained, CACHE_LINE_BYTES // entry_bytes), entry_bytes, step_seconds, lines, memory)
+
+
+# --- the table ---------------------------------------------------------------------------------------------------------------
+
+
+def compared(config: RunConfig, situation: Situation) -> tuple[list[Forecast], list[Forecast]]:
+    """Returns the forecasts of the usual strategies, and that of the config's own if it is none of them."""
+    among, own = forecasts(situation), config.strategy
+    if isinstance(own, AutoConfig) or len(situation.workers) == 1 or own in [each.strategy for each in among]:
+        return among, []
+    if situation.is_sharded and isinstance(own, DDPConfig):  # only the default, which stands for auto here
+        return among, []
+    if getattr(own, "inner", None) == "fsdp":
+        raise UserError("strategy.inner=fsdp also exchanges parameters inside the model, which no plan sees: set it to ddp")
+    if isinstance(own.build(), ForwardOnly):
+        return among, []  # its steps are not those that were timed
+    with users_mistakes():
+        return among, [forecast(own, situation)]
+
+
+def row(forecast: Forecast, worker_bytes: int | None, in_full: bool) -> tuple[str, ...]:
+    """Without ``worker_bytes``, the memory is what the strategy adds."""
+    worth = forecast.worth
+    return (
+        str(forecast) if in_full else str(forecast).partition(" fragments=")[0],
+        rounded_time(forecast.step_seconds * SECOND),
+        f"{forecast.waiting:.0%}",
+        readable_bytes(forecast.wire_bytes),
+        "+" * (worker_bytes is None) + readable_bytes((worker_bytes or 0) + forecast.memory_bytes),
+        "not measured" if worth is None else f"{worth.speedup:.2f}" + " (a guess)" * (not worth.is_measured),
+    )

@@ -1,0 +1,205 @@
+"""The memory that a worker needs, part by part, and whether it fits into a card."""
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+import torch
+from torch import nn
+
+from disttrain.cli.planning import activations
+from disttrain.cli.planning.trial import Trial
+from disttrain.core.errors import UserError, users_mistakes
+from disttrain.core.parameters import train_only
+from disttrain.driver.footprint import divided, gathered_bytes, kept_bytes
+from disttrain.driver.sharded.building import blocks_of
+from disttrain.recording.display import Display, readable_bytes
+from disttrain.tasks.data.base import PairTask, Task, TokenTask
+from disttrain.tasks.models import HuggingFaceConfig, four_bits, recomputation
+from disttrain.training.config import RunConfig
+from disttrain.training.simulation.memory import activation_bytes, state_bytes
+
+RESERVE_SHARE, RESERVE_BYTES = 0.1, 1_000_000_000
+"""Assumed for gaps between tensors, and for the libraries themselves, such as CUDA's context."""
+MOST_DEVICES = 64
+"""The most that are advised for one worker."""
+
+
+class Part(NamedTuple):
+    size: int | None
+    """Bytes; None if they are not known."""
+    origin: str
+
+
+class Memory(NamedTuple):
+    """The needs of one worker on a ``device``, and the settings that would lower them, the most harmless first."""
+
+    parts: dict[str, Part]
+    device: torch.device
+    cures: list[str]
+    rows: int = 1
+    """The samples of a pass."""
+    gathered: int = 0
+    """The bytes that each process would hold whole if the model were sharded."""
+    kept: int = 0
+    """The bytes that a strategy would need more then."""
+    copies: int = 0
+    """The bytes of the activations that are autocast's copies of weights. Fewer samples do not lower them."""
+    sharded_copies: int = 0
+    """The same in each process, if the model were sharded."""
+
+    @property
+    def total(self) -> int:
+        return sum(part.size or 0 for part in self.parts.values())
+
+    @property
+    def with_reserve(self) -> int:
+        return round(self.total * (1 + RESERVE_SHARE)) + RESERVE_BYTES
+
+    def sharded(self, devices: int) -> "Memory":
+        """Returns the needs of each of the ``devices`` that share this worker's model and samples."""
+        parts = {
+            name: Part(size and divided(size, devices), f"{origin}; 1/{devices} of it")
+            for name, (size, origin) in self.parts.items()
+            if name != "activations"
+        }
+        parts["gathered"] = Part(self.gathered, "counted: two blocks and all outside the blocks, with gradients")
+        (size, origin), rows = self.parts["activations"], divided(self.rows, devices)
+        if self.sharded_copies:
+            parts["16-bit copies"] = Part(self.sharded_copies, "counted: autocast's, of one block and all outside the blocks")
+        size = size and max(0, size - self.copies) * rows // self.rows
+        parts["activations"] = Part(size, origin + f"; {rows} of them here" * (rows < self.rows))
+        cures = [cure for cure in self.cures if rows > 1 or "gradient_accumulation" not in cure]
+        return self._replace(parts=parts, cures=cures, rows=rows)
+
+    def devices_for(self, capacity: int) -> int | None:
+        """Returns the fewest devices among which a sharded model fits with its reserve; None if no number is enough."""
+        return next((each for each in range(2, MOST_DEVICES + 1) if self.sharded(each).with_reserve <= capacity), None)
+
+    def with_strategy(self, name: str, size: int) -> "Memory":
+        parts = dict(self.parts)
+        last = {"activations": parts.pop("activations")}
+        return self._replace(parts=parts | {"strategy": Part(size, f"estimated for {name}")} | last)
+
+    def verdict(self, capacity: int) -> str:
+        """Says whether all fits into ``capacity`` bytes, with a reserve."""
+        needed, room = self.with_reserve, readable_bytes(capacity)
+        reserve = f"{readable_bytes(needed)} with a reserve of {100 * RESERVE_SHARE:g} % and {readable_bytes(RESERVE_BYTES)}"
+        cures = f"; to need less, {', or '.join(self.cures)}"
+        if self.total > capacity:
+            return f"no: {readable_bytes(self.total)} are more than {room}{cures}"
+        if needed > capacity:
+            return f"perhaps: {readable_bytes(self.total)} are less than {room}, but it is {reserve}{cures}"
+        if self.parts["activations"].size is None:
+            return f"if the activations need less than {readable_bytes(capacity - needed)}: all else is {reserve}, of {room}"
+        return f"yes: {reserve}, of {room}"
+
+    def show(self, display: Display, capacity: int | None, workers: int, devices: int | None = None) -> None:
+        place = "a GPU" if self.device.type == "cuda" else "a CPU"
+        alone = ". For one machine with the whole batch, add --workers 1" * (workers > 1)
+        whom = f"each of {workers} workers" if workers > 1 else "one worker"
+        if devices is not None:
+            whom, alone = f"each of the {devices} devices that share a model", ""
+        display.announce({"memory": f"{readable_bytes(self.total)} for {whom}, on {place}{alone}"})
+        sizes = {name: "?" if part.size is None else readable_bytes(part.size) for name, part in self.parts.items()}
+        display.table(("part", "memory", "origin"), [(name, sizes[name], part.origin) for name, part in self.parts.items()])
+        display.announce(
+            {"fits": "to check that, give a card's memory, as in --memory 24GB" if capacity is None else self.verdict(capacity)}
+        )
+
+
+def outline_of(config: RunConfig, task: Callable[[], Task], device: torch.device) -> nn.Module:
+    """Returns the model as a worker on ``device`` would have it, without making or fetching its weights."""
+    with users_mistakes():
+        module = config.model.outline_for(task, device)
+        if config.training.trainable:
+            train_only(module, config.training.trainable)
+    return module
+
+
+def of_a_trial(trial: Trial, device: torch.device) -> Memory:
+    """Returns the memory after some steps. On another ``device`` than the trial's, a pretrained model has other defaults."""
+    config, module = trial.config, trial.attached.module
+    is_alike = device.type == trial.batch[0].device.type or not isinstance(config.model, HuggingFaceConfig)
+    optimizer = Part(state_bytes(trial.attached.optimizer), "measured")
+    if not is_alike:
+        return _memory(config, outline_of(config, lambda: trial.task, device), trial.task, trial.rows, device, optimizer)
+    kept = activation_bytes(module, trial.objective, trial.batch, trial.autocast)
+    return _memory(config, module, trial.task, trial.rows, device, optimizer, kept)
+
+
+def of_an_outline(config: RunConfig, module: nn.Module, task: Callable[[], Task], workers: int, device: torch.device) -> Memory:
+    """Returns the memory of a ``module`` without values. It calls ``task`` only if the config does not tell a sample's length."""
+    rows = -(-config.training.batch_size // (workers * config.training.gradient_accumulation))
+    length = getattr(config.data, "sequence_length", None)
+    sizes = task() if length is None else (PairTask if config.objective.num_references else TokenTask)(1, length)
+    return _memory(config, module, sizes, rows, device, _optimizer_of(config, module))
+
+
+def _memory(
+    config: RunConfig, module: nn.Module, task: Task, rows: int, device: torch.device, optimizer: Part, kept: int | None = None
+) -> Memory:
+    """``kept`` are the bytes that a forward pass has kept for backward, if that was measured."""
+    trained = sum(each.nbytes for each in module.parameters() if each.requires_grad)
+    frozen = sum(each.nbytes for each in module.parameters() if not each.requires_grad)
+    references = config.objective.num_references
+    shares_base = getattr(config.model, "path", None) is not None
+    parts = {
+        "base": Part(frozen, f"counted: frozen, in {four_bits.formats_of(module)}"),
+        "weights": Part(trained + sum(each.nbytes for each in module.buffers()), "counted: trained"),
+        "reference": Part(references * (trained + frozen * (not shares_base)), "counted: what the objective compares with"),
+        "gradients": Part(trained, "counted"),
+        "optimizer": optimizer,
+        "activations": _activations_of(config, module, task, rows, device, kept),
+    }
+    parts = {name: part for name, part in parts.items() if part.size or name not in ("base", "reference")}
+    memory = Memory(parts, device, _cures(config, module, rows, frozen), rows, gathered_bytes(module), kept_bytes(module))
+    if not _has_autocast(config, device):
+        return memory
+    copies = activations.copied_bytes(module, filter(recomputation.is_recomputed, module.modules()))
+    return memory._replace(copies=copies, sharded_copies=activations.copied_bytes(module, blocks_of(module)))
+
+
+def _has_autocast(config: RunConfig, device: torch.device) -> bool:
+    return config.training.precision not in (("fp32",) if device.type == "cuda" else ("fp32", "auto"))
+
+
+def _activations_of(config: RunConfig, module: nn.Module, task: Task, rows: int, device: torch.device, kept: int | None) -> Part:
+    """Takes the estimate for full rows, unless the first batch has kept more already."""
+    measured = Part(kept, f"measured: what a pass over {rows:,} sample{'s' * (rows > 1)} keeps for backward")
+    if not isinstance(task, TokenTask) or not activations.is_language_model(module):
+        return Part(None, "not known for this model: leave out --step-time to measure them") if kept is None else measured
+    by_token = getattr(getattr(config.objective, "loss", None), "by_token", False)
+    autocast = _has_autocast(config, device)
+    size = activations.estimate(module, rows * task.units_per_sample, autocast, device, logit_copies=1 + by_token)
+    kind = ("pair" if isinstance(task, PairTask) else "row") + "s" * (rows > 1)
+    again = ", with gradient checkpointing" * any(map(recomputation.is_recomputed, module.modules()))
+    estimated = Part(size, f"estimated: {rows:,} full {kind} of {task.sequence_length:,} tokens{again}")
+    return estimated if size >= (kept or 0) else measured
+
+
+def _optimizer_of(config: RunConfig, module: nn.Module) -> Part:
+    """Counts the state's shapes. An optimizer that makes its state in its first step gets a step without values."""
+    trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
+    try:
+        optimizer = config.optimizer.build(module)
+        if not optimizer.state:
+            for parameter in trained:
+                parameter.grad = torch.zeros_like(parameter)
+            optimizer.step()
+    except UserError:
+        raise
+    except Exception:  # a user's optimizer may raise anything on tensors without values
+        return Part(2 * sum(each.nbytes for each in trained), "assumed to be AdamW's, for this one needs values")
+    return Part(state_bytes(optimizer), "counted")
+
+
+def _cures(config: RunConfig, module: nn.Module, rows: int, frozen: int) -> list[str]:
+    cures = ["raise training.gradient_accumulation"] * (rows > 1)
+    if not isinstance(model := config.model, HuggingFaceConfig):
+        return [*cures, "take a smaller model"]
+    if not any(map(recomputation.is_recomputed, module.modules())):
+        cures.append("set model.gradient_checkpointing=true")
+    if model.lora is None:
+        return [*cures, "train adapters (model.lora.rank=16)"]
+    is_worth_it = not model.has_4_bits and frozen > RESERVE_BYTES
+    return [*cures, *["set model.lora.base_bits=4"] * is_worth_it, "lower data.sequence_length"]

@@ -1,0 +1,262 @@
+"""Predicts how long a strategy's steps take over a slow link.
+
+:func:`rehearse` runs the strategy for a few rounds in this process, without computing gradients, and notes what it sends and when
+it waits. :func:`replay` adds up the times that these events take over a given link. So a prediction knows no strategy by name.
+A small :func:`stand_in` takes the place of a large model, and its bytes are scaled up.
+
+Two things are left out: a run's last exchange, which nothing hides, and the time lost to workers that are slower than others.
+Gathers among four workers take up to 18 % longer than their bytes explain, most with small messages.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from itertools import count
+from typing import Any, NamedTuple, TypeAlias
+
+import torch
+from torch import Tensor
+
+from disttrain.core.parameters import Layout, Unit
+from disttrain.core.quantities import PAYLOAD_SHARE
+from disttrain.strategies.auto.announcements import link_text
+from disttrain.strategies.auto.decision import BUCKET
+from disttrain.strategies.auto.measuring import SECOND, LinkSpeed
+from disttrain.strategies.base import Strategy
+from disttrain.strategies.roles import rounds_of
+from disttrain.strategies.thin_link.strategy import ThinLink
+from disttrain.worlds.stacked_world import AbsentLane
+from disttrain.worlds.world import InFlight, Lane, World, members_of
+
+FIRST_BUCKET = 2**20
+"""The bytes of gradients that DDP collects before it sends its first bucket."""
+BACKWARD_SHARE = 0.5
+"""The share of a step's time in which gradients appear, one after another. The rest is forward and the optimizer."""
+ROUNDS = 3
+STAND_IN_LAYERS, STAND_IN_WIDTH = 64, 128
+"""A model with more parameters than so many square matrices have is rehearsed with those."""
+
+
+class Link(NamedTuple):
+    bits_per_second: float
+    latency_seconds: float = 0.0
+    measured: bool = True
+    """Whether the bandwidth was measured with payloads. If not, headers of packets take a part of it."""
+
+    @property
+    def bytes_per_second(self) -> float:
+        """The rate of payloads."""
+        return self.bits_per_second * (1.0 if self.measured else PAYLOAD_SHARE) / 8
+
+    @property
+    def speed(self) -> LinkSpeed:
+        """The link as ``auto`` would know it."""
+        return LinkSpeed(round(self.bytes_per_second), round(self.latency_seconds * SECOND))
+
+    def seconds(self, message: Send) -> float:
+        return message.wire_bytes / self.bytes_per_second + message.hops * self.latency_seconds
+
+    def __str__(self) -> str:
+        return link_text(self.bits_per_second, self.latency_seconds)
+
+
+class Compute(NamedTuple):
+    """A worker computes for a share of a step's time."""
+
+    share: float
+
+
+class Send(NamedTuple):
+    """A worker starts an exchange, in which it sends ``wire_bytes``, in ``hops`` messages that wait for each other."""
+
+    number: int
+    wire_bytes: int
+    hops: int = 0
+
+
+class Wait(NamedTuple):
+    """A worker needs the result of the exchange with this number."""
+
+    number: int
+
+
+Event: TypeAlias = Compute | Send | Wait
+
+
+def replay(events: Sequence[Event], step_seconds: float, link: Link) -> float:
+    """Returns the seconds that the events take. Exchanges use the link one after another, while the worker computes."""
+    now = free = 0.0
+    arrivals = {}
+    for event in events:
+        if isinstance(event, Compute):
+            now += event.share * step_seconds
+        elif isinstance(event, Send):
+            arrivals[event.number] = free = max(now, free) + link.seconds(event)
+        else:
+            now = max(now, arrivals[event.number])
+    return now
+
+
+class Rehearsal(NamedTuple):
+    """A worker's messages and waits in a run's first rounds, of which the first one is not typical."""
+
+    events: tuple[Event, ...]
+    steps: int
+    first_events: int
+    first_steps: int
+    state_bytes: int
+    own_seconds: float
+    """The time in a step that this processor needs for the strategy itself, such as for compression."""
+
+    def step_seconds(self, compute_seconds: float, link: Link) -> float:
+        """Returns the mean time of a step, once rounds follow each other."""
+        whole, first = (replay(events, compute_seconds, link) for events in (self.events, self.events[: self.first_events]))
+        return (whole - first) / (self.steps - self.first_steps)
+
+    def link_seconds(self, link: Link) -> float:
+        return sum(map(link.seconds, self.sent)) / (self.steps - self.first_steps)
+
+    @property
+    def wire_bytes(self) -> float:
+        return sum(message.wire_bytes for message in self.sent) / (self.steps - self.first_steps)
+
+    def scaled(self, size: float, bytes_sent: float) -> Rehearsal:
+        """Returns that of a model which is ``size`` times as large, and sends ``bytes_sent`` times as much."""
+        events = (
+            each._replace(wire_bytes=round(each.wire_bytes * bytes_sent)) if isinstance(each, Send) else each
+            for each in self.events
+        )
+        return self._replace(
+            events=tuple(events), state_bytes=round(self.state_bytes * size), own_seconds=self.own_seconds * size
+        )
+
+    @property
+    def sent(self) -> list[Send]:
+        return [event for event in self.events[self.first_events :] if isinstance(event, Send)]
+
+
+def stand_in(layout: Layout) -> Layout:
+    """Returns the layout with which to rehearse for a model: its own, if that is small."""
+    numel = STAND_IN_WIDTH**2
+    if layout.numel <= STAND_IN_LAYERS * numel:
+        return layout
+    units = (Unit(f"layers.{each}.weight", (STAND_IN_WIDTH,) * 2, each * numel) for each in range(STAND_IN_LAYERS))
+    return Layout(tuple(units), STAND_IN_LAYERS * numel)
+
+
+@torch.no_grad()
+def rehearse(
+    strategy: Strategy,
+    x: Tensor,
+    layout: Layout,
+    num_workers: int,
+    size: float = 1.0,
+    has_adam: bool = False,
+    is_sharded: bool = False,
+) -> Rehearsal:
+    """Runs a new strategy for a few rounds from the parameters ``x [1, d]``, which it moves at random.
+
+    DDP's buckets are those of a model that is ``size`` times as large. A sharded worker exchanges its gradients after backward.
+    """
+    stage = Stage(num_workers)
+    strategy.begin(x, layout, stage)
+    if has_adam and isinstance(strategy, ThinLink):
+        strategy.expect_adams_steps()
+    gradients = torch.randn_like(x) * 1e-3
+    ends, clock = [], [time.thread_time()]  # which stands still while others use the processor
+    for _ in range(ROUNDS * strategy.period):
+        if strategy.gradients_due:
+            _reduce(strategy, gradients, stage, size, 0.0 if is_sharded else BACKWARD_SHARE)
+        else:
+            stage.events.append(Compute(1.0))
+        if strategy.before_step():
+            if strategy.exchange_due:  # rounds may have hundreds of steps
+                x.sub_(gradients)
+            strategy.after_step()
+        ends.append(len(stage.events))
+        clock.append(time.thread_time())
+    state = sum(part.nbytes for part in (strategy.shared | strategy.local).values())
+    first = strategy.period
+    own_seconds = (clock[-1] - clock[first]) / (len(ends) - first)
+    return Rehearsal(tuple(stage.events), len(ends), ends[first - 1], first, state, own_seconds)
+
+
+def _reduce(strategy: Strategy, gradients: Tensor, stage: Stage, size: float, overlap: float) -> None:
+    """Exchanges gradients as DDP does: each bucket is sent while backward computes the next one, in ``overlap`` of a step."""
+    stage.events.append(Compute(1 - overlap))
+    lane = next((each for each in rounds_of(strategy).gradient_lanes if len(each.rows)), stage)
+    flights = []
+    for units in buckets(strategy.layout.units, size):
+        parts = [unit.flat(gradients) for unit in units]
+        stage.events.append(Compute(overlap * sum(unit.numel for unit in units) / strategy.layout.numel))
+        if strategy.gradients is None:
+            flights.append(lane.start(lane.mean, torch.cat(parts, dim=1)))
+        else:
+            flights.append(strategy.gradients.start(strategy.reduce, units, parts))
+    for flight in flights:
+        flight.take()
+
+
+def buckets(units: Sequence[Unit], size: float = 1.0) -> list[list[Unit]]:
+    """Divides parameters as DDP does, the last ones first."""
+    found: list[list[Unit]] = [[]]
+    for unit in reversed(units):
+        full = 4 * size * sum(each.numel for each in found[-1]) >= (FIRST_BUCKET if len(found) == 1 else BUCKET)
+        found += [[]] if full else []
+        found[-1].append(unit)
+    return found
+
+
+HOPS: Mapping[str, Callable[[int], int]] = {
+    "mean": lambda size: 2 * (size - 1),
+    "broadcast": lambda size: (size - 1).bit_length(),
+}
+"""Messages of a primitive that wait for each other; one where it is not named."""
+
+
+class Stage(AbsentLane):
+    """A world with one worker, whose peers are taken to do and to send the same. Every exchange becomes an event."""
+
+    exchange_by_rows = World.exchange_by_rows
+
+    def __init__(self, size: int, events: list[Event] | None = None, numbers: count[int] | None = None) -> None:
+        super().__init__(size)
+        self.ids = self.positions = self.rows = torch.tensor([0])
+        self.events: list[Event] = [] if events is None else events
+        self._numbers, self._hops, self._inside = numbers or count(), 0, False
+
+    def lane(self, name: str, ranks: Sequence[int] | None = None, in_step: bool = False) -> Lane:
+        members = members_of(ranks, self.size)
+        return Stage(len(members), self.events, self._numbers) if 0 in members else AbsentLane(len(members))
+
+    def start(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
+        sent, self._hops, self._inside = self.traffic.wire_bytes, 0, True
+        flight = Noted(self.traffic, job, arguments)
+        flight.number, flight.events = next(self._numbers), self.events
+        flight.run()
+        self._inside = False
+        self.events.append(Send(flight.number, self.traffic.wire_bytes - sent, self._hops))
+        return flight
+
+    def _call(self, name: str, x: Tensor, wire_bytes: int | None, primitive: Callable[[Tensor], Tensor]) -> Tensor:
+        """A primitive that is called outside a job is waited for at once."""
+        call = super()._call
+        if not self._inside:
+            return self.start(call, name, x, wire_bytes, primitive).take()
+        self._hops += HOPS[name](self.size) if name in HOPS else bool(wire_bytes)
+        return call(name, x, wire_bytes, primitive)
+
+    def _exchange(self, x: Tensor, senders: Tensor, receivers: list[int]) -> Tensor:
+        return x[:, None].expand(1, senders.shape[1], *x.shape[1:]).clone()
+
+
+class Noted(InFlight):
+    """An exchange that notes when its result is needed."""
+
+    number: int
+    events: list[Event]
+
+    def take(self) -> Any:
+        self.events.append(Wait(self.number))
+        return super().take()

@@ -1,0 +1,85 @@
+"""The small problem on which the checks train, and the comparison of their results."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from disttrain.hub.protocol.messages import RunTerms
+from disttrain.hub.store.joining import OwnHub, new_line, open_store
+
+WIDTH, STEPS = 32, 48
+LOSS_TOLERANCE = 0.1
+"""Signs and AdamW turn a last bit into other weights within some steps. So only the losses can be compared, by this ratio."""
+
+
+class Mismatch(Exception):
+    """A check has run, and its result is wrong."""
+
+
+def network(device: torch.device) -> nn.Module:
+    """Returns the same weights on every device, and in every thread."""
+    module = nn.Sequential(nn.Linear(WIDTH, 4 * WIDTH), nn.Tanh(), nn.Linear(4 * WIDTH, WIDTH))
+    generator = torch.Generator().manual_seed(0)
+    for parameter in module.parameters():
+        nn.init.uniform_(parameter, -0.1, 0.1, generator=generator)
+    return module.to(device)
+
+
+def samples(seed: int, number: int = 32) -> Tensor:
+    return torch.randn(number, WIDTH, generator=torch.Generator().manual_seed(seed), device="cpu")
+
+
+def loss_of(model: nn.Module, inputs: Tensor) -> Tensor:
+    inputs = inputs.to(next(model.parameters()).device)
+    return (model(inputs).float() - inputs.flip(1)).square().mean()
+
+
+def make_step(model: nn.Module, optimizer: Optimizer, seed: int, scaler: torch.amp.GradScaler | None = None) -> None:
+    """With a ``scaler``, it computes in float16."""
+    device = next(model.parameters()).device.type
+    scaler = scaler or torch.amp.GradScaler(device, enabled=False)
+    with torch.autocast(device, torch.float16, enabled=scaler.is_enabled()):
+        loss = loss_of(model, samples(seed))
+    scaler.scale(loss).backward()  # type: ignore[no-untyped-call]
+    scaler.step(optimizer)
+    scaler.update()
+    optimizer.zero_grad()
+
+
+@torch.no_grad()
+def held_out_loss(model: nn.Module) -> float:
+    return float(loss_of(model, samples(2**31, 512)))
+
+
+def weights_of(model: nn.Module) -> Tensor:
+    return torch.cat([each.detach().flatten() for each in model.parameters()]).cpu()
+
+
+def distance(one: Tensor, other: Tensor) -> float:
+    """Returns the largest difference, relative to the largest entry."""
+    return float((one - other).abs().max() / other.abs().max())
+
+
+def same_loss(here: float, on_the_cpu: float, tolerance: float = LOSS_TOLERANCE) -> str:
+    """Returns the line of a check whose losses agree. Raises otherwise."""
+    line = f"loss {here:.4f}, on the CPU {on_the_cpu:.4f}"
+    if not abs(here - on_the_cpu) <= tolerance * on_the_cpu:
+        raise Mismatch(line)
+    return line
+
+
+@contextmanager
+def line_of_a_run(folder: Path, min_workers: int = 1) -> Iterator[str]:
+    """Serves a hub on the loopback, with one empty run."""
+    hub = OwnHub("127.0.0.1", folder)
+    try:
+        line = new_line(hub.address)
+        with open_store(line) as store:
+            store.create("terms", RunTerms(least=min_workers).encode())
+        yield line.text()
+    finally:
+        hub.close()

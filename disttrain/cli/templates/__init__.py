@@ -1,0 +1,80 @@
+"""The files that ``disttrain init`` writes, so that nobody needs a checkout to begin."""
+
+import os
+import sys
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from disttrain.cli.templates.example_data import conversations, conversations_of, pairs
+from disttrain.core.errors import UserError, did_you_mean
+
+FILES = Path(__file__).with_name("files")
+
+
+class Template(NamedTuple):
+    source: str
+    """The file or folder below :data:`FILES`; the copy has its last name."""
+    next_command: str
+    data: tuple[str, ...] = ()
+
+
+OF_SITES = ("east.jsonl", "north.jsonl", "south.jsonl")
+TEMPLATES = {
+    "quickstart": Template("configs/quickstart.yaml", "disttrain train quickstart.yaml --workers 2"),
+    "finetune": Template("finetune.yaml", "disttrain train finetune.yaml --workers 2", ("conversations.jsonl.gz",)),
+    "preference": Template("preference.yaml", "disttrain train preference.yaml --workers 2", ("pairs.jsonl.gz",)),
+    "trainer": Template("trainer.py", "torchrun --nproc-per-node 2 trainer.py", ("conversations.jsonl.gz",)),
+    "federated": Template("study.yaml", "disttrain federated study.yaml", OF_SITES),
+    "configs": Template("configs", "disttrain train configs/quickstart.yaml --workers 2 strategy.name=auto"),
+    "launchers": Template("launchers", "edit the file for your cluster; its first lines say how to start it"),
+}
+DATA: dict[str, Callable[[], bytes]] = {"conversations.jsonl.gz": conversations, "pairs.jsonl.gz": pairs}
+DATA |= {name: partial(conversations_of, site, len(OF_SITES)) for site, name in enumerate(OF_SITES)}
+
+
+def write_template(name: str, folder: Path) -> None:
+    """Writes a template into ``folder``, and its example of data unless a file of that name is there."""
+    if name not in TEMPLATES:
+        raise UserError(f"there is no template {name!r}; {did_you_mean(name, TEMPLATES)}there are: {', '.join(TEMPLATES)}")
+    template = TEMPLATES[name]
+    source = FILES / template.source
+    target = folder / source.name
+    if os.path.lexists(target):
+        raise UserError(f"{target} exists already, and is not overwritten: rename it, or go to another folder")
+    try:
+        _copy(source, target)
+        print(f"written {target}")
+        for file in template.data:
+            _write_data(folder / file)
+    except PermissionError as error:
+        raise UserError(f"{error.filename} cannot be written: go to a folder of your own") from None
+    print(f"next: {template.next_command}")
+
+
+def _copy(source: Path, target: Path) -> None:
+    """Copies contents alone: an installed package's files may be read-only."""
+    if source.is_file():
+        target.write_bytes(source.read_bytes())
+    elif source.name != "__pycache__":
+        target.mkdir()
+        for inner in source.iterdir():
+            _copy(inner, target / inner.name)
+
+
+def _write_data(path: Path) -> None:
+    if os.path.lexists(path):
+        print(f"kept {path}, which exists already")
+    else:
+        path.write_bytes(DATA[path.name]())
+        print(f"written {path}, a small example of data")
+
+
+def own_or_example(path: str) -> str:
+    """Returns ``path``, or the installed example if it names one, as the docs' ``configs/ddp.yaml`` does, and is not here."""
+    example = FILES / path
+    if not path.startswith("configs/") or os.path.lexists("configs") or not example.is_file():
+        return path
+    print(f"note: there is no folder configs here, so {path} is the example that comes with disttrain", file=sys.stderr)
+    return str(example)

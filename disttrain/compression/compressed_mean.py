@@ -1,0 +1,476 @@
+"""The workers' mean, compressed, with error feedback: for gradients in every step, or for deltas after a round.
+
+Three independent parts meet in a :class:`CompressedMean`. The feedback adds to a vector what was left out before. The
+exchange lets the compressor encode it, sends the payload, and averages all workers' payloads. Then the feedback keeps what the
+payload left out. Every worker sees the same payloads or means, so the results are bitwise equal on all workers without any
+comparison.
+
+Workers may count by their work; see `worlds/weighing.py`. Where vectors are scaled first, an error keeps the weight of its own
+exchange, and nothing is ever lost. Where the work rides with the payload, an error counts with the weight of the exchange that
+sends it. So a weight that changes by Δw moves the sum of all means by Δw times that one error. At a weight of zero, it waits.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from itertools import accumulate
+from typing import Literal, NamedTuple
+
+import torch
+from pydantic import ValidationInfo, field_validator
+from torch import Tensor
+
+from disttrain.compression.base import Compressor
+from disttrain.compression.codecs import by_shape
+from disttrain.compression.error_feedback import EF14, Exchanged, Feedback, NoFeedback
+from disttrain.compression.estimates import Estimates
+from disttrain.compression.power_sgd import PowerSGD
+from disttrain.compression.quantize import Int8
+from disttrain.compression.reducers import SERVER_ERROR, AllReduce, Exchange, Gather, Proposal, TwoPhase, cut, part_of
+from disttrain.compression.vector_passes import fill_, fresh_zeros, in_pieces, is_at_least, is_zero, piece_entries
+from disttrain.compression.zeros import at_rest
+from disttrain.core import random
+from disttrain.core.component import Config
+from disttrain.core.parameters import Layout, Unit
+from disttrain.worlds.messages import PLAIN, Attendance, Header
+from disttrain.worlds.weighing import Weights
+from disttrain.worlds.world import World
+
+ReducerName = Literal["auto", "gather", "two_phase", "all_reduce"]
+States = dict[str, Tensor]
+CHANGED = 2.0**-100
+"""An error that is lost in every sum but that with zero. It marks an entry that has changed, and may be back where it was."""
+
+
+class Means(NamedTuple):
+    """The result of a compressed exchange."""
+
+    vectors: list[Tensor]
+    """``[1, d_unit]`` for each parameter."""
+    finite: Tensor
+    """A boolean: whether all vectors on all workers were finite."""
+    attendance: Attendance
+
+
+class Memory:
+    """The states of error feedback, twice: as they are, and as they will be after the step.
+
+    A step may prove non-finite after parts of it were exchanged. So all new states are written beside the old ones, and the two
+    are swapped when every worker's payloads have turned out to be finite. With ``in_place``, no step can be dropped, so one copy
+    is enough.
+
+    ``now`` has a tensor ``[rows, entries]`` for each kind of state, with all parameters in the layout's order. ``sizes`` are the
+    entries that each parameter has in it. A kind has a row for each worker that lives here, or one for all.
+    """
+
+    def __init__(
+        self, layout: Layout, sizes: Sequence[Mapping[str, int]], rows: Mapping[str, int], like: Tensor, in_place: bool
+    ) -> None:
+        self._places: dict[str, dict[str, slice]] = {}
+        ends = dict.fromkeys(rows, 0)
+        for unit, entries in zip(layout.units, sizes, strict=True):
+            self._places[unit.name] = {kind: slice(ends[kind], ends[kind] + number) for kind, number in entries.items()}
+            ends |= {kind: place.stop for kind, place in self._places[unit.name].items()}
+        self.now = {kind: like.new_zeros(rows[kind], end) for kind, end in ends.items()}
+        self._next = self.now if in_place else {kind: torch.zeros_like(states) for kind, states in self.now.items()}
+
+    def of(self, unit: Unit) -> States:
+        """One parameter's states: views ``[rows, entries]`` by kind."""
+        return self._views(unit, self.now)
+
+    def stacked(self, units: Sequence[Unit]) -> tuple[States, States]:
+        """The states now and after the step of parameters of one shape: ``[c, rows, entries]`` by kind.
+
+        If there are several, these are copies; :meth:`write` stores the new ones.
+        """
+        now = self._stacked(units, self.now)
+        return now, now if self._next is self.now else self._stacked(units, self._next)
+
+    def write(self, units: Sequence[Unit], new: Mapping[str, Tensor]) -> None:
+        if len(units) > 1:
+            own = [self._views(unit, self._next) for unit in units]
+            for kind, states in new.items():
+                torch._foreach_copy_([each[kind] for each in own], list(states))
+
+    def keep(self, unit: Unit) -> None:
+        """Leaves this parameter's states as they are in this step."""
+        for kind, state in self._views(unit, self._next).items():
+            state.copy_(self.of(unit)[kind])
+
+    def keep_kinds(self, kinds: Sequence[str], rows: int | slice = slice(None)) -> None:
+        """Leaves the states of these kinds as they are in this step."""
+        for kind in kinds:
+            self._next[kind][rows] = self.now[kind][rows]
+
+    def _stacked(self, units: Sequence[Unit], states: States) -> States:
+        views = [self._views(unit, states) for unit in units]
+        return {kind: stack([each[kind] for each in views]) for kind in views[0]}
+
+    def _views(self, unit: Unit, states: States) -> States:
+        return {kind: states[kind][:, place] for kind, place in self._places[unit.name].items()}
+
+    def advance(self) -> None:
+        self.now, self._next = self._next, self.now
+
+
+class CompressedMean:
+    """Averages the vectors of all workers in compressed form. It keeps the states of error feedback."""
+
+    def __init__(self, config: "CompressedMeanConfig") -> None:
+        self.compressor, self.mean_compressor, self.reducer_name = config.compressor, config.mean_compressor, config.reducer
+        self.feedback = config.feedback.fitted_to(config.compressor)
+        self.holds_errors = isinstance(self.feedback, EF14) and not self.compressor.has_level_zero
+        """Whether the error of an entry that a worker no longer changes waits until it does again. Otherwise odd levels would
+        move the entry to and fro for ever. Disable it for exchanges that are to send nothing but errors."""
+
+    def begin(
+        self,
+        layout: Layout,
+        world: World,
+        dtype: torch.dtype,
+        device: torch.device,
+        seed: int,
+        may_drop: bool = True,
+        whole: Layout | None = None,
+    ) -> None:
+        """Lays out the parameters' states, and chooses the exchange. Vectors have at most the precision of ``dtype``.
+
+        With ``may_drop``, the caller may leave out :meth:`advance` after an exchange, as if there had been none. If ``layout``
+        may have only some of a worker's parameters, ``whole`` has all.
+        """
+        self.layout, self.world, self.seed = layout, world, seed
+        self._whole = whole or layout
+        self._is_relayed = world.elastic or world.part.is_joined  # by a store, or by the leader of a sharded worker
+        reducer = self.reducer_name
+        if self._is_relayed and reducer == "auto" and not self.compressor.is_linear:
+            reducer = "gather"  # two phases would divide states among workers
+        self.exchange = self.exchange_for(layout.units, world.size, reducer)
+        like = torch.empty(0, dtype=torch.promote_types(dtype, torch.float32), device=device)
+        self.local_kinds = self.feedback.local + self.exchange.local
+        rows = dict.fromkeys(self.local_kinds, len(world.ids)) | dict.fromkeys(self.feedback.shared + self.exchange.shared, 1)
+        own = self.feedback.local + self.feedback.shared
+        sizes = [dict.fromkeys(own, unit.numel) | dict(self.exchange.sizes(unit, world.size)) for unit in layout.units]
+        keeps_old = may_drop or self.copies_of_errors(world) > 1
+        in_place = not keeps_old and isinstance(self.feedback, EF14)  # which reads an error before it writes the new one
+        self._estimates = Estimates(world.ids) if self.feedback.means and world.elastic else None
+        self.memory = Memory(layout, sizes, rows, like, in_place)
+        self.exchanges = torch.zeros(1, 1, dtype=torch.int64, device="cpu")  # that were committed
+        self._numbers = {unit.name: number for each in (layout, self._whole) for number, unit in enumerate(each.units)}
+        for unit in layout.units:
+            self.exchange.start(self._numbers[unit.name], self.memory.of(unit), seed)
+
+    @staticmethod
+    def copies_of_errors(world: World) -> int:
+        """A worker that may be left out of an exchange needs its earlier errors until it knows."""
+        return 2 if world.elastic else 1
+
+    def exchange_for(self, units: Sequence[Unit], num_workers: int, reducer: ReducerName = "auto") -> Exchange:
+        """Returns the exchange of that name; for ``auto`` the simpler one, unless the other saves bytes."""
+        if isinstance(self.compressor, PowerSGD):
+            return self.compressor
+        if reducer == "all_reduce" or (reducer == "auto" and self.compressor.is_linear):
+            return AllReduce()
+        two_phase = TwoPhase(self.compressor, self.mean_compressor, remembers=not isinstance(self.feedback, NoFeedback))
+        gather = Gather(self.compressor)
+        saves = two_phase.wire_bytes(units, num_workers) < 0.95 * gather.wire_bytes(units, num_workers)  # worth compressing twice
+        return two_phase if reducer == "two_phase" or (reducer == "auto" and saves) else gather
+
+    # --- an exchange -------------------------------------------------------------------------------------------------
+
+    def compress(
+        self,
+        lane: World,
+        units: Sequence[Unit],
+        vectors: Sequence[Tensor],
+        may_be_unused: bool = False,
+        into: Tensor | None = None,
+    ) -> tuple[list[Tensor], Tensor]:
+        """Returns the means of vectors that count equally, and whether all were finite: see :meth:`exchange_update`."""
+        return self.exchange_update(lane, units, vectors, PLAIN, may_be_unused, into)[:2]
+
+    def exchange_update(
+        self,
+        lane: World,
+        units: Sequence[Unit],
+        vectors: Sequence[Tensor],
+        header: Header = PLAIN,
+        may_be_unused: bool = False,
+        into: Tensor | None = None,
+    ) -> Means:
+        """Returns the compressed means of ``vectors [L, d_unit]``. The states change when :meth:`advance` is called.
+
+        With ``into [1, d]``, which is zero, the means are written to their units' places there. That saves memory.
+
+        With ``may_be_unused``, a parameter whose vectors are zero on all workers gets a mean of zero, and its states stay as they
+        are: DDP gives it no gradient, so the optimizer would never see what was sent.
+        """
+        scales = None
+        if header.update is not None and self._estimates is not None:
+            header = header._replace(update=header.update._replace(changed_rows=self._estimates.changed_rows(header.work)))
+        if not self._lets_work_ride:
+            scales, header = lane.weigh(header.work), header._replace(work=None)
+            vectors = [scales.scaled(x, lane.positions) for x in vectors]
+        groups = alike(units, vectors)
+        used = _are_used(lane, groups) if may_be_unused and not self._is_relayed else {}
+        proposals = [self._propose(*group, into) for group in groups]
+        means, finite, attendance = dict[str, Tensor](), [], lane.everybody(Weights(lane.size))
+        for (together, x), proposal, result in zip(groups, proposals, self.exchange.run(lane, proposals, header), strict=True):
+            attendance = result.attendance or attendance
+            if not attendance.contributors:
+                return self._without_a_mean(vectors, attendance)
+            if not self.feedback.means and (idle := attendance.weights.idle_rows(header.work)):
+                result = _without_idle(result, x, idle)
+            mean = self.feedback.commit(result, proposal.old, proposal.new)
+            self.memory.write(together, proposal.new)
+            finite.append(result.finite)
+            for unit, each in zip(together, mean, strict=True):
+                means[unit.name] = each if into is None or mean is proposal.into else unit.flat(into).copy_(each)
+        for unit in units:
+            if not used.get(unit.name, True):
+                self.memory.keep(unit)
+                means[unit.name].zero_()
+        attendance = attendance if scales is None else replace(attendance, weights=scales)
+        return Means([means[unit.name] for unit in units], torch.stack(finite).all(), attendance)
+
+    def _without_a_mean(self, vectors: Sequence[Tensor], attendance: Attendance) -> Means:
+        """Ends an exchange in which nobody has counted, so that :meth:`advance` changes no state."""
+        self.memory.keep_kinds(list(self.memory.now))
+        return Means([fresh_zeros(x[:1]) for x in vectors], torch.tensor(True, device="cpu"), attendance)
+
+    @property
+    def _lets_work_ride(self) -> bool:
+        """False for estimates, as EF21 has them, among fixed workers: their mean would be wrong after a change of weights."""
+        is_gathered = self._is_relayed or isinstance(self.exchange, Gather)
+        return self.world.elastic or (is_gathered and not self.feedback.shared)
+
+    def average(self, lane: World, units: Sequence[Unit], vectors: Sequence[Tensor]) -> tuple[list[Tensor], Tensor]:
+        """Returns the plain means of vectors that count equally, and whether all were finite: see :meth:`exchange_plainly`."""
+        return self.exchange_plainly(lane, units, vectors)[:2]
+
+    def exchange_plainly(self, lane: World, units: Sequence[Unit], vectors: Sequence[Tensor], header: Header = PLAIN) -> Means:
+        """Like :meth:`exchange_update`, without compression. The feedback's states begin from these means."""
+        given, order = dict(zip(units, vectors, strict=True)), list(units)
+        if self._is_relayed:  # which takes a message apart by parameters
+            order = [units[number] for numbers in by_shape(units) for number in numbers]
+        proposals = [Proposal(unit, given[unit][None], *self.memory.stacked([unit])) for unit in order]
+        exchanged = dict(zip(order, AllReduce().run(lane, proposals, header), strict=True))
+        for proposal in proposals:
+            self.memory.keep(proposal.unit)  # the exchange's own states
+            self.feedback.start(proposal.x, exchanged[proposal.unit].mean, proposal.new)
+        attendance = exchanged[units[0]].attendance
+        assert attendance is not None
+        if not attendance.contributors:
+            return self._without_a_mean(vectors, attendance)
+        finite = torch.stack([each.finite for each in exchanged.values()]).all()
+        return Means([exchanged[unit].mean[0].clone() for unit in units], finite, attendance)
+
+    def advance(self, left_out: bool | Sequence[int] = False) -> None:
+        """Commits the exchange. Rows that were ``left_out`` of it (True: all) have sent nothing, so their own states stay."""
+        for rows in [slice(None)] * left_out if isinstance(left_out, bool) else left_out:
+            self.memory.keep_kinds(self.local_kinds, rows)
+        self.memory.advance()
+        self.exchanges += 1
+
+    def commit(self, header: Header, attendance: Attendance) -> None:
+        """Commits an exchange with this header, and keeps estimates right if its contributors are not those of the last one."""
+        if self._estimates is None:
+            self.advance(attendance.left_out)
+            return
+        is_the_first = not int(self.exchanges)
+        absent = sorted({*attendance.left_out, *attendance.weights.idle_rows(header.work)})
+        self.advance(absent)
+        for row in self._estimates.stale_after(header.work, attendance, absent, is_the_first):
+            self._take_the_shared_estimate(row)
+
+    def lose_estimates(self, row: int) -> None:
+        """Notes that a worker's own estimate is gone, or does not belong to the shared one any more."""
+        if self._estimates is not None:
+            self._take_the_shared_estimate(row)
+            self._estimates.last[row] = 0
+
+    def _take_the_shared_estimate(self, row: int) -> None:
+        states = self.memory.now
+        for own, shared in self.feedback.means.items():
+            states[own][row] = states[shared][0]
+
+    @property
+    def shows_deltas(self) -> bool:
+        """Whether each worker's message can be decoded alone."""
+        return isinstance(self.exchange, Gather | AllReduce)
+
+    def _propose(self, units: Sequence[Unit], x: Tensor, into: Tensor | None) -> Proposal:
+        old, new = self.memory.stacked(units)
+        keys = None
+        if self.compressor.is_random:
+            numbers = [self._numbers[unit.name] for unit in units]
+            own = [draw_keys(self.seed, number, int(self.exchanges), self.world.ids) for number in numbers]
+            keys = torch.stack(own).to(x.device, non_blocking=True)
+        place = None if into is None or len(units) > 1 else units[0].flat(into)[None]
+        hold_back = partial(_without_resting, x, units[0].shape) if self.holds_errors else None
+        return Proposal(units[0], self.feedback.propose(x, old, new), old, new, keys, place, hold_back)
+
+    # --- states ------------------------------------------------------------------------------------------------------
+
+    @property
+    def shared(self) -> States:
+        kinds = {kind: states for kind, states in self.memory.now.items() if kind not in self.local_kinds}
+        return kinds | {"exchanges": self.exchanges}
+
+    @property
+    def local(self) -> States:
+        last = {} if self._estimates is None else {"last_exchange": self._estimates.last}
+        return {kind: self.memory.now[kind] for kind in self.local_kinds} | last
+
+    def note_changes(self, x: Tensor) -> None:
+        """Notes which entries of ``x [L, d]`` are not zero, before the first exchange. Afterwards their errors show that.
+
+        A change that later steps happen to cancel is then not taken for a frozen entry, which would cost its block precision.
+        """
+        for unit in self.layout.units if self.holds_errors else ():
+            fill_(self.memory.of(unit)["error"], ~is_zero(unit.flat(x)), CHANGED)
+
+    def forget_errors(self) -> None:
+        """Drops all that this process's workers still owe, but not the knowledge of which entries they have changed."""
+        for kind in self.local_kinds:
+            self.memory.now[kind].ne_(0).mul_(CHANGED if self.holds_errors and kind == "error" else 0.0)
+
+    def adopt(self, saved: Sequence[Mapping[str, Tensor]]) -> None:
+        """Begins with the mean of the states that another number of workers had; the result depends on nothing else of them."""
+        for kind in self.feedback.local:
+            mean = self.feedback.means.get(kind)
+            everybody = torch.stack([each[kind][0] for each in saved]).mean(0) if mean is None else self.memory.now[mean]
+            self.memory.now[kind].copy_(everybody)
+        if SERVER_ERROR not in saved[0] or self.feedback.means:
+            return  # estimates that begin as their mean have no such error
+        sizes = [part_of(unit, len(saved)) for unit in self.layout.units]
+        by_unit = zip(*(each[SERVER_ERROR][0].split(sizes) for each in saved), strict=True)
+        for unit, parts in zip(self.layout.units, by_unit, strict=True):
+            state, whole = self.memory.of(unit), torch.cat(parts)[: unit.numel]
+            if SERVER_ERROR in state:
+                state[SERVER_ERROR].copy_(cut(whole, self.world.size)[self.world.positions])
+            else:  # payloads are gathered now: every worker adds it to its own error
+                state["error"].add_(whole.to(state["error"].device))
+
+    # --- what it costs -----------------------------------------------------------------------------------------------
+
+    @property
+    def wire_bytes(self) -> int:
+        size = 2 if self.world.elastic else self.world.size  # through a store, a payload is sent once
+        return self.exchange.wire_bytes(self._whole.units, size)
+
+    @property
+    def description(self) -> str:
+        how: dict[type, str] = {TwoPhase: ", averaged in two phases"}
+        if self.mean_compressor != self.compressor:
+            how[TwoPhase] += f", the second by {self.mean_compressor}"
+        kept = "" if isinstance(self.feedback, NoFeedback) else f", what that leaves out is sent later ({self.feedback.name})"
+        return f"compressed by {self.compressor}{how.get(type(self.exchange), '')}{kept}"
+
+
+def draw_keys(seed: int, parameter: int, exchange: int, workers: Tensor) -> Tensor:
+    """The keys ``[L]`` for one parameter in one exchange, by their numbers; ``workers [L]`` are numbered in the whole run."""
+    return random.key(random.key(seed, random.Stream.COMPRESSION, parameter), random.Stream.COMPRESSION, exchange, workers)
+
+
+ALONE = {"cpu": 2**16}
+"""Parameters with more entries are compressed alone. A copy into a stack would take longer than it saves; not so on a GPU."""
+Group = tuple[list[Unit], Tensor]
+"""c parameters of one shape, and their vectors ``[c, L, d]``."""
+
+
+def alike(units: Sequence[Unit], vectors: Sequence[Tensor]) -> list[Group]:
+    """Stacks the vectors that are compressed together. The groups have the order of a message."""
+    shapes = by_shape(units)
+    stackable = _stackable([number for numbers in shapes if len(numbers) > 1 for number in numbers], vectors)
+    groups: list[list[int]] = []
+    for numbers in shapes:
+        count = max(1, len(stackable.intersection(numbers)))
+        groups += [numbers[:count], *([number] for number in numbers[count:])]
+    return [([units[n] for n in numbers], stack([vectors[n] for n in numbers])) for numbers in groups]
+
+
+def _stackable(numbers: Sequence[int], vectors: Sequence[Tensor]) -> set[int]:
+    """Chooses which of these vectors may be copied into stacks.
+
+    On a GPU every stack saves launches. But the copies of all vectors and their states live until the exchange ends. So the
+    smallest vectors are stacked, and no more of them than fill one piece.
+    """
+    like = vectors[0]
+    if (most := ALONE.get(like.device.type)) is not None:
+        return {number for number in numbers if vectors[number].numel() <= most}
+    ascending = sorted(numbers, key=lambda number: vectors[number].numel())
+    totals = accumulate(vectors[number].numel() for number in ascending)
+    return {number for number, total in zip(ascending, totals, strict=True) if total <= piece_entries(like)}
+
+
+def stack(parts: Sequence[Tensor]) -> Tensor:
+    """``torch.stack``, but a single part is not copied."""
+    return parts[0][None] if len(parts) == 1 else torch.stack(list(parts))
+
+
+def _without_resting(changes: Tensor, shape: tuple[int, ...], errors: Tensor) -> Tensor:
+    """Returns the ``errors [c, L, d]``, with zeros where a parameter's ``changes`` show that it is at rest."""
+    resting = at_rest(changes, shape)
+    if resting is None:
+        return errors
+    sent = fresh_zeros(errors)
+    in_pieces(_hold_back_, errors, resting, sent)
+    return sent
+
+
+def _hold_back_(errors: Tensor, resting: Tensor, sent: Tensor) -> None:
+    """Copies the ``errors`` to ``sent`` without those that are ``resting``, which lose their mark :data:`CHANGED`."""
+    fill_(sent.copy_(errors), resting, 0.0)
+    fill_(errors, resting & is_at_least(errors.abs().neg_(), -CHANGED), 0.0)
+
+
+def _without_idle(result: Exchanged, x: Tensor, idle: Sequence[int]) -> Exchanged:
+    """Takes the ``idle`` rows of ``x [c, L, d]`` for sent, in place of their payloads, which have counted for nothing."""
+
+    def add_own_(out: Tensor, scale: float) -> None:
+        waiting = [out[:, row].add(x[:, row], alpha=scale) for row in idle]
+        result.add_own_(out, scale=scale)
+        for row, each in zip(idle, waiting, strict=True):
+            out[:, row] = each
+
+    return replace(result, add_own_=add_own_)
+
+
+def _are_used(lane: World, groups: Sequence[Group]) -> dict[str, bool]:
+    """For each parameter, whether its vector had an entry other than zero on any worker."""
+    here = torch.cat([x.ne(0).any(-1) for _, x in groups]).float()
+    used: list[bool] = (lane.mean(here.T)[0] > 0).tolist()
+    return dict(zip([unit.name for units, _ in groups for unit in units], used, strict=True))
+
+
+class CompressedMeanConfig(Config):
+    compressor: Compressor = Int8()
+    """How vectors are compressed."""
+    feedback: Feedback = EF14()
+    """What happens to the part of a vector that compression leaves out."""
+    reducer: ReducerName = "auto"
+    """gather: every worker receives all payloads; two_phase: every worker averages one part, so that the bytes it sends do not
+    grow with the number of workers; all_reduce: for payloads that can be summed; auto: all_reduce if possible, two_phase if it
+    saves at least 5 % of the bytes, and otherwise gather."""
+
+    @property
+    def mean_compressor(self) -> Compressor:
+        """The compressor for the second of two phases."""
+        return self.compressor
+
+    @field_validator("feedback")
+    @classmethod
+    def _fits_the_compressor(cls, value: Feedback, info: ValidationInfo) -> Feedback:
+        if "compressor" in info.data:
+            value.fitted_to(info.data["compressor"])
+        return value
+
+    @field_validator("reducer")
+    @classmethod
+    def _can_reduce(cls, value: ReducerName, info: ValidationInfo) -> ReducerName:
+        compressor = info.data.get("compressor")
+        if isinstance(compressor, PowerSGD) and value not in ("auto", "all_reduce"):
+            raise ValueError(f"reducer {value} is not for PowerSGD, whose factors are averaged by all-reduce: take auto")
+        if value == "all_reduce" and compressor is not None and not compressor.is_linear:
+            raise ValueError(f"reducer all_reduce sums payloads, and those of {compressor.name} cannot be summed: take auto")
+        return value

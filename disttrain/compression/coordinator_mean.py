@@ -1,0 +1,172 @@
+"""A coordinator's mean of the sites' payloads, and the recipe by which it reads them.
+
+The mean has at least four bits for each entry, and as many as the payloads. What they leave out is added to the fragment's next
+mean: q = C(mean + e), e ← mean + e − q. Only the coordinator has e. A successor begins at zero, which loses one rounding error
+and no agreement. Plain floats are averaged exactly as sites would do it, unless the owner has chosen a mean of `robust_means.py`.
+
+Checks a recipe from a site that the coordinator does not trust, before anything is allocated for it.
+"""
+
+import math
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
+
+import numpy as np
+import psutil
+import torch
+from torch import Tensor
+
+from disttrain.compression.base import Cast, Compressor
+from disttrain.compression.quantize import Int8, LowBit
+from disttrain.compression.robust_means import PLAIN, MeanConfig, norms_of
+from disttrain.hub.protocol.guards import Payload
+from disttrain.hub.protocol.messages import Recipe
+from disttrain.worlds.messages import length_of
+from disttrain.worlds.weighing import Weights, norm_beside_work, without_work
+from disttrain.worlds.world import CPU
+
+MEMORY_SHARE = 1 / 4
+"""Neither a payload nor its decoded vectors may take more of this host's memory."""
+
+
+def can_average(recipe: Recipe, size: int) -> bool:
+    """Returns whether payloads of ``size`` bytes have this recipe, and fit into memory."""
+    decoded = sum(count * max(1, entries) for count, entries in recipe.vectors) * getattr(torch, recipe.dtype).itemsize
+    if not decoded or max(size, decoded) > MEMORY_SHARE * psutil.virtual_memory().total:
+        return False
+    size -= torch.float64.itemsize * recipe.has_work
+    if recipe.compressor is None:
+        return bool(size == decoded)
+    try:
+        compressor = Compressor.model_validate(recipe.compressor)
+        has_its_mean = Compressor.model_validate(recipe.mean_compressor) == compressor_of_mean(compressor)
+        return has_its_mean and size == sum(count * compressor.payload_bytes(entries) for count, entries in recipe.vectors)
+    except (ArithmeticError, RuntimeError, TypeError, ValueError):
+        return False
+
+
+OF_MEANS = (LowBit(bits=4), Int8(), Cast(dtype="bf16"), Cast(dtype="fp32"), Cast(dtype="fp64"))
+A_LARGE_VECTOR = 2**20
+MOST_STACKED = 2**22
+"""The entries of a mean that are computed at a time, unless one vector has more."""
+
+Runs = Sequence[tuple[int, int]]
+"""So many vectors in a row, of so many entries each."""
+
+
+def compressor_of_mean(compressor: Compressor) -> Compressor:
+    least = 0.9 * compressor.payload_bytes(A_LARGE_VECTOR)  # blocks may differ
+    return next((each for each in OF_MEANS if each.payload_bytes(A_LARGE_VECTOR) >= least), OF_MEANS[-1])
+
+
+def recipe_for(compressor: Compressor, sizes: Sequence[int], dtype: torch.dtype) -> Recipe | None:
+    """Describes a message of vectors with these ``sizes``. None for a user's own compressor, which no coordinator knows."""
+    if not type(compressor).__module__.startswith("disttrain.compression."):
+        return None
+    of_mean = compressor_of_mean(compressor)
+    return Recipe(
+        compressor=compressor.model_dump(mode="json"),
+        mean_compressor=of_mean.model_dump(mode="json"),
+        dtype=str(dtype).removeprefix("torch."),
+        vectors=tuple((len(list(run)), size) for size, run in groupby(sizes)),
+        mean_bytes=sum(map(of_mean.payload_bytes, sizes)),
+    )
+
+
+def by_vectors(messages: Tensor, runs: Runs, compressor: Compressor) -> list[Tensor]:
+    """Returns views ``[c, n, bytes]`` of ``messages [n, b]``, one for each run of c vectors."""
+    places = messages.split([count * compressor.payload_bytes(size) for count, size in runs], dim=-1)
+    return [place.unflatten(-1, (count, -1)).movedim(-2, 0) for place, (count, _) in zip(places, runs, strict=True)]
+
+
+class Averager:
+    """Makes the means of one fragment, on the CPU. Raises a ValueError if it does not know the recipe's compressors."""
+
+    def __init__(self, recipe: Recipe, config: MeanConfig = PLAIN) -> None:
+        self._config, self.is_robust = config, not config.is_plain
+        self._recipe, self._dtype = recipe, getattr(torch, recipe.dtype)
+        configs = recipe.compressor, recipe.mean_compressor
+        self._compressors = None if recipe.compressor is None else [Compressor.model_validate(each) for each in configs]
+        self._runs = [each for run in recipe.vectors for each in _portions(*run)]
+        self._errors: list[Tensor] = []
+        self._next_errors = self._errors
+
+    def norm_of(self, payload: Payload) -> float:
+        try:
+            message = self._rows([payload])[0]
+            return norm_beside_work(self._norm_of, message) if self._recipe.has_work else self._norm_of(message)
+        except IndexError:
+            return math.nan
+
+    def _norm_of(self, message: Tensor) -> float:
+        if self._compressors is None:
+            return length_of(message)
+        parts = zip(by_vectors(message[None], self._runs, self._compressors[0]), self._runs, strict=True)
+        return math.hypot(*(self._compressors[0].norm_of(part[:, 0], size) for part, (_, size) in parts))
+
+    def mean(self, payloads: Sequence[Payload]) -> tuple[Payload, Sequence[float] | None]:
+        rows, work = self._rows(payloads), None
+        if self._recipe.has_work:
+            rows, work = without_work(rows)
+        weights = Weights(len(rows)) if work is None else Weights.of(work)
+        if not self._config.is_plain:
+            mean = self._robust_mean(rows, work if work and any(work) else [1.0] * len(rows))
+        elif self._compressors is None:
+            mean = weights.mean_of(rows)
+        else:
+            mean = self._compressed(self._plain_means(rows, weights.shares))
+        return mean.flatten().view(torch.uint8).numpy().data, work and self._config.limited(work)
+
+    def commit(self) -> None:
+        self._errors = self._next_errors
+
+    def _plain_means(self, rows: Tensor, weights: Sequence[float] | None) -> Iterator[Tensor]:
+        assert self._compressors is not None
+        compressor = self._compressors[0]
+        for heard, run in zip(by_vectors(rows, self._runs, compressor), self._runs, strict=True):
+            mean = torch.zeros(run, dtype=self._dtype, device=CPU)
+            compressor.add_decoded_mean_(mean, heard, weights)
+            yield mean
+
+    def _robust_mean(self, rows: Tensor, work: Sequence[float]) -> Tensor:
+        if self._compressors is None:
+            return self._config.mean(rows, work)
+        norms = self._exact_norms(rows) if self._config.rule == "clipped" else None
+        parts = zip(self._decoded(rows), self._runs, strict=True)
+        return self._compressed(self._config.mean(part, work, norms).view(run) for part, run in parts)
+
+    def _exact_norms(self, rows: Tensor) -> list[float]:
+        """Decodes the payloads, for a compressor's own ``norm_of`` may only estimate."""
+        by_runs = [norms_of(part) for part in self._decoded(rows)]
+        return [math.hypot(*of_a_site) for of_a_site in zip(*by_runs, strict=True)]
+
+    def _decoded(self, rows: Tensor) -> Iterator[Tensor]:
+        """Yields ``[n, c · size]`` for each run of c vectors."""
+        assert self._compressors is not None
+        compressor = self._compressors[0]
+        for heard, (_, size) in zip(by_vectors(rows, self._runs, compressor), self._runs, strict=True):
+            yield compressor.decode(heard, size).to(self._dtype).transpose(0, 1).flatten(1)
+
+    def _compressed(self, means: Iterable[Tensor]) -> Tensor:
+        assert self._compressors is not None
+        of_mean = self._compressors[1]
+        payloads, self._next_errors = [], []
+        for number, mean in enumerate(means):
+            resting = mean == 0  # there an old error waits, or it would move an entry that no site changes any more
+            if self._errors:
+                mean += self._errors[number]
+            payloads.append(of_mean.encode(mean.masked_fill(resting, 0)))
+            of_mean.add_decoded_(mean, payloads[-1], -1.0)
+            self._next_errors.append(mean)
+        return torch.cat([each.flatten() for each in payloads])
+
+    def _rows(self, payloads: Sequence[Payload]) -> Tensor:
+        rows = torch.empty(len(payloads), len(payloads[0]), dtype=torch.uint8, device=CPU)
+        for row, payload in zip(rows.numpy(), payloads, strict=True):
+            row[:] = np.frombuffer(payload, dtype=np.uint8)
+        return rows.view(self._dtype) if self._compressors is None else rows
+
+
+def _portions(count: int, size: int) -> Runs:
+    most = max(1, MOST_STACKED // max(1, size))
+    return [(min(most, count - start), size) for start in range(0, count, most)]

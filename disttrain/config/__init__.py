@@ -1,8 +1,0 @@
-"""The config of a run: its schema, and how a file and the command line become one."""
-
-from disttrain.config.errors import ConfigError
-from disttrain.config.load import LoadedConfig, dump, load_config, show
-from disttrain.config.schema import RunConfig
-from disttrain.config.yaml import difference
-
-__all__ = ["ConfigError", "LoadedConfig", "RunConfig", "difference", "dump", "load_config", "show"]

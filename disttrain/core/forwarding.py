@@ -1,0 +1,175 @@
+"""The hooks by which programs written for earlier releases reach ``disttrain.legacy``, without today's code importing it.
+
+One import finder installs all of them. Each does nothing until something is missing or refused:
+
+- a module that does not exist, and a name that a module lacks, are looked up in ``legacy/names.py``;
+- a call in ``OLD_CALLS`` that fails gets a second try in ``legacy/calls.py``, which knows the old arguments;
+- a method or property in ``OLD_MEMBERS``, or an attribute to assign in ``OLD_CALLBACKS``, stands in ``legacy/members.py``;
+- a user's subclass of a class in ``OLD_PLUGINS`` that defines ``build`` is completed by ``legacy/calls.py``;
+- a user's strategy that defines members of a role is given that role by ``legacy/roles.py``;
+- a user's config of local updates that does not say what its settings do is completed by ``legacy/by_name.py``.
+
+Classes are named without their module, so that they can move.
+"""
+
+import sys
+from collections.abc import Callable, Sequence
+from functools import partial, wraps
+from importlib import import_module
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import ModuleType
+from typing import Any
+
+OLD_CALLS = {
+    "Config": ("__init__",),
+    "MatrixOptimizer": ("__init__",),
+    "Run": ("prepare", "shard"),
+    "EpochOrder": ("__init__",),
+    "Plm": ("__init__",),
+    "Topology": ("__init__",),
+    "Federation": ("__init__",),
+    "BatchedEngine": ("__init__",),
+}
+IN_THE_CONTEXT = (
+    "total_steps", "weights_have_16_bits", "parameters_abroad", "may_average_gradients", "may_be_late", "gradient_weights",
+    "loss_scale", "tell", "find_unused_parameters", "soundness", "step_timer",
+)  # fmt: skip
+OF_ROUNDS = (
+    "group_size", "sharded", "optional_state", "cadence", "lag", "steps_to_landing", "steps_in_rounds", "allow_for_skips",
+    "agrees_late", "agree_later", "gradient_lanes", "merge_lane", "ends_merged",
+)  # fmt: skip
+OLD_MEMBERS = {
+    "Strategy": (*OF_ROUNDS, "forward_only", "probe", "share_of_ddp", "buffer_policy", "counted_steps"),
+    "Run": ("resume", "let_newcomers_in", "is_behind", "pass_step"),
+    "Attachment": ("pace",),
+    "World": ("guard",),
+    "ElasticWorld": ("connect", "membership", "start", "begin_order", "meet_newcomers", "take_over", "wait_for_the_summary"),
+    "HuggingFaceConfig": ("in_transformers",),
+    "LoadedConfig": ("sets",),
+    "EpochOrder": ("batch_indices",),
+    "Topology": ("matrix", "degree", "links", "is_connected", "spectral_gap", "exact_after", "is_finite_time"),
+    "TopologyConfig": ("check_world",),
+    "StrategyConfig": ("check_survival",),
+    "Plan": ("batch_size", "momentum", "weight_decay", "clip_norm", "rounds"),
+    "AlgorithmConfig": ("build",),
+    "Compressor": ("build",),
+    "Feedback": ("build",),
+    "Objective": ("build",),
+}
+OLD_CALLBACKS = {"ElasticWorld": ("step", "anchor", "is_leaving", "take_progress", "on_record"), "Strategy": IN_THE_CONTEXT}
+OLD_PLUGINS = ("AlgorithmConfig", "Compressor", "Feedback", "Objective")
+
+
+def install() -> None:
+    if not any(isinstance(finder, _Finder) for finder in sys.meta_path):
+        sys.meta_path.insert(0, _Finder())
+
+
+def legacy(module: str) -> Any:
+    return import_module(f"disttrain.legacy.{module}")
+
+
+class _Finder:
+    def find_spec(self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if not name.startswith("disttrain.") or name.startswith("disttrain.legacy"):
+            return None
+        package = name.rpartition(".")[0]
+        if getattr(sys.modules.get(package), "__name__", package) != package:  # its files must not be loaded under two names
+            return legacy("finding").module_spec(name)
+        spec = PathFinder.find_spec(name, path)
+        if spec is None or spec.origin is None:  # a folder without __init__.py is what an old installation has left
+            return legacy("finding").module_spec(name) or spec
+        if type(spec.loader) is SourceFileLoader:
+            spec.loader = _Loader(name, spec.origin)
+        return spec
+
+
+class _Loader(SourceFileLoader):
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        _forward_names(module)
+        for name in vars(module).keys() & {*OLD_CALLS, *OLD_MEMBERS, "LocalUpdatesConfig"}:
+            if getattr(vars(module)[name], "__module__", None) == module.__name__:
+                _equip(vars(module)[name])
+
+
+def _forward_names(module: ModuleType) -> None:
+    own = vars(module).get("__getattr__")
+
+    def __getattr__(name: str) -> Any:  # noqa: N807
+        if own is not None:
+            try:
+                return own(name)
+            except AttributeError:
+                pass
+        return old_name(module, name)
+
+    vars(module)["__getattr__"] = __getattr__
+
+
+def old_name(module: ModuleType, name: str) -> Any:
+    """Returns what ``name`` was in ``module``. Raises an AttributeError if it was nothing."""
+    folders = vars(module).get("__path__")
+    if name.startswith("_") or (folders and PathFinder.find_spec(f"{module.__name__}.{name}", folders)):
+        raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")  # Python imports a submodule after this
+    return legacy("finding").attribute(module, name)
+
+
+def _equip(cls: type) -> None:
+    for name in OLD_CALLS.get(cls.__name__, ()):
+        setattr(cls, name, _with_second_try(getattr(cls, name), f"{cls.__name__}.{name}"))
+    for name in OLD_MEMBERS.get(cls.__name__, ()):
+        if name not in vars(cls):
+            setattr(cls, name, _OldMember(cls.__name__, name))
+    for name in OLD_CALLBACKS.get(cls.__name__, ()):
+        setattr(cls, name, _OldCallback(cls.__name__, name))
+    if cls.__name__ in OLD_PLUGINS:
+        cls.__pydantic_init_subclass__ = classmethod(_complete_plugin)  # type: ignore[attr-defined]
+    if cls.__name__ == "Strategy":
+        cls.__init_subclass__ = classmethod(partial(_give_roles, cls))  # type: ignore[assignment,method-assign]
+    if cls.__name__ == "LocalUpdatesConfig":
+        cls.__pydantic_init_subclass__ = classmethod(_complete_local_updates)  # type: ignore[attr-defined]
+
+
+def _with_second_try(function: Callable[..., Any], name: str) -> Callable[..., Any]:
+    @wraps(function)
+    def call(*arguments: Any, **named: Any) -> Any:
+        try:
+            return function(*arguments, **named)
+        except (TypeError, ValueError, AttributeError):
+            again = legacy("calls").second_try(name, function, arguments, named)
+            if again is None:
+                raise
+        return again()
+
+    return call
+
+
+class _OldMember:
+    def __init__(self, owner: str, name: str) -> None:
+        self._owner = owner
+        self._name = name
+
+    def __get__(self, instance: Any, cls: type | None = None) -> Any:
+        return legacy("members").member(self._owner, self._name).__get__(instance, cls)
+
+
+class _OldCallback(_OldMember):
+    def __set__(self, instance: Any, value: Any) -> None:
+        legacy("members").member(self._owner, self._name).__set__(instance, value)
+
+
+def _complete_plugin(cls: type, /, **_: Any) -> None:
+    if "build" in vars(cls):
+        legacy("calls").delegate(cls)
+
+
+def _give_roles(base: Any, cls: Any, /, **named: Any) -> None:
+    super(base, cls).__init_subclass__(**named)
+    if not cls.__module__.startswith("disttrain.strategies."):
+        legacy("roles").give(cls)
+
+
+def _complete_local_updates(cls: type, /, **_: Any) -> None:
+    if not cls.__module__.startswith("disttrain.strategies."):
+        legacy("by_name").complete(cls)

@@ -1,0 +1,131 @@
+"""The base of a model: pretrained parameters that can be loaded again from where they came.
+
+As long as they are frozen, checkpoints and weights files hold their hash in place of them, and copies of the module share them.
+The hash is of the values, so a host with a base in bfloat16 agrees with one that has widened it to float32.
+"""
+
+import copy
+import hashlib
+import re
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+
+import torch
+from torch import Tensor, nn
+
+from disttrain.core.errors import UserError
+from disttrain.core.parameters import gathered, is_sharded
+
+ATTRIBUTE = "_disttrain_base"
+
+
+@dataclass
+class Base:
+    """A module's record of its base. All entries are names of ``named_parameters``."""
+
+    pretrained: set[str] = field(default_factory=set)
+    """The parameters that building the model gives again."""
+    adapter: set[str] = field(default_factory=set)
+    """The parameters that an adapter has added."""
+    left_out: set[str] = field(default_factory=set)
+    """The pretrained parameters that are frozen for the whole run."""
+    hashes: dict[frozenset[str], str] = field(default_factory=dict)
+
+
+def base_of(module: nn.Module) -> Base:
+    return vars(module).get(ATTRIBUTE) or Base()
+
+
+def mark_base(module: nn.Module, pretrained: Collection[str], adapter: Collection[str] = ()) -> None:
+    vars(module)[ATTRIBUTE] = Base(set(pretrained), set(adapter))
+    leave_out_frozen(module)
+
+
+def leave_out_frozen(module: nn.Module) -> None:
+    """Declares that the parameters which are frozen now stay so, and have the values with which the run begins."""
+    base = base_of(module)
+    base.left_out = {name for name, p in module.named_parameters() if name in base.pretrained and not p.requires_grad}
+    base.hashes.clear()
+
+
+def left_out(module: nn.Module) -> set[str]:
+    """Returns the names of the parameters that need not be stored."""
+    names = base_of(module).left_out
+    return {name for name, parameter in module.named_parameters() if name in names and not parameter.requires_grad}
+
+
+def sha256_of_base(module: nn.Module, names: Collection[str]) -> str:
+    """Returns the hash of some pretrained parameters, which is computed once; empty if there are none."""
+    hashes, key = base_of(module).hashes, frozenset(names)
+    if key and key not in hashes:
+        hashes[key] = sha256_of_values({plain_name(name): p for name, p in module.named_parameters() if name in key})
+    return hashes.get(key, "")
+
+
+def sha256_of_values(tensors: Mapping[str, Tensor]) -> str:
+    """Returns a hash of named tensors that is equal for equal values in bfloat16, float16 and float32."""
+    digest = hashlib.sha256()
+    for name in sorted(tensors):
+        tensor = gathered(tensors[name].detach())
+        if tensor.dtype in (torch.float16, torch.float32):
+            tensor = tensor.bfloat16() if _fits(tensor, torch.bfloat16) else tensor.float()
+        digest.update(f"{name}{list(tensor.shape)}".encode())
+        digest.update(tensor.cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data)
+    return digest.hexdigest()
+
+
+def plain_name(name: str) -> str:
+    """Returns the name that a parameter had before ``peft`` wrapped its module."""
+    return re.sub(r"\.(base_layer|original_module|modules_to_save\.default)(?=\.)", "", name)
+
+
+def stands_for(module: nn.Module, stored: Collection[str], sha256: str) -> set[str]:
+    """Returns the parameters for which a hash stands beside the ``stored`` ones. Raises a UserError if their values differ."""
+    names = base_of(module).pretrained - set(stored) if sha256 else set()
+    if names and sha256_of_base(module, names) != sha256:
+        raise UserError("only what was trained is stored, and the frozen rest of the model has changed since: restore the "
+                        "weights at model.path, and keep model.revision, model.lora.base_dtype and base_bits")  # fmt: skip
+    return names
+
+
+@torch.no_grad()
+def before_loading(module: nn.Module, stored: Mapping[str, Tensor]) -> None:
+    """Takes the parameters that ``stored`` is about to change out of the base, and gives them memory of their own."""
+    base = base_of(module)
+    changed = _changed_by(module, stored)
+    for name, parameter in changed.items():
+        if parameter.dtype == torch.bfloat16 and not _fits(gathered(stored[name]), torch.bfloat16):
+            raise UserError(f"the frozen base is in bfloat16, which would round {name}: set model.lora.base_dtype=float32")
+    for name in changed.keys() & base.left_out:
+        if not is_sharded(changed[name]):  # shards are shared with no copy
+            changed[name].data = changed[name].data.clone()
+    base.pretrained -= changed.keys()
+    base.left_out -= changed.keys()
+
+
+def take_out_changed(module: nn.Module, stored: Mapping[str, Tensor]) -> None:
+    """Takes the parameters that ``stored`` is about to replace by other values out of the base."""
+    base, changed = base_of(module), _changed_by(module, stored)
+    base.pretrained -= changed.keys()
+    base.left_out -= changed.keys()
+
+
+def _changed_by(module: nn.Module, stored: Mapping[str, Tensor]) -> dict[str, nn.Parameter]:
+    base = base_of(module)
+    loaded = {name: p for name, p in module.named_parameters() if name in base.pretrained and name in stored}
+    return {name: p for name, p in loaded.items() if p.requires_grad or not _are_equal(p, stored[name])}
+
+
+def copy_sharing_base(module: nn.Module) -> nn.Module:
+    """Returns a deep copy of a module, whose frozen base takes no memory of its own."""
+    names = left_out(module)
+    shared = {id(p): nn.Parameter(p.data, requires_grad=False) for name, p in module.named_parameters() if name in names}
+    return copy.deepcopy(module, shared)
+
+
+def _are_equal(parameter: Tensor, stored: Tensor) -> bool:
+    return torch.equal(gathered(parameter), gathered(stored).to(parameter.device))
+
+
+def _fits(tensor: Tensor, dtype: torch.dtype) -> bool:
+    return torch.equal(tensor.to(dtype).to(tensor.dtype), tensor)

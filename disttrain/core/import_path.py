@@ -1,0 +1,40 @@
+"""Imports by name: disttrain's own heavy modules, and the user's code by a path such as ``"package.module:attribute"``."""
+
+import gc
+import importlib
+import sys
+from typing import Any
+
+from disttrain.core.errors import did_you_mean
+
+
+def preload(*modules: str) -> None:
+    """Imports modules without the garbage collector, which would spend a third of the time on torch's lasting objects."""
+    if not sys.modules.keys() >= set(modules):
+        gc.disable()
+        for module in modules:
+            importlib.import_module(module)
+        gc.freeze()
+        gc.enable()
+
+
+def resolve(path: str) -> Any:
+    """The object that ``path`` names; ``"package.module:Class.method"`` reaches inside a class. A ValueError says why not."""
+    module_name, _, attributes = path.partition(":")
+    if not all(part.isidentifier() for part in f"{module_name}.{attributes}".split(".")):
+        before, dot, last = path.rpartition(".")
+        hint = f", here probably '{before}:{last}'" if dot and ":" not in path else ""
+        raise ValueError(f"{path!r} is not an import path; write 'package.module:attribute'{hint}")
+    try:
+        found: Any = importlib.import_module(module_name)
+    except Exception as error:  # a user's module may raise anything while it is imported
+        reason = f"{type(error).__name__}: {error}"
+        raise ValueError(f"{path!r}: the module {module_name} cannot be imported ({reason})") from error
+    owner = module_name
+    for attribute in attributes.split("."):
+        if not hasattr(found, attribute):
+            public = [name for name in dir(found) if not name.startswith("_")]
+            known = did_you_mean(attribute, public).strip() or f"it has {', '.join(public[:12] + ['…'] * (len(public) > 12))}"
+            raise ValueError(f"{path!r}: {owner} has no {attribute!r}; {known}")
+        found, owner = getattr(found, attribute), f"{owner}{'.' if ':' in owner else ':'}{attribute}"
+    return found

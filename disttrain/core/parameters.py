@@ -1,0 +1,354 @@
+"""Stores a module's trainable parameters in one flat vector. Every parameter is a view of it.
+
+Strategies exchange and mix vectors ``[workers, d]``, not modules. The vector *is* the model: writing to it changes the parameters
+without a copy, and vice versa. Every parameter starts at a multiple of ``alignment`` entries, so that no block of a compressor
+spans two parameters. The entries between parameters are always zero.
+"""
+
+import hashlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from functools import cached_property, reduce
+from math import prod
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from disttrain.core.errors import UserError, did_you_mean
+
+CACHE_LINE_BYTES = 64  # torch's own CPU allocations are aligned like this: kernels take the same path
+CONVERT = "convert the module, or freeze the odd ones out"
+ONE_GPU_EACH = (
+    "start one process for each GPU by torchrun, or choose one by CUDA_VISIBLE_DEVICES=0. If a Trainer of TRL has loaded the "
+    'model, give it model_init_kwargs={"device_map": None}'
+)
+
+
+@dataclass(frozen=True)
+class Unit:
+    """One parameter's place in the flat vector: entries ``offset`` to ``offset + numel``."""
+
+    name: str
+    shape: tuple[int, ...]
+    offset: int
+
+    @property
+    def numel(self) -> int:
+        return prod(self.shape)
+
+    def of(self, x: Tensor) -> Tensor:
+        """The parameter's part of flat vectors ``[..., d]``, as a view ``[..., *shape]``."""
+        return self.flat(x).view(x.shape[:-1] + self.shape)
+
+    def flat(self, x: Tensor) -> Tensor:
+        """The parameter's part of flat vectors ``[..., d]``, as a view ``[..., numel]``."""
+        return x.narrow(-1, self.offset, self.numel)
+
+
+@dataclass(frozen=True)
+class Layout:
+    """The place of each parameter in a vector of ``d`` entries; the same on every worker."""
+
+    units: tuple[Unit, ...]
+    d: int
+
+    @property
+    def numel(self) -> int:
+        return sum(unit.numel for unit in self.units)
+
+    def named(self, x: Tensor) -> Iterator[tuple[str, Tensor]]:
+        """The parameters inside flat vectors ``[..., d]``, by name, as views ``[..., *shape]``."""
+        for unit in self.units:
+            yield unit.name, unit.of(x)
+
+    def places(self, parameters: Iterable[Tensor], x: Tensor) -> dict[Tensor, tuple[int, Unit]]:
+        """Returns the row and the unit of those parameters that are views of flat vectors ``x [L, d]``."""
+        units = {unit.offset: unit for unit in self.units}
+        starts = {each: divmod((each.data_ptr() - x.data_ptr()) // x.element_size(), self.d) for each in parameters}
+        return {each: (row, units[offset]) for each, (row, offset) in starts.items() if 0 <= row < len(x)}
+
+
+@dataclass(frozen=True)
+class Fragment:
+    """Some of a vector's parameters, which are exchanged together."""
+
+    number: int
+    units: tuple[Unit, ...]  # whole parameters, or some of their rows
+    ranges: tuple[slice, ...]  # the units' places in the flat vector, with neighbours joined
+    lead: int  # local steps by which its rounds close earlier than those of fragment 0
+
+    def of(self, x: Tensor) -> Tensor:
+        """Returns this part of vectors ``[R, d]``: a view if it is contiguous, otherwise a copy."""
+        parts = [x[:, each] for each in self.ranges]
+        return parts[0] if len(parts) == 1 else torch.cat(parts, dim=1)
+
+    def put(self, x: Tensor, part: Tensor) -> None:
+        for each, piece in zip(self.ranges, part.split([each.stop - each.start for each in self.ranges], dim=1), strict=True):
+            x[:, each] = piece.to(x.dtype)
+
+    @cached_property
+    def layout(self) -> Layout:
+        moved, place = [], 0
+        for each in self.ranges:
+            inside = (unit for unit in self.units if each.start <= unit.offset < each.stop)
+            moved += [Unit(unit.name, unit.shape, unit.offset - each.start + place) for unit in inside]
+            place += each.stop - each.start
+        return Layout(tuple(moved), place)
+
+
+class ParameterVector:
+    """Moves parameters into one vector ``x [1, d]`` and keeps them there as views.
+
+    The parameters keep their identity, so existing optimizers stay valid. By default, they are aligned to cache lines.
+
+    With several dtypes, the vector has the widest. A parameter of another dtype cannot be a view, so the vector has a copy of it:
+    see :meth:`read` and :meth:`write`. ``remainders`` keeps what these parameters have rounded off, by their names. It also has
+    copies of parameters whose device is not their :func:`exchange_device`.
+    """
+
+    def __init__(self, parameters: Mapping[str, nn.Parameter], alignment: int | None = None) -> None:
+        self.parameters = dict(parameters)
+        self._names = {id(parameter): name for name, parameter in self.parameters.items()}
+        named = list(self.parameters.items())
+        check_alike(named, dtypes=False)
+        dtype = reduce(torch.promote_types, {p.dtype for _, p in named})
+        self.layout = lay_out(named, alignment or alignment_of(dtype))
+        self.x = torch.zeros(1, self.layout.d, dtype=dtype, device=exchange_device(named[0][1].device))
+        self._places = dict(self.layout.named(self.x[0]))
+        self._abroad = [name for name, p in named if p.dtype == dtype and p.device != self.x.device]
+        views = {name for name, p in named if p.dtype == dtype and p.device == self.x.device}
+        self._homes = {name: self._home(self._places[name]) if name in views else p.data for name, p in named}
+        self.remainders = {name: torch.zeros_like(self._places[name]) for name, p in named if p.dtype != dtype}
+        self.reclaim()
+        self.read()
+
+    def _home(self, place: Tensor) -> Tensor:
+        """Returns a view with a storage of its own over the same memory. Otherwise ``torch.save`` writes the whole vector."""
+        if type(place) is not Tensor or place.is_meta or not place.numel():
+            return place
+        start = place.storage_offset() * place.element_size()
+        return place.new_empty(0).set_(place.untyped_storage()[start : start + place.nbytes]).view(place.shape)
+
+    @torch.no_grad()
+    def reclaim(self, only: Iterable[Tensor] | None = None) -> None:
+        """Moves parameters back into the vector, with their values, if they were given other memory since. By default, all.
+
+        ``p.data = …``, ``module.to(memory_format=…)`` and ``nn.utils.vector_to_parameters`` do that. Workers would then exchange
+        a stale vector. Raises a UserError if a parameter has changed its shape, dtype or device.
+        """
+        for name in self.parameters if only is None else [self._names[id(p)] for p in only if id(p) in self._names]:
+            parameter, home = self.parameters[name], self._homes[name]
+            if parameter.data_ptr() == home.data_ptr():
+                continue
+            now, before = (f"{_kind(each)} on {each.device}" for each in (parameter, home))
+            if now != before:
+                raise UserError(f"parameter {name} was {before} in prepare(), and is {now} now: convert the model before that")
+            home.copy_(parameter)
+            parameter.data = home
+
+    def is_home(self, parameter: Tensor) -> bool:
+        """Returns whether a parameter has the memory that the vector has given it."""
+        return parameter.data_ptr() == self._homes[self._names[id(parameter)]].data_ptr()
+
+    def read(self) -> None:
+        """Brings the vector's copies up to date with their parameters."""
+        for name in self._abroad:
+            self._places[name].copy_(self._homes[name])
+        for name, remainder in self.remainders.items():
+            torch.add(remainder, self._homes[name].to(self.x.device), out=self._places[name])
+
+    def write(self) -> None:
+        """Rounds the vector's copies into their parameters."""
+        for name in self._abroad:
+            self._homes[name].copy_(self._places[name])
+        for name, remainder in self.remainders.items():
+            self._homes[name].copy_(self._places[name])
+            torch.sub(self._places[name], self._homes[name].to(self.x.device), out=remainder)
+
+    @contextmanager
+    def live(self) -> Iterator[None]:
+        """Context in which the vector equals the parameters. Changes of the vector reach all of them at its end."""
+        self.read()
+        version = self.x._version
+        yield
+        if self.x._version != version:
+            self.write()
+
+    @property
+    def rounded(self) -> list[Tensor]:
+        """The values of the parameters that are no views, and their remainders."""
+        return [*(self._homes[name] for name in self.remainders), *self.remainders.values()]
+
+    def release(self) -> None:
+        """Gives the parameters memory of their own again."""
+        for name, parameter in self.parameters.items():
+            if parameter.data_ptr() == self._places[name].data_ptr():
+                parameter.data = parameter.data.clone()
+
+
+class FlatParameters(ParameterVector):
+    """The vector of a module's trainable parameters, which must have one dtype. So it always equals them.
+
+    Tied parameters appear once, under their first name. Frozen parameters stay where they are, because they are never exchanged.
+    """
+
+    def __init__(self, module: nn.Module, alignment: int | None = None) -> None:
+        named = [(name, p) for name, p in module.named_parameters() if p.requires_grad]
+        check_alike(named)
+        super().__init__(dict(named), alignment)
+
+    def _home(self, place: Tensor) -> Tensor:
+        return place
+
+
+def exchange_device(device: torch.device) -> torch.device:
+    """Returns where a strategy computes for a model on ``device``: on the host, unless it is a GPU with CUDA.
+
+    A Mac's GPU has no float64, takes kernels from one thread only, and no backend can send from it.
+    """
+    return device if device.type in ("cuda", "meta") else torch.device("cpu")
+
+
+def in_dtypes_of(live: Mapping[str, Tensor], saved: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Converts saved floats to the dtypes of the live ones. transformers loads buffers in the dtype of each host's base."""
+    floats = {name for name in live.keys() & saved.keys() if live[name].is_floating_point() and saved[name].is_floating_point()}
+    return {name: each.to(live[name].dtype) if name in floats else each for name, each in saved.items()}
+
+
+def _kind(tensor: Tensor | None) -> str:
+    return "missing" if tensor is None else f"{str(tensor.dtype).removeprefix('torch.')} {list(tensor.shape)}"
+
+
+def first_difference(one: Mapping[str, Tensor], other: Mapping[str, Tensor]) -> tuple[str, str, str] | None:
+    """Returns the first name at which two models have tensors of different kinds, and both kinds; None if there is none."""
+    for name in sorted(one.keys() | other.keys()):
+        kinds = _kind(one.get(name)), _kind(other.get(name))
+        if kinds[0] != kinds[1]:
+            return name, *kinds
+    return None
+
+
+def check_alike(named: list[tuple[str, nn.Parameter]], dtypes: bool = True) -> None:
+    """Raises ValueError unless there are parameters, all on one device and, with ``dtypes``, of one dtype."""
+    if not named:
+        raise ValueError("the module has no trainable parameter")
+    first_name, first = named[0]
+    for name, parameter in named:
+        if parameter.device != first.device or (dtypes and parameter.dtype != first.dtype):
+            common = "dtype and device" if dtypes else "device"
+            cure = ONE_GPU_EACH if first.is_cuda and parameter.device != first.device else CONVERT
+            raise ValueError(
+                f"trainable parameters must share one {common}: {first_name} is {first.dtype} on {first.device}, "
+                f"{name} is {parameter.dtype} on {parameter.device}; {cure}"
+            )
+
+
+def alignment_of(dtype: torch.dtype) -> int:
+    return max(1, CACHE_LINE_BYTES // dtype.itemsize)
+
+
+def lay_out(named: Sequence[tuple[str, Tensor]], alignment: int = 1) -> Layout:
+    """Places parameters one after another, each at a multiple of ``alignment`` entries."""
+    units, offset = [], 0
+    for name, parameter in named:
+        units.append(Unit(name, tuple(parameter.shape), offset))
+        offset += -(-parameter.numel() // alignment) * alignment
+    return Layout(tuple(units), offset)
+
+
+def sha256_of(tensors: dict[str, Tensor]) -> str:
+    """SHA-256 of the raw bytes of named tensors, in the order of their names; equal only for bitwise equal tensors."""
+    digest = hashlib.sha256()
+    for name in sorted(tensors):
+        raw = gathered(tensors[name].detach()).cpu().contiguous().reshape(-1).view(torch.uint8)
+        digest.update(name.encode())
+        digest.update(raw.numpy().data)
+    return digest.hexdigest()
+
+
+def checksum(tensor: Tensor, name: str = "") -> int:
+    """Returns 60 bits of the hash of a tensor and its name."""
+    return int(sha256_of({name: tensor})[:15], 16)
+
+
+def is_sharded(tensor: Tensor) -> bool:
+    return type(tensor).__name__ == "DTensor"
+
+
+def shard_of(tensor: Tensor) -> Tensor:
+    """Returns this worker's part of a sharded tensor, sharing its memory; any other tensor is returned whole."""
+    own: Any = tensor.detach()
+    return own.to_local() if is_sharded(own) else own
+
+
+def gathered(tensor: Tensor) -> Tensor:
+    """Returns the whole of a sharded tensor, for which all members must call this; any other tensor as it is."""
+    sharded: Any = tensor
+    return sharded.full_tensor() if is_sharded(tensor) else tensor
+
+
+def as_shard(part: Tensor, like: Tensor) -> Tensor:
+    """Makes a sharded tensor, divided like ``like``, from this worker's part."""
+    sharded: Any = like
+    shape, stride = like.shape, like.stride()
+    return type(sharded).from_local(part, sharded.device_mesh, sharded.placements, shape=shape, stride=stride)
+
+
+def sharded_parts(module: nn.Module) -> list[Any]:
+    """Returns the modules that ``fully_shard`` was called with. It goes by a name, because FSDP takes a second to import."""
+    return [part for part in module.modules() if any(kind.__name__ == "FSDPModule" for kind in type(part).__mro__)]
+
+
+def reshard(module: nn.Module) -> None:
+    """Frees whole parameters that are left from an evaluation, because they would not follow their shards."""
+    for part in sharded_parts(module):
+        part.reshard()
+
+
+def in_any_process(is_true: bool, tensors: Iterable[Tensor]) -> bool:
+    """Whether something is true in any process that shares the ``tensors``. If one of them is sharded, all must call this."""
+    like: Any = next(filter(is_sharded, tensors), None)
+    if like is None:
+        return is_true
+    own = torch.full([1] * like.dim(), float(is_true), device=like.device)
+    return bool(gathered(type(like).from_local(own, like.device_mesh, like.placements)).any())
+
+
+def output_layer(module: nn.Module) -> nn.Module | None:
+    """Returns the layer that makes logits of hidden states, if ``module``, or what it wraps, has transformers' method for it."""
+    modules: Iterator[Any] = module.modules()
+    found = (each.get_output_embeddings() for each in modules if hasattr(each, "get_output_embeddings"))
+    return next((layer for layer in found if isinstance(layer, nn.Module)), None)
+
+
+def train_only(module: nn.Module, patterns: Sequence[str]) -> None:
+    """Freezes all parameters whose names match none of the patterns. Raises a UserError if a pattern matches no name."""
+    names = [name for name, _ in module.named_parameters()]
+    for pattern in patterns:
+        if not any(fnmatchcase(name, pattern) for name in names):
+            hint = did_you_mean(pattern, names)
+            raise UserError(f"training.trainable: no parameter is called {pattern!r}; {hint}".rstrip("; "))
+    for name, parameter in module.named_parameters():
+        if not any(fnmatchcase(name, pattern) for pattern in patterns):
+            parameter.requires_grad_(False)
+
+
+@contextmanager
+def training_mode(module: nn.Module, training: bool) -> Iterator[None]:
+    """Sets the whole module to training or evaluation mode, and afterwards restores the mode of each part."""
+    modes = {part: part.training for part in module.modules()}
+    module.train(training)
+    try:
+        yield
+    finally:
+        for part, mode in modes.items():
+            part.training = mode
+
+
+def named(group: Mapping[str, Any]) -> Iterator[tuple[str, nn.Parameter]]:
+    """Yields a group's parameters with their names; numbers stand for names that were not given."""
+    names = group.get("param_names") or [f"parameter {number}" for number in range(1, len(group["params"]) + 1)]
+    return zip(names, group["params"], strict=True)

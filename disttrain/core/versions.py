@@ -1,0 +1,80 @@
+"""The version of everything that disttrain stores, and the way from an older version to today's.
+
+Whoever writes adds a stamp, and whoever reads passes what was read through :meth:`Format.upgraded`::
+
+    saved = state | ATTACH_STATE.stamp
+    state = ATTACH_STATE.upgraded(saved, "the state")
+
+Migrations work in memory, so reading never changes a file. They stand in ``disttrain/legacy/migrations.py``, which is imported
+only when something old is read. To change a format, raise its version here, once per release, and add a migration there.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from disttrain import __version__
+from disttrain.core.errors import UserError
+from disttrain.core.forwarding import legacy
+
+Stored = dict[str, Any]
+Fresh = Callable[[], Stored] | None
+"""Returns what the reader would store now. A migration takes from it what an older version did not store, such as a layout."""
+
+
+class NewerRelease(UserError):
+    """Something was stored by a later release of disttrain. It is not damaged."""
+
+
+@dataclass(frozen=True)
+class Format:
+    """One kind of stored thing. What has no stamp is of version 1."""
+
+    name: str
+    version: int
+
+    @property
+    def stamp(self) -> Stored:
+        return {"format": self.version, "release": __version__}
+
+    def version_of(self, stored: Mapping[str, Any], where: object) -> int:
+        """Returns the version in a stamp. Raises NewerRelease if it is above today's, and a UserError if it is no version."""
+        version = stored.get("format", 1)
+        if type(version) is not int or version < 1:
+            raise UserError(f"{where} is damaged: its format is {str(version)[:40]!r}, not a version number")
+        if version > self.version:
+            release = str(stored.get("release", ""))[:40]
+            writer, cure = (f"disttrain {release}", f"{release} or later") if release else ("a later disttrain", "the newest one")
+            raise NewerRelease(f"{where} was written by {writer}, and this is {__version__}: install {cure}. Nothing was changed")
+        return version
+
+    def upgraded(self, stored: Mapping[str, Any], where: object, fresh: Fresh = None) -> Stored:
+        """Returns ``stored`` in today's layout, without its stamp; ``where`` names it in messages. ``stored`` is not changed."""
+        version = self.version_of(stored, where)
+        content = {key: value for key, value in stored.items() if key not in self.stamp}
+        if version < self.version:
+            content = legacy("migrations").migrate(self, version, content, where, fresh)
+        return content
+
+
+CHECKPOINT = Format("checkpoint", 12)
+CONFIG = Format("config", 9)
+"""A run's ``config.yaml``, and the copy in its checkpoints."""
+ATTACH_STATE = Format("attach state", 6)
+"""The ``state_dict`` of ``attach``, also inside the checkpoints of Trainer and Lightning."""
+FEDERATED_STATE = Format("federated state", 2)
+"""The state of a federated run's owner or site, and the ``federated.json`` in its folder."""
+TOKENS = Format("tokens", 2)
+"""The manifest of a folder of prepared tokens."""
+PREPARATION = Format("preparation", 2)
+"""The recipe of an unfinished folder of tokens."""
+PRIVACY_BUDGET = Format("privacy budget", 1)
+"""The steps that a site has made under differential privacy."""
+TIMELINE = Format("timeline", 1)
+"""A worker's steps and ticks in an elastic run."""
+MEMBERS = Format("members", 2)
+"""The list of a private run's members, at its hub."""
+OWNERS_COPY = Format("owner's copy", 1)
+"""The file in which a private run's owner keeps that list, and the run's terms."""
+SITE_KEY = Format("site key", 1)
+"""The file with a site's own secret for a private run."""

@@ -1,0 +1,191 @@
+"""The table of work: how many samples each worker trains on in each step. With 0, it skips the step.
+
+Every worker has a slot of ``batch_size / workers`` samples in each step, which `tasks/data/order.py` fills. With equal *shares*
+it trains on its own slot. Otherwise the slots are joined, and cut anew. So a step has the same samples whatever the shares are.
+
+The common step is the fastest worker's. The *pace* is a ratio of counts: with ``[3, 1]``, worker 1 trains in a third of the
+steps. In the others only the strategy and the schedule go on. The idea is DyLU's ("Asynchronous Local-SGD Training for Language
+Modeling", arXiv 2401.09135), but rounds stay synchronous.
+
+Everything here is a function of integers, for real workers and for rows alike.
+"""
+
+import heapq
+from bisect import bisect_right
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import TypeAlias
+
+import torch
+from torch import Tensor
+
+from disttrain.strategies.base import Strategy
+from disttrain.strategies.roles import rounds_of
+
+Change: TypeAlias = tuple[int, tuple[int, ...]]
+"""A step, counted from 1, and a number for each worker from then on."""
+
+
+def divide(total: int, costs: Sequence[float], unit: int = 1, least: int = 1, most: Sequence[int] = ()) -> list[int]:
+    """Divides ``total`` samples so that the worker that ends last ends as early as possible.
+
+    ``costs`` are each worker's time for a sample. Shares are multiples of ``unit``, from ``least`` to the worker's ``most``, of
+    which 0 is no limit. Limits are exceeded only if they leave no other way.
+    """
+    shares = [least] * len(costs)
+
+    def bid(worker: int) -> tuple[bool, float, int]:
+        share = shares[worker] + unit
+        return bool(most) and 0 < most[worker] < share, share * costs[worker], worker
+
+    bids = sorted(map(bid, range(len(costs))))
+    for _ in range((total - sum(shares)) // unit):
+        worker = bids[0][-1]
+        shares[worker] += unit
+        heapq.heapreplace(bids, bid(worker))
+    return shares
+
+
+@dataclass(frozen=True)
+class Row:
+    """The samples of one step.
+
+    Attributes:
+        slot: the equal share.
+        samples: the number of each worker whose slot is divided. Every other worker trains on its own slot.
+        skipping: the workers that skip this step.
+    """
+
+    slot: int
+    samples: Mapping[int, int] = field(default_factory=dict)
+    skipping: frozenset[int] = frozenset()
+
+    def of(self, worker: int) -> int:
+        return 0 if worker in self.skipping else self.samples.get(worker, self.slot)
+
+    @property
+    def is_even(self) -> bool:
+        return all(each == self.slot for each in self.samples.values())
+
+    def without_gaps(self) -> "Row":
+        """Returns the row in which the other workers take over the samples of skipping ones, in proportion to their own."""
+        busy = [worker for worker in self.samples if worker not in self.skipping]
+        if not busy or len(busy) == len(self.samples):
+            return self
+        shares = divide(sum(self.samples.values()), [1 / self.samples[worker] for worker in busy])
+        return replace(self, samples=dict.fromkeys(self.samples, 0) | dict(zip(busy, shares, strict=True)))
+
+    def indices(self, worker: int, slot_of: Callable[[int], Tensor]) -> Tensor:
+        """Returns a worker's samples, int64 ``[its share]``; ``slot_of`` returns those in any worker's slot."""
+        if not (size := self.of(worker)):
+            return torch.zeros(0, dtype=torch.int64, device="cpu")
+        if worker not in self.samples:
+            return slot_of(worker)
+        start = sum(share for other, share in self.samples.items() if other < worker)
+        owners = sorted(self.samples)[start // self.slot : (start + size - 1) // self.slot + 1]
+        return torch.cat([slot_of(owner) for owner in owners])[start % self.slot :][:size]
+
+
+@dataclass
+class Allocation:
+    """The table of a whole run, as its changes. Before the first, all workers train on their own slot in every step.
+
+    Attributes:
+        shares: the samples. With 0, a worker of an elastic run keeps its own slot.
+        pace: the counts of steps. Workers beyond a list's end make all.
+        own_batches: the sizes of the batches, if the loop makes them itself. They replace the shares.
+        shift: moves the pattern of this worker's steps, for data that come in the same order in every epoch.
+        importance: a further factor for the work of workers that have data of their own, by its size.
+    """
+
+    slot: int = 1
+    shares: list[Change] = field(default_factory=list)
+    pace: list[Change] = field(default_factory=list)
+    own_batches: Row | None = None
+    shift: int = 0
+    importance: Mapping[int, float] = field(default_factory=dict)
+
+    def row(self, step: int, strategy: Strategy) -> Row:
+        """Returns the row of ``step``, the one that ``strategy`` makes next. Steps count from 1."""
+        row = self.usual(step)
+        if not self.has_skips(step):
+            return row
+        workers = range(len(self.counts(step)))
+        return replace(row, skipping=frozenset(each for each in workers if not self.trains(each, step, strategy)))
+
+    def usual(self, step: int) -> Row:
+        """Returns the row that ``step`` has if nobody skips it."""
+        samples = _at(self.shares, step)
+        return self.own_batches or Row(self.slot, {worker: share for worker, share in enumerate(samples) if share})
+
+    def weighs(self, step: int) -> bool:
+        """Returns whether workers count differently in means."""
+        are_uneven = bool(self.shares) if self.own_batches is None else not self.own_batches.is_even
+        return self.has_skips(step) or are_uneven or bool(self.importance)
+
+    def counts(self, step: int) -> tuple[int, ...]:
+        return _at(self.pace, step)
+
+    def has_skips(self, step: int) -> bool:
+        """Returns whether some workers skip steps, by the counts of ``step``."""
+        return len(set(self.counts(step))) > 1
+
+    def rate(self, worker: int, step: int) -> float:
+        """Returns the share of the steps in which ``worker`` trains, by the counts of ``step``."""
+        counts = self.counts(step)
+        return counts[worker] / max(counts) if worker < len(counts) else 1.0
+
+    def trains(self, worker: int, step: int, strategy: Strategy) -> bool:
+        """Returns whether ``worker`` trains in ``step``, the one that ``strategy`` makes next."""
+        counts = self.counts(step)
+        if worker >= len(counts) or strategy.gradients_due:
+            return True
+        rounds = rounds_of(strategy)
+        return trains_at(rounds.steps_in_rounds(step - 1) + self.shift, counts[worker], max(counts), rounds.cadence.gap)
+
+    def trained_ratio(self, last_step: int) -> float:
+        """Returns the part of all workers' steps up to ``last_step`` that was not skipped."""
+        firsts = [min(first, last_step + 1) for first, _ in self.pace]
+        spans = zip(firsts, [*firsts[1:], last_step + 1], self.pace, strict=False)
+        skipped = sum((end - first) * (1 - sum(counts) / len(counts) / max(counts)) for first, end, (_, counts) in spans)
+        return 1 - skipped / max(1, last_step)
+
+    def change_shares(self, step: int, samples: Mapping[int, int]) -> None:
+        """Gives the workers these ``samples`` in this step and all later ones."""
+        self.shares = [change for change in self.shares if change[0] < step]
+        before = {worker: share for worker, share in enumerate(_at(self.shares, step)) if share}
+        if before != samples and not (Row(self.slot, before).is_even and Row(self.slot, samples).is_even):
+            self.shares.append((step, tuple(samples.get(worker, 0) for worker in range(max(samples, default=-1) + 1))))
+
+    def follow_shares(self, shares: list[Change], step: int) -> None:
+        """Takes over another table's ``shares`` from this step on."""
+        self.change_shares(step, Allocation(self.slot, shares).usual(step).samples)
+        self.shares += [change for change in shares if change[0] > step]
+
+    def change_pace(self, step: int, counts: Sequence[int]) -> None:
+        self.pace = [*(change for change in self.pace if change[0] < step), (step, tuple(counts))]
+
+
+def _at(changes: Sequence[Change], step: int) -> tuple[int, ...]:
+    known = bisect_right(changes, step, key=lambda change: change[0])
+    return changes[known - 1][1] if known else ()
+
+
+def trains_at(position: int, count: int, most: int, gap: int) -> bool:
+    """Returns whether a worker that makes ``count`` of ``most`` steps trains after ``position`` steps of rounds.
+
+    An exchange starts every ``gap`` steps. The worker's steps are spread evenly between two exchanges, from the first step on.
+    So it computes while an exchange travels.
+    """
+    number, place = divmod(position, gap)
+    own = (-number * gap * count) // most - (-(number + 1) * gap * count) // most
+    return place * own % gap < own
+
+
+def gradient_weights(sizes: Sequence[float], group_size: int) -> list[float]:
+    """Returns the factors that turn the mean of gradients inside each group into that of the group's whole batch.
+
+    ``sizes`` are the numbers of samples or tokens over which each worker's loss is the mean.
+    """
+    totals = [sum(sizes[first : first + group_size]) for first in range(0, len(sizes), group_size)]
+    return [size * group_size / total if (total := totals[at // group_size]) else 1.0 for at, size in enumerate(sizes)]

@@ -1,0 +1,427 @@
+"""Keeps workers of different speeds from waiting for each other.
+
+All workers hear the same measurements after the same step (`driver/status.py`), and so change the table of work alike. If the
+loop takes its batches from the table, slower workers get smaller shares. If it does not, or the least share is still too much,
+they skip steps. Either way the strategy learns the work behind each step. A simulation measures nothing, and only follows the
+table that it was given.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Protocol
+
+import torch
+
+from disttrain.core.errors import UserError, users_mistakes
+from disttrain.core.log import logger
+from disttrain.driver.balance.allocation import Allocation, Change, Row, gradient_weights
+from disttrain.driver.balance.messages import Messages
+from disttrain.driver.balance.settings import BatchRules, PaceSetting, check_pace, given_pace, why_no_skipping
+from disttrain.driver.balance.speeds import FULL, Evidence, Speed, counts_for, rows, shares_for, times_to_skip_by
+from disttrain.strategies.base import Strategy
+from disttrain.strategies.roles import rounds_of, steps_late, trains_on
+from disttrain.worlds.timer import Effort
+
+SHORTEST_WINDOW = 8
+EARLY_WINDOWS = (4, 12)
+"""Further steps after which a window ends, so that a large difference is known soon after the start."""
+SHORTEST_REACH = 3
+"""Workers that meet sooner than after so many steps gain nothing by skipping some."""
+MOST_AHEAD = 4
+"""Steps for which a script may have taken batches in advance. With more, its batches are no steps."""
+ASK = "put forward and backward under `if exchange.trains():`, or `if run.trains():`, and leave optimizer.step() outside"
+
+
+class CountsSteps(Protocol):
+    steps: int
+
+
+class Balancer:
+    """One process's side, for a strategy that has begun. It does nothing before :meth:`begin`.
+
+    Attributes:
+        row: the work of the next step, and ``last_row`` that of the last.
+        weight: by how much this worker's loss of the next step counts, 1 with equal shares; ``last_weight`` likewise.
+        has_skipped: whether this worker has skipped the last step.
+        outrun_until: it misses the steps up to this one, because an elastic run has made them without it.
+        slowest_step_seconds: the time that the slowest worker needs for a common step; 0 until all are measured.
+        fastest_step_seconds: the least time for a step among the workers that skip none; 0 until one is measured.
+        measures: whether workers tell each other their efforts.
+        totals: each worker's efforts so far, added up.
+        asks: whether the loop calls :meth:`trains`.
+        hindrance: why this loop cannot skip steps although it asks, and the cure; empty if it can.
+        steps_taken: the steps whose batches the loop has taken, if it may be ahead.
+        most: the most samples of a step that fit into this worker's memory; 0 if no limit is known.
+        epochs: how often it goes through data of its own in the whole run, if it has some.
+    """
+
+    def __init__(self, strategy: Strategy, counts: CountsSteps) -> None:
+        self._strategy, self._world, self._counts = strategy, strategy.world, counts
+        self.table = Allocation(own_batches=Row(1))
+        self.rules = BatchRules()
+        self.row = self.last_row = Row(1)
+        self.weight = self.last_weight = 1.0
+        self.totals: dict[int, Effort] = {}
+        self.has_skipped = self.measures = self.asks = False
+        self.hindrance = ""
+        self.epochs: float | None = None
+        self.steps_taken = self.most = self.outrun_until = 0
+        self.slowest_step_seconds = self.fastest_step_seconds = 0.0
+        self._is_active = self._sets_pace = self._was_told_to_skip = self._has_own_data = False
+        self._earlier_steps = 0  # of a resumed loop that counts from 0 again
+        self._evidence = Evidence()
+        self._unable: list[int] = []  # the workers whose loops cannot skip steps
+        self._waited_for_slower = self._ahead = 0  # microseconds
+        self._last_window = 0  # the tick at which it has ended
+
+    def begin(
+        self,
+        pace: PaceSetting = "auto",
+        batches: BatchRules | Row | None = None,
+        say: Callable[[str], None] = logger.info,
+        trusts_clock: bool = False,
+        weighs_gradients: bool = True,
+    ) -> None:
+        """Begins to balance. All workers must call it with the same settings, before they restore a checkpoint.
+
+        Args:
+            pace: the setting.
+            batches: a config's rules, which apply from :meth:`divide_batches` on, or the sizes of a loop's own batches.
+            say: shows a message.
+            trusts_clock: whether waiting for a processor is no excuse, as when compute is emulated by sleeping.
+            weighs_gradients: False if the loop itself scales its loss by its part of all workers' tokens.
+        """
+        world = self._world
+        if isinstance(batches, BatchRules):
+            self.rules = batches
+            self.table.slot, self.table.shares = batches.slot, batches.given_shares(world)
+        elif batches is not None:
+            self.table.own_batches = batches
+        if world.size > 1 or world.elastic:
+            with users_mistakes("training." if isinstance(batches, BatchRules) else ""):
+                self.table.pace = given_pace(pace)
+                check_pace(self.table.pace, self._strategy)
+            self._sets_pace = pace == "auto"
+            self.measures = self._strategy.lockstep
+        self._messages = Messages(world, say)
+        self._trusts_clock, self._weighs_gradients = trusts_clock, weighs_gradients
+        self._own_workers: list[int] = world.ids.tolist()
+        self._is_active = True
+        self.prepare()
+
+    @property
+    def step(self) -> int:
+        return self._earlier_steps + self._counts.steps
+
+    @property
+    def tick(self) -> int:
+        """The step of the strategy's timetable, by which workers agree even if they train on while rounds are late."""
+        return self.step - steps_late(self._strategy)
+
+    @property
+    def has_missed(self) -> bool:
+        return self.has_skipped and self.step <= self.outrun_until
+
+    @property
+    def keeps_pace(self) -> bool:
+        """Whether slower workers are to make all steps that the table has for them."""
+        return self._is_active and (self._has_own_data or not self._sets_pace)
+
+    def end(self) -> None:
+        """Lets the loop train in all further steps, because the strategy has let go of it."""
+        self._is_active = False
+
+    # --- the loop's side ---------------------------------------------------------------------------------------------
+
+    def divide_batches(self, unit: int = 1, fills_gaps: bool = False) -> None:
+        """Notes that the loop takes its batches from the table. All workers must call it after the same step."""
+        self.rules = replace(self.rules, unit=unit, fills_gaps=fills_gaps)
+        self.table.own_batches = None
+        self._follow_the_rules()
+
+    def count_by_data(self, importance: Mapping[int, float], samples: int, batch_size: int) -> None:
+        """Lets workers count by the sizes of their own data. This one has ``samples``, and takes ``batch_size`` in a step.
+
+        In an elastic run, ``importance`` needs only this worker's entry. Otherwise it must be the same on all.
+        """
+        if self._world.elastic or len(set(importance.values())) > 1:
+            self.table.importance = importance
+        if (steps := self._strategy.context.total_steps) and batch_size:
+            self.epochs = float(f"{steps * batch_size / samples:.3g}")
+            self.compare_epochs(self.epochs * importance[self._world.rank] / max(importance.values()))
+        self.prepare()
+
+    def compare_epochs(self, least: float) -> None:
+        if self.epochs is not None:
+            self._messages.repeats_its_data(self.epochs, least, self._strategy.replicated or self._strategy.one_result)
+
+    def keep_own_batches(self) -> None:
+        """Notes that no worker can take over another's samples. So none is made to skip steps, which would leave these out."""
+        self._has_own_data = True
+        self.table.own_batches = Row(self.table.slot)
+        self.prepare()
+
+    @property
+    def divides_batches(self) -> bool:
+        return self.table.own_batches is None
+
+    def refuse_given_shares(self, reason: str) -> None:
+        """Raises a UserError if shares were set by hand, for a loop that cannot keep them."""
+        if self.table.shares and not self.divides_batches:
+            replace(self.rules, obstacle=reason).given_shares(self._world)
+
+    def trains(self) -> bool:
+        """Returns whether this worker trains in the next step. If not, the loop leaves out forward and backward only."""
+        self.asks = True
+        self._was_told_to_skip = not self._is_to_train
+        return not self._was_told_to_skip
+
+    @property
+    def skips_unasked(self) -> bool:
+        """Whether the next step is to be skipped behind the back of a loop that never asks. Only an elastic one can bear that."""
+        return not self.asks and not self._is_to_train
+
+    @property
+    def _is_to_train(self) -> bool:
+        if not self._is_active:
+            return True
+        return self.step >= self.outrun_until and self.table.trains(self._world.rank, self.step + 1, self._strategy)
+
+    def weigh(self, size_of: Callable[[int], float]) -> list[float] | None:
+        """Lets the next step's gradients count by the number over which each worker's loss is the mean, such as its tokens.
+
+        Returns these numbers; None if no gradients of unequal batches are averaged.
+        """
+        strategy, world = self._strategy, self._world
+        self.weight = self.row.of(world.rank) / self.row.slot
+        importance = self.table.importance
+        is_even = self.row.is_even and not importance
+        if is_even or world.elastic or not (strategy.gradients_due and self._weighs_gradients):  # there, work rides along
+            if self.divides_batches or not is_even:
+                strategy.context.gradient_weights = None
+            return None
+        sizes = [self.row.of(each) * importance[each] if importance else size_of(each) for each in range(world.size)]
+        weights = gradient_weights(sizes, rounds_of(strategy).group_size if rounds_of(strategy).gradient_lanes else world.size)
+        strategy.context.gradient_weights = torch.tensor(weights, dtype=torch.float64, device="cpu")[world.positions]
+        if any(sizes):
+            self.weight = sizes[world.rank] * world.size / sum(sizes)
+        return sizes
+
+    # --- the driver's side -------------------------------------------------------------------------------------------
+
+    def open_step(self, has_gradients: bool, skips: bool = False) -> bool:
+        """Runs before the strategy's part of a step. Returns False if the step is skipped, whatever gradients there are."""
+        self.has_skipped = skips or self._was_told_to_skip
+        self._was_told_to_skip = False
+        self.last_row, self.last_weight = self.row, self.weight
+        if has_gradients and not self.has_skipped:
+            if not self._may_skip and not self._sets_pace and self.table.has_skips(self.step):
+                raise UserError(f"pace={list(self.table.counts(self.step))} cannot be kept, because {self._why_not_this_loop}")
+            rank = self._world.rank
+            self._strategy.context.step_timer.count(self.row.of(rank) or self.table.usual(self.step).of(rank))
+        return not self.has_skipped
+
+    def prepare(self) -> None:
+        """Tells the strategy of the next step. In an elastic run work always counts, for all payloads must have one size."""
+        if not self._is_active:
+            return
+        strategy, table, step = self._strategy, self.table, self.step + 1
+        row = table.row(step, strategy)
+        self.row = row.without_gaps() if self.rules.fills_gaps else row
+        self.weigh(self.row.of)
+        strategy.work = None
+        if table.weighs(step) or (self.measures and self._world.elastic):
+            usual = table.usual(step)
+            work = [usual.of(each) * table.rate(each, step) * table.importance.get(each, 1.0) for each in self._own_workers]
+            strategy.work = torch.tensor(work, dtype=torch.float64, device="cpu")
+        counts = table.counts(step if self._sets_pace else self.tick + 1)  # the same on all, at a tick
+        rounds_of(strategy).allow_for_skips([-(-max(counts) // count) for count in counts])
+
+    # --- measurements ------------------------------------------------------------------------------------------------
+
+    @property
+    def window(self) -> int:
+        """The steps of a measurement. It has whole exchanges, and leaves the last one's numbers the time that deltas get."""
+        cadence = rounds_of(self._strategy).cadence
+        return -(-max(SHORTEST_WINDOW, cadence.delay) // cadence.gap) * cadence.gap
+
+    def _windows_in(self, steps: int) -> int:
+        return steps // self.window + sum(steps >= end for end in EARLY_WINDOWS)
+
+    def ends_window(self, steps: int) -> bool:
+        """Returns whether a window ends when the loop has made so many steps, or has ended since the last effort."""
+        return self.measures and self._windows_in(self._earlier_steps + steps) != self._windows_in(self._last_window)
+
+    def take_effort(self) -> Effort:
+        """Ends a window, and returns this worker's measurement of it."""
+        self._last_window = self.tick
+        effort = self._strategy.context.step_timer.lap()
+        return effort._replace(queued=0 if self._trusts_clock else effort.queued, may_skip=int(self._may_skip), most=self.most)
+
+    @property
+    def _may_skip(self) -> bool:
+        return (self.asks or self._world.elastic) and not self.hindrance
+
+    def hear(self, efforts: Mapping[int, Effort]) -> None:
+        """Takes one window's measurements of the workers that are there. All workers must, after the same step."""
+        for worker, effort in efforts.items():
+            self.totals[worker] = effort.plus(self.totals.get(worker, Effort()))
+        if not trains_on(self._strategy) or self.keeps_pace:
+            self._count_waiting(efforts)
+        if all(each.steps for each in efforts.values()):
+            times = (each.busy / each.steps * self.table.rate(worker, self.step) for worker, each in efforts.items())
+            self.slowest_step_seconds = max(times, default=0) / 1e6
+        if leading := [each for worker, each in efforts.items() if each.steps and self.table.rate(worker, self.step) == 1]:
+            self.fastest_step_seconds = min(each.busy / each.steps for each in leading) / 1e6
+        self._unable = [
+            worker for worker, each in efforts.items() if (not each.may_skip if each.steps else worker in self._unable)
+        ]
+        if self._evidence.hear(efforts):
+            self.decide(self._evidence.speeds)
+
+    def _count_waiting(self, efforts: Mapping[int, Effort]) -> None:
+        """Estimates how long this worker has waited for slower ones. It may get ahead by the delay before it has to."""
+        rank = self._world.rank
+        own = efforts.get(rank, Effort()).busy
+        slowest = max((each.busy for worker, each in efforts.items() if worker != rank), default=0)
+        if own and slowest:
+            slack = own * rounds_of(self._strategy).cadence.delay // self.window
+            ahead = self._ahead + slowest - own
+            self._waited_for_slower += max(0, ahead - slack)
+            self._ahead = max(-slack, min(ahead, slack))
+
+    # --- decisions ---------------------------------------------------------------------------------------------------
+
+    def decide(self, speeds: Mapping[int, Speed] | None) -> None:
+        """Changes the table for the steps that the loop has not begun. ``speeds`` are None if workers are about equal."""
+        first = max(self.step, self.steps_taken) + 1
+        if not self.divides_batches or self._evidence.has_one_size:
+            if self.divides_batches:
+                self.table.change_shares(first, {})
+            self._change_pace({worker: speed.cost * speed.work for worker, speed in (speeds or {}).items()})
+        elif not (obstacle := self._why_shares_stay(first)):
+            before = self.table.usual(first)
+            self.table.change_shares(first, shares_for(speeds, before, self.rules) if speeds else {})
+            now = self.table.usual(first)
+            self._messages.shares_change(self.step, before, now, speeds)
+            self._change_pace(times_to_skip_by(speeds, now, self.rules) if speeds else {})
+        elif speeds:
+            times = {worker: speed.cost * self.table.usual(self.step + 1).of(worker) for worker, speed in speeds.items()}
+            self._messages.all_wait(self.step, times, "Its share stays", obstacle)
+        self.prepare()
+
+    def _why_shares_stay(self, first_step: int) -> str:
+        if self.rules.setting != "auto":
+            return "training.shares is not auto"
+        if first_step - self.step - 1 > MOST_AHEAD:
+            return "the script takes several batches of run.shard() for a step: use training.gradient_accumulation"
+        return self.rules.obstacle
+
+    def _change_pace(self, times: Mapping[int, int]) -> None:
+        """Lets slower workers skip steps, by the nanoseconds of each one's step. Without times, all make every step."""
+        if not self._sets_pace:
+            return
+        step, cadence = self.step, rounds_of(self._strategy).cadence
+        counts: dict[int, int] = {}
+        if times and (obstacle := self._why_pace_stays):
+            self._messages.all_wait(step, times, "It cannot make fewer steps", obstacle)
+        elif times:
+            counts = counts_for(times, cadence.reach, barrier=0 if cadence.delay else cadence.gap)
+        known = self.table.counts(step + 1)
+        size = max(self._world.size, len(known), *(worker + 1 for worker in counts))
+        before = [*known, *[FULL] * (size - len(known))]
+        now = [counts.get(worker, FULL) for worker in range(size)]
+        if now != before:
+            self.table.change_pace(step + 1, now)
+            for worker in times or range(size):
+                self._messages.count_changes(step, worker, before[worker], now[worker], times, self.rules.fills_gaps)
+
+    @property
+    def _why_pace_stays(self) -> str:
+        """Why nobody can skip steps now. Whether there is a reason is the same on all workers."""
+        if reason := why_no_skipping(self._strategy):
+            return reason
+        if self._has_own_data:
+            return "no other worker has its data; if these may count less, set training.pace by hand, such as [3, 1]"
+        if rounds_of(self._strategy).cadence.reach < SHORTEST_REACH:
+            return "the workers meet in almost every step: choose a longer period or delay"
+        return self._why_not_this_loop if self._unable else ""
+
+    @property
+    def _why_not_this_loop(self) -> str:
+        return self.hindrance or f"the loop does not ask whether it should train: {ASK}"
+
+    def _follow_the_rules(self) -> None:
+        if self.rules.setting != "auto":
+            self.table.follow_shares(self.rules.given_shares(self._world), self.step + 1)
+        elif self.divides_batches:
+            self.decide(self._evidence.speeds)
+        self.prepare()
+
+    # --- records and checkpoints -------------------------------------------------------------------------------------
+
+    def facts(self) -> dict[str, Any]:
+        """Returns a summary's entries on speeds, pace and shares, as far as there is something to say."""
+        table = self.table
+        facts: dict[str, Any] = {}
+        if self.totals:
+            facts["worker_speeds"] = {worker: _speed_facts(each) for worker, each in sorted(self.totals.items()) if each.busy}
+            facts["waiting_for_slower_seconds"] = min(self._waited_for_slower / 1e6, self._world.traffic.exposed_seconds)
+        if table.pace:
+            facts["pace"] = {step: list(counts) for step, counts in table.pace}
+        if self.divides_batches and (facts or table.shares):
+            facts["shares"] = {worker: table.usual(self.step).of(worker) for worker in self._world.members}
+        return facts
+
+    def state(self) -> dict[str, Any]:
+        """Returns plain values that are equal on all workers, except for the time waited. The shares are saved apart."""
+        return {
+            "step": self.step,
+            "workers": self._world.size,
+            "record": rows(dict(self.table.pace)) if self._sets_pace else None,
+            "evidence": self._evidence.state(),
+            "totals": rows(self.totals),
+            "unable": list(self._unable),
+            "waited": self._waited_for_slower,
+        }
+
+    def restore(self, saved: Mapping[str, Any] | None, of_this_run: bool = False) -> None:
+        """Restores :meth:`state`. An elastic run that starts again numbers its workers anew, so it measures anew."""
+        world = self._world
+        self._strategy.context.step_timer.reset()
+        if saved is not None and not world.elastic:
+            self._earlier_steps = saved["step"] - self._counts.steps
+        if saved is not None and (of_this_run or self._has_the_workers_of(saved)):
+            self.totals = {worker: Effort(*each) for worker, each in saved["totals"]}
+            self._unable = list(saved["unable"])
+            self._waited_for_slower = self._waited_for_slower if of_this_run else saved["waited"]
+            if saved["record"] is not None or not self._sets_pace:  # otherwise speeds are known, but nobody has acted
+                self._evidence.restore(saved["evidence"])
+            if self._sets_pace:
+                self.table.pace = _changes(saved["record"] or ())
+        self._last_window = self.tick
+        self.prepare()
+
+    def _has_the_workers_of(self, saved: Mapping[str, Any]) -> bool:
+        """An elastic run may have had more workers than it began with."""
+        world = self._world
+        return not world.elastic and saved["workers"] == world.size and all(each < world.size for each, _ in saved["totals"])
+
+    def restore_shares(self, shares: Sequence[Change], of_this_run: bool = False) -> None:
+        """Goes on with the shares of a checkpoint, or of another worker of this run."""
+        self.table.shares = _changes(shares)
+        if of_this_run:
+            self.prepare()
+            return
+        if self._world.elastic:  # workers are numbered and measured anew
+            self.table.change_shares(self.step + 1, {})
+        self._follow_the_rules()
+
+
+def _changes(stored: Sequence[Any]) -> list[Change]:
+    return [(step, tuple(numbers)) for step, numbers in stored]
+
+
+def _speed_facts(total: Effort) -> dict[str, float]:
+    seconds = total.busy / 1e6
+    return {"samples_per_second": total.work / seconds, "steps": total.steps, "work": total.work, "busy_seconds": seconds}

@@ -1,0 +1,93 @@
+"""The sentences in which the balancer says what it has changed, or why it cannot. Times are in nanoseconds."""
+
+from collections.abc import Callable, Mapping
+
+from disttrain.core.log import logger
+from disttrain.driver.balance.allocation import Row
+from disttrain.driver.balance.speeds import EQUAL_PERCENT, FULL, Speed
+from disttrain.strategies.auto.announcements import rounded_time
+from disttrain.worlds.world import World
+
+FEW_EPOCHS, FAR_MORE_EPOCHS = 3, 5
+
+
+class Messages:
+    """The leading worker tells of every change, and another one of those that concern itself."""
+
+    def __init__(self, world: World, say: Callable[[str], None]) -> None:
+        self._world = world
+        self._say = say
+        self._told: set[str] = set()
+
+    def shares_change(self, step: int, before: Row, now: Row, speeds: Mapping[int, Speed] | None) -> None:
+        rank = self._world.rank
+        has_fallen = now.of(rank) < before.of(rank)
+        if before == now or not (has_fallen or self._world.leads):
+            return
+        if speeds is None:
+            self._say(f"step {step}: workers are about equally fast again, and get {now.slot} samples each")
+            return
+        if len(speeds) == 1:
+            (worker,) = speeds
+            self._say(f"step {step}: {self._world.label(worker)} trains alone now, on {now.of(worker)} samples in a step")
+            return
+        worker = rank if has_fallen and rank in speeds else min(speeds, key=lambda each: now.of(each) / before.of(each))
+        shares = " : ".join(str(now.of(each)) for each in sorted(speeds))
+        self._say(f"step {step}: {self._name(worker)} {_reason(worker, before, speeds)}, so its share goes from "
+                  f"{before.of(worker)} to {now.of(worker)} samples; the shares are {shares} now")  # fmt: skip
+
+    def count_changes(self, step: int, worker: int, before: int, now: int, times: Mapping[int, int], keeps_total: bool) -> None:
+        """``keeps_total`` is whether other workers get the samples of a step that one skips."""
+        if 10 * abs(now - before) < before or not self._speaks_of(worker):
+            return
+        if now == FULL:
+            self._say(f"step {step}: {self._name(worker)} keeps up again, and trains in every step")
+            return
+        slowness = self._slowness(step, worker, times)
+        way_out = "Data that only it has count for less. " * (not keeps_total) + "With pace=equal, all make every step"
+        if 2 * now * times[worker] < FULL * min(times.values()):
+            self._say(f"{slowness}, and would hold the others up: it trains in {now / 10:.2g} % of the steps, only to be "
+                      f"measured. With a longer period or delay, or a smaller batch, it would help. {way_out}")  # fmt: skip
+        else:
+            rest = "others take its samples in the rest" if keeps_total else "the run sees fewer samples for that"
+            self._say(f"{slowness}: so that nobody waits, it trains in {now / 10:.0f} % of the steps from now on, and {rest}. "
+                      f"{way_out}")  # fmt: skip
+
+    def all_wait(self, step: int, times: Mapping[int, int], consequence: str, obstacle: str) -> None:
+        """Says once why the slowest worker is not relieved."""
+        slowest = max(times, key=times.__getitem__)
+        if consequence in self._told or 100 * times[slowest] < EQUAL_PERCENT * min(times.values()):
+            return
+        self._told.add(consequence)
+        if self._speaks_of(slowest):
+            self._say(f"{self._slowness(step, slowest, times)}, and all wait for it. {consequence}, because {obstacle}")
+
+    def repeats_its_data(self, epochs: float, least: float, counts_less: bool) -> None:
+        """Says once that this worker goes through its data far more often than another one."""
+        if epochs >= max(FEW_EPOCHS, FAR_MORE_EPOCHS * least) and "epochs" not in self._told:
+            self._told.add("epochs")
+            effect = "It counts by its samples, so it cannot" if counts_less else "Under gossip it counts fully, so it can"
+            logger.warning(f"{self._world.own_label} goes through its data {epochs:,.0f} times in this run, and another one "
+                           f"{least:.3g} times. {effect} drag the model along")  # fmt: skip
+
+    def _slowness(self, step: int, worker: int, times: Mapping[int, int]) -> str:
+        own, least = times[worker], min(times.values())
+        takes = f"takes {own / 1e9:.3g} s for a step, {own / least:.1f} times as long as the fastest"
+        return f"step {step}: {self._name(worker)} {takes}"
+
+    def _name(self, worker: int) -> str:
+        return self._world.own_label if worker == self._world.rank else self._world.label(worker)
+
+    def _speaks_of(self, worker: int) -> bool:
+        return worker == self._world.rank or self._world.leads
+
+
+def _reason(worker: int, before: Row, speeds: Mapping[int, Speed]) -> str:
+    if before.samples and before.samples.keys() != speeds.keys():
+        return f"is one of {len(speeds)} workers now, in place of {len(before.samples)}"
+    if 0 < speeds[worker].most < before.of(worker):
+        return f"has memory for {speeds[worker].most} samples"
+    own, least = speeds[worker].cost, min(speed.cost for speed in speeds.values())
+    if own == least:
+        return f"takes {rounded_time(own / 1e3)} for a sample, and its lead has shrunk"
+    return f"takes {rounded_time(own / 1e3)} for a sample, {own / least:.1f} times as long as the fastest"

@@ -1,0 +1,1 @@
+"""The seams of torch's DDP."""

@@ -1,0 +1,70 @@
+"""Makes DDP's ``join()`` work under strategies that exchange no gradients.
+
+Torch lets a worker whose data have ended answer an all-reduce in every forward pass of the others. While it waits there, it would
+miss the strategy's exchanges. So torch's ``Join`` gets a process group of this worker alone, and DDP forgets the block. Torch
+then sends nothing, and goes straight to the hook for the block's end. There the worker takes part in the strategy's exchanges.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+import torch.distributed as dist
+from torch.distributed.algorithms.join import JoinHook
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.hooks import RemovableHandle
+
+from disttrain.core.errors import UserError
+from disttrain.worlds.process_groups import new_group
+
+
+class CatchUpHook(JoinHook):
+    """Takes the place of ``ddp.join_hook``, until :meth:`remove`. If the strategy ``averages_gradients``, it refuses."""
+
+    def __init__(self, ddp: DistributedDataParallel, catch_up: Callable[[], None], averages_gradients: bool) -> None:
+        self._ddp = ddp
+        self._catch_up = catch_up
+        self._averages_gradients = averages_gradients
+        self._group = ddp.process_group
+        self._alone: dist.ProcessGroup | None = None
+        self._next_forward: RemovableHandle | None = None
+        vars(ddp)["join_hook"] = self
+
+    def __call__(self, **_: Any) -> JoinHook:
+        if self._averages_gradients:
+            raise UserError(
+                "join() cannot stand in for a worker under a strategy that averages both gradients and weights: set "
+                "warmup_steps=0 and group_size=1, or give all workers the same number of batches and remove join()"
+            )
+        if self._alone is None:
+            self._alone = new_group([dist.get_rank()], None)
+        self._leave()
+        self._ddp.process_group = self._alone  # Join reads it right after this call
+        self._next_forward = self._ddp.register_forward_pre_hook(self._before_forward)
+        return self
+
+    def post_hook(self, is_last_joiner: bool) -> None:
+        self._leave()
+        self._catch_up()
+
+    def remove(self) -> None:
+        self._leave()
+        vars(self._ddp).pop("join_hook", None)
+
+    def _before_forward(self, *_: Any) -> None:
+        config = self._ddp._join_config
+        self._leave()
+        if config.enable and config.throw_on_early_termination:
+            raise UserError(
+                "join(throw_on_early_termination=True) would make all workers wait for each other in every step: remove that "
+                "option, and a worker that has ended takes part with nothing to add"
+            )
+
+    def _leave(self) -> None:
+        self._ddp.process_group = self._group
+        self._ddp._join_config = self._ddp._join_config.construct_disabled_join_config()  # type: ignore[no-untyped-call]
+        if self._next_forward is not None:
+            self._next_forward.remove()
+
+    def __reduce__(self) -> Any:
+        """Lets the DDP module be copied and pickled. The copy has no strategy, and no ``join()``."""
+        return JoinHook, ()

@@ -1,0 +1,102 @@
+"""Decides before each forward pass what torch's DDP sends, so that it sends nothing that is not counted.
+
+A loop may set DDP's switch for gradients itself, as nanoGPT does. It can silence DDP so, but not wake it in a step in which the
+strategy exchanges no gradients.
+"""
+
+from contextlib import ExitStack
+from typing import Any
+
+import torch
+from torch.compiler import disable as uncompiled
+from torch.nn.parallel import DistributedDataParallel
+
+from disttrain.core.errors import UserError
+from disttrain.core.log import logger
+from disttrain.core.wrapping import UncopiedHook
+from disttrain.driver.ddp.hook import GradientHook
+from disttrain.driver.model_state.buffer_broadcast import BufferBroadcast, BufferWatch
+from disttrain.strategies.base import Strategy
+from disttrain.strategies.roles import rounds_of
+from disttrain.worlds.same_start import speaks
+
+CALL_THE_MODULE = (
+    "torch's DDP has averaged this step's gradients, which the strategy does not exchange: call model(...) and not "
+    "model.forward(...), or accumulate inside model.no_sync()"
+)
+
+
+class DDPSwitches:
+    """Serves ``ddp`` until ``undo`` is closed. ``hook`` exchanges its gradients, and ``watch`` has the buffers to broadcast.
+
+    Attributes:
+        may_repeat_passes: whether a single worker may make a forward pass again, as our loops do if memory runs out. Buffers are
+            then broadcast only after an exchange of gradients, and not after every forward pass that prepares one.
+    """
+
+    may_repeat_passes = False
+
+    def __init__(
+        self, ddp: DistributedDataParallel, strategy: Strategy, hook: GradientHook | None, watch: BufferWatch, undo: ExitStack
+    ) -> None:
+        self._ddp, self._strategy, self._hook = ddp, strategy, hook
+        self._exchanges = -1  # the hook's count at the last broadcast
+        self._follows_a_pass = False
+        self._broadcast = BufferBroadcast(ddp, strategy.world, watch)
+        ddp.broadcast_buffers = hook is not None and bool(watch.buffers())
+        vars(ddp)["_sync_module_buffers"] = UncopiedHook(uncompiled(self._broadcast_buffers))  # join() calls it too
+        undo.callback(vars(ddp).pop, "_sync_module_buffers", None)
+        undo.callback(setattr, ddp, "broadcast_buffers", False)
+        undo.callback(ddp.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward))).remove)
+
+    def listen(self) -> None:
+        """Lets DDP exchange gradients in the next backward, or keeps it silent."""
+        self._ddp.require_backward_grad_sync = self._strategy.gradients_due
+        if not self._strategy.gradients_due:
+            self._ddp.require_forward_param_sync = False
+
+    def check_the_exchange(self) -> None:
+        """Raises a UserError unless DDP has done with a step's gradients what the strategy wants."""
+        if not self._strategy.gradients_due:
+            if self._ddp.require_forward_param_sync:  # torch sets it in a pass whose gradients it reduces
+                raise UserError(CALL_THE_MODULE)
+        elif self._hook is not None and not self._hook.was_called():
+            raise UserError("optimizer.step() was called with gradients that no other worker has seen: call the model that "
+                            "prepare() returned, not your own, and run the last backward pass outside no_sync()")  # fmt: skip
+
+    def _before_forward(self, *_: Any) -> None:
+        """A pass without gradients broadcasts nothing, because a single worker may make it."""
+        if not self._strategy.gradients_due:
+            self._ddp.require_backward_grad_sync = False
+        self._ddp.require_forward_param_sync = False
+        if self._hook is not None and shares_buffers(self._strategy) and torch.is_grad_enabled():
+            self._ddp.require_forward_param_sync = self._follows_a_pass or self._hook.exchanges != self._exchanges
+            self._follows_a_pass = self._ddp.require_backward_grad_sync and not self.may_repeat_passes
+
+    def _broadcast_buffers(self, source: int) -> None:
+        assert self._hook is not None
+        self._exchanges = self._hook.exchanges
+        self._broadcast(source)
+
+
+def shares_buffers(strategy: Strategy) -> bool:
+    """Returns whether all workers meet in the next step's gradients, and so can meet before its forward pass too."""
+    return strategy.gradients_due and not rounds_of(strategy).gradient_lanes
+
+
+def check_own_exchanges(ddp: DistributedDataParallel, strategy: Strategy) -> None:
+    """Raises a ValueError if the script has told its DDP to exchange something in a way that the strategy cannot replace."""
+    if ddp._delay_all_reduce_params:
+        raise ValueError("DDP's delay_all_reduce_named_params sends gradients that no strategy sees: remove that option")
+    if not (name := own_hook_of(ddp)):
+        return
+    if strategy.reduces_gradients:
+        raise ValueError(f"the model's DDP has the communication hook {name}, and torch allows only one: remove it. "
+                         '"ddp_cast" sends 16 bits, and "compressed" has PowerSGD and other compressors')  # fmt: skip
+    if speaks(strategy.world):
+        logger.warning(f"the workers exchange no gradients, so DDP's communication hook {name} is never called: remove it")
+
+
+def own_hook_of(ddp: DistributedDataParallel) -> str:
+    """Returns the name of the communication hook that the script has given its DDP; empty if there is none."""
+    return str(ddp._get_ddp_logging_data().get("comm_hook") or "")  # type: ignore[no-untyped-call]

@@ -1,0 +1,1 @@
+"""Keeps weights and buffers right, whatever a script does to them."""

@@ -1,0 +1,164 @@
+"""Keeps the buffers that training reads equal on all workers, as torch's DDP does: a codebook, a queue, a router's bias.
+
+DDP broadcasts all of worker 0's buffers in the first forward pass after each exchange of gradients. We do so at the same point,
+but leave out two kinds: buffers that no worker has changed, and the running statistics of norms for as long as training only
+writes them. ``buffers.py`` merges those at the end.
+"""
+
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from disttrain.core.log import logger
+from disttrain.worlds.traffic import broadcast_wire_bytes
+from disttrain.worlds.world import World
+
+SAMPLED = 4096
+"""At most twice so many entries of a buffer are compared. They show writes through ``.data``, which move no version counter."""
+RARELY = 64
+"""A rare check is made at the counts 1, 2, 4 and so on, and from here on at its multiples."""
+
+Buffers = Callable[[], Mapping[str, Tensor | None]]
+
+
+def is_rarely_due(count: int) -> bool:
+    return count % RARELY == 0 or count & (count - 1) == 0
+
+
+def places_of_buffers(module: nn.Module, ignored: Collection[str] = ()) -> dict[str, tuple[nn.Module, str]]:
+    """Returns the layer and the attribute of each buffer that training may read. A layer may assign a new tensor at any time."""
+    layers = [(prefix, layer) for prefix, layer in module.named_modules() if not hasattr(layer, "track_running_stats")]
+    places = {f"{prefix}.{key}".lstrip("."): (layer, key) for prefix, layer in layers for key in layer._buffers}
+    return {name: place for name, place in places.items() if name not in ignored}
+
+
+class _Statistics:
+    """The running statistics of a norm. Training reads them, and the workers' differ, if a script freezes the norm on the way."""
+
+    def __init__(self, name: str, norm: nn.Module) -> None:
+        self._name, self._norm = name, norm
+        self._count = _version(norm._buffers.get("num_batches_tracked"))
+
+    def read_ones(self) -> dict[str, Tensor | None]:
+        own = self._norm._buffers
+        are_read = not self._norm.training and _version(own.get("num_batches_tracked")) != self._count
+        return {f"{self._name}.{key}".lstrip("."): each if are_read else None for key, each in own.items()}
+
+
+class BufferWatch:
+    """Finds out which ``buffers`` this worker changes. Once changed, a buffer stays so."""
+
+    def __init__(self, buffers: Buffers) -> None:
+        self.buffers = buffers
+        self.changed: set[str] = set()
+        self._has_told = False
+        self.begin()
+
+    @classmethod
+    def of(cls, module: nn.Module, ignored: Collection[str] = ()) -> "BufferWatch":
+        places = places_of_buffers(module, ignored)
+        norms = [
+            _Statistics(name, layer) for name, layer in module.named_modules() if getattr(layer, "track_running_stats", False)
+        ]
+
+        def buffers() -> dict[str, Tensor | None]:
+            statistics = {name: each for norm in norms for name, each in norm.read_ones().items() if name not in ignored}
+            return {name: layer._buffers.get(key) for name, (layer, key) in places.items()} | statistics
+
+        return cls(buffers)
+
+    def begin(self) -> None:
+        """Takes the present values for the first ones."""
+        present = self.buffers()
+        self._kinds = {name: kind_of(each) for name, each in present.items()}
+        self._versions = {name: _version(each) for name, each in present.items()}
+        self._samples = {name: _sample(each).clone() for name, each in present.items() if each is not None}
+
+    def look(self) -> bool:
+        """Returns whether further buffers have changed. It waits for a GPU once."""
+        present = {name: each for name, each in self.buffers().items() if name not in self.changed}
+        found = {name for name, each in present.items() if kind_of(each) != self._kinds[name]}
+        alike = {name: each for name, each in present.items() if each is not None and name not in found}
+        found |= {name for name, each in alike.items() if each.numel() > SAMPLED and _version(each) != self._versions[name]}
+        for device in {each.device for each in alike.values()}:
+            names = [name for name, each in alike.items() if each.device == device]
+            differ = torch.stack([(_sample(alike[name]) != self._samples[name]).any() for name in names]).tolist()
+            found |= {name for name, differs in zip(names, differ, strict=True) if differs}
+        self.changed |= found
+        return bool(found)
+
+    def tell_of_own_values(self, step: int) -> None:
+        """Says once that training changes a buffer, where it is not broadcast. Caches that grow do not count."""
+        if self._has_told or not self._kinds or not is_rarely_due(step) or not self.look():
+            return
+        present = self.buffers()
+        if names := sorted(name for name in self.changed if self._kinds[name] in (kind_of(present[name]), kind_of(None))):
+            self._has_told = True
+            logger.warning(f"training changes the buffer {names[0]}, and each worker keeps its own until the end, where torch's "
+                           "DDP would broadcast worker 0's in every step. If the model reads it, as it does a codebook, make it "
+                           "a parameter, or train whole models under ddp or compressed")  # fmt: skip
+
+
+class BufferBroadcast:
+    """Broadcasts the changed buffers of ``watch`` whenever ``ddp`` would broadcast all.
+
+    Before that, the workers tell each other in one byte whether further ones have changed. They do so only rarely if the module
+    has none that it saves, and none has changed: such buffers are constants in most models, as rotary frequencies are.
+    """
+
+    def __init__(self, ddp: DistributedDataParallel, world: World, watch: BufferWatch) -> None:
+        self._ddp, self._world, self._watch = ddp, world, watch
+        places = places_of_buffers(ddp.module, ddp.parameters_to_ignore).values()
+        self._has_saved_ones = any(key not in layer._non_persistent_buffers_set for layer, key in places)
+        self._kinds: dict[str, str] = {}  # of the changed buffers, as the others have last heard them
+        self._sent: list[str] = []
+        self._count = 0
+
+    def __call__(self, source: int) -> None:
+        """All workers must call it. In DDP's ``join()``, the ``source`` is a worker that has not ended."""
+        self._count += 1
+        if self._has_saved_ones or self._sent or is_rarely_due(self._count):
+            self._agree()
+        if not self._sent:
+            return
+        present = self._watch.buffers()
+        tensors: list[Any] = [present[name] for name in self._sent]
+        world, num_bytes = self._world, sum(each.nbytes for each in tensors)
+        world.traffic.add(num_bytes, broadcast_wire_bytes(num_bytes, (world.rank - source) % world.size, world.size))
+        with world.traffic.waiting(tensors[0].device, "the broadcast of buffers"):
+            self._ddp._distributed_broadcast_coalesced(tensors, self._ddp.broadcast_bucket_size, source)  # type: ignore[no-untyped-call]
+
+    def _agree(self) -> None:
+        """Buffers whose shapes or dtypes differ between the workers stay their own."""
+        self._watch.look()
+        present = {name: kind_of(each) for name, each in self._watch.buffers().items()}
+        has_news = self._kinds != {name: present[name] for name in self._watch.changed}
+        if not self._world.gather(torch.tensor([[has_news]], dtype=torch.uint8, device="cpu")).any():
+            return
+        changed = {name for each in self._world.exchange_facts({"names": sorted(self._watch.changed)}) for name in each["names"]}
+        self._watch.changed |= changed & present.keys()
+        self._kinds = {name: present[name] for name in sorted(self._watch.changed)}
+        everybody = self._world.exchange_facts(self._kinds)
+        sendable = {name: kind for name, kind in self._kinds.items() if kind != kind_of(None)}
+        self._sent = [name for name, kind in sendable.items() if all(each.get(name) == kind for each in everybody)]
+
+
+def kind_of(buffer: Tensor | None) -> str:
+    return (
+        "none"
+        if buffer is None or buffer.layout != torch.strided
+        else f"{buffer.dtype} {list(buffer.shape)} {buffer.device.type}"
+    )
+
+
+def _version(buffer: Tensor | None) -> tuple[int, int] | None:
+    return None if buffer is None or buffer.is_inference() else (id(buffer), buffer._version)
+
+
+def _sample(buffer: Tensor) -> Tensor:
+    if buffer.layout != torch.strided:
+        return torch.zeros(0, device=buffer.device)
+    return buffer.detach().reshape(-1)[:: buffer.numel() // SAMPLED | 1]

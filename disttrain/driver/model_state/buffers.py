@@ -1,0 +1,137 @@
+"""Merges a module's buffers at the end of a run: tensors that are not trained, such as BatchNorm's running statistics."""
+
+from collections import deque
+from collections.abc import Iterator, Mapping
+from itertools import islice
+from typing import Any, Literal
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _NormBase
+
+from disttrain.core.errors import UserError
+from disttrain.core.parameters import training_mode
+from disttrain.worlds.same_start import make_equal
+from disttrain.worlds.world import World
+
+Policy = Literal["local", "average", "recalibrate"]
+RECALIBRATION_BATCHES = 32
+
+
+def choice_of(policy: Policy, module: nn.Module) -> str:
+    """A note for the start of the run on how running statistics will be merged; empty if the module has none."""
+    if not (number := len(_norms(module))):
+        return ""
+    how: dict[Policy, str] = {
+        "local": "worker 0's are saved; to use all workers', set strategy.buffers=average or recalibrate",
+        "average": "their mean is saved",
+        "recalibrate": f"new ones are computed at the end, from {RECALIBRATION_BATCHES} batches",
+    }
+    layers = "1 layer" if number == 1 else f"{number} layers"
+    return f"running statistics of {layers}: each worker keeps its own; {how[policy]}"
+
+
+def _norms(module: nn.Module) -> list[_NormBase]:
+    return [m for m in module.modules() if isinstance(m, _NormBase) and m.track_running_stats]
+
+
+class RunningStatistics:
+    """Takes back what a bad batch, or weights that ran away, have done to a module's running statistics."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self._norms = _norms(module)
+        self._last = self._copy()
+        self._older: deque[list[Tensor]] = deque(maxlen=2)
+        self._steps = 0
+
+    @property
+    def _live(self) -> list[Tensor]:
+        return [each for norm in self._norms for each in (norm.running_mean, norm.running_var) if each is not None]
+
+    def _copy(self) -> list[Tensor]:
+        return [each.clone() for each in self._live]
+
+    def after_step(self, is_finite: bool, memory: int = 0) -> None:
+        """With a ``memory``, it keeps a copy that is at least so many steps old, or else of the first step."""
+        if not (live := self._live):
+            return
+        if not is_finite:
+            for now, last in zip(live, self._last, strict=True):
+                now.copy_(now.where(now.isfinite(), last))
+        torch._foreach_copy_(self._last, live)
+        if memory and self._steps % memory == 0:
+            self._older.append(self._copy())
+        self._steps += 1
+
+    @torch.no_grad()
+    def go_back(self) -> None:
+        if self._older:
+            sound = self._older[0]
+            self._older.extend([sound, sound])
+            for copies in (self._live, self._last):
+                torch._foreach_copy_(copies, sound)
+
+
+@torch.no_grad()
+def settle_buffers(
+    policy: Policy,
+    module: nn.Module,
+    rows: Mapping[str, Tensor] | None,
+    world: World,
+    batches: Iterator[Any] | None,
+    on_all: bool = False,
+    is_trusted: bool = True,
+) -> None:
+    """Sets the buffers of a module that holds the final parameters, as ``StrategyConfig.buffers`` says.
+
+    ``rows`` are the buffers of this process's workers, by name, ``[L, ...]``; None: the module's own. With ``local``, the first
+    worker's are kept. With ``on_all``, every process gets worker 0's, because any of them may save the model. Only buffers that
+    differ are sent, and only sound ones count: see :func:`make_equal`. Those that ``rows`` lacks are left alone.
+    """
+    buffers = {name: buffer for name, buffer in module.named_buffers() if rows is None or name in rows}
+    average = policy == "average"
+    everybody_is_here = len(world.ids) == world.size and not world.elastic
+    for name, buffer in buffers.items():
+        own = buffer.reshape(1, -1) if rows is None else rows[name].reshape(len(rows[name]), -1)
+        averaged = everybody_is_here and average and buffer.is_floating_point()  # a mean of counters or masks is meaningless
+        buffer.copy_((world.mean(own) if averaged else own)[0].view_as(buffer))
+    if not everybody_is_here and (average or on_all):
+        merge_buffers(module, buffers, world, average, is_trusted)
+    if policy == "recalibrate":
+        if batches is None:
+            raise UserError("strategy.buffers=recalibrate needs training inputs: call finish(batches=...)")
+        _recalibrate(module, batches)
+
+
+def merge_buffers(module: nn.Module, buffers: Mapping[str, Tensor], world: World, average: bool, is_trusted: bool = True) -> None:
+    """Makes some of a module's buffers equal on all workers.
+
+    Those that are not saved may have other shapes on each, as a cache of rotations has that grows with the longest input so far.
+    They then stay each worker's own.
+    """
+    try:
+        make_equal(buffers, world, average, is_trusted=is_trusted)
+    except UserError:  # all workers get it
+        saved = module.state_dict(keep_vars=True).keys()
+        make_equal({name: buffer for name, buffer in buffers.items() if name in saved}, world, average, is_trusted=is_trusted)
+
+
+def _recalibrate(module: nn.Module, batches: Iterator[Any]) -> None:
+    """Recomputes all running statistics as the plain mean over a few training batches, with the final weights.
+
+    Only the BatchNorm layers are in training mode, so their inputs have passed no dropout.
+    """
+    norms = _norms(module)
+    if not norms:
+        return
+    momenta = [norm.momentum for norm in norms]
+    for norm in norms:
+        norm.reset_running_stats()
+        norm.momentum = None  # None makes torch compute a cumulative mean
+    with training_mode(module, False):
+        for norm in norms:
+            norm.train()
+        for batch in islice(batches, RECALIBRATION_BATCHES):
+            module(batch)
+    for norm, momentum in zip(norms, momenta, strict=True):
+        norm.momentum = momentum

@@ -1,0 +1,102 @@
+"""Keeps in the result what a script enforces after its steps: ``weight.clamp_(…)``, a pruning mask, rows that it copies back.
+
+The result of a strategy with rounds is not the weights of any worker. It has outer steps, the noise of compression, and a last
+delta from before the script's write. So parameters that the script has written to lately end as the exact mean of what the
+workers hold. That mean lies between their values, and so within any bounds that all of them keep.
+
+It costs one uncompressed exchange of these parameters, at the end. Without such writes, only one bit for each parameter is sent.
+"""
+
+from collections.abc import Iterator, Sequence
+
+import torch
+from torch import Tensor
+
+from disttrain.compression.base import pack, unpack
+from disttrain.compression.bounded_mean import guarded_mean
+from disttrain.core.parameters import Unit
+from disttrain.hub.protocol.guards import scale_of
+from disttrain.strategies.base import Strategy
+from disttrain.strategies.roles import rounds_of
+from disttrain.worlds.messages import NO_FRAGMENT, Header, Update, length_of
+from disttrain.worlds.world import Lane, World
+
+BLOCK = 1024
+"""Entries with one checksum. Blocks need one kernel for the whole model, where parameters would need one each."""
+ROUNDS, LEAST_STEPS = 2, 16
+"""How long a write counts. A mask changes something only after a landing, and a single write long ago is no constraint."""
+
+
+class Constraints:
+    """Notices writes to a strategy's vector between the optimizer's steps. Nothing here waits for a GPU before the end."""
+
+    def __init__(self, strategy: Strategy) -> None:
+        self._strategy = strategy
+        self._sums: Tensor | None = None
+        self._steps_left = torch.zeros(0, device="cpu")  # for each block, in which its last write still counts
+
+    def after_step(self) -> None:
+        if rounds_of(self._strategy).merge_lane is not None:
+            self._sums = block_sums(self._strategy.x)
+
+    def written_since_the_step(self) -> bool:
+        return self._sums is not None and not torch.equal(self._sums, block_sums(self._strategy.x))
+
+    def before_step(self) -> None:
+        if self._sums is None:
+            return
+        before, now = self._sums, block_sums(self._strategy.x)
+        self._sums = None
+        if self._steps_left.shape != now.shape:  # at first, and when the vector was laid out anew
+            self._steps_left = torch.zeros_like(now)
+        if before.shape == now.shape:
+            self._steps_left.sub_(1).masked_fill_(now != before, memory_of(self._strategy))
+
+    def finish(self) -> Tensor:
+        """Returns the strategy's result ``[1, d]``, with the workers' mean in parameters that any of them has written to."""
+        strategy = self._strategy
+        if (lane := rounds_of(strategy).merge_lane) is None:
+            return strategy.finish()
+        self.before_step()
+        x, units = strategy.x, strategy.layout.units
+        lately = (self._steps_left > 0).cpu()
+        own = torch.stack([lately[unit.offset // BLOCK : -(-(unit.offset + unit.numel) // BLOCK)].any() for unit in units])
+        if not (written := written_by_anybody(lane, units, own)):
+            return strategy.finish()
+        held = torch.cat([unit.flat(x) for unit in written], dim=1)
+        result = strategy.finish().clone()
+        for unit, mean in means_of(written, lane, held, torch.cat([unit.flat(result) for unit in written], dim=1)):
+            unit.flat(result).copy_(mean)
+        return result
+
+
+def memory_of(strategy: Strategy) -> int:
+    """Returns the steps for which a write counts."""
+    return max(LEAST_STEPS, ROUNDS * strategy.period)
+
+
+def written_by_anybody(lane: Lane, units: Sequence[Unit], own: Tensor) -> list[Unit]:
+    """Returns the parameters that any worker has written to. ``own`` has this worker's bit for each."""
+    anybodys = unpack(lane.gather(pack(own[None], 1))[0], len(units), 1).any(0).tolist()
+    return [unit for unit, is_written in zip(units, anybodys, strict=True) if is_written]
+
+
+def means_of(written: Sequence[Unit], lane: Lane, held: Tensor, common: Tensor) -> Iterator[tuple[Unit, Tensor]]:
+    """Returns each parameter with the workers' mean ``[1, numel]``. ``held`` and ``common`` have them one after another."""
+    mean = lane.start(_sound_mean, lane, held, common).take()
+    return zip(written, mean.split([unit.numel for unit in written], dim=1), strict=True)
+
+
+def _sound_mean(lane: World, held: Tensor, common: Tensor) -> Tensor:
+    """Averages weights that the workers hold, without those that have run away from the ``common`` ones."""
+    update = Update(steps=0, scale=scale_of(length_of(common), common.numel()), leeway=1.0)
+    return lane.once(lambda world: guarded_mean(world, held, Header(NO_FRAGMENT, update=update), otherwise=common))
+
+
+def block_sums(x: Tensor) -> Tensor:
+    """Sums the bits of ``x [1, d]`` in blocks, as integers that may overflow: int32 ``[⌈d / BLOCK⌉]``."""
+    bits = x[0].view(torch.int32)  # the sum would first copy narrower integers; an aligned vector has whole pairs of 16 bits
+    width = BLOCK * len(bits) // x.shape[1]
+    whole = len(bits) - len(bits) % width
+    sums = bits[:whole].view(-1, width).sum(1, dtype=torch.int32)
+    return sums if whole == len(bits) else torch.cat([sums, bits[whole:].sum(0, keepdim=True, dtype=torch.int32)])

@@ -1,0 +1,156 @@
+"""Copies of the weights outside the strategy's vector: they must follow the exchanges, and end as one model too.
+
+- An optimizer may keep a second set of weights: the iterate z of a schedule-free one, Lookahead's slow weights, float32 master
+  weights. It would pull the parameters back to them after every exchange. So they move along with the parameters.
+- Averages of the weights, and frozen parameters that the script updates (a teacher), follow one worker's parameters. They are
+  averaged over the workers at the end.
+"""
+
+import gc
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.swa_utils import AveragedModel
+
+from disttrain.core.log import logger
+from disttrain.core.parameters import ParameterVector, Unit, sha256_of
+from disttrain.driver.model_state.buffers import merge_buffers
+from disttrain.optim import MatrixOptimizer
+from disttrain.worlds.same_start import make_equal, speaks
+from disttrain.worlds.world import World
+
+OF_GRADIENTS = ("moment", "exp_avg", "grad", "step")
+"""Parts of the names of state that is no copy of the weights, however close to them it may be."""
+NEAR = 0.5
+"""Other state is a copy if its distance to the weights is below this share of their norm. That of a moment is 1 or more."""
+
+
+class OptimizerCopies:
+    """The copies of the parameters of ``vector`` in the state of ``optimizers``, found by their values."""
+
+    def __init__(self, optimizers: Collection[Optimizer], vector: ParameterVector) -> None:
+        self._optimizers = [each for each in optimizers if not isinstance(each, MatrixOptimizer)]
+        self._vector = vector
+        self._units = {id(vector.parameters[unit.name]): unit for unit in vector.layout.units}
+        self._is_copy: dict[tuple[int, Any], bool] = {}  # by the optimizer's number and the key of the state
+        self._num_entries = 0
+
+    def found(self) -> dict[str, tuple[Unit, Tensor]]:
+        """Returns each copy and its parameter's place in the vector, by a name that is the same on all workers."""
+        copies: dict[int, tuple[str, Unit, Tensor]] = {}  # by address: a wrapper may show the state of the optimizer inside
+        self._look_at_new_keys()
+        for (number, key), is_copy in self._is_copy.items():
+            for unit, copy in self._tensors(self._optimizers[number], key) if is_copy else ():
+                copies.setdefault(copy.data_ptr(), (f"{unit.name}, {key}", unit, copy))
+        return {name: (unit, copy) for name, unit, copy in sorted(copies.values(), key=lambda each: each[0])}
+
+    @contextmanager
+    def following(self) -> Iterator[None]:
+        """Context whose changes of the vector are added to the copies."""
+        copies, x = self.found(), self._vector.x
+        if not copies:
+            yield
+            return
+        before = x.to(torch.promote_types(x.dtype, torch.float32), copy=True)
+        version = x._version
+        yield
+        if x._version != version:
+            shift = before.neg_().add_(x)[0]
+            for unit, copy in copies.values():
+                copy.add_(unit.of(shift).to(copy.device))
+
+    def renew(self) -> None:
+        """Overwrites the copies with the vector's present weights."""
+        for unit, copy in self.found().values():
+            copy.copy_(unit.of(self._vector.x[0]))
+
+    @contextmanager
+    def equal_to_the_weights(self) -> Iterator[None]:
+        """Context in which the copies are the vector's present weights. ``optimizer.eval()`` then mixes in nothing local."""
+        copies = list(self.found().values())
+        kept = [copy.to("cpu", copy=True) for _, copy in copies]
+        groups = [group for each in self._optimizers for group in each.param_groups]
+        modes = [(group, group["train_mode"]) for group in groups if "train_mode" in group]  # of schedule-free optimizers
+        self.renew()
+        try:
+            yield
+        finally:
+            for (_, copy), values in zip(copies, kept, strict=True):
+                copy.copy_(values)
+            for group, mode in modes:  # the weights of that mode come back, too
+                group["train_mode"] = mode
+
+    def _look_at_new_keys(self) -> None:
+        num_entries = sum(sum(map(len, states_of(each))) for each in self._optimizers)
+        if num_entries == self._num_entries:
+            return
+        self._num_entries = num_entries
+        for number, optimizer in enumerate(self._optimizers):
+            for key in dict.fromkeys(key for state in states_of(optimizer) for key in state):
+                if (number, key) not in self._is_copy:
+                    self._is_copy[number, key] = self._are_near(optimizer, key)
+
+    def _tensors(self, optimizer: Optimizer, key: Any) -> Iterator[tuple[Unit, Tensor]]:
+        for parameter, state in optimizer.state.items():
+            unit = self._units.get(id(parameter))
+            value = None if unit is None else state.get(key)
+            if unit is not None and isinstance(value, Tensor) and value.shape == unit.shape and value.is_floating_point():
+                yield unit, value.detach() if value.requires_grad else value
+
+    def _are_near(self, optimizer: Optimizer, key: Any) -> bool:
+        if any(part in str(key) for part in OF_GRADIENTS):
+            return False
+        distance = norm = 0.0
+        for unit, value in self._tensors(optimizer, key):
+            weights = unit.of(self._vector.x[0]).float()
+            distance += float((value.to(weights) - weights).square().sum())
+            norm += float(weights.square().sum())
+        return distance < NEAR**2 * norm
+
+
+def states_of(optimizer: Optimizer) -> list[dict[Any, Any]]:
+    """Returns the state of each parameter. Some optimizers keep counters beside those, as MADGRAD does."""
+    return [state for state in optimizer.state.values() if isinstance(state, dict)]
+
+
+def merge_common(tensors: Mapping[str, Tensor], world: World, what: str, average: bool = True) -> None:
+    """Merges those of ``tensors`` that all workers have. An optimizer has no state for what its worker has never used."""
+    common = set.intersection(*(set(facts["names"]) for facts in world.exchange_facts({"names": list(tensors)})))
+    make_equal({name: tensor for name, tensor in tensors.items() if name in common}, world, average, what)
+
+
+def merge_average(average: nn.Module, world: World, average_buffers: bool, takes_mean: bool = True) -> None:
+    """Makes a copy of the model, such as an average of its weights, equal on all workers: their mean, or the first one's."""
+    make_equal(dict(average.named_parameters()), world, takes_mean, "averages of the weights")
+    merge_buffers(average, dict(average.named_buffers()), world, takes_mean and average_buffers)
+
+
+def differing_average(module: nn.Module, world: World) -> nn.Module | None:
+    """Finds torch's ``AveragedModel`` of ``module``, if every worker has exactly one that differs from the others'.
+
+    Scripts make it before or after a strategy is attached, and torch keeps no list of them. So the garbage collector is asked.
+    """
+    if averages_of(module):
+        gc.collect()  # or some workers would find one that the script has dropped
+    mine = {sha256_of(dict(each.named_parameters()))[:16]: each for each in averages_of(module)}
+    everybodys = [set(facts["averages"]) for facts in world.exchange_facts({"averages": list(mine)})]
+    common = set.intersection(*everybodys)
+    differing = [hashes - common for hashes in (*everybodys, set(mine))]  # an elastic run may not have heard this worker
+    if all(len(hashes) == 1 for hashes in differing):
+        return mine[differing[-1].pop()]
+    if all(differing) and speaks(world):
+        logger.warning("there are several averages of the weights, and each is one worker's own: call merge_average() with each")
+    return None
+
+
+def averages_of(module: nn.Module) -> list[AveragedModel]:
+    kinds: list[type] = [AveragedModel]
+    for kind in kinds:
+        kinds += kind.__subclasses__()
+    shapes = [parameter.shape for parameter in module.parameters()]
+    found = [each for each in gc.get_referrers(*kinds) if type(each) in kinds]
+    return [each for each in found if [parameter.shape for parameter in each.parameters()] == shapes]

@@ -1,0 +1,154 @@
+"""Notices weights that the script has loaded, so that they do not count as progress: the best ones, or those before a spike.
+
+``load_state_dict`` counts at any time. Other writes, such as ``copy_``, count only before the first step and after the last one.
+Between them they are progress, as clamped weights must be: see ``constraints.py``.
+"""
+
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from enum import IntEnum
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from disttrain.core.log import logger
+from disttrain.core.parameters import ParameterVector, checksum
+from disttrain.core.wrapping import UncopiedHook
+from disttrain.driver.model_state.state_dicts import StateDicts
+from disttrain.worlds.same_start import speaks
+from disttrain.worlds.world import MixingRound, World
+
+SAMPLED = 16
+"""Entries of each parameter that show whether it was overwritten."""
+UNKNOWN = -1
+"""Stands for the checksum of weights that are gone."""
+
+
+class Written(IntEnum):
+    NOTHING = 0
+    IN_PLACE = 1
+    LOADED = 2
+
+
+class LoadWatch:
+    """Watches the parameters of ``vector`` in ``module``, until :meth:`close`. ``before_load`` runs before they are written.
+
+    Attributes:
+        loaded: whether :meth:`take_load` has found a load since :meth:`forget`.
+    """
+
+    def __init__(self, module: nn.Module, vector: ParameterVector, before_load: Callable[[], None]) -> None:
+        self._vector = vector
+        self._before_load = before_load
+        self._checksum_before: int | None = None
+        self.loaded = False
+        self.state_dicts = StateDicts(module, vector)
+        self._hooks = ExitStack()
+        self._hooks.callback(self.state_dicts.close)
+        watched = {id(parameter) for parameter in vector.parameters.values()}
+        for part in module.modules():
+            if any(id(parameter) in watched for parameter in part.parameters(recurse=False)):
+                self._hooks.callback(part.register_load_state_dict_pre_hook(UncopiedHook(self._note_load)).remove)  # type: ignore[no-untyped-call]
+
+    def close(self) -> None:
+        self._hooks.close()
+        self._before_load = lambda: None  # a cycle of references would keep the vector until garbage is collected
+
+    def count_as_a_load(self) -> None:
+        """Lets :meth:`take_load` report weights that the script has written in place."""
+        self._checksum_before = UNKNOWN
+
+    def take_load(self) -> bool:
+        """Returns whether a load has changed the weights since the last call. Loading others and then the old ones does not."""
+        before, self._checksum_before = self._checksum_before, None
+        if before is None or before == self._checksum():
+            return False
+        for remainder in self._vector.remainders.values():
+            remainder.zero_()
+        self._vector.read()
+        self.loaded = True
+        return True
+
+    def forget(self) -> None:
+        """Takes the present weights for the strategy's own."""
+        self._checksum_before = None
+        self.loaded = False
+
+    def _note_load(self, part: nn.Module, *_: Any) -> None:
+        self._vector.reclaim(part.parameters(recurse=False))  # a state dict may have their memory
+        if self._checksum_before is None:
+            self._before_load()
+            self._checksum_before = self._checksum()
+        if self.state_dicts.were_written:  # as by torch.distributed.checkpoint, whose users call load_state_dict afterwards
+            self.count_as_a_load()
+        self.state_dicts.take_late_writes(tells=False)
+        self.state_dicts.before_a_move()
+
+    def _checksum(self) -> int:
+        self._vector.reclaim()
+        self._vector.read()
+        return checksum(self._vector.x)
+
+
+class Overwrites:
+    """Tells weights that a script has loaded in place after a step from those that it has clamped, masked or normalised.
+
+    A load changes most entries of some parameter, and is no habit: the script has not done that again and again lately.
+    ``sample`` returns the entries ``[parameters, SAMPLED]`` at :func:`sampled_places`. Only :meth:`is_a_load` waits for a GPU.
+    """
+
+    def __init__(self, sample: Callable[[], Tensor]) -> None:
+        self.sample = sample
+        self._habit: Tensor | float = 0.0
+        self.own: Tensor | None = None
+        """The sample as the optimizer or the strategy has left it."""
+
+    def after_a_move(self) -> None:
+        self.own = self.sample()
+
+    def before_step(self, memory: int) -> None:
+        """A write fades within about ``memory`` steps."""
+        if self.own is not None:
+            self._habit = self._habit * (1 - 1 / memory) + self._overwritten(self.own)
+            self.own = None
+
+    def is_a_load(self) -> bool:
+        return self.own is not None and bool((self._overwritten(self.own) & (self._habit <= 1)).any())
+
+    def _overwritten(self, own: Tensor) -> Tensor:
+        now = self.sample()
+        return ((now != own) & ~now.isnan()).sum(1) > SAMPLED // 2
+
+
+def sampled_places(sizes: Sequence[int]) -> tuple[list[int], Tensor]:
+    """Returns the numbers of the sampled tensors, and their places. A single entry would not tell a load from a clamp."""
+    numbers = [number for number, size in enumerate(sizes) if size > 1]
+    lengths = torch.tensor([sizes[number] for number in numbers], dtype=torch.int64, device="cpu")
+    return numbers, lengths[:, None] * torch.arange(SAMPLED, device="cpu") // SAMPLED
+
+
+def written_result(world: World, written: Written, x: Tensor) -> Tensor | None:
+    """Returns the weights ``[1, d]`` that the script wants as the result, or None if it wants the strategy's. All must call it.
+
+    These are the ones that workers have loaded, even if only one did; their mean, if they have loaded different ones. Weights
+    that were written in place count only if all workers now have the same.
+    """
+    kinds = world.gather(torch.tensor([[written]], device="cpu")).flatten().tolist()
+    loaders = [rank for rank, kind in enumerate(kinds) if kind == Written.LOADED]
+    if not loaders and Written.NOTHING in kinds:
+        return None
+    sums = world.gather(torch.tensor([[checksum(x)]], device="cpu")).flatten().tolist()
+    if len(set(sums)) == 1:
+        return x
+    if not loaders:
+        return None
+    if len(loaders) < world.size and speaks(world):
+        logger.warning(f"worker {loaders[0]} has loaded or overwritten its weights after the last step, but not all have. "
+                       "Such weights are the result, and not the merged ones; to keep those, call finish() first")  # fmt: skip
+    if len({sums[rank] for rank in loaders}) > 1:
+        share = world.size / len(loaders) * (world.rank in loaders)
+        return world.mean(x.to(torch.promote_types(x.dtype, torch.float32)) * share).to(x.dtype)
+    senders = [[rank if each == sums[loaders[0]] else loaders[0]] for rank, each in enumerate(sums)]
+    # On the CPU, because some workers neither send nor receive, and nccl needs all of them in a group's first message.
+    return world.exchange(x.cpu(), MixingRound(torch.tensor(senders, device="cpu")))[:, 0].to(x.device)

@@ -1,0 +1,158 @@
+"""Serves both uses of ``module.state_dict()``: to write weights in place, and to keep them.
+
+As in torch, its tensors are the weights, so a write reaches the model at once. Those that the script still holds when the weights
+are about to move get memory of their own, and so keep their values. A write into one of them is copied to the model.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+from weakref import ref
+
+import torch
+from torch import Tensor, nn
+
+from disttrain.core.log import logger
+from disttrain.core.parameters import ParameterVector
+from disttrain.core.wrapping import UncopiedHook, replaced
+from disttrain.worlds.world import CPU
+
+KEPT = (
+    "a state_dict() that the script keeps has the weights of the step in which it was taken. Unlike torch's, it does not "
+    "follow training: call state_dict() again for newer weights"
+)
+WRITTEN_LATE = (
+    "the script has written into {name} of a state_dict() from an earlier step, so the model has got those entries, which "
+    "may be computed from that step's weights. Call state_dict() again for the present ones, and clone those that you keep"
+)
+
+
+def keep_writes(own: Tensor, shown: Tensor, now: Tensor) -> None:
+    """Copies into a parameter's ``own`` values what the script has written into others, which were ``shown`` and are ``now``."""
+    written = (now != shown) & ~now.isnan()
+    if 2 * int(written.sum()) > now.numel():  # a load, of which some entries may be equal by chance
+        own.copy_(now)
+    else:
+        own[written] = now[written]
+
+
+class _Entry:
+    """A tensor of a state dict. ``_twin`` has its memory and its version counter, and so shows a write after it was dropped."""
+
+    def __init__(self, name: str, tensor: Tensor, parameter: Tensor) -> None:
+        self.name, self.parameter = name, parameter
+        self._tensor = ref(tensor)
+        self._twin = tensor.detach()
+        self._version = tensor._version
+        self._before: Tensor | None = None  # its values when it got memory of its own
+
+    @property
+    def is_held(self) -> bool:
+        return self._tensor() is not None
+
+    @property
+    def was_written(self) -> bool:
+        return self._twin._version != self._version
+
+    def separate(self) -> None:
+        if (tensor := self._tensor()) is not None:
+            tensor.data = tensor.clone()
+            self._before = tensor.to(CPU, copy=True)
+            self._twin = tensor.detach()
+            self._version = tensor._version
+
+    def reunite(self) -> None:
+        """Gives the parameter the entries that were written, and the tensor the parameter's memory from now on."""
+        assert self._before is not None
+        values = self.parameter.data.to(CPU, copy=True)
+        keep_writes(values, self._before, self._twin.cpu())
+        self.parameter.data.copy_(values)
+        if (tensor := self._tensor()) is not None:
+            tensor.data = self.parameter.data
+
+
+class StateDicts:
+    """Follows the tensors that ``module.state_dict()`` returns for the parameters of ``vector``, until :meth:`close`."""
+
+    def __init__(self, module: nn.Module, vector: ParameterVector) -> None:
+        self._vector = vector
+        self._live: list[_Entry] = []
+        self._separate: list[_Entry] = []
+        self._is_temporary = self._is_for_a_file = False
+        self._told: set[str] = set()
+        self._hook = module.register_state_dict_post_hook(UncopiedHook(self._hand_out))
+
+    def close(self) -> None:
+        self._hook.remove()
+
+    @property
+    def were_written(self) -> bool:
+        """Whether the script has written weights through a state dict that it still holds, since the weights last moved."""
+        return any(entry.is_held and entry.was_written for entry in self._live)
+
+    def before_a_move(self, is_a_step: bool = False) -> None:
+        """Lets the tensors that the script holds keep their values."""
+        if not self._live:
+            return
+        held = [entry for entry in self._live if entry.is_held]
+        self._live = []
+        with torch.inference_mode(False):  # or the copies would have no version counter
+            for entry in held:
+                entry.separate()
+        self._separate += held
+        if held and is_a_step and KEPT not in self._told:
+            self._told.add(KEPT)
+            logger.info(KEPT)
+
+    def take_late_writes(self, tells: bool = True) -> None:
+        """Copies to the model what the script has written into tensors with memory of their own."""
+        for entry in self._separate:
+            if entry.was_written:
+                entry.reunite()
+                if tells and WRITTEN_LATE not in self._told:
+                    self._told.add(WRITTEN_LATE)
+                    logger.warning(WRITTEN_LATE.format(name=entry.name))
+        self._separate = [entry for entry in self._separate if entry.is_held and not entry.was_written]
+
+    @contextmanager
+    def of_temporary_weights(self) -> Iterator[None]:
+        """Context for weights that are in the module only for a time. A state dict keeps them, and so does every view of it.
+
+        The first one moves the parameters into memory of their own, which they leave to it at the end.
+        """
+        try:
+            with replaced(self, "_is_temporary", True):
+                yield
+        finally:
+            self._vector.reclaim()
+
+    @contextmanager
+    def for_a_file(self) -> Iterator[None]:
+        """Context in which a state dict is only saved. It has copies in the host's memory."""
+        with replaced(self, "_is_for_a_file", True):
+            yield
+
+    def _hand_out(self, module: nn.Module, state_dict: dict[str, Any], *_: Any) -> None:
+        parameters = {parameter.data_ptr(): parameter for parameter in self._vector.parameters.values()}
+        kinds = {type(parameter.detach()) for parameter in parameters.values()}
+        tensors: dict[int, Tensor] = {}  # tied parameters stay tied
+        for name, value in state_dict.items():
+            if type(value) not in kinds or isinstance(value, nn.Parameter) or value.layout != torch.strided or not value.numel():
+                continue
+            address = value.data_ptr()
+            if address in parameters and value.shape == parameters[address].shape:
+                if address not in tensors:
+                    with torch.inference_mode(False):
+                        tensors[address] = self._tensor_for(name, parameters[address])
+                state_dict[name] = tensors[address]
+
+    def _tensor_for(self, name: str, parameter: Tensor) -> Tensor:
+        if self._is_for_a_file:
+            return parameter.detach().to(CPU, copy=True)
+        if self._is_temporary:
+            if self._vector.is_home(parameter):
+                parameter.data = parameter.data.clone()
+            return parameter.detach()
+        tensor = parameter.data  # it has a version counter of its own, which no optimizer moves
+        self._live.append(_Entry(name, tensor, parameter))
+        return tensor

@@ -1,0 +1,414 @@
+"""Keeps a strategy's vector in accord with a script that does more to its weights than step them.
+
+The script may load weights (``loading.py``, ``state_dicts.py``), train more of them (``weights.py``), keep copies of them
+(``copies.py``), bound them (``constraints.py``), or end on one worker before the others (``driver/roll_call.py``).
+This file decides what the strategy is told then.
+
+Finds the parameters that are trained. There are more after a layer was unfrozen, or an adapter or a group was added.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from disttrain.core.errors import UserError
+from disttrain.core.log import logger
+from disttrain.core.parameters import ParameterVector, checksum
+from disttrain.driver.model_state.constraints import Constraints, block_sums, memory_of
+from disttrain.driver.model_state.copies import OptimizerCopies, differing_average, merge_average, merge_common
+from disttrain.driver.model_state.loading import LoadWatch, Overwrites, Written, sampled_places, written_result
+from disttrain.driver.model_state.state_dicts import keep_writes
+from disttrain.driver.optimizers.several import members_of
+from disttrain.driver.roll_call import RollCall
+from disttrain.strategies.base import Strategy, buffer_policy
+from disttrain.strategies.roles import ForwardOnly, rounds_of
+from disttrain.worlds.same_start import make_equal, speaks
+from disttrain.worlds.world import CPU, World
+
+
+def named_parameters(module: nn.Module, optimizer: Optimizer | None = None) -> dict[str, nn.Parameter]:
+    """Returns the module's parameters, and then those that only the optimizer holds, named by their places in it."""
+    named = dict(module.named_parameters())
+    inside = {id(parameter) for parameter in named.values()}
+    for number, group in enumerate([] if optimizer is None else optimizer.param_groups):
+        named |= {f"optimizer.{number}.{place}": p for place, p in enumerate(group["params"]) if id(p) not in inside}
+    return named
+
+
+def is_trained(parameter: Tensor) -> bool:
+    """Returns whether an optimizer would move a parameter. A script may hand it gradients that backward has not computed."""
+    return parameter.requires_grad or parameter.grad is not None
+
+
+class Others:
+    """The parameters of an optimizer that are not among the ``known`` ones. Asking for them is cheap enough for every step."""
+
+    def __init__(self, optimizer: Optimizer, known: Iterable[Tensor]) -> None:
+        self._optimizer = optimizer
+        self._known = {id(parameter): parameter for parameter in known}
+        self._num_held = 0
+        self._others: list[nn.Parameter] = []
+
+    def trained(self) -> list[nn.Parameter]:
+        groups = self._optimizer.param_groups
+        num_held = sum(len(group["params"]) for group in groups)
+        if num_held != self._num_held:
+            self._num_held = num_held
+            self._others = [p for group in groups for p in group["params"] if id(p) not in self._known]
+        return [parameter for parameter in self._others if is_trained(parameter)]
+
+
+def add_groups(optimizer: Optimizer, groups: list[list[str]], named: dict[str, nn.Parameter]) -> None:
+    """Adds those of a saved optimizer's ``groups`` of names that this one does not have yet."""
+    has_names = "param_names" in optimizer.param_groups[0]
+    for names in groups[len(optimizer.param_groups) :]:
+        optimizer.add_param_group({"params": [(name, named[name]) if has_names else named[name] for name in names]})
+
+
+def in_16_bits(parameters: Iterable[Tensor]) -> list[Tensor]:
+    return [parameter for parameter in parameters if parameter.dtype in (torch.bfloat16, torch.float16)]
+
+
+def is_quantized(module: nn.Module) -> bool:
+    return any(hasattr(parameter, "quant_state") or hasattr(parameter, "SCB") for parameter in module.parameters())
+
+
+def rounding_warning(parameters: Collection[Tensor], has_quantized_base: bool = False) -> str:
+    """Says that parameters in 16 bits lose small updates; empty if there are none."""
+    short = in_16_bits(parameters)
+    if not short:
+        return ""
+    coarsest = max({parameter.dtype for parameter in short}, key=lambda dtype: torch.finfo(dtype).eps)
+    kind = str(coarsest).removeprefix("torch.")
+    numel, total = (sum(parameter.numel() for parameter in each) for each in (short, parameters))
+    cure = "Load what is trained in float32, and compute in 16 bits by autocast (in a Trainer: bf16=True)"
+    if has_quantized_base:
+        cure = ("TRL casts the adapters of a quantized base so. To undo that before train(), set p.data = p.data.float() for "
+                "each p of trainer.model.parameters() that requires gradients")  # fmt: skip
+    return (
+        f"{numel:,} of {total:,} trained weights are {kind}, and 16-bit weights lose small updates: "
+        f"a step below about 1/{round(2 / torch.finfo(coarsest).eps)} of a weight is rounded away. {cure}"
+    )
+
+
+LOADED_IN_THE_MIDDLE = (
+    "weights were loaded in the middle of an elastic run, whose other workers would not have them: "
+    "load them before attach() or prepare(), or after the last step"
+)
+NO_MORE_PARAMETERS = "an elastic run cannot train more parameters later: let all of them require gradients from the start"
+
+
+class Weights:
+    """The trained parameters of ``module``, in the ``vector`` with which ``strategy`` has begun.
+
+    Attributes:
+        ignored: the parameters that DDP was told to ignore. They stay each worker's own.
+    """
+
+    def __init__(self, module: nn.Module, strategy: Strategy, vector: ParameterVector, ignored: Collection[str]) -> None:
+        self.ignored = [parameter for name, parameter in module.named_parameters() if name in ignored]
+        self._module = module
+        self._strategy = strategy
+        self._world = strategy.world.side
+        self._optimizers: list[Optimizer] = []  # the one that steps, then its wrappers
+        self._num_first = len(vector.parameters)
+        self._roll: RollCall | None = None
+        self._has_a_script = False
+        self._constraints = Constraints(strategy)
+        self._step = 0
+        self._is_at_the_start = self._has_rounds and not self._world.is_newcomer
+        self._watch(vector)
+
+    def follow(self, optimizer: Optimizer, wrappers: Collection[Optimizer]) -> None:
+        self._optimizers = [optimizer, *wrappers]
+        self._loads.close()
+        self._watch(self.vector)
+
+    def calls_the_roll(self, also_meets: Callable[[int], bool]) -> bool:
+        """Begins a roll call with each exchange, if workers train apart between exchanges. Returns whether they do."""
+        self._has_a_script = self._has_rounds or self._world.elastic
+        if self._apart and not self._world.elastic:
+            self._roll = RollCall(self._world, compares=self._strategy.one_result)
+            self._also_meets = also_meets
+        return self._roll is not None
+
+    def close(self) -> None:
+        self._loads.close()
+        self.vector.release()
+
+    @property
+    def _has_rounds(self) -> bool:
+        return self._strategy.lockstep and not self._strategy.replicated
+
+    @property
+    def _apart(self) -> bool:
+        """Whether workers have different weights during the run, and exchange them."""
+        return self._has_rounds and self._world.size > 1
+
+    def _watch(self, vector: ParameterVector) -> None:
+        self.vector = vector
+        self._in_vector = {id(parameter) for parameter in vector.parameters.values()}
+        self._loads = LoadWatch(self._module, vector, self._before_load)
+        self._overwrites = _overwrites_of(vector)
+        self._first_fingerprint = self._fingerprint() if self._is_at_the_start else None
+        optimizers = [member for each in self._optimizers for member in members_of(each)]
+        self._copies = OptimizerCopies([] if self._strategy.replicated else optimizers, vector)
+        self._others = Others(self._optimizers[0], [*vector.parameters.values(), *self.ignored]) if self._optimizers else None
+
+    # --- a step --------------------------------------------------------------------------------------------------------------
+
+    def before_step(self, step: int) -> bool:
+        """Calls the roll if that is due, and then the strategy's ``before_step``."""
+        self._step = step
+        self._is_at_the_start = False
+        self._loads.state_dicts.before_a_move(is_a_step=True)
+        if self._strategy.replicated:
+            return self._strategy.before_step()
+        due = self._roll is not None and (self._strategy.exchange_due or self._also_meets(step))
+        with self.vector.live(), self._copies.following():
+            self._constraints.before_step()
+            self._overwrites.before_step(memory_of(self._strategy))
+            if self._roll is not None and due and self._roll.go_on(step):
+                self._reunite()
+            return self._strategy.before_step()
+
+    @contextmanager
+    def moving(self) -> Iterator[None]:
+        """Context in which the strategy may change its vector. The parameters and their copies follow."""
+        self._loads.state_dicts.before_a_move()
+        if self._strategy.replicated:
+            with self.vector.live() if isinstance(self._strategy, ForwardOnly) else nullcontext():
+                yield
+            return
+        with self.vector.live(), self._copies.following():
+            yield
+        self._take_for_the_strategys()
+
+    def _take_for_the_strategys(self) -> None:
+        """Notes the present weights, from which the script's writes will differ."""
+        self._loads.forget()
+        if self._is_at_the_start:
+            self._first_fingerprint = self._fingerprint()
+        if self._has_a_script:  # our own loop writes no weights
+            self._constraints.after_step()
+        if self._has_a_script or self._world.elastic:  # a site that ends early makes no last exchanges
+            self._overwrites.after_a_move()
+
+    @contextmanager
+    def holding(self, parameters: Tensor) -> Iterator[None]:
+        """Context in which the module holds other ``parameters [1, d]``. What the script writes or loads inside it stays."""
+        self._loads.state_dicts.before_a_move()
+        self.vector.read()
+        own, *rounded = (tensor.to(CPU, copy=True) for tensor in (self.vector.x, *self.vector.rounded))
+        with self.vector.live():
+            self.vector.x.copy_(parameters)
+        shown = self._fingerprint()
+        try:
+            with self._copies.equal_to_the_weights():
+                yield
+        finally:
+            if not self.reclaim():
+                self.vector.read()
+                was_written = not torch.equal(shown, self._fingerprint())
+                for unit in self.vector.layout.units if was_written else ():
+                    keep_writes(unit.flat(own), unit.flat(parameters).to(own), unit.flat(self.vector.x).cpu())
+                self.vector.x.copy_(own)
+                self.vector.write()
+                for tensor, values in () if was_written else zip(self.vector.rounded, rounded, strict=True):
+                    tensor.copy_(values)
+
+    def exporting(self) -> AbstractContextManager[None]:
+        return self._loads.state_dicts.of_temporary_weights()
+
+    def renew_copies(self) -> None:
+        self._copies.renew()
+
+    def saving(self) -> AbstractContextManager[None]:
+        return self._loads.state_dicts.for_a_file()
+
+    # --- weights that the script loads ---------------------------------------------------------------------------------------
+
+    def reclaim(self, has_ended: bool = False) -> bool:
+        """Notices parameters with other memory, and loaded weights. Returns whether there were the latter.
+
+        ``has_ended`` tells that the last step was the loop's last.
+        """
+        self.vector.reclaim()
+        self._loads.state_dicts.take_late_writes()
+        if self._was_loaded_in_place(has_ended):
+            self._loads.count_as_a_load()
+        if not self._loads.take_load():
+            return False
+        self._overwrites.own = None
+        if self._is_at_the_start:
+            self._first_fingerprint = self._fingerprint()
+        has_begun = self._step > 0 or self._world.is_newcomer  # a newcomer has the run's state by now
+        if self._world.elastic and has_begun and self._step != self._strategy.context.total_steps:
+            raise UserError(LOADED_IN_THE_MIDDLE)
+        self._strategy.restart(self.vector.x[:1])
+        if self._roll is not None:
+            self._roll.origin = checksum(self.vector.x) + self._step
+        return True
+
+    def _was_loaded_in_place(self, has_ended: bool) -> bool:
+        if not (has_ended or self._is_at_the_start):
+            return False
+        self.vector.read()
+        if self._is_at_the_start and self._first_fingerprint is not None:
+            return not torch.equal(self._first_fingerprint, self._fingerprint())
+        groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
+        is_evaluating = any(group.get("train_mode") is False for group in groups)  # a schedule-free optimizer's eval() writes
+        return not is_evaluating and self._overwrites.is_a_load()
+
+    def _fingerprint(self) -> Tensor:
+        """Returns bytes that change with the vector. Its sums alone would miss entries that have changed places."""
+        return torch.cat([each.flatten().view(torch.uint8) for each in (block_sums(self.vector.x), self._overwrites.sample())])
+
+    def _before_load(self) -> None:
+        if not self._strategy.one_result:  # a user's strategy may have lent the parameters themselves to an exchange
+            self._strategy.settle()
+
+    def _reunite(self) -> None:
+        """Gives workers that have loaded different weights one common model again. Each keeps what it has learned since."""
+        if speaks(self._world):
+            logger.warning("the workers have not all loaded the same weights in the same step: they go on from the mean")
+        own = self._strategy.evaluation().to(self.vector.x.device)
+        common = own.clone()
+        make_equal({"weights": common}, self._world, average=True, what="weights")
+        self.vector.x.add_(common - own)
+        self._strategy.restart(common)
+
+    # --- more parameters -----------------------------------------------------------------------------------------------------
+
+    def widen_if_needed(self, step: int) -> bool:
+        """Lays the vector out anew if the optimizer moves parameters that it lacks. Returns whether it has."""
+        if self._others is None or not self._others.trained():
+            return False
+        if self._world.elastic:
+            raise UserError(NO_MORE_PARAMETERS)
+        if self._roll is not None:
+            self._roll.widen(step)
+        if self._apart:
+            self._take_result()
+        named = self._named()
+        new = {name: p for name, p in named.items() if is_trained(p) and not self._has(p)}
+        if self._strategy.lockstep:
+            make_equal({name: parameter.detach() for name, parameter in new.items()}, self._world, what="new parameters")
+        self._lay_out(new.keys())
+        if step and speaks(self._world):
+            numel = sum(parameter.numel() for parameter in new.values())
+            logger.info(
+                "from step %d on, %s more weights are trained and exchanged, first %s", step, f"{numel:,}", next(iter(new))
+            )
+        return True
+
+    def _named(self) -> dict[str, nn.Parameter]:
+        ignored = {id(parameter) for parameter in self.ignored}
+        return {name: p for name, p in named_parameters(self._module, self._optimizers[0]).items() if id(p) not in ignored}
+
+    def _has(self, parameter: Tensor) -> bool:
+        return id(parameter) in self._in_vector
+
+    def _lay_out(self, new: Collection[str]) -> None:
+        """Makes a vector with further parameters. The order is the module's, so it does not matter when each was added."""
+        self._loads.close()
+        self._watch(ParameterVector({name: p for name, p in self._named().items() if name in new or self._has(p)}))
+        self._strategy.widen(self.vector.x, self.vector.layout)
+        self._strategy.follow(self._optimizers[0])
+        self._constraints = Constraints(self._strategy)
+
+    # --- the end -------------------------------------------------------------------------------------------------------------
+
+    def catch_up(self, step: Callable[[], int], skip_step: Callable[[], None]) -> None:
+        if self._roll is not None:
+            self._roll.catch_up(step, skip_step)
+
+    @torch.no_grad()
+    def merge(self, catch_up: Callable[[], None]) -> None:
+        """Gives the parameters and their copies the result, after ``catch_up`` has waited for workers that still train."""
+        if self._roll is None:
+            self._take_result()
+            if self._has_a_script:
+                self.merge_copies(self._world)
+            return
+        self.vector.read()
+        written = Written.IN_PLACE if self._constraints.written_since_the_step() else Written.NOTHING
+        written = Written.LOADED if self._loads.loaded else written
+        own = self.vector.x if written is Written.NOTHING else self.vector.x.clone()  # empty steps would move them
+        catch_up()
+        if (result := written_result(self._world, written, own)) is None:
+            self._take_result()
+            result = self.vector.x
+        with self.moving():
+            self._strategy.restart(result)  # nothing stays in flight, and the strategy exports the result from now on
+            self.vector.x.copy_(result)
+        if rounds_of(self._strategy).ends_merged:
+            self.merge_copies(self._world)
+
+    @torch.no_grad()
+    def _take_result(self) -> None:
+        with self.moving():
+            if self._roll is not None and self._roll.origins_differ():
+                self._reunite()
+            result = self._constraints.finish() if self._has_a_script else self._strategy.finish()
+            if result.data_ptr() != self.vector.x.data_ptr():
+                self.vector.x.copy_(result)
+
+    @torch.no_grad()
+    def merge_copies(self, world: World, average: bool = True) -> None:
+        """Gives the copies of the weights their mean over the workers of ``world``, or else the first worker's values."""
+        merge_common({name: copy for name, (_, copy) in self._copies.found().items()}, world, "optimizers' weights", average)
+        frozen = {name: p for name, p in self._named().items() if p.is_floating_point() and not self._has(p)}
+        make_equal(frozen, world, average, what="frozen parameters")
+        if (model := differing_average(self._module, world)) is not None:
+            merge_average(model, world, buffer_policy(self._strategy) == "average", average)
+
+    # --- checkpoints ---------------------------------------------------------------------------------------------------------
+
+    def state(self, num_first_groups: int) -> dict[str, Any]:
+        """Returns what was added since the start, when the optimizer had so many groups, and what 16 bits have rounded off."""
+        state: dict[str, Any] = {"rounded": self.vector.rounded}
+        groups = self._optimizers[0].param_groups
+        if len(groups) > num_first_groups or len(self.vector.parameters) > self._num_first:
+            names = {id(p): name for name, p in named_parameters(self._module, self._optimizers[0]).items()}
+            state["trained"] = {name: p.requires_grad for name, p in self.vector.parameters.items()}
+            state["groups"] = [[names[id(p)] for p in group["params"]] for group in groups]
+        return state
+
+    def make_room(self, saved: dict[str, Any]) -> bool:
+        """Adds the groups and parameters of a saved :meth:`state`. Returns whether the vector is a new one."""
+        if "trained" not in saved:
+            return False
+        named, num_groups = self._named(), len(self._optimizers[0].param_groups)
+        needed = [*saved["trained"], *(name for names in saved["groups"][num_groups:] for name in names)]
+        if missing := [name for name in needed if name not in named]:
+            raise UserError(f"the saved run trained {missing[0]}, which this model does not have: add it before resuming")
+        add_groups(self._optimizers[0], saved["groups"], named)
+        new = [name for name in saved["trained"] if not self._has(named[name])]
+        for name in new:
+            named[name].requires_grad_(saved["trained"][name])
+        if new:
+            self._lay_out(new)
+        return bool(new)
+
+    def restore(self, saved: dict[str, Any]) -> None:
+        self.vector.reclaim()
+        for live, values in zip(self.vector.rounded, saved.get("rounded", []), strict=True):
+            live.copy_(values)
+        self.vector.read()
+        self._is_at_the_start = False
+        self._take_for_the_strategys()
+        if self._roll is not None and self._strategy.one_result:  # the saved run may have ended before a repair
+            self._roll.origin = checksum(self._strategy.evaluation())
+
+
+def _overwrites_of(vector: ParameterVector) -> Overwrites:
+    units, x = vector.layout.units, vector.x
+    numbers, places = sampled_places([unit.numel for unit in units])
+    offsets = torch.tensor([units[number].offset for number in numbers], dtype=torch.int64, device="cpu")
+    index = (places + offsets[:, None]).to(x.device)
+    return Overwrites(lambda: x[0][index])

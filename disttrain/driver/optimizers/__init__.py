@@ -1,0 +1,1 @@
+"""The driver's dealings with a script's optimizers."""

@@ -1,0 +1,96 @@
+"""Shows a script that accumulates gradients only those of whole steps, for whatever it does between backward and the step.
+
+A loop with ``Run.accumulate()`` runs that code in every pass. ``clip_grad_norm_`` would clip each partial sum, and the step would
+then divide it once more. So in the earlier passes the script finds zeros, and in the last one the mean of all passes.
+"""
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from disttrain.core.log import logger
+from disttrain.core.parameters import is_sharded, shard_of
+from disttrain.core.wrapping import replaced, wrapped
+
+CHECKED_PASSES = 8
+"""The first passes in which the zeros are checked, which waits for a GPU."""
+ADDED_IN_VAIN = (
+    "the script adds something to the gradients in a pass that is not the step's last, where that has no effect. Add such a term "
+    "to the loss, or add it only in the last pass: `with run.accumulate() as is_last`"
+)
+
+
+class Accumulation:
+    """The gradients of an ``optimizer``'s parameters, which are the sum of a step's passes whenever backward runs."""
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        self._optimizer = optimizer
+        self._hidden: list[tuple[Tensor, Tensor]] = []
+        self._checks_left = CHECKED_PASSES
+        self._divisor = 1  # by which the gradients are divided now
+        self._thread: int | None = None  # the one whose next backward is the script's
+
+    @contextmanager
+    def one_pass(self, passes: int, is_last: bool) -> Iterator[None]:
+        with ExitStack() as stack:
+            if passes > 1 or not is_last:
+                after = (lambda: self.divide(passes)) if is_last else self._hide
+                stack.enter_context(replaced(self, "_thread", threading.get_ident()))
+                stack.enter_context(wrapped(torch.autograd, "backward", lambda *a, **k: self._backward(after, *a, **k)))
+                stack.callback(self._show)
+            yield
+
+    def divide(self, passes: int) -> None:
+        """Makes the gradients the mean of so many passes, unless they are that already."""
+        if self._divisor != passes and (gradients := self._gradients()):
+            with torch.no_grad():
+                torch._foreach_div_(gradients, passes / self._divisor)
+        self._divisor = passes
+
+    def end_step(self) -> None:
+        self._divisor = 1
+
+    def _backward(self, after: Callable[[], None], backward: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        """torch has no hook for the end of a backward pass that comes after those of DDP and FSDP."""
+        if self._thread != threading.get_ident():  # another loop's, or that of a recomputed block inside the script's
+            backward(*args, **kwargs)
+            return
+        self._show()
+        self.divide(1)
+        with replaced(self, "_thread", None):
+            backward(*args, **kwargs)
+        after()
+
+    def _parameters(self) -> list[Tensor]:
+        return [parameter for group in self._optimizer.param_groups for parameter in group["params"]]
+
+    def _gradients(self) -> list[Tensor]:
+        return [parameter.grad for parameter in self._parameters() if parameter.grad is not None]
+
+    def _hide(self) -> None:
+        """The zeros of whole parameters all have the same memory."""
+        self._hidden = [(parameter, parameter.grad) for parameter in self._parameters() if parameter.grad is not None]
+        zeros: dict[tuple[torch.dtype, torch.device], Tensor] = {}
+        for parameter, gradient in sorted(self._hidden, key=lambda each: -each[1].numel()):
+            if gradient.is_sparse or is_sharded(gradient):
+                parameter.grad = torch.zeros_like(gradient)
+                continue
+            if (kind := (gradient.dtype, gradient.device)) not in zeros:
+                zeros[kind] = gradient.new_zeros(gradient.numel())
+            parameter.grad = zeros[kind][: gradient.numel()].view(gradient.shape)
+
+    def _show(self) -> None:
+        if self._hidden and self._checks_left:
+            self._checks_left -= 1
+            shown = (parameter.grad for parameter, _ in self._hidden)
+            if any(each is not None and not each.is_sparse and shard_of(each).nan_to_num().any() for each in shown):
+                self._checks_left = 0
+                logger.warning(ADDED_IN_VAIN)
+        for parameter, gradient in self._hidden:
+            parameter.grad = gradient
+        self._hidden = []

@@ -1,0 +1,127 @@
+"""Lets each worker multiply its gradients in its own way: by a GradScaler, as float16 needs it, or by adding up passes.
+
+A GradScaler leaves out ``optimizer.step()`` after an overflow. Workers that overflow in different steps would lose count of
+their rounds, so that step is made all the same, without gradients. And gradients with different factors cannot be averaged, so
+each worker takes its own factor out for the exchange.
+
+Replicas with equal factors overflow together. For them, all stays as in torch's DDP.
+"""
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from disttrain.core.wrapping import replaced, wrapped
+from disttrain.strategies.base import Strategy
+
+
+class Scaling:
+    """One worker's factor of its gradients. ``undo`` gets what has to be taken back at the end.
+
+    Attributes:
+        optimizers: the one that steps, and those around it.
+    """
+
+    def __init__(self, strategy: Strategy, undo: ExitStack) -> None:
+        self.optimizers: list[Optimizer] = []
+        self._strategy, self._undo = strategy, undo
+        self._scaler: torch.amp.GradScaler | None = None
+        self._passes = 1
+        self._is_own = self._has_overflowed = self._others_scale = False
+        self._steps = 0
+        self._first_scale = 0.0
+
+    def begin(self, scaler: torch.amp.GradScaler | None, passes: int, exchanges_gradients: bool) -> None:
+        """All workers must call it. A step's gradients are the sum of so many ``passes``."""
+        strategy = self._strategy
+        self._scaler = scaler if scaler is not None and scaler.is_enabled() else None
+        self._passes = passes
+        scale = 0.0 if self._scaler is None else self._scaler.get_scale()
+        own = torch.tensor([[passes, scale]], dtype=torch.float32, device="cpu")
+        everybody = strategy.world.gather(own) if exchanges_gradients else own
+        self._others_scale = bool(everybody[..., 1].any())
+        has_own_gradients = not strategy.replicated or strategy.world.elastic  # when its step begins
+        if (everybody != own).any() or (self._scaler is not None and strategy.lockstep and has_own_gradients):
+            self.keep_own_factor()
+        elif (self._scaler is not None or passes > 1) and not strategy.world.elastic:
+            strategy.context.loss_scale = self._common_factor
+
+    def keep_own_factor(self) -> None:
+        """Lets this worker's factor differ from the others'."""
+        if not self._is_own:
+            self._is_own = True
+            self.count_overflows(self._scaler)
+
+    def _common_factor(self) -> float:
+        return 1.0 if self._is_own else self._passes * (1.0 if self._scaler is None else self._scaler.get_scale())
+
+    def prepare_for_a_skip(self) -> None:
+        """A scaler refuses to step before it has scaled a loss, and without a gradient. The optimizer does not see this one."""
+        if self._scaler is not None:
+            parameter = next(p for group in self.optimizers[0].param_groups for p in group["params"] if p.requires_grad)
+            self._scaler.scale(parameter.new_zeros(()))
+            if parameter.grad is None:
+                parameter.grad = torch.zeros_like(parameter)
+
+    def forget_the_pass(self) -> None:
+        """Lets the script call ``unscale_`` and ``step`` in the next pass of the same step too."""
+        for optimizer in self.optimizers:
+            vars(optimizer).pop("grad_scale", None)  # otherwise a GradScaler multiplies it the next time
+            if self._scaler is not None:
+                self._scaler._per_optimizer_states.pop(id(optimizer), None)
+
+    def count_overflows(self, scaler: torch.amp.GradScaler | None) -> None:
+        """Makes the optimizer's hooks run also in the steps that ``scaler`` skips."""
+        if scaler is not None and scaler.is_enabled():
+            self._scaler, self._first_scale = scaler, scaler.get_scale()
+            self._undo.enter_context(wrapped(scaler, "step", self._step))
+
+    def recover(self) -> None:
+        """Raises the scale again. Spoiled weights have halved it in every step, so that sound gradients would now round to 0."""
+        if self._scaler is not None and self._scaler.get_scale() < self._first_scale:
+            self._scaler.load_state_dict(self._scaler.state_dict() | {"scale": self._first_scale})
+
+    def _step(self, step: Callable[..., Any], optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
+        before = self._steps
+        result = step(optimizer, *args, **kwargs)
+        if self._steps != before or not any(optimizer is each for each in self.optimizers):
+            return result
+        with replaced(self, "_has_overflowed", True):
+            return optimizer.step(*args, **kwargs)
+
+    def own_factor(self, device: torch.device) -> Tensor | None:
+        """Returns the factor of the present gradients, if other workers may have another. It does not wait for a GPU."""
+        if not self._is_own:
+            return None
+        passes = torch.full((), float(self._passes), device=device)
+        return passes if self._scaler is None else self._scaler.scale(passes)
+
+    def unscale(self, gradients: list[Tensor]) -> Tensor | float:
+        """Begins a step: takes out a factor that the scaler has left to the optimizer. Returns 0, or infinity after an overflow.
+
+        The gradients themselves may not show that any more, if the loop has clipped them by value.
+        """
+        self._steps += 1
+        optimizer: Any = self.optimizers[0]
+        if gradients and getattr(optimizer, "grad_scale", None) is not None:
+            torch._foreach_div_(gradients, optimizer.grad_scale)
+        found = getattr(optimizer, "found_inf", None)
+        if hasattr(optimizer, "found_inf"):  # otherwise a fused kernel divides again, and others refuse to step
+            optimizer.grad_scale = optimizer.found_inf = None
+        if isinstance(found, Tensor):
+            return found.masked_fill(found > 0, torch.inf).reshape(())
+        return torch.inf if self._has_overflowed else 0.0
+
+    @property
+    def explains_overflows(self) -> bool:
+        """Whether gradients that are not finite may be due to the scale alone."""
+        return self._scaler is not None and self._scaler.get_scale() > 1
+
+    @property
+    def shares_overflows(self) -> bool:
+        """Whether another worker's scale may be the cause, because this step's gradients are the mean of all."""
+        return self._scaler is None and self._others_scale and self._strategy.gradients_due

@@ -1,0 +1,48 @@
+"""Lets optimizers begin anew, for which torch has no method.
+
+Most make their state in their first step, so theirs is dropped. Others make it in their constructor, and would fail without it.
+"""
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+from torch.optim import Adagrad, Optimizer
+
+from disttrain.driver.model_state.copies import states_of
+from disttrain.optim import MatrixOptimizer
+
+
+class Forgetting:
+    """Serves the optimizer that steps, and after it its wrappers. Make it before their first step."""
+
+    def __init__(self, optimizers: Sequence[Optimizer]) -> None:
+        self._optimizers = [(each, _begins_with_state(each)) for each in optimizers]
+
+    @torch.no_grad()
+    def forget(self) -> None:
+        """Drops the state, or sets it to zero. Copies of the weights in it have to be renewed afterwards."""
+        done: set[int] = set()  # a wrapper may show the state of the optimizer inside
+        for optimizer, needs_state in self._optimizers:
+            if id(optimizer.state) in done:
+                continue
+            done.add(id(optimizer.state))
+            if needs_state:
+                _set_to_zero(optimizer)
+            else:
+                optimizer.state.clear()
+
+
+def _begins_with_state(optimizer: Optimizer) -> bool:
+    """A state that has counted steps comes from a checkpoint. Then only the class can tell."""
+    states = [state for state in states_of(optimizer) if state]
+    return isinstance(optimizer, MatrixOptimizer | Adagrad) or (bool(states) and not any(each.get("step") for each in states))
+
+
+def _set_to_zero(optimizer: Optimizer) -> None:
+    for state in states_of(optimizer):
+        for key, value in state.items():
+            if isinstance(value, Tensor):
+                value.zero_()
+            elif key == "step":
+                state[key] = 0

@@ -1,0 +1,99 @@
+"""Lets a strategy follow several optimizers of one model as one, such as ``torch.optim.Muon`` and an AdamW for the rest."""
+
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from itertools import count, islice
+from typing import Any
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from disttrain.core.errors import UserError
+
+EACH_ONCE = "step each of the optimizers that attach() was given once in every step"
+
+
+class SeveralOptimizers(Optimizer):
+    """Has the groups and the state of all ``members``, which the loop steps itself, in any order.
+
+    Its step hooks run before the first member's step and after the last one's, from :meth:`listen` on.
+    """
+
+    def __init__(self, members: Sequence[Optimizer]) -> None:  # torch's constructor would make groups of its own
+        held = [id(parameter) for member in members for group in member.param_groups for parameter in group["params"]]
+        if len(set(held)) != len(held):
+            raise UserError("a parameter is in several of the optimizers that attach() was given: give each to only one")
+        self.members = list(members)
+        self.defaults: dict[str, Any] = {}
+        self._optimizer_step_pre_hooks = OrderedDict()
+        self._optimizer_step_post_hooks = OrderedDict()
+        self._stepped: list[Optimizer] = []
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]
+        return [group for member in self.members for group in member.param_groups]
+
+    @property
+    def state(self) -> dict[Tensor, Any]:  # type: ignore[override]
+        return {parameter: state for member in self.members for parameter, state in member.state.items()}
+
+    def listen(self, undo: ExitStack) -> None:
+        for member in self.members:
+            undo.callback(member.register_step_pre_hook(self._before_step).remove)
+            undo.callback(member.register_step_post_hook(self._after_step).remove)
+
+    def _before_step(self, member: Optimizer, args: Any, kwargs: dict[str, Any]) -> Any:
+        if member in self._stepped:
+            waiting = next(each for each in self.members if each not in self._stepped)
+            raise UserError(f"{type(member).__name__} steps again before {type(waiting).__name__} has stepped: {EACH_ONCE}")
+        for hook in () if self._stepped else list(self._optimizer_step_pre_hooks.values()):
+            args, kwargs = hook(member, args, kwargs) or (args, kwargs)
+        return args, kwargs
+
+    def _after_step(self, member: Optimizer, args: Any, kwargs: dict[str, Any]) -> None:
+        self._stepped.append(member)
+        if len(self._stepped) == len(self.members):
+            self._stepped.clear()
+            for hook in list(self._optimizer_step_post_hooks.values()):
+                hook(member, args, kwargs)
+
+    def step(self, closure: Callable[[], float] | None = None) -> Any:
+        first, *others = self.members
+        loss = first.step(closure)  # type: ignore[arg-type]
+        for member in others:
+            member.step()
+        return loss
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        for member in self.members:
+            member.zero_grad(set_to_none)
+
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        raise UserError("the saved run had more parameter groups: with several optimizers, add them before you resume")
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns the state of one optimizer that has all groups."""
+        numbers = count()
+        state: dict[int, Any] = {}
+        groups: list[dict[str, Any]] = []
+        for saved in (member.state_dict() for member in self.members):
+            new = {old: next(numbers) for group in saved["param_groups"] for old in group["params"]}
+            state |= {new[old]: each for old, each in saved["state"].items() if old in new}
+            groups += [group | {"params": [new[old] for old in group["params"]]} for group in saved["param_groups"]]
+        return {"state": state, "param_groups": groups}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        if len(state_dict["param_groups"]) != len(self.param_groups):
+            raise ValueError(f"the state has {len(state_dict['param_groups'])} parameter groups, not {len(self.param_groups)}")
+        remaining = iter(state_dict["param_groups"])
+        for member in self.members:
+            groups = list(islice(remaining, len(member.param_groups)))
+            numbers = {number for group in groups for number in group["params"]}
+            state = {number: each for number, each in state_dict["state"].items() if number in numbers}
+            member.load_state_dict({"state": state, "param_groups": groups})
+
+
+def members_of(optimizer: Optimizer) -> list[Optimizer]:
+    """Returns the optimizers that the loop steps."""
+    return optimizer.members if isinstance(optimizer, SeveralOptimizers) else [optimizer]

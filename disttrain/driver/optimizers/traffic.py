@@ -1,0 +1,68 @@
+"""Counts what a script's optimizer sends in its step, as ZeRO and distributed versions of Muon and Shampoo do."""
+
+from collections.abc import Collection, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any
+
+import torch.distributed as dist
+from torch.optim import Optimizer
+
+from disttrain.core.errors import UserError
+from disttrain.core.log import logger
+from disttrain.driver.collectives import counting
+from disttrain.strategies.base import Strategy
+from disttrain.strategies.roles import rounds_of
+from disttrain.worlds.same_start import speaks
+
+COUNTED_OR_SILENT = ("torch.optim.", "disttrain.")
+"""The packages whose optimizers send nothing, or count it themselves."""
+
+
+class OptimizerTraffic:
+    """Serves the ``optimizers`` of a whole model. Raises a UserError for one that cannot work under ``strategy``."""
+
+    def __init__(self, optimizers: Collection[Optimizer], strategy: Strategy, is_whole: bool) -> None:
+        self._strategy, world = strategy, strategy.world
+        foreign = [each for each in optimizers if not type(each).__module__.startswith(COUNTED_OR_SILENT)]
+        self._foreign = foreign if is_whole and world.size > 1 and not world.elastic else []  # else it sends inside a site
+        self._has_told = self._has_counted = self._has_missed = False
+        for optimizer in self._foreign:
+            _check(optimizer, strategy)
+
+    def counting(self) -> AbstractContextManager[None]:
+        """Returns the context of the optimizer's step."""
+        return self._counting() if self._foreign else nullcontext()
+
+    @contextmanager
+    def _counting(self) -> Iterator[None]:
+        """The process group numbers its collectives, and so shows those that have gone past the count."""
+        world = self._strategy.world
+        number = getattr(getattr(world, "group", None), "_get_sequence_number_for_group", lambda: 0)
+        before, self._has_counted = number(), False
+        with counting(world.traffic, self._tell):
+            yield
+        if number() != before and not (self._has_counted or self._has_missed) and speaks(world):
+            self._has_missed = True
+            logger.warning(f"{type(self._foreign[0]).__name__} sends in its step, and these bytes cannot be counted. Only "
+                           "calls that are written as torch.distributed.all_reduce(...) and the like can")  # fmt: skip
+
+    def _tell(self) -> None:
+        strategy = self._strategy
+        self._has_counted = True
+        if not (self._has_told or strategy.averages_gradients or strategy.replicated) and speaks(strategy.world):
+            self._has_told = True
+            logger.warning(f"{type(self._foreign[0]).__name__} exchanges tensors in its step, so the workers wait for each other "
+                           "there, although this strategy lets them train apart. Its bytes are counted. Take its version for a "
+                           "single process")  # fmt: skip
+
+
+def _check(optimizer: Any, strategy: Strategy) -> None:
+    kinds = {kind.__name__ for kind in type(optimizer).__mro__}  # these take half a second to import
+    if "PostLocalSGDOptimizer" in kinds:
+        raise UserError("PostLocalSGDOptimizer averages the weights itself: step the optimizer inside it, and take the strategy "
+                        '"local_sgd", with period and warmup_steps')  # fmt: skip
+    if "ZeroRedundancyOptimizer" not in kinds or strategy.replicated:
+        return
+    if dist.get_world_size(optimizer.process_group) > rounds_of(strategy).group_size:
+        raise UserError("ZeroRedundancyOptimizer needs the same gradients on all workers, and sends the whole model in every "
+                        'step: give each worker a plain optimizer, or take the strategy "ddp" or "compressed"')  # fmt: skip

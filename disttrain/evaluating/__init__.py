@@ -1,5 +1,0 @@
-"""``disttrain evaluate``: measures a trained model on some data, beside the model that it began as."""
-
-from disttrain.evaluating.command import evaluate
-
-__all__ = ["evaluate"]

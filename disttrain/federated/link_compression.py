@@ -1,0 +1,85 @@
+"""Compression of both ways between server and clients, around any algorithm. No rounding error is lost.
+
+::
+
+    up     q_i = C(u_i + e_i);   e_i ← u_i + e_i − q_i      for each vector u_i of a reply; e_i is part of the client's state
+    down   q = C(v − w);         w ← w + q                  for each vector v that the server sends; clients hold w
+
+The second is EF21-P (arXiv 2209.15218). The server goes on with its exact v. The run's model is the w of x, which all hold.
+Every client needs every q, also from the rounds in which it is not asked.
+"""
+
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from disttrain.compression import Compressor, Identity
+from disttrain.compression.base import from_bytes, to_bytes
+from disttrain.core import random
+from disttrain.federated.work import AlgorithmConfig, Clients, Plan, Reply, Vectors, Work
+
+ERROR = "error_of_"
+"""Stands before the name of a reply's vector, in a client's state."""
+HELD = "held_"
+"""Stands before the name of a vector as clients hold it, in the server's state."""
+
+
+def compresses(compressor: Compressor) -> bool:
+    return not isinstance(compressor, Identity)
+
+
+@dataclass(frozen=True)
+class Uplink:
+    """Clients that compress the vectors ``names`` of their replies."""
+
+    inner: Clients
+    names: tuple[str, ...]
+    compressor: Compressor
+
+    def client_numbers(self, sizes: Tensor) -> Vectors:
+        return self.inner.client_numbers(sizes)
+
+    def client(self, message: Vectors, state: Vectors, work: Work) -> tuple[Reply, Vectors]:
+        own = {name: rows for name, rows in state.items() if not name.startswith(ERROR)}
+        plain, kept = self.inner.client(message, own, work)
+        AlgorithmConfig.check_reply(plain, self.names)
+        reply, new = dict(plain), dict(kept)
+        for name in self.names:
+            part, error = plain[name], state[ERROR + name]
+            sends, owed = part.weights != 0, part.values + error
+            work.note(bytes_up=-owed[0].nbytes * sends.long())  # the algorithm has counted plain floats
+            reply[name] = work.send(owed, self.compressor, part.weights, sends)
+            new[ERROR + name] = torch.where(sends[:, None], owed - reply[name].values, error)
+        return reply, new
+
+
+@dataclass(frozen=True)
+class Downlink:
+    """Brings the ``k`` vectors that clients hold up to date. Without compression, a payload has them whole."""
+
+    algorithm: AlgorithmConfig
+    compressor: Compressor
+
+    def published(self, server: Vectors) -> dict[str, Tensor]:
+        """Returns the model and the algorithm's message, in a payload's order."""
+        return dict(sorted({"x": server["x"], **self.algorithm.broadcast(server)}.items()))
+
+    def encode(self, server: Vectors, held: Vectors, plan: Plan) -> Tensor:
+        """Returns uint8 ``[k, bytes]``."""
+        wanted = self.published(server)
+        if not compresses(self.compressor):
+            return to_bytes(torch.stack(list(wanted.values())))
+        keys = random.key(plan.seed, random.Stream.COMPRESSION, plan.round, -1 - torch.arange(len(wanted)))
+        changes = torch.stack([vector - held[name] for name, vector in wanted.items()])
+        return self.compressor.encode(changes, keys if self.compressor.is_random else None)
+
+    def applied(self, held: Vectors, payload: Tensor) -> dict[str, Tensor]:
+        x, rows = held["x"], zip(sorted(held), payload.view(len(held), -1), strict=True)
+        if not compresses(self.compressor):
+            return {name: from_bytes(row, x.dtype) for name, row in rows}
+        return {name: held[name] + self.compressor.decode(row, len(x)).to(x.dtype) for name, row in rows}
+
+    def payload_bytes(self, held: Vectors) -> int:
+        x = held["x"]
+        return len(held) * (self.compressor.payload_bytes(len(x)) if compresses(self.compressor) else x.nbytes)

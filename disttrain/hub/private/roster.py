@@ -1,0 +1,45 @@
+"""Follows the versions of a private run's list of members, and trusts only those that the owner has signed."""
+
+import threading
+from bisect import bisect_left
+from typing import NamedTuple
+
+from disttrain.hub.store.base import Damaged, Store
+from disttrain.hub.store.members import Members
+from disttrain.hub.store.signing import body_of, is_signed_by
+
+
+class Version(NamedTuple):
+    number: int
+    members: Members
+
+
+class Roster:
+    """Reads the lists in ``hub``, which does not seal. ``known`` is the newest so far, and never goes back."""
+
+    def __init__(self, hub: Store, run: str, owners_key: str) -> None:
+        self._hub = hub
+        self._run = run
+        self._owners_key = owners_key
+        self._lock = threading.Lock()
+        self.known = Version(-1, Members())
+
+    def refresh(self, wait: float = 0.0) -> Version:
+        """Finds the newest list in few requests. Waits so long for one that is newer than the known one."""
+        taken, stride = self.known.number, 1
+        while not self._is_missing(taken + stride, wait if stride == 1 else 0.0):
+            taken += stride
+            stride *= 2
+        bisect_left(range(taken + 1, taken + stride), True, key=self._is_missing)
+        return self.known
+
+    def _is_missing(self, number: int, wait: float = 0.0) -> bool:
+        name = f"members/{number}"
+        if (data := self._hub.get(name, wait)) is None:
+            return True
+        if not is_signed_by(self._owners_key, self._run, name, data):
+            raise Damaged(f"{name} is not the list of members that the run's owner has signed")
+        with self._lock:
+            if number > self.known.number:
+                self.known = Version(number, Members.decode(body_of(data)))
+        return False

@@ -1,0 +1,121 @@
+"""Says what a record means for the user: who comes and goes, and whose work does not count."""
+
+from disttrain.core.log import logger
+from disttrain.hub.protocol import rules
+from disttrain.hub.protocol.messages import Record, printable
+from disttrain.hub.protocol.run_state import RunState
+
+STEPS_BETWEEN_REFUSALS = 100
+"""A site that goes wrong has several payloads under way. They are one event."""
+WORTH_A_COORDINATOR = 1.5
+"""A run is told of it once gathering downloads so many times as much as a mean would."""
+FEWEST_TO_HIDE = 3
+"""From a mean of fewer updates, a member can work out another site's."""
+
+
+class Teller:
+    """Every worker tells what concerns itself. Of those that share a terminal, one tells of the others. So does a coordinator."""
+
+    def __init__(self, run_state: RunState, worker: int | None) -> None:
+        self._run_state, self._worker = run_state, worker
+        self.was_in = worker is not None and worker < run_state.spec.founders
+        self._refused_at: dict[int, int] = {}
+        self._non_finite: set[int] = set()
+        self._late: set[int] = set()
+        self._knows_of_coordinators = False
+        self._smallness = ""
+
+    def tell(self, previous: Record, record: Record) -> None:
+        assert self._worker is not None
+        is_in = self._worker in (*record.contributors, *record.late) or bool(record.refusal_of(self._worker))
+        if is_in != self.was_in:
+            why = "has paused" if self._worker in record.paused else "was left out of a round"
+            what = "takes part" if is_in else f"{why}, and catches up"
+            logger.info(f"step {record.step}: {self._run_state.seats[self._worker].own_label} {what}")
+        self.was_in = is_in
+        if is_in and self._worker == self._speaker(record):
+            self._tell_of_the_coordinator(previous, record)
+            self.tell_of_others(previous, record)
+        if previous.stop_at is None and record.stop_at is not None and self._speaker(record) in (self._worker, None):
+            self._tell_of_a_stop(record)
+
+    def tell_of_others(self, previous: Record, record: Record) -> None:
+        self._tell_changes(previous, record)
+        self._tell_faults(record)
+        if self._run_state.is_private and record.mean is not None and not self._run_state.spec.config:
+            self._tell_of_a_small_mean(record)
+        for worker in record.late.keys() - self._late:
+            self._late.add(worker)
+            label = self._run_state.label(worker)
+            logger.info(f"step {record.step}: {label} has missed a round's deadline; such work goes with its next update")
+
+    def _tell_of_a_small_mean(self, record: Record) -> None:
+        count, smallness = len(record.contributions), ""
+        if record.is_withheld:
+            smallness = f"the round has no mean, which needs the sound updates of --min-workers {self._run_state.spec.least}"
+        elif count < FEWEST_TO_HIDE:
+            smallness = f"a mean of {count} hides no site's update from the others; `new-run --min-workers 3` prevents such means"
+        if smallness and smallness != self._smallness:
+            logger.warning(f"step {record.step}: {smallness}")
+        self._smallness = smallness
+
+    def advise(self, payload_bytes: int, mean_bytes: int) -> None:
+        """Takes the sizes of a round that has no coordinator."""
+        newest = self._run_state.newest
+        gathered = (len(newest.members) - 1) * payload_bytes
+        if not self._knows_of_coordinators and gathered >= WORTH_A_COORDINATOR * mean_bytes:
+            self._knows_of_coordinators = True
+            if self._worker == self._speaker(newest):
+                logger.info(
+                    f"each of the {len(newest.members)} sites downloads all others' updates, {gathered / mean_bytes:.1f} times "
+                    "the bytes of their mean: to send them only that, start `disttrain coordinate LINE` on a host near the hub"
+                )
+
+    def _tell_of_the_coordinator(self, previous: Record, record: Record) -> None:
+        if record.coordinator == previous.coordinator or self._run_state.is_private:
+            return
+        self._knows_of_coordinators = True
+        if record.coordinator is None:
+            logger.info(f"step {record.step}: the coordinator is gone, so sites download each other's updates")
+        else:
+            host = self._run_state.host_of_coordinator(record.coordinator)
+            logger.info(f"step {record.step}: a coordinator on {host} averages the updates, and sites download their mean")
+
+    def _tell_of_a_stop(self, record: Record) -> None:
+        if not record.finished and (host := rules.stopper(self._run_state.notices.before(record.notices))) is not None:
+            logger.info(f"step {record.step}: somebody on the host {host!r} has asked all sites to stop, by `disttrain stop`")
+
+    def _speaker(self, record: Record) -> int | None:
+        seats = self._run_state.seats
+        place = None if self._worker is None else seats[self._worker].place
+        return next((worker for worker in record.members if worker < len(seats) and seats[worker].place == place), None)
+
+    def _tell_changes(self, previous: Record, record: Record) -> None:
+        seats = self._run_state.seats
+        count = "1 takes part" if len(record.members) == 1 else f"{len(record.members)} take part"
+        for worker in (*previous.members, *previous.paused):
+            if worker in record.lost:
+                logger.info(f"step {record.step}: {seats[worker].label} is lost: {printable(record.lost[worker])}; {count}")
+            elif worker in record.paused.keys() - previous.paused.keys():
+                logger.info(f"step {record.step}: {seats[worker].label} pauses, to evaluate or save perhaps; {count}")
+        for worker in record.members:
+            if worker not in previous.members and worker != self._worker:
+                absent = (*record.lost, *self._run_state.lost_by(previous), *previous.paused)
+                what = "is back" if any(seats[other].number == seats[worker].number for other in absent) else "joins"
+                if worker in previous.paused and previous.is_near_the_end:
+                    what = "is awaited for the last exchanges"
+                logger.info(f"step {record.step}: {seats[worker].label} {what}; {count}")
+
+    def _tell_faults(self, record: Record) -> None:
+        label = self._run_state.label
+        for each in record.refused:
+            is_news = record.step >= self._refused_at.get(each.worker, -STEPS_BETWEEN_REFUSALS) + STEPS_BETWEEN_REFUSALS
+            if each.worker != self._worker and is_news:
+                self._refused_at[each.worker] = record.step
+                logger.warning(f"step {record.step}: the update of {label(each.worker)} is {each.reason}, and is left out")
+        for part in record.contributions:
+            if part.progress.non_finite and part.worker not in self._non_finite | {self._worker}:
+                self._non_finite.add(part.worker)
+                logger.warning(
+                    f"step {record.step}: {label(part.worker)} has had gradients that are not finite; those steps weigh nothing"
+                )

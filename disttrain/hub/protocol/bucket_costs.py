@@ -1,0 +1,53 @@
+"""The requests and bytes that a run takes of a bucket in a day, for ``disttrain plan`` and for a run's first lines."""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from disttrain.hub.protocol.connection import Patience
+from disttrain.hub.protocol.pieces import LARGEST_PIECE_BYTES
+
+DAY = 86_400
+MISSES = 0.15
+"""The looks that find nothing, for each one that finds a payload or a record."""
+WRITE_DOLLARS, READ_DOLLARS, BYTE_DOLLARS = 5e-6, 0.4e-6, 0.09e-9
+"""Usual prices at Amazon S3, for bytes that leave its network."""
+
+
+class DailyUse(NamedTuple):
+    """The use of a bucket by all ``sites`` together."""
+
+    sites: int
+    writes: float
+    reads: float
+    downloaded_bytes: float
+
+    @classmethod
+    def of(cls, sites: int, sizes: Sequence[int], seconds: float, means: Sequence[int] = ()) -> "DailyUse":
+        """Estimates it for sites that make exchanges with payloads of these ``sizes``, again and again in so many ``seconds``.
+
+        With a coordinator, they download ``means`` of these sizes. Sites that wait long for each other look more often
+        than this assumes.
+        """
+        patience, exchanges = Patience(), len(sizes)
+        pieces, of_means = (sum(max(1, -(-size // LARGEST_PIECE_BYTES)) for size in each) for each in (sizes, means))
+        beats = exchanges * (seconds / exchanges // patience.beat)
+        writes = sites * (pieces + beats) + of_means + exchanges  # one record closes each exchange
+        finds = sites * (pieces + of_means + exchanges) if means else (sites - 1) * (sites * pieces + exchanges)
+        looks_for_news = sites * (seconds / patience.poll + beats * patience.beat / patience.silence)
+        downloaded = sites * (sum(sizes) + sum(means) if means else (sites - 1) * sum(sizes))
+        return cls(sites, *(DAY / seconds * each for each in (writes, (1 + MISSES) * finds + looks_for_news, downloaded)))
+
+    @property
+    def dollars(self) -> float:
+        return WRITE_DOLLARS * self.writes + READ_DOLLARS * self.reads + BYTE_DOLLARS * self.downloaded_bytes
+
+    def __str__(self) -> str:
+        requests, gigabytes = _rounded(self.writes + self.reads), _rounded(self.downloaded_bytes / 1e9)
+        price = f"{self.dollars:.2f}" if self.dollars < 10 else _rounded(self.dollars)
+        use = f"{self.sites} sites make about {requests} requests and download {gigabytes} GB a day"
+        return f"{use}, or ${price} a day at Amazon S3's usual prices"
+
+
+def _rounded(value: float) -> str:
+    """Returns two significant digits, without an exponent."""
+    return f"{float(f'{value:.2g}'):,f}".rstrip("0").rstrip(".")

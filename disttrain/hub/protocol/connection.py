@@ -1,0 +1,301 @@
+"""A store with patience: calls are repeated until they succeed, and the user is told about long waits."""
+
+import itertools
+import math
+import random
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import Any, Self, TypeVar
+
+from disttrain.core.errors import UserError
+from disttrain.core.log import logger
+from disttrain.hub.protocol.clock import Clock
+from disttrain.hub.protocol.polling import Looks
+from disttrain.hub.store.base import SERIES, Damaged, Gone, NobodyListens, Refused, Store, StoreError, Unreachable
+
+T = TypeVar("T")
+Condition = Callable[[], Any]
+READS_OF_DAMAGED = 3
+QUIET_ATTEMPTS = 4
+"""A call that fails while others succeed, as on a full disk, is reported after so many attempts."""
+LOOKS = 4
+"""A member counts as silent after so many looks in a row that found nothing new."""
+
+
+@dataclass(frozen=True)
+class Patience:
+    """How long a worker waits, in seconds. None of these decides whether workers agree."""
+
+    silence: float = 10.0
+    """For a member of which there is neither a piece nor a beat. Then the round closes without it."""
+    stuck: float = 300.0
+    """For its own next step. Then it stops its beats, so that the others go on."""
+    unreachable: float = 1800.0
+    """For the store. Then it gives up."""
+    refused: float = math.inf
+    """For a hub that cannot come back, while its host refuses connections. Then it gives up."""
+
+    @classmethod
+    def from_timeout(cls, seconds: float) -> Self:
+        """Derives all from ``launch.timeout``."""
+        return cls(min(cls.silence, seconds / 3), seconds, 6 * seconds)
+
+    @property
+    def beat(self) -> float:
+        """The time between two beats, between two looks for them, and at most between two attempts of a call."""
+        return self.silence / LOOKS
+
+    @property
+    def poll(self) -> float:
+        """The wait of one ``get``; in a bucket, the time between two looks for a notice."""
+        return self.silence / 2
+
+
+class Cancelled(Exception):
+    """A call is no longer needed, or its connection has been given up."""
+
+
+class Forgotten(Cancelled):
+    """The run has gone on so far that its hub has deleted a record or a notice. The connection is still good."""
+
+
+@contextmanager
+def as_user_errors() -> Iterator[None]:
+    """Turns a failure to reach or read a run into a UserError, for a process that does not train yet."""
+    try:
+        yield
+    except (Cancelled, StoreError) as error:
+        raise UserError(str(error)) from None
+
+
+def never() -> bool:
+    return False
+
+
+class Connection:
+    """One process's access to a run. Threads that share it also share ``changed``, which guards all that they write.
+
+    Attributes:
+        given_up: why this process has stopped using the store; empty while it does.
+        failures: the number of failed calls so far.
+        lasting_failures: those of them in an outage, or of a call that keeps failing. They may also keep others from being heard.
+        speaks: whether the user is told about long waits.
+        trains_on: whether this process trains on meanwhile.
+        folder: stands before every name.
+    """
+
+    def __init__(self, store: Store, patience: Patience | None = None, clock: Clock | None = None) -> None:
+        self.store = store
+        self.patience = patience or Patience()
+        self.clock = clock or Clock()
+        self.changed = self.clock.condition()
+        self.given_up = ""
+        self.failures = self.lasting_failures = 0
+        self.speaks = True
+        self.trains_on = False
+        self.folder = ""
+        self._is_out = False  # whether the user has been told of an outage that still lasts
+        self._stuck_calls = self._answers = 0
+        self._answered_at = self.clock.wall()
+        self._refused_at: float | None = None
+
+    def create(self, name: str, data: bytes, unless: Condition = never) -> bool:
+        """Returns False also if an earlier attempt of this call has created the object."""
+        attempts = itertools.count()
+
+        def attempt() -> bool:
+            # Some buckets answer a race with "try again", and go on doing so for as long as the losers try.
+            if next(attempts) and self.store.bills_requests and self._exists(name):
+                return False
+            return self.store.create(self.folder + name, data)
+
+        return self.repeat(attempt, unless)
+
+    def _exists(self, name: str) -> bool:
+        try:
+            return self.store.get(self.folder + name) is not None
+        except Damaged:
+            return True
+
+    def get(self, name: str, wait: float = 0.0, unless: Condition = never, may_be_damaged: bool = False) -> bytes | None:
+        """With ``may_be_damaged``, raises ``Damaged`` after some attempts. Otherwise that is a failure like any other."""
+        return self.repeat(lambda: self.store.get(self.folder + name, wait), unless, may_be_damaged)
+
+    def look(
+        self, name: str, looks: Looks, unless: Condition = never, may_be_damaged: bool = False, is_there: Condition = never
+    ) -> bytes | None:
+        """Waits a while for an object. A bucket is asked once: when ``looks`` has that due, or on word that it ``is_there``."""
+        if not self.store.bills_requests:
+            return self.get(name, self.patience.poll, unless, may_be_damaged)
+        self.wait_for(lambda: unless() or (is_there() and not looks.was_hurried), max(0.0, looks.due - self.clock.monotonic()))
+        looks.was_hurried |= bool(is_there())
+        asked_at = self.clock.monotonic()
+        data = self.get(name, 0.0, unless, may_be_damaged)
+        if data is None:
+            looks.note_miss(self.clock.monotonic())
+        else:
+            looks.note_find(asked_at)
+        return data
+
+    def await_object(
+        self,
+        name: str,
+        unless: Condition = never,
+        may_be_damaged: bool = False,
+        looks: Looks | None = None,
+        is_there: Condition = never,
+    ) -> bytes:
+        looks = looks or Looks(self.clock.monotonic(), self.patience.beat)
+        while (data := self.look(name, looks, unless, may_be_damaged, is_there)) is None:
+            pass
+        return data
+
+    def delete(self, prefix: str) -> None:
+        self.repeat(lambda: self.store.delete(self.folder + prefix), never)
+
+    def delete_many(self, prefixes: Sequence[str]) -> None:
+        self.repeat(lambda: self.store.delete_many([self.folder + prefix for prefix in prefixes]), never)
+
+    def names(self, prefix: str) -> list[str]:
+        return [name.removeprefix(self.folder) for name in self.repeat(lambda: self.store.list(self.folder + prefix))]
+
+    def forget(self, name: str) -> None:
+        if self.store.has_series:
+            self.repeat(lambda: self.store.forget(self.folder + name))
+
+    def last(self, series: str) -> int | None:
+        is_series = self.store.has_series and SERIES.fullmatch(self.folder + series)
+        return self.repeat(lambda: self.store.last(self.folder + series)) if is_series else None
+
+    def first_free(self, prefix: str, start: int) -> int:
+        """Returns the first number from ``start`` on after which no object comes. Only a hub's series may have gaps."""
+        if (last := self.last(prefix)) is not None:
+            return max(start, last + 1)
+        taken, stride = start - 1, 1
+        while self.get(f"{prefix}{taken + stride}") is not None:
+            taken += stride
+            stride *= 2
+        free = taken + stride
+        while free - taken > 1:
+            middle = (taken + free) // 2
+            if self.get(f"{prefix}{middle}") is None:
+                free = middle
+            else:
+                taken = middle
+        return free
+
+    def spawn(self, work: Callable[..., Any], *arguments: Any) -> None:
+        """Runs ``work`` in a thread, and wakes all who wait when it ends. If it fails, the connection is given up."""
+
+        def run() -> None:
+            try:
+                with suppress(Cancelled):
+                    work(*arguments)
+            except Exception as error:
+                self.give_up(str(error) if isinstance(error, Refused) else f"{type(error).__name__}: {error}")
+            self.wake()
+
+        self.clock.start_thread(run, f"log: {work.__name__}")
+
+    def wake(self) -> None:
+        with self.changed:
+            self.changed.notify_all()
+
+    def wait_for(self, condition: Condition, seconds: float | None = None) -> bool:
+        """Returns whether ``condition`` came true in time. Raises ``Cancelled`` if the connection is given up before."""
+        with self.changed:
+            self.changed.wait_for(lambda: condition() or self.given_up, seconds)
+            if condition():
+                return True
+        if self.given_up:
+            raise Cancelled(self.given_up)
+        return False
+
+    def give_up(self, reason: str) -> None:
+        with self.changed:
+            self.given_up = self.given_up or reason
+            self.changed.notify_all()
+
+    def repeat(self, call: Callable[[], T], unless: Condition = never, may_be_damaged: bool = False) -> T:
+        """Makes a call to the store until it succeeds. Raises ``Cancelled`` if it is needless, or the connection given up."""
+        pause = self.patience.beat / 32
+        lone_failures = damages = 0  # the first counts the attempts that fail although other calls get answers
+        failing_since: float | None = None
+        answers_before = self._answers
+        try:
+            while not (self.given_up or unless()):
+                try:
+                    result = call()
+                except Refused as error:
+                    self.give_up(str(error))
+                except Gone as error:
+                    self._note_answer()
+                    raise Forgotten(str(error)) from None
+                except Unreachable as error:
+                    damages += isinstance(error, Damaged)
+                    if may_be_damaged and damages >= READS_OF_DAMAGED:
+                        raise
+                    self.failures += 1
+                    if failing_since is None:
+                        failing_since, answers_before = self.clock.monotonic(), self._answers
+                    self._give_up_in_time(error, self.clock.monotonic() - failing_since)
+                    if not self.is_in_touch:
+                        self._tell_outage(error)
+                    elif self._answers > answers_before:
+                        lone_failures += 1
+                        if lone_failures == QUIET_ATTEMPTS:
+                            self._tell_stuck_call(error, 1)
+                    self.lasting_failures += not self.is_in_touch or lone_failures >= QUIET_ATTEMPTS
+                    self.wait_for(unless, _jittered(pause))
+                    pause = min(2 * pause, self.patience.beat)
+                else:
+                    self._note_answer()
+                    return result
+            raise Cancelled(self.given_up)
+        finally:
+            if lone_failures >= QUIET_ATTEMPTS:
+                self._tell_stuck_call(None, -1)
+
+    def _give_up_in_time(self, error: Unreachable, seconds: float) -> None:
+        now = self.clock.monotonic()
+        self._refused_at = (self._refused_at or now) if isinstance(error, NobodyListens) else None
+        if (refused_seconds := now - (self._refused_at or now)) > self.patience.refused:
+            self.give_up(f"the first host has refused connections for {refused_seconds:.0f} s: the run may have ended there")
+        if seconds > self.patience.unreachable:
+            self.give_up(f"{error}, for {seconds:.0f} s")
+
+    @property
+    def is_in_touch(self) -> bool:
+        return self.clock.wall() - self._answered_at < self.patience.poll + self.patience.beat
+
+    def _note_answer(self) -> None:
+        self._answered_at, self._refused_at = self.clock.wall(), None
+        self._answers += 1
+        if self._is_out:
+            self._tell_outage(None)
+
+    def _tell_outage(self, error: Unreachable | None) -> None:
+        """Tells of an outage once, and of its end at the first answer. Calls that began in it may fail much later."""
+        with self.changed:
+            is_news, self._is_out = self._is_out != (error is not None), error is not None
+            if is_news:
+                self._tell(error)
+
+    def _tell_stuck_call(self, error: Unreachable | None, more: int) -> None:
+        """Tells of the first call that fails although others succeed, and of the end of the last."""
+        with self.changed:
+            self._stuck_calls += more
+            if self._stuck_calls == max(more, 0) and not self._is_out:
+                self._tell(error, "the store answers all requests again")
+
+    def _tell(self, error: Unreachable | None, relief: str = "the connection is back") -> None:
+        if self.speaks and not self.given_up:
+            if error is None:
+                logger.info(relief)
+            else:
+                logger.warning(f"{error}; this worker {'trains on' if self.trains_on else 'waits'}, and tries again")
+
+
+def _jittered(seconds: float) -> float:
+    return random.SystemRandom().uniform(seconds / 2, seconds)  # the global generator is the training's

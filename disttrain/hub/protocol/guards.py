@@ -1,0 +1,146 @@
+"""Decides which deltas of a round are sound. Whoever closes the round does that, and all obey its record.
+
+A delta is left out if it is not finite, if it is beyond an absolute bound, or if it is far longer than both the run's recent ones
+and most others of its round. So a schedule that lengthens all deltas at once trips nothing, and a site whose deltas are too short
+cannot have a sound one left out. `docs/explanations/guards.md` has the reasons and the measurements.
+"""
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from statistics import median_high
+from typing import NamedTuple
+
+from disttrain.hub.protocol.messages import Contribution, Record, Refusal, Usual
+from disttrain.hub.protocol.rules import SILENT
+
+Payload = bytes | bytearray | memoryview
+
+FAR, NEAR = 20.0, 4.0
+"""A delta may be so many times as long as the usual ones. The second factor is for one that is longer than the weights."""
+OVER_THE_PEAK = 2.0
+"""And so many times as long as they have ever been: a newcomer has much to learn, when the others have converged."""
+FADING = 0.8
+"""The usual length falls by at most this factor in a round."""
+BOUND, DISPUTED_BOUND, BOUND_STEPS = 10.0, 0.4, 8
+"""The absolute bound, in units of :func:`scale_of`, for a delta of so many steps. The second one decides between two sites that
+disagree before there is a history."""
+LEAST_ENTRY, LEAST_SCALE = 0.1, 3.0
+NOT_FINITE = "not finite"
+
+
+def scale_of(norm: float, entries: int) -> float:
+    """Returns the length of some weights, but at least a usual one. LoRA's begin at zero, and a tiny model's may go far."""
+    return max(norm, LEAST_ENTRY * math.sqrt(entries), LEAST_SCALE)
+
+
+def bound_for(scale: float, steps: int, factor: float = BOUND) -> float:
+    return factor * scale * math.sqrt((steps or BOUND_STEPS) / BOUND_STEPS)
+
+
+@dataclass(frozen=True)
+class Guard:
+    """The measures by which the deltas of a round are judged.
+
+    Attributes:
+        fragment: whose history applies.
+        scale: see :func:`scale_of`. Infinite if only deltas that are not finite are to be left out.
+        norm_of: returns the length of a decoded payload. None: the payloads do not show it, and each sender says it.
+        leeway: a factor for the absolute bound, and for what counts as longer than the weights.
+    """
+
+    fragment: int
+    scale: float
+    norm_of: Callable[[Payload], float] | None
+    leeway: float = 1.0
+
+
+class Verdict(NamedTuple):
+    refused: tuple[Refusal, ...]
+    usual: dict[int, Usual]
+
+
+class Delta(NamedTuple):
+    norm: float
+    steps: int
+    is_long: bool = False
+    """Whether it has the work of several rounds, and so says nothing about the usual length."""
+
+    def at(self, steps: int) -> float:
+        """Returns the length that so many steps could have. Fewer need not be shorter, for errors are fed back."""
+        return self.norm * max(1.0, steps / self.steps)
+
+
+def judge(guard: Guard, previous: Record, parts: Sequence[Contribution], payloads: Mapping[int, Payload]) -> Verdict:
+    """Returns the refusals of the round after ``previous``, and the history with that round in it."""
+    deltas = {each.worker: Delta(_norm(guard, each, payloads), each.progress.span, each.progress.is_long) for each in parts}
+    silent = (worker for worker, why in previous.lost.items() if why == SILENT)
+    expected = {*deltas, *previous.members, *previous.loading, *previous.paused, *silent}
+    reasons, usual = judge_lengths(guard, deltas, previous.usual, is_alone=len(expected) == 1)
+    step, late = parts[0].step, parts[0].late
+    refused = tuple(Refusal(worker=worker, step=step, late=late, reason=reasons[worker]) for worker in sorted(reasons))
+    return Verdict(refused, usual)
+
+
+def judge_lengths(
+    guard: Guard, deltas: Mapping[int, Delta], history: dict[int, Usual], is_alone: bool
+) -> tuple[dict[int, str], dict[int, Usual]]:
+    """Returns the reasons by which senders are left out, and the ``history`` of all fragments with this round in it."""
+    reasons = {worker: reason for worker, delta in deltas.items() if (reason := _beyond_the_bound(guard, delta))}
+    telling = {worker: delta for worker, delta in deltas.items() if worker not in reasons and delta.norm and delta.steps}
+    usual = history.get(guard.fragment)
+    if not is_alone and guard.scale < math.inf:  # a site that is alone has no schedule but its own
+        for worker in deltas.keys() - reasons.keys():
+            others = [delta for other, delta in telling.items() if other != worker]
+            if reason := _beyond_the_others(guard, deltas[worker], others, usual):
+                reasons[worker] = reason
+    usual = _next_usual(usual, [delta for worker, delta in telling.items() if worker not in reasons and not delta.is_long])
+    return reasons, history | ({} if usual is None else {guard.fragment: usual})
+
+
+def _norm(guard: Guard, part: Contribution, payloads: Mapping[int, Payload]) -> float:
+    if guard.norm_of is not None:
+        return guard.norm_of(payloads[part.worker])
+    return math.nan if part.progress.norm is None else part.progress.norm
+
+
+def _beyond_the_bound(guard: Guard, delta: Delta) -> str:
+    if not math.isfinite(delta.norm):
+        return NOT_FINITE
+    if delta.norm > guard.leeway * bound_for(guard.scale, delta.steps):
+        return f"{_times(delta.norm / guard.scale)} as large as the weights themselves"
+    return ""
+
+
+def _beyond_the_others(guard: Guard, delta: Delta, others: Sequence[Delta], usual: Usual | None) -> str:
+    peers = median_high(each.at(delta.steps) for each in others) if others else 0.0
+    if usual is None:
+        is_outvoted = len(others) > 1 or delta.norm > bound_for(guard.scale, delta.steps, DISPUTED_BOUND)
+        is_far = bool(others) and is_outvoted and delta.norm > FAR * peers
+        return f"{_times(delta.norm / peers)} as large as the other sites'" if is_far else ""
+    recent = max(peers, Delta(usual.norm, usual.steps).at(delta.steps))
+    factor = NEAR if delta.norm > guard.leeway * guard.scale else FAR
+    is_far = delta.norm > max(factor * recent, OVER_THE_PEAK * usual.peak)
+    return f"{_times(delta.norm / recent)} as large as the run's recent ones" if is_far else ""
+
+
+def _next_usual(usual: Usual | None, sound: Sequence[Delta]) -> Usual | None:
+    """A history begins with a round whose deltas agree. Otherwise it would take sides."""
+    if not sound:
+        return usual
+    typical = median_high(sound)
+    if usual is None:
+        agreeing = [each for each in sound if typical.norm <= FAR * each.at(typical.steps)]
+        is_disputed = len(sound) == 2 and len(agreeing) < 2
+        return None if is_disputed else Usual(_rounded(typical.norm), typical.steps, _rounded(typical.norm))
+    if typical.norm < FADING * usual.norm:
+        typical = Delta(FADING * usual.norm, usual.steps)
+    return Usual(_rounded(typical.norm), typical.steps, _rounded(max(usual.peak, typical.norm)))
+
+
+def _rounded(value: float) -> float:
+    return float(f"{value:.3g}")
+
+
+def _times(ratio: float) -> str:
+    return f"{ratio:,.0f} times" if ratio < 1e6 else f"{ratio:.0e} times"

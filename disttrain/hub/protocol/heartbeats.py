@@ -1,0 +1,27 @@
+"""Heartbeats, by which a worker, a coordinator or a federated site shows that it lives while a round is open for long."""
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from disttrain.hub.protocol.connection import Cancelled, Condition, Connection
+
+
+def send_heartbeats(
+    connection: Connection,
+    folder: str,
+    sender: int | str,
+    is_closed: Condition,
+    content: Callable[[], bytes | None],
+    after_each: Callable[[int], None] = lambda sent: None,
+) -> None:
+    """Sends heartbeats into a round's ``folder`` until it closes.
+
+    ``content`` returns the next one, or None if the sender is stuck. The others then take it for lost.
+    """
+    sent = 0
+    while not connection.wait_for(is_closed, connection.patience.beat):
+        if (data := content()) is not None:
+            with suppress(Cancelled):
+                connection.create(f"{folder}alive/{sender}/{sent}", data, is_closed)
+            sent += 1
+            after_each(sent)

@@ -1,0 +1,319 @@
+"""One round, as one worker sees it: upload the payload, fetch the others', and close the round unless somebody else does.
+
+A worker proposes a record once it holds the payloads of all members that still show life. So a record names only payloads that
+are whole, and a sender's death no longer matters. Whoever loses the race, or gets no answer, reads the record that stands.
+
+All would then fetch from all. So a worker leaves a round of deltas to the coordinator, if there is one. Among many, it leaves a
+round of a few bytes to the longest-serving member. It gathers only if that one falls silent, and never in a private run.
+
+Payloads travel from the moment a round is opened, also while earlier rounds are still open. Only the records follow each other.
+
+A bucket bills every request. So there only one worker proposes at once: the one that knows its upload to be the last, or else the
+author of the previous record. The others propose if they do not find a record soon.
+"""
+
+import math
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from disttrain.core.log import logger
+from disttrain.hub.protocol import rules
+from disttrain.hub.protocol.arrivals import Arrivals
+from disttrain.hub.protocol.connection import LOOKS, Cancelled, Forgotten
+from disttrain.hub.protocol.guards import Payload
+from disttrain.hub.protocol.messages import INLINE_BYTES, Contribution, Mean, Recipe, Record
+from disttrain.hub.protocol.pieces import SMALLEST_PIECE_OF_A_MEAN, Transfer
+from disttrain.hub.protocol.polling import Looks
+from disttrain.hub.protocol.round_keys import Terms, Venue
+from disttrain.hub.protocol.run_state import RunState, beats_of
+from disttrain.hub.store.base import Damaged
+from disttrain.hub.waits import Cause
+
+LOOKS_BEFORE_PROPOSING = 2
+"""So often a worker looks for another one's record in a bucket."""
+
+
+class OutOfStep(RuntimeError):
+    """This worker does not run what the others run, or does not read the same log."""
+
+
+class Gathering(Arrivals):
+    """Opens a round. If ``own`` has an order, ``recipe`` is the one that it names.
+
+    A round that has closed can be fetched before this worker comes to it. ``own`` is then set later, to be checked against it.
+
+    Attributes:
+        given_up_on: the coordinator that has fallen silent in this round, if any.
+        is_forgotten: whether it has ended because its record is long past, and deleted.
+    """
+
+    def __init__(
+        self,
+        run_state: RunState,
+        venue: Venue,
+        own: Contribution,
+        payload: Payload,
+        on_progress: Callable[[], None],
+        recipe: Recipe | None = None,
+    ) -> None:
+        super().__init__(run_state, venue, own.size, on_progress)
+        self.own, self._payload, self._recipe = own, payload, recipe
+        self.given_up_on: int | None = None
+        self.is_forgotten = False
+        self._upload: Transfer | None = None
+        self._mean: tuple[bytearray, Transfer] | None = None
+        self._head_is_up = self._has_told_of_too_few = False
+        self._sent_at = -math.inf  # when the latest of its own pieces was up
+        if not venue.is_closed:
+            if own.size > INLINE_BYTES:
+                self._upload = Transfer(venue.routes.up, own.size, self._send_piece, venue.number)
+            else:
+                self._connection.spawn(self._send_piece, 0, slice(0))
+            if self._closer() is None and not run_state.is_private:
+                self._expect(run_state.present)
+        self._connection.spawn(self._await_record)
+
+    @property
+    def _pattern(self) -> Contribution:
+        return self.own
+
+    @property
+    def _own_workers(self) -> list[int]:
+        return [self.own.worker]
+
+    @property
+    def _is_heard(self) -> bool:
+        return self._head_is_up
+
+    @property
+    def _is_up(self) -> bool:
+        return self._head_is_up and (self._upload is None or self._upload.complete)
+
+    def run(self, terms: Terms) -> tuple[Record, list[Payload] | None]:
+        """Returns the record, and its payloads or their mean; None if one is not to be had.
+
+        Raises ``Cancelled`` if the worker gives up.
+        """
+        self._terms = terms
+        try:
+            if self._run_state.is_private:
+                self._await_the_coordinator()
+            elif not self.venue.is_closed:
+                self._leave_it_to_the_closer()
+                if not self._is_closed():
+                    self._take_part()
+            self._connection.wait_for(self._is_closed)
+            if self._record is None:
+                raise Cancelled
+            return self._record, self._collect(self._record)
+        finally:
+            self.end()
+
+    def end_in_an_outage(self) -> None:
+        while not self._connection.wait_for(self._is_closed, self._connection.patience.beat / 4):
+            if not self._connection.is_in_touch:
+                self.end()
+
+    def _close(self, record: Record) -> None:
+        with self._connection.changed:
+            super()._close(record)
+            if self.venue.is_closed and record.contributions:
+                self._size = record.contributions[0].size
+            if any(part.size != self._size for part in record.contributions):
+                return
+            if record.mean is None:
+                self._expect(record.contributors)
+            elif self._mean is None:
+                mean = bytearray(record.mean.size)
+                fetch = partial(self._fetch_piece_of_mean, record.mean, mean)
+                transfer = Transfer(self.venue.routes.means, len(mean), fetch, self.venue.number, SMALLEST_PIECE_OF_A_MEAN)
+                self._mean = mean, transfer
+
+    def _await_record(self) -> None:
+        """Looks into a bucket seldom if :meth:`_propose` gets the record, unless others close the round sooner."""
+        beat = self._connection.patience.beat
+        is_aside = not self.venue.number  # its heads are deleted once it has closed
+        if is_aside:
+            looks = Looks(self._opened_at, beat)
+        elif self._closer() is None:
+            looks = Looks(self._opened_at + beat, beat, shortest=beat)
+        else:
+            looks = Looks(self._opened_at, beat, self._habits[None])
+
+        def is_there() -> bool:
+            return not is_aside and self.venue.number <= self._run_state.newest.number
+
+        try:
+            data = self._connection.await_object(self.venue.record_name, self._is_closed, looks=looks, is_there=is_there)
+        except Forgotten:
+            self.is_forgotten = True
+            self.end()
+        else:
+            self._take_record(data)
+
+    # --- while somebody else is to close the round -------------------------------------------------------------------
+
+    def _closer(self) -> int | str | None:
+        """Returns the name under which that one beats."""
+        run_state = self._run_state
+        if self.own.order is not None:
+            return None if (coordinator := run_state.coordinator) is None else beats_of(coordinator)
+        if self.own.size > INLINE_BYTES or len(present := run_state.present) < rules.MANY:
+            return None
+        return None if present[0] == self.own.worker else present[0]
+
+    def _leave_it_to_the_closer(self) -> None:
+        """Returns when the round has closed, or has no closer that shows life."""
+        while not self._is_closed() and (closer := self._closer()) is not None:
+            coordinator = self._run_state.coordinator
+            if not self._outlasts(closer):
+                continue
+            if isinstance(closer, str):
+                self.given_up_on = coordinator
+            else:  # it need not be waited for a second time
+                self._expect([closer])
+                self._parcels[closer].quiet_looks = LOOKS
+            return
+
+    def _outlasts(self, closer: int | str) -> bool:
+        """Waits for as long as ``closer`` is to close the round. Returns whether it will not."""
+        connection, seen, quiet_looks = self._connection, self._signs(closer), 0
+        while not connection.wait_for(lambda: self._is_closed() or self._closer() != closer, connection.patience.beat):
+            was_heard, was_up, now = self._is_heard, self._is_up, self._look_for_signs(closer, seen)
+            seen, quiet_looks = now, quiet_looks + 1 if was_heard and now == seen else 0
+            if quiet_looks >= LOOKS or (isinstance(closer, int) and self._terms.has_moved_on(closer)):
+                return True
+            if self._are_too_few():
+                self._wait_for_more_workers()
+            elif was_up:
+                self.held_up_by = Cause.OTHER_SITE
+        return False
+
+    def _are_too_few(self) -> bool:
+        return self._terms.least > 1 and rules.are_too_few(self._run_state.spec, self._terms.previous, self._run_state.notices)
+
+    def _await_the_coordinator(self) -> None:
+        """Returns when the round has closed. A site of a private run cannot gather, so it waits for as long as that takes."""
+        connection, run_state = self._connection, self._run_state
+        seen, quiet_looks = self._signs(""), 0
+        while not connection.wait_for(self._is_closed, connection.patience.beat):
+            if run_state.is_over and connection.get(self.venue.record_name) is None:
+                connection.give_up("the run has ended")
+            now = seen if (closer := self._closer()) is None else self._look_for_signs(closer, seen)
+            seen, quiet_looks = now, quiet_looks + 1 if self._is_heard and now == seen else 0
+            if quiet_looks == LOOKS:
+                logger.warning(f"step {self.own.step}: no round closes until the owner runs `disttrain coordinate OWNER` again")
+            if self._are_too_few():
+                self._wait_for_more_workers()
+            elif self._is_up:
+                self.held_up_by = Cause.OTHER_SITE
+                self._on_progress()  # it is not stuck, and so goes on beating
+
+    # --- while this worker may close it ------------------------------------------------------------------------------
+
+    def _take_part(self) -> None:
+        connection, members = self._connection, self._terms.previous.members
+        self._expect(members)
+        self._set_deadline()
+        seen = {worker: self._signs(worker) for worker in members if worker != self.own.worker}
+        if self._lacks_workers():
+            self.held_up_by = Cause.TOO_FEW
+        if not self._wait_a_beat_for(self._may_close):
+            self._listen_to(seen)
+            while not self._wait_a_beat_for(self._may_close):
+                if self._lacks_workers():
+                    self._wait_for_more_workers()
+                elif self._headcount() < self._terms.least:
+                    self._on_progress()
+        if not self._is_closed():
+            self._refuse_to_overrule()
+            parts, payloads = self._take_stock()
+            record = self._terms.propose([self.own, *parts], {self.own.worker: self._payload, **payloads})
+            connection.spawn(self._propose, record, [self.own.worker, *payloads])
+
+    def _wait_for_more_workers(self) -> None:
+        self.held_up_by = Cause.TOO_FEW
+        self._on_progress()  # it is not stuck, and so goes on beating
+        if not self._has_told_of_too_few:
+            self._has_told_of_too_few = True
+            logger.info(f"step {self.own.step}: training waits until --min-workers {self._terms.least} are there")
+
+    def _may_close(self) -> bool:
+        return self._is_closed() or (self._is_up and self._has_enough())
+
+    def _refuse_to_overrule(self) -> None:
+        """Lets the worker that has served longer stay, if two do not fit together."""
+        for worker in self._terms.previous.members:
+            if worker == self.own.worker:
+                return
+            if (head := self._parcels[worker].head) is not None:
+                self._check(head)
+
+    def _check(self, part: Contribution) -> None:
+        if not self._fits(part):
+            there, here = (f"{each.size:,} bytes at step {each.tick}" for each in (part, self.own))
+            other = self._run_state.label(part.worker)
+            raise OutOfStep(f"{other} sends {there}, and this one {here}: all must run the same model and strategy")
+
+    def _propose(self, record: Record, arrived: Sequence[int]) -> None:
+        connection, name = self._connection, self.venue.record_name
+        yields = connection.store.bills_requests and not self._proposes_first(arrived)
+        looks = Looks(self._moved_at, connection.patience.beat, self._habits[None] if yields else None)
+        for _ in range(LOOKS_BEFORE_PROPOSING * yields):
+            if (data := connection.look(name, looks, self._is_closed)) is not None:
+                self._take_record(data)
+                return
+        if connection.create(name, record.encode(), self._is_closed):
+            self._close(record)
+        elif connection.store.bills_requests:
+            self._take_record(connection.await_object(name, self._is_closed, looks=looks, is_there=lambda: True))
+
+    def _proposes_first(self, arrived: Sequence[int]) -> bool:
+        others = (self._parcels[worker] for worker in arrived if worker != self.own.worker)
+        is_last = all(0 in each.looks and each.looks[0].found_at < self._sent_at for each in others)
+        author = self._terms.previous.author
+        return is_last or self.own.worker == (author if author in arrived else min(arrived))
+
+    # --- payloads ----------------------------------------------------------------------------------------------------
+
+    def _send_piece(self, number: int, place: slice) -> bool:
+        piece, order, routes = bytes(self._payload[place]), self.own.order, self.venue.routes
+        if number == 0 and order is not None and self._recipe is not None and order.recipe not in routes.recipes:
+            folder = self._run_state.folder_of("recipe", self.own.worker)
+            self._connection.create(folder + order.recipe, self._recipe.encode(), self._is_closed)
+            routes.recipes.add(order.recipe)
+        name = self.venue.piece(self.own.worker, number)
+        self._connection.create(name, piece if number else self.own.head(piece), self._is_closed)
+        self._sent_at = self._connection.clock.monotonic()
+        self._note_move()
+        if number == 0:
+            self._head_is_up = True
+        return True
+
+    def _fetch_piece_of_mean(self, mean: Mean, into: bytearray, number: int, place: slice) -> bool:
+        try:
+            data = self._connection.get(self.venue.piece_of_mean(mean.by, number, mean.tag), 0.0, lambda: self._is_over, True)
+        except Damaged as error:
+            logger.warning(f"{error}; it is not used")
+            return False
+        if data is None or len(data) != place.stop - place.start:
+            return False
+        into[place] = data
+        self._note_move()
+        return True
+
+    def _collect(self, record: Record) -> list[Payload] | None:
+        for part in record.contributions:
+            self._check(part)
+        if self._mean is not None:
+            mean, transfer = self._mean
+            self._connection.wait_for(lambda: transfer.complete or transfer.failed)
+            return None if transfer.failed else [mean]
+        if self.own.size <= INLINE_BYTES:
+            return [part.inline for part in record.contributions]
+        others = [worker for worker in record.contributors if worker != self.own.worker]
+        parcels = [self._parcels[worker] for worker in others]
+        self._connection.wait_for(lambda: all(each.has_all_pieces for each in parcels) or any(each.failed for each in parcels))
+        if any(each.failed for each in parcels):
+            return None
+        return [self._parcels[worker].payload if worker in others else self._payload for worker in record.contributors]

@@ -1,0 +1,228 @@
+"""A hub's clients: the store of one run, and the view of the hub's owner."""
+
+import threading
+from typing import Any, Self
+
+from disttrain.hub.store.base import (
+    MAX_WAIT_SECONDS,
+    Gone,
+    KeyChanged,
+    Lost,
+    Refused,
+    Store,
+    StoreTraffic,
+    Unreachable,
+    check_name,
+    check_prefix,
+)
+from disttrain.hub.store.hub_requests import (
+    ALL_RUNS,
+    ANY_START,
+    AS_PRIVATE,
+    HUB_HEADER,
+    LAST,
+    MAX_LISTING_BYTES,
+    NO_SUCH_RUN,
+    PROGRESS_HEADER,
+    ROOM,
+    ROOT,
+    START_HEADER,
+    KeptRun,
+    Room,
+    may_pass,
+)
+from disttrain.hub.store.hub_restarts import Witnesses
+from disttrain.hub.store.places import HubPlace
+from disttrain.hub.store.sealing import MAX_SEALED_BYTES, check_size
+from disttrain.hub.store.secret import Secret
+from disttrain.hub.store.transport import Answer, Transport, printable
+
+_CROWDED = " (if that goes on, let the hub's reverse proxy hold about 100 connections for each worker)"
+
+
+class _Requests:
+    """Requests for the paths below ``folder`` of a hub, with the token of ``secret``."""
+
+    def __init__(self, place: HubPlace, folder: str, secret: Secret, traffic: StoreTraffic) -> None:
+        self.place = f"the hub at {place}"
+        self._url = f"{place}{ROOT}{folder}/"
+        self._token = secret.token
+        self._is_pinned = place.pin is not None
+        self._transport = Transport(self.place, traffic, place.pin, if_broken="" if self._is_pinned else _CROWDED)
+
+    def close(self) -> None:
+        self._transport.close()
+
+    def make(
+        self,
+        method: str,
+        path: str,
+        expected: tuple[int, ...],
+        body: bytes | None = None,
+        *,
+        token: str | None = None,
+        wait: float = 0.0,
+        max_bytes: int = MAX_SEALED_BYTES,
+        start: str = ANY_START,
+    ) -> Answer:
+        headers = {"Authorization": f"Bearer {token or self._token}", START_HEADER: start}
+        if body and self._is_pinned:  # without a pin there is a reverse proxy, and some take an interim answer for the last
+            headers[PROGRESS_HEADER] = "1"
+        answer = self._transport.request(method, self._url + path, headers, body, max_bytes=max_bytes, wait=wait)
+        if HUB_HEADER not in answer.headers:
+            if answer.status == 413:
+                raise Refused(f"a proxy before {self.place} refuses a body of {len(body or b'')} bytes: let it pass 5 MB")
+            said = f"{self.place} cannot be reached: another server answers there, with status {answer.status}"
+            raise Unreachable(said + _CROWDED * (answer.status == 500 and not self._is_pinned))  # nginx, without a connection
+        if answer.status not in expected:
+            kind = KeyChanged if answer.status == 409 else Unreachable if may_pass(answer.status) else Refused
+            raise kind(f"{self.place} refuses: {printable(answer.body.decode(errors='replace'))}")
+        return answer
+
+
+class HubStore(Store):
+    """The objects of the run that ``secret`` opens, as the hub keeps them: this class does not seal.
+
+    Once the hub has started again, no call gets through before the ``Witnesses`` have found the run whole.
+    """
+
+    piece_bytes = 1_000_000  # with its seal, below the 1 MiB that nginx lets through by default
+    has_series = True
+
+    def __init__(self, place: HubPlace, secret: Secret, run: str | None = None) -> None:
+        """A site of a private ``run`` has a secret from which the run's name does not follow."""
+        super().__init__()
+        self._requests = _Requests(place, run or secret.run, secret, self.traffic)
+        self._lock = threading.Lock()
+        self._witnesses = Witnesses()
+        self._start = ANY_START  # it stays so with a hub of an earlier release
+        self._doubted = ""  # a start that is known to be over
+        self._loss = ""
+
+    def register(self, hub_secret: Secret, is_private: bool = False) -> None:
+        """Makes the hub keep this run. That takes the hub's own secret, which the run's members need not know."""
+        path, expected = (AS_PRIVATE, (201, 405)) if is_private else ("", (201,))
+        if self._requests.make("POST", path, expected, b"", token=hub_secret.token).status == 405:
+            raise Refused(f"{self._requests.place} is too old for private runs: upgrade disttrain there, and start it again")
+
+    def create(self, name: str, data: bytes) -> bool:
+        check_name(name)
+        check_size(name, len(data))
+        return self._make("PUT", name, (201, 412), data).status == 201
+
+    def get(self, name: str, wait: float = 0.0) -> bytes | None:
+        check_name(name)
+        wait = min(max(wait, 0.0), MAX_WAIT_SECONDS)
+        return _object_in(self._make("GET", f"{name}?wait={wait:.3f}", (200, 404, 410), wait=wait), name)
+
+    def list(self, prefix: str) -> list[str]:
+        check_prefix(prefix)
+        return self._make("GET", prefix, (200,), max_bytes=MAX_LISTING_BYTES).body.decode(errors="replace").split()
+
+    def delete(self, prefix: str) -> None:
+        check_prefix(prefix)
+        self._make("DELETE", prefix, (204,))
+
+    def last(self, series: str) -> int | None:
+        if (data := self.get(series + LAST)) is None:
+            return None
+        try:
+            return int(data)
+        except ValueError:
+            raise Unreachable(f"{self._requests.place} answers with something that is no number") from None
+
+    def forget(self, name: str) -> None:
+        check_name(name)
+        if self._start != ANY_START:
+            self._make("DELETE", name, (204,))
+
+    def room(self) -> Room | None:
+        if (data := self.get(ROOM)) is None:
+            return None
+        try:
+            return Room.parse(data.decode())
+        except ValueError:
+            raise Unreachable(f"{self._requests.place} answers with something that does not tell its room") from None
+
+    def close(self) -> None:
+        self._requests.close()
+
+    def _make(self, method: str, path: str, expected: tuple[int, ...], body: bytes | None = None, **limits: Any) -> Answer:
+        while not self.has_lost:
+            start = self._start
+            answer = self._requests.make(method, path, (*expected, 428), body, start=start, **limits)
+            if answer.status == 428:
+                self._examine(start, answer.headers.get(START_HEADER, ANY_START))
+                continue
+            with self._lock:
+                answered = answer.headers.get(START_HEADER, self._start)
+                if self._start == ANY_START:
+                    self._start = answered
+                elif answered != self._start or answered == self._doubted:
+                    raise Unreachable(f"{self._requests.place} has started again")  # and may have lost what this answer says
+                if answer.status == 201 or (method, answer.status) == ("GET", 200):
+                    self._witnesses.note(path.partition("?")[0], body or answer.body, is_own=method == "PUT")
+            return answer
+        raise Lost(self._loss)
+
+    def _examine(self, before: str, start: str) -> None:
+        """Accepts a new start of the hub, or notes that it has lost something."""
+
+        def get(name: str) -> bytes | None:
+            return _object_in(self._requests.make("GET", name, (200, 404, 410), start=start), name)
+
+        with self._lock:
+            if self._start != before:  # another thread was quicker
+                return
+            self._doubted = before
+            witnesses = self._witnesses.copy()
+        try:
+            missing = witnesses.first_missing(get)
+            loss = missing and f"has lost the newest part of this run ({missing}), as it does if a backup is put back"
+        except Refused as error:
+            if NO_SUCH_RUN not in str(error):
+                raise
+            loss = "has started again without this run, or without this member of it"
+        with self._lock:
+            if loss:
+                self._loss = f"{self._requests.place} {loss}"
+                self.has_lost = True
+            elif self._start == before:
+                self._start = start
+
+
+def _object_in(answer: Answer, name: str) -> bytes | None:
+    if answer.status == 410:
+        raise Gone(f"the hub has deleted {name}")
+    return answer.body if answer.status == 200 else None
+
+
+class HubOwner:
+    """Lists and removes a hub's runs, by the hub's own secret. It cannot read them."""
+
+    PATIENCE_SECONDS = 300.0
+    """The hub is silent while it goes through its files, of which a long run has millions."""
+
+    def __init__(self, place: HubPlace, hub_secret: Secret) -> None:
+        self._requests = _Requests(place, ALL_RUNS, hub_secret, StoreTraffic())
+
+    def runs(self) -> list[KeptRun]:
+        answer = self._requests.make("GET", "", (200, 400), wait=self.PATIENCE_SECONDS, max_bytes=MAX_LISTING_BYTES)
+        if answer.status == 400:
+            raise Refused(
+                f"{self._requests.place} is too old to list or remove runs: upgrade disttrain there, and start it again"
+            )
+        try:
+            return [KeptRun.parse(line) for line in answer.body.decode().splitlines()]
+        except ValueError:
+            raise Refused(f"{self._requests.place} answers with something that is no list of runs") from None
+
+    def remove(self, run: str) -> bool:
+        """Returns whether the hub has had that run."""
+        return self._requests.make("DELETE", run, (204, 404), wait=self.PATIENCE_SECONDS).status == 204
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._requests.close()

@@ -1,0 +1,100 @@
+"""The requests that a hub understands. All carry ``Authorization: Bearer TOKEN``.
+
+Paths begin with ``ROOT``, after whatever a reverse proxy puts before it.
+
+============================  =========  ======================================================
+request                       token of   answer
+============================  =========  ======================================================
+``POST RUN/``                 the hub    201: the hub keeps this run from now on
+``POST RUN/private``          the hub    201: likewise, as a private run
+``PUT RUN/NAME``              the run    201: created. 412: the name is taken
+``GET RUN/NAME?wait=SECONDS`` the run    200: the object. 404: it did not appear in time
+``GET RUN/PREFIX/``           the run    200: the names, one in each line
+``DELETE RUN/PREFIX/``        the run    204
+``DELETE RUN/NAME``           the run    204
+``GET RUN/SERIES/last``       the run    200: the highest number in that folder, or -1
+``GET RUN/room``              the run    200: a ``Room``, as words
+``DELETE RUN/revoked/``       the run    204: the uploads of a private run's revoked sites are gone
+``GET runs/``                 the hub    200: a ``KeptRun`` in each line, as words
+``DELETE runs/RUN``           the hub    204: the run and its token are gone. 404: no such run
+============================  =========  ======================================================
+
+In a private run, the run's token is the owner's. Each site has its own, for the requests that `hub/server/access_control.py`
+allows it. There a ``PUT`` may get 409: the object is sealed with an old key.
+
+Every answer names the hub's present start in ``START_HEADER``. A client repeats the last one for which it has found the run
+whole, and gets 428 if the hub has started again since. Only a client that sends this header is served series (see `base.py`): it
+gets 410 for a ``GET``, and 412 for a ``PUT``, of a missing object that is not the last of its series.
+
+Other answers have a sentence for the user as their body. 408, 428, 429 and those from 500 on may pass, and the others will not.
+"""
+
+from typing import NamedTuple, Self
+
+ROOT = "/disttrain.v1/"
+ALL_RUNS = "runs"
+HUB_HEADER = "Disttrain-Hub"
+"""Marks the hub's own answers. A proxy's 404 must not be taken for a missing object."""
+PROGRESS_HEADER = "Disttrain-Progress"
+"""Asks for interim answers while an upload arrives. A proxy that buffers would otherwise hide that it moves."""
+START_HEADER = "Disttrain-Start"
+ANY_START = "any"
+LAST = "last"
+ROOM = "room"
+OF_THE_REVOKED = "revoked/"
+"""A hub of an earlier release takes these two for an object and a folder that it does not have."""
+MAX_LISTING_BYTES = 64 * 2**20
+AS_PRIVATE = "private"
+NO_SUCH_RUN = "it has no run with this secret: the line is for another hub, or the run was deleted"
+USED = "this invitation has been used already"
+HAS_REVOKED = "the run's owner has revoked site"
+"""Sites recognise these three sentences, so they must stay as they are."""
+MAKE_ROOM = "make room on the hub, by `disttrain remove-run` or a larger --max-disk"
+
+
+class Declined(Exception):
+    def __init__(self, status: int, reason: str) -> None:
+        super().__init__(reason)
+        self.status = status
+
+
+class KeptRun(NamedTuple):
+    """A run as its hub sees it. The seconds are counted by the hub's clock, since its oldest object and since its newest."""
+
+    name: str
+    num_objects: int
+    size_bytes: int
+    age_seconds: int
+    idle_seconds: int
+
+    def text(self) -> str:
+        return " ".join(map(str, self))
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        """Raises ``ValueError`` if the text is none. Later hubs may add words."""
+        name, objects, size, age, idle, *_ = text.split()
+        return cls(bytes.fromhex(name).hex(), int(objects), int(size), int(age), int(idle))
+
+
+class Room(NamedTuple):
+    """A hub's disk, as one run sees it. Its ``own_bytes`` are not among the free ones."""
+
+    capacity_bytes: int
+    free_bytes: int
+    own_bytes: int
+    is_full: bool
+    """Whether an upload of this run has just been refused for lack of room. So somebody is alive, and waits."""
+
+    def text(self) -> str:
+        return " ".join(str(int(each)) for each in self)
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        """Raises ``ValueError`` if the text is none. Later hubs may add words."""
+        capacity, free, own, is_full = map(int, text.split()[:4])
+        return cls(capacity, free, own, bool(is_full))
+
+
+def may_pass(status: int) -> bool:
+    return status in (408, 428, 429) or status >= 500

@@ -1,5 +1,0 @@
-"""``disttrain plan``: says before a run which strategy suits a link, and whether several machines beat one."""
-
-from disttrain.planning.command import plan
-
-__all__ = ["plan"]

@@ -1,0 +1,143 @@
+"""A run's folder, and the files in it.
+
+Scripts rely on the names of the files. ``metrics.jsonl`` has one record for each logged step.
+"""
+
+import json
+import mmap
+import secrets
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from disttrain.core.disk import write_atomically as write_atomically
+from disttrain.core.errors import UserError
+
+
+def to_json(value: Any, indent: int | None = None) -> str:
+    """JSON for plain values. Numbers that JSON lacks (NaN, infinity) become null."""
+    return json.dumps(json.loads(json.dumps(value), parse_constant=lambda name: None), indent=indent)
+
+
+def read_metrics(path: Path) -> Iterator[dict[str, Any]]:
+    """The records of a ``metrics.jsonl``, in order. Skips damaged lines: a crash while writing leaves half a line."""
+    with path.open("rb") as file:
+        yield from filter(None, map(_record_in, file))
+
+
+def from_the_end(path: Path) -> Iterator[tuple[int, dict[str, Any] | None]]:
+    """Yields the lines of such a file backwards: where each ends, and its record, which is None if it is damaged.
+
+    So the end of a long run's file is found at once. A missing file has no lines.
+    """
+    if not (path.is_file() and (end := path.stat().st_size)):
+        return
+    with path.open("rb") as file, mmap.mmap(file.fileno(), end, access=mmap.ACCESS_READ) as content:
+        while end:
+            start = content.rfind(b"\n", 0, end - 1) + 1
+            yield end, _record_in(content[start:end])
+            end = start
+
+
+def _record_in(line: bytes) -> dict[str, Any] | None:
+    try:
+        record = json.loads(line)
+    except (ValueError, RecursionError):
+        return None
+    return record if isinstance(record, dict) and isinstance(record.get("step"), int | float) else None
+
+
+def read_object(path: Path) -> dict[str, Any]:
+    """The object in a small JSON file; empty if the file is missing or damaged, as a full disk leaves it."""
+    try:
+        content = json.loads(path.read_bytes())
+    except (OSError, ValueError, RecursionError):
+        return {}
+    return content if isinstance(content, dict) else {}
+
+
+def numbers(metrics: Mapping[str, Any]) -> dict[str, Any]:
+    """Converts a user's metrics to plain values for JSON. Tensors and numpy arrays with one element become numbers."""
+    return {name: _plain_number(name, value) for name, value in metrics.items()}
+
+
+def _plain_number(name: str, value: Any) -> Any:
+    try:
+        value = value.item()  # a tensor's or an array's
+    except AttributeError:
+        pass
+    except (RuntimeError, ValueError):
+        raise UserError(f"metric {name} must be one number, and has shape {list(value.shape)}: take its mean, say") from None
+    if not isinstance(value, int | float | str | None):
+        raise UserError(f"metric {name} must be a number, and is a {type(value).__name__}")
+    return value
+
+
+TRAINERS_RECORDS = "disttrain_logs"
+"""The subfolder of a Trainer's output folder in which ``disttrain.attach`` keeps a run's records."""
+
+
+class RunFolder:
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.config, self.metrics, self.summary = path / "config.yaml", path / "metrics.jsonl", path / "summary.json"
+        self.checkpoints, self.logs = path / "checkpoints", path / "logs"
+        self.weights, self.loss_plot = path / "model.safetensors", path / "loss.png"
+        self.report, self.trace = path / "report.html", path / "trace.json"
+        self.best_weights = path / "best.safetensors"
+        self.shares = path / "shares.json"
+        self.rounds = path / "rounds.jsonl"
+        self.timelines = path / "timelines"
+
+    def claim(self, resume: bool) -> None:
+        try:
+            if any(each.exists() for each in (self.config, self.metrics, self.checkpoints)) and not resume:
+                how = "continue it" if self.holds_checkpoints() else "it has no checkpoint, so start it anew"
+                raise UserError(f"run.directory={self.path} holds a run already: {how} by training.resume=auto, or name another "
+                                "directory")  # fmt: skip
+            if (self.summary.exists() or self.weights.exists()) and not self.holds_checkpoints():
+                raise UserError(f"run.directory={self.path} holds a run that has ended without a checkpoint, as simulations do, "
+                                "and cannot be continued: name another directory")  # fmt: skip
+            self.logs.mkdir(parents=True, exist_ok=True)
+            trial = self.path / f".writable-{secrets.token_hex(4)}"  # hosts that share the folder may try at once
+            write_atomically(trial, "")  # the folder of an earlier run need not be writable
+            trial.unlink()
+        except OSError as error:
+            raise UserError(f"run.directory={self.path} cannot be used: {error.strerror}; name another directory") from None
+
+    def holds_checkpoints(self) -> bool:
+        return any(not path.suffix for path in self.checkpoints.glob("step_*"))  # unfinished ones end in .partial-…
+
+
+def step_folder(step: int) -> str:
+    return f"step_{step:08d}"
+
+
+def unused_directory(name: str, parent: Path = Path("runs")) -> Path:
+    """Creates ``runs/NAME``, or ``runs/NAME-2`` … if that exists. Creating it reserves it for this run."""
+    number = 1
+    while True:
+        path = parent / (name if number == 1 else f"{name}-{number}")
+        try:
+            path.mkdir(parents=True)
+            return path
+        except FileExistsError:
+            number += 1
+        except OSError as error:
+            raise UserError(f"{path} cannot be created: {error.strerror}; set run.directory") from None
+
+
+def refuse_used(output: Path | None) -> None:
+    if output is not None and output.exists() and (not output.is_dir() or any(output.iterdir())):
+        raise UserError(f"--output {output} holds something already: name a new folder")
+
+
+def new_output(output: Path | None, name: str, parent: Path) -> Path:
+    """Creates the folder that a command writes: ``output``, or an unused one called ``name`` in ``parent``."""
+    if output is None:
+        return unused_directory(name, parent)
+    try:
+        output.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise UserError(f"--output {output} cannot be created: {error.strerror}") from None
+    return output

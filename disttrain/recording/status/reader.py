@@ -1,0 +1,171 @@
+"""Reads a run's log for one who watches: the notices, no record twice, and the beats of a round that is open for long."""
+
+import random
+from bisect import bisect_left
+from collections import Counter, deque
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from itertools import pairwise
+
+from disttrain.hub.protocol import cleanup, disk_space, private_metrics
+from disttrain.hub.protocol.connection import Forgotten
+from disttrain.hub.protocol.messages import Record
+from disttrain.hub.protocol.pieces import STREAMS
+from disttrain.hub.protocol.run_state import RunState
+from disttrain.recording.status.history import RECENT_ROUNDS, History
+
+
+class Reader:
+    """Keeps ``run_state`` up to date, which must not follow the records by itself. Threads write under ``connection.changed``.
+
+    The newest records are read first. Of those before them, at most ``most_earlier`` are read, evenly spread.
+
+    Attributes:
+        is_alive: whether rounds close or some worker beats; None until that is known.
+        is_full: whether no round has closed in the last look, while the hub refuses the run's uploads.
+        silent: the workers that have not beaten for the time after which they count as lost.
+        num_backlogs: how many batches of earlier records are being read.
+    """
+
+    def __init__(self, run_state: RunState, most_earlier: int) -> None:
+        self.run_state, self.connection = run_state, run_state.connection
+        self.history = History(validate_together=bool(run_state.spec.config))
+        self.is_alive: bool | None = None
+        self.is_full = False
+        self.silent: set[int] = set()
+        self.num_backlogs = 0
+        self._most_earlier = most_earlier
+        self._round = 0
+        self._beats: dict[int, int] = {}
+        self._quiet_seconds: dict[int, float] = {}
+
+    def start(self) -> None:
+        """Returns once the present is known, and goes on reading."""
+        self.run_state.follow_notices()
+        self._catch_up()
+        self._round = self.run_state.newest.number + 1
+        self.connection.spawn(self._follow_records)
+
+    # --- records -----------------------------------------------------------------------------------------------------
+
+    def _follow_records(self) -> None:
+        while True:
+            self._read(self.run_state.newest.number + 1)
+            self._catch_up()
+
+    def _catch_up(self) -> None:
+        known = self.run_state.newest.number
+        found = self._search(known)
+        newest = max(found, default=known)
+        recent = range(max(known, newest - RECENT_ROUNDS) + 1, newest + 1)
+        self._together(partial(self._read, number, found.get(number)) for number in reversed(recent))
+        if earlier := range(known + 1, recent.start):
+            chosen = self._kept(_spread(earlier, 1 if self.num_backlogs else self._most_earlier), earlier)
+            with self.connection.changed:
+                self.num_backlogs += 1
+            self.connection.spawn(self._read_backlog, chosen, found)
+
+    def _kept(self, chosen: list[tuple[int, int]], among: range) -> list[tuple[int, int]]:
+        """Replaces each of the records that a hub has deleted by the one that stands for it."""
+        start, weights = self.run_state.spec.start, Counter[int]()
+        past = cleanup.past_of(self.run_state.newest, start) if self.connection.store.has_series else 0
+        for number, weight in chosen:
+            weights[start + 1 + cleanup.stand_in(number - start - 1, past)] += weight
+        return [(number, weight) for number, weight in weights.items() if number in among]
+
+    def _search(self, known: int) -> dict[int, bytes | None]:
+        """Finds the newest record in few requests. Returns all that it has met, so that none is fetched again."""
+        if (last := self.connection.last("record/")) is not None:
+            return {last: None} if last > known else {}
+        found: dict[int, bytes | None] = {}
+
+        def is_missing(number: int) -> bool:
+            if (data := self.connection.get(f"record/{number}")) is not None:
+                found[number] = data
+            return data is None
+
+        stride = 1
+        while not is_missing(known + stride):
+            known += stride
+            stride *= 2
+        bisect_left(range(known + 1, known + stride), True, key=is_missing)
+        return found
+
+    def _read_backlog(self, chosen: list[tuple[int, int]], found: dict[int, bytes | None]) -> None:
+        self._together(partial(self._read, number, found.get(number), weight) for number, weight in chosen)
+        with self.connection.changed:
+            self.num_backlogs -= 1
+
+    def _read(self, number: int, data: bytes | None = None, weight: int = 1) -> None:
+        try:
+            record = Record.decode(data or self.connection.await_object(f"record/{number}"))
+        except Forgotten:
+            return
+        self.connection.wait_for(lambda: len(self.run_state.notices) >= record.notices)  # they say who its workers are
+        record = private_metrics.restored(self.connection, record)
+        with self.connection.changed:
+            self.history.add(record, self.run_state.seats, weight)
+        self.run_state.note(record)
+
+    def _together(self, jobs: Iterable[Callable[[], object]]) -> None:
+        """Does the jobs in some threads, and waits for them."""
+        waiting = deque(jobs)
+        num_threads = min(STREAMS, len(waiting))
+        ended: list[bool] = []
+
+        def work() -> None:
+            while job := _next_of(waiting):
+                job()
+            ended.append(True)
+
+        for _ in range(num_threads):
+            self.connection.spawn(work)
+        self.connection.wait_for(lambda: len(ended) == num_threads)
+
+    # --- signs of life -----------------------------------------------------------------------------------------------
+
+    def look_for_life(self, seconds: float) -> None:
+        """Waits so long for a round to close, and counts beats if none does. Records would not tell that all have died."""
+        run_state = self.run_state
+        self.connection.wait_for(lambda: run_state.newest.number >= self._round or run_state.is_over, seconds)
+        if run_state.newest.number >= self._round:
+            self._round = run_state.newest.number + 1
+            self._beats, self._quiet_seconds = {}, {}
+            self.is_alive, self.is_full, self.silent = True, False, set()
+            return
+        self.is_full = not run_state.is_over and disk_space.is_full(self.connection)
+        if self.is_full:  # it may refuse beats too, so their absence says nothing
+            self._quiet_seconds, self.silent = {}, set()
+            return
+        workers = set() if run_state.is_over else set(range(len(run_state.seats))) - run_state.ended.keys()
+        beaten: list[int] = []
+        self._together(partial(self._count_beats, worker, seconds, beaten) for worker in workers)
+        self.silent = {worker for worker in workers if self._quiet_seconds[worker] > self.connection.patience.silence}
+        if beaten or self.silent == workers:
+            self.is_alive = bool(beaten)
+
+    def _count_beats(self, worker: int, seconds: float, beaten: list[int]) -> None:
+        known = self._beats.get(worker)
+        self._beats[worker] = self.run_state.count_beats(self._round, worker, known or 0)
+        if known is not None and self._beats[worker] > known:
+            beaten.append(worker)
+        self._quiet_seconds[worker] = seconds + (0.0 if worker in beaten else self._quiet_seconds.get(worker, 0.0))
+
+
+def _next_of(jobs: deque[Callable[[], object]]) -> Callable[[], object] | None:
+    with suppress(IndexError):
+        return jobs.popleft()
+    return None
+
+
+def _spread(numbers: range, most: int) -> list[tuple[int, int]]:
+    """Returns at most so many numbers, each with the count of those that it stands for.
+
+    A fixed stride could meet the same fragment every time. The order is random, so that a curve appears as a whole.
+    """
+    count, dice = min(most, len(numbers)), random.Random(0)
+    edges = [numbers.start + len(numbers) * index // count for index in range(count + 1)]
+    chosen = [(dice.randrange(start, stop), stop - start) for start, stop in pairwise(edges)]
+    dice.shuffle(chosen)
+    return chosen

@@ -1,0 +1,95 @@
+"""Serves the live page on the loopback."""
+
+import json
+import re
+import socketserver
+import sys
+from contextlib import closing, suppress
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler
+from typing import Any
+
+from disttrain.core.errors import UserError
+from disttrain.hub.store.base import Store
+from disttrain.recording.report.page import HERE
+from disttrain.recording.status import page
+from disttrain.recording.status.watch import Watch
+
+OWN_HOST = re.compile(r"(127\.0\.0\.1|localhost|\[::1\])(:[0-9]+)?", re.IGNORECASE)
+"""A foreign page can point its own name at the loopback, but not send one of these. The port may be a tunnel's."""
+HEADERS = {
+    "Content-Security-Policy": (
+        "default-src 'none'; style-src 'unsafe-inline'; script-src 'self'; connect-src 'self'; img-src data:; "
+        "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+    ),
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "X-Content-Type-Options": "nosniff",
+    "Cache-Control": "no-store",
+}
+
+
+def serve_page(store: Store, title: str, port: int) -> None:
+    """Prints the page's address, and serves it until Ctrl-C. ``title`` must hold no secret."""
+    with closing(Watch(store)) as watch, PageServer(watch, title, port) as server, suppress(KeyboardInterrupt):
+        watch.start()
+        print(f"The run's page is at {server.url} until you press Ctrl-C. Only this machine can open it.", flush=True)
+        server.serve_forever()
+
+
+class PageServer(socketserver.ThreadingTCPServer):
+    """Listens at once. Port 0 is any that is free."""
+
+    allow_reuse_address = daemon_threads = True
+
+    def __init__(self, watch: Watch, title: str, port: int = 0) -> None:
+        self._watch, self._title = watch, title
+        self._drawings = page.Drawings()
+        try:
+            super().__init__(("127.0.0.1", port), _Handler)
+        except (OSError, OverflowError) as error:
+            reason = getattr(error, "strerror", "a port is a number up to 65535")
+            raise UserError(f"cannot listen on port {port}: {reason}; give another --port, or none for any free one") from None
+        self.url = f"http://127.0.0.1:{self.server_address[1]}/"
+
+    def content(self, path: str) -> tuple[str, str] | None:
+        """Returns the type and the text of what is at ``path``."""
+        match path:
+            case "/":
+                return "text/html", page.frame(self._title)
+            case "/page.js":
+                return "text/javascript", (HERE / "page.live.js").read_text(encoding="utf-8")
+            case "/news":
+                return "application/json", json.dumps(page.news(self._watch.view()))
+            case "/figures":
+                return "application/json", json.dumps(self._drawings.of(self._watch.view()))
+            case "/status.json":
+                return "application/json", self._watch.view().model_dump_json(indent=2)
+        return None
+
+    def handle_error(self, request: Any, client_address: Any) -> None:
+        if not isinstance(sys.exception(), ConnectionError):  # a tab was closed
+            super().handle_error(request, client_address)
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: PageServer
+    timeout = 30
+
+    def do_GET(self) -> None:
+        if not OWN_HOST.fullmatch(self.headers.get("Host", "")):
+            self._answer(HTTPStatus.FORBIDDEN, "text/plain", f"Open this page as {self.server.url}\n")
+        elif content := self.server.content(self.path.partition("?")[0]):
+            self._answer(HTTPStatus.OK, *content)
+        else:
+            self._answer(HTTPStatus.NOT_FOUND, "text/plain", f"The page is at {self.server.url}\n")
+
+    def _answer(self, status: HTTPStatus, kind: str, text: str) -> None:
+        body = text.encode("utf-8", "replace")
+        self.send_response(status)
+        for name, value in (HEADERS | {"Content-Type": f"{kind}; charset=utf-8", "Content-Length": str(len(body))}).items():
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(body)
+
+    def log_message(self, format: str, *args: Any) -> None:
+        """Says nothing, for an open page asks every second."""

@@ -1,0 +1,77 @@
+"""The view of a run as lines for a terminal. The page shares its sentences."""
+
+from disttrain.hub.protocol.clock import Clock
+from disttrain.hub.protocol.connection import Patience
+from disttrain.hub.store.base import Store
+from disttrain.recording.display import readable_bytes, readable_seconds
+from disttrain.recording.status.view import RunView, SiteView
+from disttrain.recording.status.watch import look
+
+
+def status(store: Store, patience: Patience | None = None, clock: Clock | None = None) -> str:
+    """Returns some lines about the run, and closes ``store``."""
+    view = look(store, patience, clock)
+    if not view.sites:
+        return view.says
+    paragraphs = [[view.says, _progress(view)], _table(view), [*_bytes(view), *remarks(view)]]
+    return "\n\n".join("\n".join(lines) for lines in paragraphs if lines)
+
+
+def remarks(view: RunView) -> list[str]:
+    """Returns sentences about those who steer the run."""
+    lines = []
+    if view.coordinator is not None and not view.is_over:
+        lines.append(f"A coordinator on {view.coordinator} closes the rounds.")
+    if view.stop_asked_on is not None:
+        lines.append(f"A stop was asked for on {view.stop_asked_on}.")
+    if view.seen_by is not None:
+        lines.append(f"The run is private, so all losses here are those of site {view.seen_by} alone.")
+    return lines
+
+
+def share_text(view: RunView, site: SiteView) -> str:
+    return f"{site.counted} of {view.recent_exchanges}" + (f", {site.late} late" if site.late else "")
+
+
+def validation_text(site: SiteView) -> str:
+    if site.validation_loss is None:
+        return ""
+    samples = f" on {count:,} sample{'s' * (count != 1)}" if (count := site.validation_samples) else ""
+    return f"{site.validation_loss:.4f}{samples}, at step {site.validation_step:,}"
+
+
+def validated_text(view: RunView) -> str:
+    """Says what the run's validation loss has measured. A report may have that of another step."""
+    is_partial = view.seen_by is None and view.validation_sites != len(view.sites)
+    return f"at step {view.validation_step:,}" + f" by {view.validation_sites} of {len(view.sites)} sites" * is_partial
+
+
+def _progress(view: RunView) -> str:
+    if not view.exchanges:
+        return "Nothing has been exchanged yet."
+    total = f" of {view.steps:,}" if view.steps else ""
+    facts = [f"Step {view.step:,}{total}", f"{view.exchanges:,} exchanges"]
+    if view.discarded_steps:
+        facts.insert(1, f"{view.discarded_steps:,} of them discarded")
+    if view.loss is not None:
+        facts.append(f"loss {view.loss:.4f}")
+    if view.validation_loss is not None:
+        facts.append(f"validation loss {view.validation_loss:.4f} {validated_text(view)}")
+    if view.seconds_left is not None:
+        facts.append(f"about {readable_seconds(view.seconds_left)} left")
+    return ", ".join(facts) + "."
+
+
+def _bytes(view: RunView) -> list[str]:
+    sent, received = view.sent_bytes_per_exchange, view.received_bytes_per_exchange or 0
+    return [f"In an exchange, a site sends {readable_bytes(sent)} and receives {readable_bytes(received)}."] if sent else []
+
+
+def _table(view: RunView) -> list[str]:
+    rows = [("site", "name", "host", "recent exchanges", "validation loss", "state")]
+    rows += [
+        (str(each.number), each.name, each.host, share_text(view, each), validation_text(each), each.says) for each in view.sites
+    ]
+    columns = [column for column in zip(*rows, strict=True) if any(column[1:])]
+    widths = [max(map(len, column)) for column in columns]
+    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in zip(*columns, strict=True)]

@@ -1,0 +1,195 @@
+"""Makes views of the run in a store: once, or for as long as a page is served. A store that does not answer is a state, too."""
+
+import math
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from dataclasses import replace
+
+from disttrain.core.errors import UserError
+from disttrain.hub.protocol.clock import Clock
+from disttrain.hub.protocol.connection import Cancelled, Connection, Patience, as_user_errors, never
+from disttrain.hub.protocol.run_state import RunState, has_begun, name_of_spec, read_spec
+from disttrain.hub.store.base import Gone, NobodyListens, Refused, Store, Unreachable
+from disttrain.hub.store.hub_requests import ROOM, Room
+from disttrain.recording.status.reader import Reader
+from disttrain.recording.status.view import OVER, SENTENCES, RunView, plain, state_of, view_of
+
+EARLIER_FOR_A_LOOK = 48
+EARLIER_FOR_A_PAGE = 2000
+"""So many records from before the recent ones are read at most. With 32 sites, they have about 20 MB."""
+SILENCES_AFTER_THE_END = 3
+"""A run that is over is read for so long, to hear of its last sites. A bucket would bill further looks."""
+FIRST_HOST_REFUSES = "The run is over, or cut off from here. Its first host has served the hub, and nobody listens there now."
+
+
+class HubGone(UserError):
+    """Nobody listens at the hub's address. No host can tell from outside whether the hub has ended with its run."""
+
+
+def look(store: Store, patience: Patience | None = None, clock: Clock | None = None) -> RunView:
+    """Returns the view of a run, and closes ``store``. Waits for a sign of life, at most about ``patience.silence``."""
+    with closing(Watch(store, patience or Patience(unreachable=Patience.silence), clock)) as watch:
+        try:
+            return watch.look_once()
+        except HubGone:
+            return RunView(state="hub_gone", says=SENTENCES["hub_gone"])
+
+
+class Watch:
+    """Owns ``store``. By default, it waits for ever for one that has answered before."""
+
+    def __init__(self, store: Store, patience: Patience | None = None, clock: Clock | None = None) -> None:
+        self._patience = patience or Patience(unreachable=math.inf)
+        self._clock = clock or Clock()
+        self._store = _Heeded(store, self._clock)
+        self._root = self._connect(self._patience)
+        self._reader: Reader | None = None
+        self._failed_attempts = 0
+        self._has_begun = True
+
+    def look_once(self) -> RunView:
+        self._knock()
+        with as_user_errors():
+            reader = self._read(EARLIER_FOR_A_LOOK)
+            with suppress(Cancelled):
+                while state_of(reader) == "unknown" and not self._hub_is_gone:
+                    reader.look_for_life(self._patience.beat / 2)
+                reader.connection.wait_for(lambda: not reader.num_backlogs or self._hub_is_gone)
+        view = self.view()
+        if reader.connection.given_up and not view.is_over:
+            raise UserError(reader.connection.given_up)
+        return view
+
+    def start(self) -> None:
+        """Follows the run in the background, also one that has yet to begin. Raises a UserError if it cannot be read."""
+        self._has_begun = self._knock()
+        if self._has_begun:
+            with as_user_errors():
+                self._read(EARLIER_FOR_A_PAGE)
+        self._root.spawn(self._follow)
+
+    def close(self) -> None:
+        self._root.give_up("the watch has ended")
+        if self._reader is not None:
+            self._reader.run_state.stop_following()
+        self._store.close()
+
+    def view(self) -> RunView:
+        reader = self._reader
+        if reader is None:
+            trouble = self._trouble(self._root)
+            return RunView(state="unreachable" if trouble else "not_begun", says=trouble or SENTENCES["not_begun"])
+        with reader.connection.changed:
+            state, newest = state_of(reader), reader.run_state.newest
+            if state in OVER:
+                return view_of(reader, state)
+            if self._hub_is_gone and reader.run_state.spec.serves_hub:  # it may have ended before its last notice was read
+                if newest.is_near_the_end:
+                    return view_of(reader, "finished")
+                if newest.stop_at is not None:
+                    return view_of(reader, "stopped")
+                return view_of(reader, "hub_gone", FIRST_HOST_REFUSES)
+            trouble = self._trouble(reader.connection)
+            return view_of(reader, "unreachable" if trouble else state, trouble)
+
+    def _trouble(self, connection: Connection) -> str:
+        if reason := connection.given_up or self._root.given_up:
+            return f"The run cannot be read any more. The reason: {plain(reason)}."
+        error = self._store.failure(self._patience.beat / 2)
+        return f"There is no news for now. The run may go on, but {plain(str(error))}." if error else ""
+
+    @property
+    def _hub_is_gone(self) -> bool:
+        return isinstance(self._store.failure(self._patience.beat / 4), NobodyListens)
+
+    def _connect(self, patience: Patience) -> Connection:
+        connection = Connection(self._store, patience, self._clock)
+        connection.speaks = False  # its words are for workers
+        return connection
+
+    def _knock(self) -> bool:
+        """Returns whether a run has begun. Raises a UserError soon if the store does not answer."""
+        brief = replace(self._patience, unreachable=self._patience.silence, refused=self._patience.beat / 4)
+        try:
+            return self._connect(brief).repeat(lambda: has_begun(self._store))
+        except Cancelled as error:
+            if isinstance(self._store.failure(0), NobodyListens):
+                raise HubGone(SENTENCES["hub_gone"]) from None
+            raise UserError(str(error)) from None
+
+    def _read(self, most_earlier: int) -> Reader:
+        spec, self._failed_attempts = read_spec(self._store, self._patience, None, self._clock, only_reads=True)
+        reader = Reader(RunState(self._connect(self._patience), spec, self._failed_attempts), most_earlier)
+        reader.start()
+        before, self._reader = self._reader, reader
+        if before is not None:
+            before.run_state.stop_following()
+        return reader
+
+    def _follow(self) -> None:
+        if not self._has_begun:
+            self._root.await_object(name_of_spec(self._root.first_free("attempt/", 0)))
+        reader = self._reader or self._read(EARLIER_FOR_A_PAGE)
+        while state_of(reader) not in OVER:
+            reader.look_for_life(self._patience.beat)
+            if (reader.is_full or not reader.is_alive) and (
+                ended := self._root.first_free("attempt/", self._failed_attempts)
+            ) > self._failed_attempts:
+                self._root.await_object(name_of_spec(ended))
+                reader = self._read(EARLIER_FOR_A_PAGE)
+        reader.connection.wait_for(never, SILENCES_AFTER_THE_END * self._patience.silence)
+        reader.connection.wait_for(lambda: not reader.num_backlogs)
+        reader.run_state.stop_following()
+
+
+class _Heeded(Store):
+    """Reads another store, and remembers the requests that keep failing."""
+
+    def __init__(self, inner: Store, clock: Clock) -> None:
+        self._inner, self._clock = inner, clock
+        self.traffic, self.piece_bytes, self.bills_requests = inner.traffic, inner.piece_bytes, inner.bills_requests
+        self.is_private, self.site_name, self.boxes = inner.is_private, inner.site_name, inner.boxes
+        self.has_series = inner.has_series
+        self._failures: dict[str, tuple[float, Unreachable]] = {}
+
+    def failure(self, seconds: float) -> Unreachable | None:
+        """Returns the last error of a request that has failed for so long."""
+        now = self._clock.monotonic()
+        return next((error for since, error in self._failures.copy().values() if now - since >= seconds), None)
+
+    def get(self, name: str, wait: float = 0.0) -> bytes | None:
+        with self._heeding(name):
+            return self._inner.get(name, 0.0 if name in self._failures else wait)  # so that an outage's end shows at once
+
+    def last(self, series: str) -> int | None:
+        with self._heeding(series):
+            return self._inner.last(series)
+
+    def room(self) -> Room | None:
+        with self._heeding(ROOM):
+            return self._inner.room()
+
+    @contextmanager
+    def _heeding(self, name: str) -> Iterator[None]:
+        try:
+            yield
+        except Unreachable as error:
+            since, _ = self._failures.get(name, (self._clock.monotonic(), None))
+            self._failures[name] = (since, error)
+            raise
+        except Gone:
+            self._failures.pop(name, None)
+            raise
+        self._failures.pop(name, None)
+
+    def list(self, prefix: str) -> list[str]:
+        return self._inner.list(prefix)
+
+    def create(self, name: str, data: bytes) -> bool:
+        raise Refused("a watch only reads")
+
+    def delete(self, prefix: str) -> None:
+        raise Refused("a watch only reads")
+
+    def close(self) -> None:
+        self._inner.close()

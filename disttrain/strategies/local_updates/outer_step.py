@@ -1,0 +1,113 @@
+"""The outer step, which applies the mean of the workers' deltas to the anchor, as a plain function of vectors.
+
+A delta is the parameters at a round's start minus those at its end. With Δ the mean delta of a round, m the outer momentum and α
+the outer learning rate:
+
+    m ← β m + Δ        x ← x − α clip(m)              heavy ball: SlowMo (arXiv 1910.00643), CO2 (arXiv 2401.16265)
+    m ← β m + Δ        x ← x − α clip(Δ + β m)        Nesterov, as torch.optim.SGD has it: DiLoCo (arXiv 2311.08105)
+
+β = 0 and α = 1 average the workers' parameters: local SGD (arXiv 1805.09767). SlowMo's paper divides Δ by the inner learning rate
+and multiplies the step by it. We leave out both, as DiLoCo and the authors' code of CO2 do, so that momentum and clip have the
+unit of parameters.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from disttrain.core.batching import in_batches
+from disttrain.core.parameters import Layout
+from disttrain.optim.muon import iterated
+
+THIN = 128
+"""Up to this smaller side, as adapters have it, even a GPU that is slow in float64 hardly notices."""
+STACK_SHARE, MOST_STACKED = 1 / 16, 2**22
+"""Limits for a stack, whose copies need memory: its share of the model, and its entries."""
+
+
+def isotropic(matrices: Tensor) -> Tensor:
+    """Replaces the singular values of ``[..., m, n]`` by about their mean. Averaging over workers shrinks small ones most.
+
+    Entries that are zero stay zero, because they may be frozen or pruned.
+
+    Anchors must stay equal on unlike hosts, and each round's rounding errors stay in them for ever. So this computes in float64.
+    Large matrices on a GPU take float32 without TF32, and without the Gram matrix, whose errors would grow by 10⁵.
+    """
+    is_cheap = not matrices.is_cuda or min(matrices.shape[-2:]) <= THIN
+    x = matrices.double() if is_cheap else matrices
+    with torch.autocast(x.device.type, enabled=False):  # a script may step inside one
+        polar = iterated(x, x.dtype, None, lambda wide: is_cheap and wide.shape[-1] >= 2 * wide.shape[-2]).mul_(x != 0)
+    size = (x * polar).sum((-2, -1), keepdim=True) / polar.square().sum((-2, -1), keepdim=True).clamp_min(1e-30)
+    return polar.mul_(size).to(matrices.dtype)
+
+
+def strips_of(matrix: Tensor, strip_width: int | None) -> tuple[Tensor, ...]:
+    """Returns views that divide a matrix's smaller side about equally, into parts of at most ``strip_width``."""
+    rows, columns = matrix.shape
+    if strip_width is None or min(rows, columns) <= strip_width:
+        return (matrix,)
+    return matrix.tensor_split(-(-min(rows, columns) // strip_width), dim=int(rows > columns))
+
+
+def map_matrices_(
+    function: Callable[[Tensor], Tensor],
+    mean: Tensor,
+    layout: Layout,
+    device: torch.device,
+    model_entries: int,
+    strip_width: int | None = None,
+) -> None:
+    """Overwrites each matrix in ``mean [1, d]``, whole or strip by strip. Equal shapes are computed together, on ``device``.
+
+    The work for each entry is proportional to the smaller side, so strips keep it from growing with the model's width.
+    """
+    by_shape: dict[tuple[int, ...], list[Tensor]] = {}
+    for unit in layout.units:
+        if len(unit.shape) == 2:
+            for strip in strips_of(unit.of(mean[0]), strip_width):
+                by_shape.setdefault(strip.shape, []).append(strip)
+    limit = min(MOST_STACKED, int(STACK_SHARE * model_entries))
+    for strips in by_shape.values():
+        for places in in_batches(strips, Tensor.numel, limit):
+            results = function(torch.stack(places).to(device)).to(mean.device)
+            torch._foreach_copy_(places, list(results.contiguous()))
+
+
+@dataclass(frozen=True)
+class OuterStep:
+    """An outer learning rate α, a momentum β, and a limit for every entry of the direction, before it is multiplied by α."""
+
+    lr: float = 1.0
+    momentum: float = 0.0
+    nesterov: bool = False
+    clip: float | None = None
+    isotropic: bool = False  # applied by shape_()
+    strip_width: int | None = None  # for the isotropic step; None: whole matrices
+    other_lrs: tuple[float, float] | None = None  # for parameters with fewer axes than a matrix, and with more; None: lr
+
+    @property
+    def description(self) -> str:
+        momentum = f", outer_momentum {self.momentum:.3g}" if self.momentum else ""
+        vectors = f" ({self.other_lrs[0]:g} for vectors)" if self.other_lrs else ""
+        return f"outer_lr {self.lr:.3g}{vectors}{momentum}" + (", isotropic" if self.isotropic else "")
+
+    def shape_(self, mean: Tensor, layout: Layout, device: torch.device, model_entries: int) -> None:
+        """Makes the part of the step that depends on the parameters' shapes, in ``mean [1, d]``."""
+        if self.isotropic:
+            map_matrices_(isotropic, mean, layout, device, model_entries, self.strip_width)
+        for unit in layout.units:
+            if self.other_lrs and len(unit.shape) != 2:
+                unit.flat(mean).mul_(self.other_lrs[len(unit.shape) > 2] / self.lr)
+
+    def step_(self, anchor: Tensor, momentum: Tensor, delta: Tensor) -> Tensor:
+        """Updates an anchor and its momentum in place; overwrites ``delta [R, d]``, and returns the direction that was taken."""
+        direction = delta
+        if self.momentum:
+            momentum.mul_(self.momentum).add_(delta)
+            direction = delta.add_(momentum, alpha=self.momentum) if self.nesterov else momentum
+        if self.clip is not None:
+            direction = direction.clamp(-self.clip, self.clip)
+        anchor.sub_(direction, alpha=self.lr)
+        return direction

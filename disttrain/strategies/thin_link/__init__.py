@@ -1,0 +1,1 @@
+"""``thin_link``, and the parts that it uses."""

@@ -1,0 +1,79 @@
+"""The settings of ``thin_link`` for users who give none. `docs/explanations/local_updates.md` has the measurements.
+
+AdamW and Muon make steps of a fixed length, most of which is noise. The mean of n workers' steps is shorter than each of them,
+so the outer learning rate is a power of n.
+"""
+
+from dataclasses import replace
+
+from disttrain.compression import EF14
+from disttrain.core.parameters import Layout
+from disttrain.strategies.local_updates.outer_step import OuterStep
+from disttrain.strategies.optimizer_kind import Steps as Steps
+
+DECAYING = EF14(decay=0.95)
+DECAYING_IN_FRAGMENTS = EF14(decay=0.5)
+"""In a long round, a worker learns again much of what compression has left out. An error that lasted would count it twice."""
+PULL = 0.8
+GROWTH, MOST_OUTER_LR = 0.35, 2.0
+"""With a pull, n workers have the outer learning rate n^0.35, up to the limit beyond which it can diverge."""
+FEW_ROUNDS = 24
+"""A run with fewer rounds has no time to correct long outer steps."""
+GROWTH_IN_FRAGMENTS, GROWTH_IF_ISOTROPIC, MOST_OUTER_LR_IN_FRAGMENTS = 0.27, 0.6, 1.8
+MOMENTUM = 0.5
+STRIP_WIDTH = 256
+"""Wider matrices are made isotropic in strips. Narrower strips would take float64 on a GPU too, which most cards do slowly."""
+MANY, MOST_MEASURED = 8, 32
+AMONG_MANY = {Steps.NORMALISED: (2.8, 0.4), Steps.ISOTROPIC: (2.3, 0.3)}
+"""The outer learning rate of matrices and the momentum, for eight senders."""
+GROWTH_AMONG_MANY = 0.18
+SHORT_ROUND = 16
+"""In longer rounds, the mean of refined deltas gains nothing from the isotropic step."""
+FEWEST_STEPS_TO_REFINE = 256
+"""Refined steps make less way at first, and a shorter run ends before they catch up. This holds for ``auto``."""
+
+
+def for_whole_models(senders: float, pulls: bool) -> OuterStep:
+    return OuterStep(lr=min(senders**GROWTH, MOST_OUTER_LR)) if pulls else OuterStep(nesterov=True)
+
+
+def has_adapters(layout: Layout) -> bool:
+    return any("lora_" in unit.name for unit in layout.units)
+
+
+def for_fragments(senders: float, steps: Steps, period: int, total_steps: int | None, adapters: bool) -> OuterStep:
+    """Adam's deltas are made isotropic. That shortens them, so their rate is higher. A single sender gets a plain step.
+
+    Unequal senders count as two at least, because signs with a fast decay also shorten the deltas of the one that dominates.
+    LoRA's adapters get no momentum: at their best learning rate, it can make a pair of workers worse than one.
+    """
+    if senders <= 1:
+        return OuterStep(nesterov=True)
+    is_long = total_steps is None or total_steps >= FEW_ROUNDS * period
+    if senders > MANY - 1 and is_long and not adapters and steps in AMONG_MANY:
+        return _among_many(senders, steps)
+    isotropic = is_long and steps is Steps.NORMALISED
+    lr = min(max(senders, 2) ** (GROWTH_IF_ISOTROPIC if isotropic else GROWTH_IN_FRAGMENTS), MOST_OUTER_LR_IN_FRAGMENTS)
+    momentum = MOMENTUM if is_long and not adapters else 0.0
+    return OuterStep(lr, momentum, nesterov=True, isotropic=isotropic, strip_width=STRIP_WIDTH if isotropic else None)
+
+
+def for_refined(senders: float, period: int, total_steps: int | None, adapters: bool) -> OuterStep:
+    """Adam's refined deltas are about isotropic, and get Muon's step. Without a momentum, they bear a higher rate."""
+    if not 1 < senders <= MANY - 1:
+        return for_fragments(senders, Steps.NORMALISED, period, total_steps, adapters)
+    outer = for_fragments(senders, Steps.ISOTROPIC, period, total_steps, adapters)
+    if not outer.momentum:
+        return replace(outer, lr=min(max(senders, 2) ** GROWTH_IF_ISOTROPIC, MOST_OUTER_LR_IN_FRAGMENTS))
+    return replace(outer, isotropic=True, strip_width=STRIP_WIDTH) if period <= SHORT_ROUND else outer
+
+
+def _among_many(senders: float, steps: Steps) -> OuterStep:
+    """The mean of many deltas is far from isotropic, even with Muon. Once it is, matrices bear a higher rate, and vectors do not.
+
+    Convolutions and stacked matrices are not made isotropic, and keep the rate of few senders.
+    """
+    lr, momentum = AMONG_MANY[steps]
+    lr *= (min(senders, MOST_MEASURED) / MANY) ** GROWTH_AMONG_MANY
+    others = 1.0, MOST_OUTER_LR_IN_FRAGMENTS
+    return OuterStep(lr, momentum, nesterov=True, isotropic=True, strip_width=STRIP_WIDTH, other_lrs=others)

@@ -1,0 +1,88 @@
+"""The part of ``thin_link`` that lets workers train on while rounds are late. The rules are in `strategies/backlog.py`."""
+
+from typing import Any
+
+import torch
+
+from disttrain.core.parameters import Fragment
+from disttrain.strategies.backlog import LONG_ROUNDS, Backlog
+from disttrain.strategies.local_updates.engine import LocalUpdates
+from disttrain.worlds.messages import Header
+from disttrain.worlds.world import CPU
+
+
+class LateRounds:
+    """Keeps the accounts of an ``engine`` that has begun.
+
+    Attributes:
+        backlog: None if workers wait for every round, as they do outside elastic runs. Nothing is late then.
+    """
+
+    def __init__(self, engine: LocalUpdates) -> None:
+        self._engine = engine
+        trains_on = engine.world.elastic and engine.context.may_be_late and not engine.config.waits
+        self.backlog = Backlog(len(engine.x), len(engine.fragments)) if trains_on else None
+
+    @property
+    def waits_against_the_config(self) -> bool:
+        return not (self._engine.config.waits or self._engine.world.elastic)
+
+    def describe(self, header: Header) -> Header:
+        """Closes a fragment's account, and lets its delta count by the steps that it has."""
+        number, work, update = header
+        if self.backlog is None or update is None:
+            return header
+        claims = self.backlog.claims(number, self._engine.steps, self._engine.period)
+        shares = torch.tensor([each.share for each in claims], dtype=torch.float64, device=CPU)
+        long_rows = tuple(row for row, each in enumerate(claims) if each.is_long)
+        update = update._replace(steps=max(update.steps, *(each.span for each in claims)), long_rows=long_rows)
+        return Header(number, shares if work is None else work * shares, update)
+
+    def note_landing(self, fragment: Fragment) -> tuple[list[int], list[int]]:
+        """Returns the rows that the mean has left out, and those of them whose models it must not move."""
+        return ([], []) if self.backlog is None else self.backlog.land(fragment.number, self._engine.period)
+
+    def steps_behind(self, fragment: Fragment, row: int) -> int:
+        """Returns the steps of a worker that a fragment of the anchor lacks, if the next tick leaves it behind; otherwise 0."""
+        if self.backlog is None:
+            return 0
+        account = self.backlog.rows[row][fragment.number]
+        return account.steps * (account.is_apart or account.steps > self._engine.steps + 1 - account.counted_at)
+
+    # --- coming back -------------------------------------------------------------------------------------------------
+
+    def clear(self) -> None:
+        """Notes that all models are the anchor."""
+        if self.backlog is not None:
+            for row in range(len(self._engine.x)):
+                self.backlog.clear(row, self._engine.steps)
+
+    def rejoin(self, row: int) -> bool:
+        """Puts a worker that has loaded a snapshot on its anchor, or returns True if its own model has too much work in it."""
+        if self.backlog is None:
+            return False
+        engine = self._engine
+        engine.forget_own_state(row)
+        if self.backlog.longest(row) > LONG_ROUNDS * engine.period:
+            self.backlog.set_apart(row)
+            return True
+        engine.x[row].copy_(engine.anchor[0])
+        self.backlog.clear(row, engine.steps)
+        return False
+
+    # --- checkpoints -------------------------------------------------------------------------------------------------
+
+    def state(self, settled: list[int]) -> dict[str, Any] | None:
+        """``settled`` are the fragments whose means have arrived, and are saved too."""
+        return None if self.backlog is None else self.backlog.state() | {"tick": self._engine.steps, "settled": settled}
+
+    def restore(self, saved: dict[str, Any] | None, settled: list[int]) -> None:
+        """Workers save at one step. The one that has written the shared state may have been at another tick then."""
+        if self.backlog is None or saved is None:
+            self.clear()
+            return
+        self.backlog.restore(saved)
+        if (saved["tick"], saved["settled"]) != (self._engine.steps, settled):
+            self.backlog.late += saved["tick"] - self._engine.steps
+            self.backlog.set_apart(0)
+            self._engine.lose_estimates(0)

@@ -1,0 +1,112 @@
+"""Refines the steps of AdamW and its kin: every few steps, a worker makes their sum isotropic. That sends nothing.
+
+Most of such a sum lies in a few directions. Signs would keep little of the others, so the outer step comes too late for them.
+`docs/explanations/second_machine.md` has the measurements.
+"""
+
+import torch
+from torch import Tensor
+
+from disttrain.optim.muon import LEAST_NORM, newton_schulz
+from disttrain.optim.precision import has_fast_bfloat16
+from disttrain.strategies.local_updates.engine import LocalUpdates
+from disttrain.strategies.local_updates.fragments import Fragment
+from disttrain.strategies.local_updates.outer_step import map_matrices_
+from disttrain.strategies.thin_link import defaults
+from disttrain.strategies.thin_link.late_rounds import LateRounds
+
+STEPS = 4
+"""In a sum. Eight gain less, and two no more."""
+
+
+def refined(sums: Tensor) -> Tensor:
+    """Makes the singular values of ``[..., m, n]`` about equal. Zeros stay, and so does the norm, which the learning rate sets.
+
+    No other worker has to get the same result, so Muon's precision is enough.
+    """
+    dtype = torch.bfloat16 if sums.is_cuda and has_fast_bfloat16(sums.device) else sums.dtype
+    with torch.autocast(sums.device.type, enabled=False):  # a script may step inside one
+        polar = newton_schulz(sums, dtype).to(sums.dtype).mul_(sums != 0)
+    size, polar_size = (torch.linalg.matrix_norm(each, keepdim=True) for each in (sums, polar))
+    return polar.mul_(size / polar_size.clamp_min(LEAST_NORM))
+
+
+class Refiner:
+    """Refines what optimizers do to the live parameters ``x [L, d]``. Whoever else moves these moves ``start`` alike.
+
+    Attributes:
+        start: ``[L, d]`` on the device ``home``: the parameters without the steps that are not refined yet.
+    """
+
+    def __init__(self, x: Tensor, home: torch.device, model_entries: int) -> None:
+        self._x, self._model_entries = x, model_entries
+        self.start = x.to(home, copy=True)
+
+    @torch.no_grad()
+    def refine(self, fragment: Fragment, row: int) -> None:
+        x, kept = (fragment.of(each)[row : row + 1] for each in (self._x, self.start))
+        start = kept.to(x.device)
+        sums = start - x
+        map_matrices_(refined, sums, fragment.layout, x.device, self._model_entries, defaults.STRIP_WIDTH)
+        kept.copy_(torch.sub(start, sums, out=x))
+
+
+class RefinedSteps:
+    """The part of ``thin_link`` that decides when the workers of an ``engine`` refine their steps.
+
+    Attributes:
+        is_on: bool ``[1, 1]``; a restored state may overrule the config.
+    """
+
+    def __init__(self, engine: LocalUpdates, late: LateRounds, is_on: Tensor) -> None:
+        self._engine, self._late, self.is_on = engine, late, is_on
+        self._refiner: Refiner | None = None
+        self._has_steps_to_refine = False
+
+    def expect_adams_steps(self, in_16_bits: bool) -> None:
+        """Weights in 16 bits would round a refined sum away."""
+        self._has_steps_to_refine = not in_16_bits
+        self._provide_refiner()
+
+    def _provide_refiner(self) -> None:
+        if self._has_steps_to_refine and self._refiner is None and self.is_on:
+            engine = self._engine
+            self._refiner = Refiner(engine.x, engine.anchor.device, engine.whole_layout.d)
+
+    @property
+    def refiner(self) -> Refiner | None:
+        self._provide_refiner()  # a restored state may want one
+        return self._refiner if self.is_on else None
+
+    @property
+    def moved(self) -> list[Tensor]:
+        """The vectors in which the engine makes each of its changes of the parameters."""
+        return [self._engine.x] if self.refiner is None else [self._engine.x, self.refiner.start]
+
+    @property
+    def local(self) -> dict[str, Tensor]:
+        return {} if self.refiner is None else {"refined": self.refiner.start}
+
+    def begin_sums(self, rows: int | slice = slice(None)) -> None:
+        if self.refiner is not None:
+            self.refiner.start[rows].copy_(self._engine.x[rows])
+
+    def before_tick(self) -> None:
+        """Sums follow each fragment's rounds, so that all of a delta is refined."""
+        engine = self._engine
+        if self.refiner is not None and engine.steps >= 0:
+            for fragment, age in zip(engine.fragments, engine.timetable.ages(engine.steps + 1), strict=True):
+                for row in range(len(engine.x)) if age % STEPS == 0 else ():
+                    if age == 0 or not self._late.steps_behind(fragment, row):
+                        self._refine(fragment, row)
+
+    def after_own_step(self, row: int) -> None:
+        """Sums follow the worker's own steps while the timetable is behind them."""
+        for fragment in () if self.refiner is None else self._engine.fragments:
+            if (steps := self._late.steps_behind(fragment, row)) and steps % STEPS == 0:
+                self._refine(fragment, row)
+
+    def _refine(self, fragment: Fragment, row: int) -> None:
+        assert self.refiner is not None
+        with self._engine.part.live(fragment):
+            self.refiner.refine(fragment, row)

@@ -1,0 +1,488 @@
+"""Local updates for thin links: one bit for each parameter and round, while workers go on training.
+
+Each worker trains alone for a round, and sends the signs of what has changed; error feedback sends the rest later. The exchange
+lands ``delay`` steps after the round. With A the anchor, D a worker's delta, and D̄ the compressed mean of all:
+
+    A ← A − αD̄        x ← x + D − αD̄
+
+So a worker takes back its own delta, and keeps what it has learned since. Nothing is counted twice, because the next delta is
+taken from the new anchor. The decayed error feedback is SparseLoCo's (arXiv 2508.15706), the landing LOSCAR-SGD's (arXiv
+2605.20866).
+
+In fragments, each part of the model has such rounds of its own, and they close in turn (Streaming DiLoCo, arXiv 2501.18512).
+
+Uncompressed, with α = 1 and a whole round of delay, this is CoCoD-SGD (arXiv 1906.12043).
+
+In 16 bits, small steps move only a few weights, by whole units of their last bit. Signs need several rounds for such a delta, and
+workers cannot make up for what is dropped. So errors do not decay there, and the run ends with more exchanges.
+
+Workers also improve their own steps, for no bytes: see `momentum_pull.py` and `refined_steps.py`. The mean of such steps is
+shorter than each of them, so α grows with the number of workers. None of this is from a paper: see
+`docs/explanations/local_updates.md`.
+"""
+
+from collections.abc import Iterator
+from itertools import zip_longest
+from typing import Annotated, Any, ClassVar, Literal
+
+import torch
+from pydantic import Field, model_validator
+from torch import Tensor
+from torch.optim import Optimizer
+
+from disttrain.compression import EF14, Compressor, Feedback, LowBit, ScaledSign
+from disttrain.compression.compressed_mean import CompressedMean
+from disttrain.compression.vector_passes import pieces
+from disttrain.core.parameters import Layout
+from disttrain.optim import Muon
+from disttrain.optim.muon import OrthogonalMomentum
+from disttrain.strategies.base import strategies
+from disttrain.strategies.local_updates.engine import Landing, LocalUpdates, LocalUpdatesConfig
+from disttrain.strategies.local_updates.fragments import Fragment, equal_fragments
+from disttrain.strategies.local_updates.outer_step import OuterStep
+from disttrain.strategies.optimizer_kind import OptimizerKind, Steps
+from disttrain.strategies.roles import TrainsOn
+from disttrain.strategies.thin_link import defaults, refined_steps
+from disttrain.strategies.thin_link.late_rounds import LateRounds
+from disttrain.strategies.thin_link.momentum_pull import Pull
+from disttrain.strategies.thin_link.offload import is_short_of_memory, state_bytes
+from disttrain.strategies.thin_link.overshoot import Overshoot, sampled
+from disttrain.strategies.thin_link.refined_steps import RefinedSteps
+from disttrain.worlds.messages import Attendance, Header
+from disttrain.worlds.world import CPU, InFlight, World
+
+LAST_EXCHANGES, LAST_EXCHANGES_IN_16_BITS = 3, 8
+"""The most exchanges at the end of a run with a compressor. Each sends what the one before has left out."""
+NEGLIGIBLE = 0.05
+"""These exchanges stop when a mean's largest entry is below this share of the largest in the whole run."""
+MOST_MISSES = 2
+"""A worker whose delta is left out of a round sends it with the next. After more rounds in a row, one that waits drops it."""
+LEFT_ALONE = 1.001
+"""The senders of a worker that trains on without the others. It keeps the outer step of two, so that the run keeps its rate."""
+LONG = 0.0
+"""Stands for the senders of an exchange with a long delta, which gets a plain step."""
+
+
+class ThinLink(TrainsOn, LocalUpdates):
+    """Uses three parts that send nothing: `late_rounds.py`, `refined_steps.py` and `momentum_pull.py`."""
+
+    is_separable = True
+    temporary_copies = 2.0
+    optional_state = ("senders", "refined")
+    may_retime = False
+    """Whether :meth:`retime` may be called; set it before :meth:`begin`."""
+    fewest_steps_to_refine = 0
+    """A new run that is shorter goes without ``refines_steps``; set it before :meth:`begin`."""
+    in_16_bits = False
+    """Whether the run's first worker has such weights."""
+
+    def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
+        own = self.context.weights_have_16_bits or x.element_size() == 2
+        self.in_16_bits = world.founders(in_16_bits=own)["in_16_bits"]  # sites may differ, and must end with the same exchanges
+        if self.in_16_bits and self.config.has_usual_feedback:
+            self.config = self.config.model_copy(update={"feedback": EF14()})
+        has_momentum = self.config.leaves_outer_step_open or self.config.outer_momentum > 0
+        needed = state_bytes(has_momentum, CompressedMean.copies_of_errors(world) > 1, self.config.refines_steps)
+        offload = is_short_of_memory(x, needed) if self.config.offload is None else self.config.offload
+        self.home = CPU if offload and x.device != CPU else None
+        self._senders = torch.full((1, self.num_fragments), world.size // self.group_size, dtype=torch.float64, device="cpu")
+        self._pulls: list[Pull] = []
+        self._run_pulls = False  # whether the run's first worker does, which decides the outer step of all
+        self._steps_are = defaults.Steps.PROPORTIONAL
+        self._has_adapters = defaults.has_adapters(world.part.whole(layout))
+        self._ending: set[int] = set()  # the fragments whose exchanges are no rounds any more, and get a plain mean
+        self._is_draining = False
+        self._fit_outer(0)
+        super().begin(x, layout, world, seed)
+        if not hasattr(self, "_refines"):  # a restored state may have overruled the config
+            is_long = not self.context.total_steps or self.context.total_steps >= self.fewest_steps_to_refine
+            self._refines = torch.tensor([[self.config.refines_steps and is_long]], device=CPU)
+        self._late = LateRounds(self)
+        self.backlog, self._refined = self._late.backlog, RefinedSteps(self, self._late, self._refines)
+        if self.config.leaves_outer_step_open:  # the optimizer, and later rounds, may need it
+            self.momentum = torch.zeros_like(self.anchor)
+        # D, while it is on its way. Few bits need no more than bfloat16: what it rounds off stays in x, for the next delta.
+        coarse = x.dtype == torch.float32 and isinstance(self.config.compressor, ScaledSign | LowBit)
+        self.sent = self.anchor.new_zeros(x.shape, dtype=torch.bfloat16 if coarse and self.delay else self.dtype)
+        self._overshoot = Overshoot(len(self.fragments))
+        self._misses = [0] * len(self.fragments)
+        self._latest = torch.zeros(1, len(self.fragments), device=self.anchor.device)  # the largest entry of each last mean
+        self._largest = torch.zeros_like(self._latest)  # and that of all means of a fragment
+
+    def divide(self, layout: Layout) -> list[Fragment]:
+        return equal_fragments(layout, self.num_fragments, self.period)
+
+    def follow(self, optimizer: Optimizer) -> None:
+        if Steps.of(optimizer) is Steps.NORMALISED:
+            self.expect_adams_steps()
+        kind = self.context.soundness.optimizer or OptimizerKind.of(optimizer)
+        self._steps_are = kind.steps
+        may_pull = self.config.momentum_pull != 0 and self.part.has_all_rows
+        self._run_pulls = kind.is_muon and may_pull
+        if not isinstance(optimizer, OrthogonalMomentum):
+            if self.config.momentum_pull and not kind.is_muon:
+                name = f"{type(optimizer).__module__}.{type(optimizer).__name__}"
+                raise ValueError(f"strategy.momentum_pull is for disttrain's Muon and COSMOS, not for {name}: remove it")
+        elif may_pull and (pull := Pull(optimizer, self)).places:
+            self._pulls.append(pull)
+        self._fit_outer(0)
+
+    def expect_adams_steps(self) -> None:
+        self._refined.expect_adams_steps(self.in_16_bits or self.context.weights_have_16_bits or self.x.element_size() == 2)
+
+    @property
+    def _pull(self) -> float:
+        """The share of the momentum pull."""
+        if not self._pulls:
+            return 0.0
+        is_usual = isinstance(self._pulls[0].optimizer, Muon) or bool(self._refines)
+        return float(self.config.momentum_pull or defaults.PULL * is_usual)
+
+    def _fit_outer(self, number: int) -> None:
+        """Fits the outer step to the senders of a fragment's exchange, unless the user has set a part of it."""
+        config, senders = self.config, float(self._senders[0, number])
+        if self._is_plain(number):
+            self.outer = OuterStep()
+        elif self._chooses_long_steps and self._deltas_are_refined:
+            self.outer = defaults.for_refined(senders, self.period, self.context.total_steps, self._has_adapters)
+        elif self._chooses_long_steps:
+            self.outer = defaults.for_fragments(
+                senders, self._steps_are, self.period, self.context.total_steps, self._has_adapters
+            )
+        else:
+            self.outer = config.outer if config.sets_outer_step else defaults.for_whole_models(senders, self._run_pulls)
+
+    def _is_plain(self, number: int) -> bool:
+        return number in self._ending or float(self._senders[0, number]) == LONG
+
+    @property
+    def _chooses_long_steps(self) -> bool:
+        return self.config.leaves_outer_step_open and self._steps_are is not defaults.Steps.PROPORTIONAL
+
+    @property
+    def _deltas_are_refined(self) -> bool:
+        """Whether those of the run's first worker are."""
+        return self._steps_are is defaults.Steps.NORMALISED and bool(self._refines) and not self.in_16_bits
+
+    @property
+    def _errors_fade(self) -> bool:
+        return bool(self._means) and getattr(self.config.feedback, "decay", 1) < 1
+
+    def retime(self, period: int, delay: int, anew: bool = False) -> None:
+        """Changes the length of rounds and their delay. All workers must call it between the same two steps.
+
+        With ``anew``, all fragments' rounds begin at this step. Nothing may be in flight then.
+        """
+        assert self.may_retime, "otherwise checkpoints would lack the change"
+        if period < 1 or not 0 <= delay <= period:
+            raise ValueError(f"rounds of {period} steps cannot have a delay of {delay}")
+        self.timetable.change(max(0, self.steps), period, delay, anew)
+        self._fit_outer(0)
+
+    # --- a round -----------------------------------------------------------------------------------------------------
+
+    def open(self) -> None:
+        super().open()
+        self._refined.begin_sums()
+
+    def count_step(self, is_missed: bool = False, row: int = 0) -> None:
+        if self.backlog is not None and not is_missed:
+            self.backlog.count_step(row)
+            self._refined.after_own_step(row)
+
+    @property
+    def flights_due(self) -> list[InFlight]:
+        tick = self.steps + 1
+        turns = enumerate(zip(self.timetable.ages(tick), self.timetable.landings(tick), strict=True))
+        return self._pending.flights(number for number, (age, lands) in turns if lands or not age)
+
+    def after_step(self) -> None:
+        self._refined.before_tick()
+        super().after_step()
+
+    def close(self, fragment: Fragment) -> None:
+        self.land(fragment)  # if its delay is a whole round
+        sent = fragment.of(self.sent)  # a view, for our fragments are contiguous
+        self.post(fragment, self._write_delta(fragment, sent))
+        if self.delay == 0:
+            self.land(fragment)
+            if not self._misses[fragment.number]:
+                self._go_to_the_anchor(fragment)
+
+    def _describe(self, fragment: Fragment) -> Header:
+        number, work, update = self._late.describe(super()._describe(fragment))
+        return Header(number, work, update and update._replace(may_be_late=not self._is_draining))
+
+    def note_arrival(self, fragment: Fragment, attendance: Attendance) -> None:
+        number = fragment.number
+        least = LEFT_ALONE if self.backlog is not None and self._senders[0, number] != 1 else 1.0
+        self._senders[0, number] = LONG if attendance.has_long_delta else max(least, attendance.weights.effective_number)
+        if self.backlog is not None:
+            self.backlog.note_arrival(number, attendance.left_out)
+            return
+        self._misses[number] = self._misses[number] + 1 if attendance.left_out else 0
+        if attendance.left_out:  # it takes back nothing, so its work is part of its next delta
+            fragment.of(self.sent).zero_()
+        if self._misses[number] > MOST_MISSES:
+            self._go_to_the_anchor(fragment)
+
+    def apply(self, fragment: Fragment, mean: Tensor) -> Tensor:
+        low, high = mean.aminmax()  # a norm might round differently on another host, and drain() would hang
+        self._latest[:, fragment.number] = self.world.site.max(torch.maximum(-low, high))
+        self._largest[:, fragment.number].clamp_(min=self._latest[:, fragment.number])
+        self._fit_outer(fragment.number)
+        if self._chooses_long_steps and self._overshoots(fragment, mean):
+            self.outer = OuterStep()
+            fragment.of(self.momentum).zero_()
+        left_out, apart = self._late.note_landing(fragment)
+        if self._pull and not self._is_plain(fragment.number):
+            for pull in self._pulls:
+                pull.apply(fragment, self.sent, mean, left_out, self._pull)
+        self.outer.shape_(mean, fragment.layout, self.x.device, self.whole_layout.d)
+        direction = super().apply(fragment, mean)
+        sent = fragment.of(self.sent)
+        for row in left_out:  # it takes back nothing, so its work is part of its next delta
+            sent[row].zero_()
+        for piece in pieces(sent, fragment.layout.d):  # all at once would need another copy of the model
+            shift = sent[:, piece].to(self.dtype, copy=True).sub_(direction[:, piece], alpha=self.outer.lr)
+            for row in apart:
+                shift[row].zero_()
+            for x in map(fragment.of, self._refined.moved):
+                x[:, piece].add_(shift.to(x.device))
+        if self._errors_fade and float(self._senders[0, fragment.number]) == LONG and fragment.number not in self._ending:
+            self._keep_what_was_not_sent(fragment)
+        return direction
+
+    def _overshoots(self, fragment: Fragment, mean: Tensor) -> bool:
+        return self._overshoot.is_shown_by(fragment.number, self.part.sample(fragment, mean, sampled), self.outer.lr)
+
+    def _keep_what_was_not_sent(self, fragment: Fragment) -> None:
+        """Moves the errors of long deltas into the workers' models. They would fade before they are learned again."""
+        compressed = self._means[fragment.number]
+        for x in map(fragment.of, self._refined.moved):
+            for unit in compressed.layout.units:
+                unit.flat(x).sub_(compressed.memory.of(unit)["error"].to(x.device))
+        compressed.forget_errors()
+
+    def _go_to_the_anchor(self, fragment: Fragment) -> None:
+        for x in map(fragment.of, self._refined.moved):
+            x.copy_(fragment.of(self.anchor))
+
+    # --- the end -----------------------------------------------------------------------------------------------------
+
+    def finish(self) -> Tensor:
+        """Drains all fragments side by side, so that their last exchanges do not wait for each other's latency."""
+        ages = self.timetable.ages(self.steps) if self.steps > 0 else []
+        for _ in zip_longest(*map(self._draining, self.fragments, ages)):
+            pass
+        return self.evaluation()
+
+    def drain(self, fragment: Fragment, steps: int) -> None:
+        for _ in self._draining(fragment, steps):
+            pass
+
+    def _draining(self, fragment: Fragment, steps: int) -> Iterator[None]:
+        """Lands what is pending and closes the open round. Further exchanges send what its compression has left out.
+
+        It yields whenever an exchange has started.
+
+        If errors fade, the anchor moves to about the mean of the workers' models, without an outer step. Old errors are dropped,
+        because workers have made up for them. A pending exchange moves only the anchor: no step is left to make up for its error.
+        """
+        compressed, fades = self._means[fragment.number] if self._means else None, self._errors_fade
+        self._is_draining = True
+        if compressed is not None and fades:
+            self._ending.add(fragment.number)
+            if (mean := self.take(fragment)) is not None:
+                fragment.of(self.anchor).sub_(mean)
+            compressed.forget_errors()
+        self.land(fragment)
+        most = LAST_EXCHANGES_IN_16_BITS if self.in_16_bits else LAST_EXCHANGES
+        has_news = steps > 0 or self.backlog is not None  # where ``steps`` counts only ticks
+        for _ in range(int(has_news) if compressed is None else most):
+            self.close(fragment)
+            yield
+            self.land(fragment)
+            self._ending.add(fragment.number)
+            if compressed is not None and compressed.holds_errors:
+                compressed.holds_errors = False
+                if not fades and steps == 0:
+                    continue  # nothing has changed since the last round, so all errors were held back
+            if self.part.has_all_rows and (self._latest <= NEGLIGIBLE * self._largest)[0, fragment.number]:
+                break  # workers with other rows would disagree
+
+    # --- other weights -----------------------------------------------------------------------------------------------
+
+    def join(self) -> None:
+        super().join()
+        self._late.clear()
+        self._refined.begin_sums()
+
+    def rejoin(self, row: int = 0) -> bool:
+        keeps_its_model = self._late.rejoin(row)
+        self._refined.begin_sums(row)
+        return keeps_its_model
+
+    def recover(self) -> None:
+        if self.backlog is not None:
+            self._pending.settle()  # late exchanges hold this worker's tensors too
+        super().recover()
+
+    def restart(self, origin: Tensor) -> None:
+        super().restart(origin)
+        self._refined.begin_sums()
+        self._ending.clear()
+        self._is_draining = False
+        self._largest.zero_()
+
+    # --- what leaves the strategy ------------------------------------------------------------------------------------
+
+    @property
+    def lag(self) -> int:
+        return max(super().lag, 0 if self.backlog is None else self.backlog.longest())
+
+    def backlog_state(self) -> dict[str, Any] | None:
+        return self._late.state(self._pending.settled_slots)
+
+    def restore_backlog(self, saved: dict[str, Any] | None) -> None:
+        self._late.restore(saved, self._pending.settled_slots)
+
+    def settle(self) -> None:
+        super().settle()
+        if self.may_retime:  # exchanges of an earlier delay may be in flight
+            self._pending.settle(waits=self.backlog is None, site=self.world.site)
+
+    @property
+    def description(self) -> str:
+        notes = [super().description]
+        chosen = [f"momentum_pull {self._pull:g}"] if self._pull else []
+        if self._pull or self._run_pulls or self.num_fragments > 1:
+            notes.append(", ".join([*chosen, self.outer.description]))
+        notes.append(self._refining_note)
+        if self.backlog is not None:
+            notes.append("workers train on if a round is late")
+        if self._means and self.in_16_bits and self.config.feedback == EF14():
+            notes.append("errors do not decay, for the weights have 16 bits")
+        return "; ".join(filter(None, [*notes, self._offload_note]))
+
+    @property
+    def _refining_note(self) -> str:
+        return "" if self._refined.refiner is None else f"workers make every {refined_steps.STEPS} steps of a round isotropic"
+
+    @property
+    def _offload_note(self) -> str:
+        why = "" if self.config.offload else ", for the GPU would be short of it"
+        return "" if self.home is None else f"its state is in the host's memory{why}"
+
+    @property
+    def warning(self) -> str:
+        if self._late.waits_against_the_config and not self.may_retime:
+            return "strategy.waits=false is for elastic runs: these workers wait for a late round"
+        if self._chooses_long_steps:  # which give way to plain ones if they overshoot
+            return ""
+        most = 2 * (1 + self.outer.momentum) / (1 + 2 * self.outer.momentum)  # Nesterov's limit, if workers reach their minimum
+        return f"outer_lr above {most:.2f} oscillates if the model converges within a round" if self.outer.lr > most else ""
+
+    @property
+    def shared(self) -> dict[str, Tensor]:
+        largest = {"largest": self._largest} if self._means else {}
+        counts_senders = self._run_pulls or self.num_fragments > 1 or not self.config.waits
+        senders = {"senders": self._senders} if counts_senders else {}
+        choices = {"timetable": self.timetable.state, "refines": self._refines} if self.may_retime else {}
+        overshoot = {"last_means": self._overshoot.state} if self.num_fragments > 1 else {}
+        return super().shared | largest | senders | choices | overshoot
+
+    @property
+    def local(self) -> dict[str, Tensor]:
+        return super().local | self._refined.local | {"sent": self.sent}
+
+
+@strategies.register
+class ThinLinkConfig(LocalUpdatesConfig):
+    """Local SGD that sends one bit for each parameter after a round, while workers go on training (arXiv 2508.15706,
+    2605.20866)."""
+
+    name: Literal["thin_link"] = "thin_link"
+    runs: ClassVar = ThinLink
+    state_depends_on: ClassVar = ("waits", "refines_steps")
+    period: int = Field(8, ge=1)
+    """Local steps in a round. More of them send fewer bytes, and cost more in loss."""
+    fragments: int = Field(1, ge=1)
+    """Parts of about equal size that are exchanged in turn. The link is then busy all the time, and each part lands soon. Take 8
+    if an exchange needs more than a few steps."""
+    compressor: Compressor = ScaledSign()
+    feedback: Feedback = defaults.DECAYING
+    """What happens to the part of a delta that compression leaves out. The default's decay is 0.5 for signs in fragments, and 1
+    with weights in 16 bits."""
+    delay: int = Field(2, ge=0)
+    """Local steps that an exchange may take, up to a whole round. Workers wait if it takes longer. Fewer are a little better for
+    the loss. With a whole round, the momentum pull gains nothing. With fragments, the default is period ÷ fragments,
+    rounded up."""
+    waits: bool = True
+    """false: in an elastic run, workers train on if an exchange takes longer than the delay, and its mean lands when it arrives.
+    The weights then depend on the clock."""
+    refines_steps: bool = False
+    """Let workers improve their own steps, as auto does in runs of 256 steps or more. With AdamW and its kin, they make the sum
+    of every 4 steps isotropic, unless the weights have 16 bits. That needs 4 bytes per parameter, and sends nothing. COSMOS gets
+    the momentum pull."""
+    momentum_pull: Annotated[float, Field(ge=0, le=1)] | None = None
+    """For Muon and COSMOS: the share of the way by which each worker moves its momentum towards the mean of all, when an
+    exchange lands. It sends nothing more. null: 0.8 with disttrain's Muon, and with COSMOS under refines_steps. Without
+    fragments, 0 also changes the default of outer_lr to 1."""
+    outer_lr: Annotated[float, Field(gt=0)] | None = None
+    """The outer learning rate, a factor for the mean delta. null: with Muon's pull, from 1.27 for two workers to 2 for eight,
+    and otherwise 1. With fragments, the run chooses it, outer_momentum and isotropic for the optimizer and the number of
+    rounds. If you set one of these two, it is 1."""
+    outer_momentum: float = Field(0.0, ge=0, lt=1)
+    """Nesterov momentum for the mean deltas. It needs 4 bytes per parameter."""
+    isotropic: bool = False
+    """Make the singular values of each matrix's mean delta equal (IsoLoCo, arXiv 2607.03011). See configs/isoloco.yaml."""
+    offload: bool | None = None
+    """Keep the anchor and all other state in the host's memory, and compress there. It saves 14 to 26 bytes of GPU memory for
+    each parameter. null: if the GPU would be short of memory. Hosts may differ in it."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _defaults_of_fragments(cls, given: Any) -> Any:
+        if not isinstance(given, dict):
+            return given
+        period, fragments = given.get("period", cls.model_fields["period"].default), given.get("fragments")
+        if not isinstance(period, int) or not isinstance(fragments, int) or period < 1 or fragments < 2:
+            return given
+        feedback = {} if "compressor" in given else {"feedback": defaults.DECAYING_IN_FRAGMENTS}
+        return {"delay": -(-period // fragments)} | feedback | given
+
+    @property
+    def sets_outer_step(self) -> bool:
+        return bool(self.outer_lr or self.outer_momentum or self.isotropic)
+
+    @property
+    def leaves_outer_step_open(self) -> bool:
+        """Whether the run chooses all of the outer step, as it does for fragments."""
+        return self.fragments > 1 and not self.sets_outer_step
+
+    @property
+    def has_usual_feedback(self) -> bool:
+        return self.feedback == defaults.DECAYING or (self.fragments > 1 and self.feedback == defaults.DECAYING_IN_FRAGMENTS)
+
+    @property
+    def outer(self) -> OuterStep:
+        return OuterStep(self.outer_lr or 1.0, self.outer_momentum, nesterov=True, isotropic=self.isotropic)
+
+    @property
+    def landing(self) -> Landing:
+        return Landing(self.delay, self.fragments)
+
+    @property
+    def mean_compressor(self) -> Compressor:
+        """Two bits in place of signs. The errors of workers' own signs average out, and those of the mean do not."""
+        return LowBit(bits=2, block=self.compressor.block) if isinstance(self.compressor, ScaledSign) else self.compressor
+
+    def check_settings(self) -> None:
+        super().check_settings()
+        if self.delay > self.period:
+            raise ValueError(f"delay={self.delay} must be at most period={self.period}: one exchange is on its way at a time")
+        if not (self.waits or self.delay):
+            raise ValueError("waits=false lets means land late, and delay=0 at once: set delay=1, or remove waits")
+        self.refuse_with_rows(fragments=self.fragments > 1, isotropic=self.isotropic, momentum_pull=bool(self.momentum_pull))
+        self.refuse_with_rows(refines_steps=self.refines_steps)

@@ -1,0 +1,189 @@
+"""The interface of a topology: a pure function from a round's number to its mixing, the same on every worker.
+
+**A mixing round** says who hears from whom, and with what weight. Worker i moves towards what its k peers sent,
+
+    x_i ← x_i + Σ_k w_ik (x_k − x_i),
+
+which is row i of ``x ← W x``, where W_ij = w_ij and W_ii = 1 − Σ_k w_ik. If W is symmetric, both ends of a link add opposite
+amounts, so the sum over all workers is kept even if one end adds its amount later than the other. Training uses arrays with one
+entry per link. The dense W, ``[n, n]``, is for inspection only.
+
+**A topology** needs no process group and keeps no state, so it can be drawn, checked and simulated anywhere. A subclass defines
+:meth:`Topology.round`; everything else is derived from it.
+
+Every round's matrix W is doubly stochastic: nonnegative, with rows that sum to 1 (equal models stay equal) and columns that sum
+to 1 (the mean over the workers is kept). One-way topologies may have only the columns, see :attr:`Topology.doubly_stochastic`.
+
+With J = 11ᵀ/n, which takes the mean, one round leaves ‖Wx − x̄‖ ≤ ‖W − J‖₂ ‖x − x̄‖ of the distance to consensus. The spectral gap
+is 1 − ‖W − J‖₂: at 1 a single round gives the mean, at 0 some x makes no progress.
+"""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import cached_property
+from typing import NamedTuple, Self, TypeAlias
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from disttrain.core.component import ComponentConfig, Registry
+from disttrain.worlds.world import MixingRound
+
+Ints: TypeAlias = NDArray[np.int64]
+Floats: TypeAlias = NDArray[np.float64]
+
+
+class Links(NamedTuple):
+    """One-way links, ``[e]`` each: ``receivers`` give ``weights`` to what ``senders`` sent."""
+
+    receivers: Ints
+    senders: Ints
+    weights: Floats
+
+
+def both_ways(pairs: Ints, weights: float | Floats) -> Links:
+    """Links in both directions for ``pairs [m, 2]``, each given once; ``weights`` is ``[m]``, or one number for all."""
+    forth, back = pairs[:, 0], pairs[:, 1]
+    once = np.broadcast_to(np.asarray(weights, dtype=np.float64), len(pairs))
+    return Links(np.concatenate([forth, back]), np.concatenate([back, forth]), np.concatenate([once, once]))
+
+
+def together(parts: Iterable[Links]) -> Links:
+    none = Links(np.empty(0, np.int64), np.empty(0, np.int64), np.empty(0))
+    receivers, senders, weights = zip(none, *parts, strict=True)
+    return Links(np.concatenate(receivers), np.concatenate(senders), np.concatenate(weights))
+
+
+@dataclass(frozen=True, eq=False)
+class Mixing(MixingRound):
+    """A round for ``World.exchange``, with the weights of what is heard."""
+
+    weights: Tensor
+    """float64 ``[size, k]``: the weight that worker i gives to each of its ``senders``; 0 for itself."""
+
+    @classmethod
+    def of(cls, size: int, links: Links) -> Self:
+        """Build the round of ``size`` workers from different links; a worker's senders are in ascending order."""
+        order = np.lexsort((links.senders, links.receivers))
+        receivers, sent_by, given = links.receivers[order], links.senders[order], links.weights[order]
+        heard = np.bincount(receivers, minlength=size)
+        k = int(heard.max())
+        places = np.arange(len(receivers)) - np.repeat(np.cumsum(heard) - heard, heard)
+        senders, weights = np.arange(size).repeat(k).reshape(size, k), np.zeros((size, k))
+        senders[receivers, places], weights[receivers, places] = sent_by, given
+        return cls(torch.from_numpy(senders), torch.from_numpy(weights))
+
+    @property
+    def size(self) -> int:
+        return len(self.senders)
+
+    @property
+    def links(self) -> Links:
+        senders = self.senders.numpy()
+        receivers = np.arange(self.size).repeat(senders.shape[1]).reshape(senders.shape)
+        real = senders != receivers
+        return Links(receivers[real], senders[real], self.weights.numpy()[real])
+
+    @property
+    def degree(self) -> int:
+        """The largest number of peers that a worker hears from."""
+        return int(np.bincount(self.links.receivers, minlength=self.size).max())
+
+    @property
+    def is_symmetric(self) -> bool:
+        """Whether both ends of every link give each other bitwise the same weight."""
+        receivers, senders, weights = self.links
+        forth, back = np.lexsort((senders, receivers)), np.lexsort((receivers, senders))
+        pairs = (receivers, senders), (senders, receivers), (weights, weights)
+        return all(np.array_equal(one[forth], other[back]) for one, other in pairs)
+
+    @property
+    def kept(self) -> Floats:
+        """The share that worker j keeps if weights are what senders give away: 1 − Σ_i w_ij, float64 ``[size]``."""
+        _, senders, weights = self.links
+        given: Floats = np.bincount(senders, weights, minlength=self.size).astype(np.float64)
+        return 1 - given
+
+    @property
+    def is_doubly_stochastic(self) -> bool:
+        """Whether W's columns sum to 1 like its rows, so that the mean over workers does not change."""
+        heard = self.weights.numpy().sum(1)
+        return bool(np.abs(1 - heard - self.kept).max(initial=0) <= 1e-12)
+
+    def only(self, kept: Tensor) -> "Mixing":
+        """The round with the links in the mask ``kept [size, k]``. The weight of a cut link returns to whoever gave it."""
+        themselves = torch.arange(self.size, device="cpu")[:, None]
+        return Mixing(torch.where(kept, self.senders, themselves), torch.where(kept, self.weights, 0.0))
+
+    def matrix(self) -> Floats:
+        """W, float64 ``[size, size]``, whose columns sum to 1; row i has the weights that worker i gives to everybody."""
+        receivers, senders, weights = self.links
+        W = np.diag(self.kept)
+        W[receivers, senders] = weights
+        return W
+
+
+def in_sites(mixing: Mixing, members: int) -> Mixing:
+    """Expand a round of groups to their consecutive ``members``: each hears from those at its own place in other groups."""
+    places = torch.arange(members, device="cpu")[None, :, None]
+    senders = (mixing.senders[:, None] * members + places).flatten(0, 1)
+    return Mixing(senders, mixing.weights.repeat_interleave(members, 0))
+
+
+class Topology:
+    period: int | None = None
+    """The number of rounds after which they repeat; None: every round is drawn."""
+
+    def __init__(self, name: str, size: int, seed: int = 0) -> None:
+        self.name, self.size, self.seed = name, size, seed
+
+    def round(self, t: int) -> Mixing:
+        raise NotImplementedError(f"{type(self).__name__} must define round()")
+
+    @property
+    def fan_out(self) -> int:
+        """The largest number of peers that a worker sends to in one round."""
+        return max(int(np.bincount(mixing.links.senders, minlength=self.size).max()) for mixing in self._typical)
+
+    @cached_property
+    def symmetric(self) -> bool:
+        """Whether in every round a worker is heard by the peers that it hears from, with the same weights."""
+        return all(mixing.is_symmetric for mixing in self._typical)
+
+    @property
+    def doubly_stochastic(self) -> bool:
+        """Whether in every round both rows and columns sum to 1."""
+        return all(mixing.is_doubly_stochastic for mixing in self._typical)
+
+    @property
+    def _typical(self) -> list[Mixing]:
+        """The rounds of one period; or so many drawn ones that not all are symmetric by chance."""
+        return [self.round(t) for t in range(self.period or 16)]
+
+
+class Periodic(Topology):
+    """A topology whose rounds are given, and repeat; without any, nobody ever hears from anybody."""
+
+    def __init__(self, name: str, size: int, *rounds: Links) -> None:
+        super().__init__(name, size)
+        self.rounds = [Mixing.of(size, links) for links in rounds or (together(()),)]
+        self.period = len(self.rounds)
+
+    def round(self, t: int) -> Mixing:
+        return self.rounds[t % len(self.rounds)]
+
+
+def check_keeps_mean(topology: Topology) -> None:
+    if not topology.doubly_stochastic:
+        raise ValueError(f"{topology.name} loses the workers' mean: take base_graph, or strategy.name=stochastic_gradient_push")
+
+
+class TopologyConfig(ComponentConfig):
+    def build(self, size: int, seed: int = 0) -> Topology:
+        """The topology of ``size`` workers; ValueError if there is none. ``seed`` is the run's, for topologies that draw."""
+        raise NotImplementedError(f"{type(self).__name__} must define build()")
+
+
+topologies = Registry(TopologyConfig, "topology")

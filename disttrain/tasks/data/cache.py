@@ -1,0 +1,93 @@
+"""Keeps encoded examples on disk, so that they are encoded once and all workers of a host share their memory.
+
+An entry is a folder below ``$XDG_CACHE_HOME/disttrain/examples``, named by a hash of everything that decides its contents. It is
+written under another name and then renamed, so it is whole or absent. A lock lets one worker encode while the others wait. An
+entry is checked whenever it is opened, and made again if it is damaged. Any entry may be deleted at any time.
+"""
+
+import hashlib
+import json
+import os
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import IO, Any, TypeAlias
+
+import numpy as np
+
+from disttrain.core.disk import sha256_of_file
+from disttrain.core.log import logger
+from disttrain.core.versions import Format
+from disttrain.tasks.data.answers import FILES, Encoded, Summary
+
+EXAMPLES = Format("examples", 3)
+"""Its stamp is part of an entry's name, so each release has its own entries, and none is ever migrated. Raise the
+version whenever the same rows get other tokens or notes: commits between two releases have the same number."""
+SUMMARY = "summary.json"
+Write: TypeAlias = Callable[[Mapping[str, IO[bytes]]], Summary]
+
+
+def cache_folder() -> Path:
+    """Returns the folder of all entries."""
+    home = os.environ.get("XDG_CACHE_HOME", "")
+    return Path(home if os.path.isabs(home) else os.path.expanduser("~/.cache"), "disttrain", "examples")
+
+
+def cached(facts: Mapping[str, Any], write: Write) -> Encoded:
+    """Returns the examples that ``facts`` decide. If they are not there, ``write`` encodes them into the files that it gets."""
+    name = hashlib.sha256(json.dumps([EXAMPLES.stamp, facts], sort_keys=True).encode()).hexdigest()[:32]
+    entry = cache_folder() / name
+    if found := _opened(entry):
+        return found
+    try:
+        with _locked(entry):
+            return _opened(entry) or _made(entry, write)
+    except OSError as error:
+        cure = "so every start encodes them: set XDG_CACHE_HOME to a folder with room"
+        logger.warning(f"encoded examples cannot be kept in {entry.parent} ({error.strerror}), {cure}")
+    try:
+        with tempfile.TemporaryDirectory() as folder:  # a file that is mapped outlives its name
+            return _made(Path(folder, name), write)
+    except OSError as error:
+        raise ValueError(f"encoded examples cannot be written to a temporary folder either: {error.strerror}") from error
+
+
+@contextmanager
+def _locked(entry: Path) -> Iterator[None]:
+    """Holds the lock of an entry. The kernel frees it if this process is killed."""
+    import fcntl  # Windows has none, and must be able to import this module
+
+    entry.parent.mkdir(parents=True, exist_ok=True)
+    with entry.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+def _opened(entry: Path) -> Encoded | None:
+    """Maps an entry; returns None if it is missing or damaged."""
+    with suppress(OSError, ValueError):
+        summary = Summary.model_validate_json((entry / SUMMARY).read_bytes())
+        if summary.sha256 == {name: sha256_of_file(entry / name) for name in FILES}:
+            return _mapped(entry, summary)
+    return None
+
+
+def _mapped(entry: Path, summary: Summary) -> Encoded:
+    return Encoded(summary, {name: np.asarray(np.memmap(entry / name, np.uint8, "r")) for name in FILES})
+
+
+def _made(entry: Path, write: Write) -> Encoded:
+    unfinished = entry.with_suffix(".unfinished")
+    for folder in (entry, unfinished):  # what is damaged, or was left by a worker that was killed
+        shutil.rmtree(folder, ignore_errors=True)
+    unfinished.mkdir(mode=0o700)  # tokens are as private as their text
+    try:
+        with ExitStack() as stack:
+            summary = write({name: stack.enter_context((unfinished / name).open("wb")) for name in FILES})
+        (unfinished / SUMMARY).write_text(summary.model_dump_json(), encoding="utf-8")
+        unfinished.rename(entry)
+    finally:
+        shutil.rmtree(unfinished, ignore_errors=True)
+    return _mapped(entry, summary)

@@ -1,0 +1,80 @@
+"""The values of one row, for a reader that must not lose anything without a word: it is known which columns it has not read."""
+
+import json
+from collections.abc import Sequence
+from typing import Any
+
+from disttrain.tasks.data.notes import RowNotes
+from disttrain.tasks.data.rows import FileRow, column_named
+
+
+def is_blank(value: Any) -> bool:
+    return value is None or value in ([], {}) or (isinstance(value, str) and not value.strip())
+
+
+def json_or_itself(value: Any) -> Any:
+    """Returns what a text of JSON stands for. Any other text or value is returned as it is."""
+    try:
+        return json.loads(value) if isinstance(value, str) else value
+    except (ValueError, RecursionError):
+        return value
+
+
+class Cells:
+    """A row whose columns count as read once :meth:`get` has returned them. ``row`` can be looked at without that."""
+
+    def __init__(self, row: FileRow, notes: RowNotes) -> None:
+        self.row = row
+        self._notes = notes
+        self._read: set[str | None] = set()
+
+    def has(self, column: str) -> bool:
+        return self.row.has(column)
+
+    def is_filled(self, column: str) -> bool:
+        return not is_blank(self.row.get(column))
+
+    def get(self, column: str) -> Any:
+        """Returns the value in a column, or None."""
+        self._read.add(column_named(column, self.row.values))
+        return self.row.get(column)
+
+    def text(self, column: str, needed: str = "a text") -> str:
+        """Returns the text in a column; empty for null. A whole number has one spelling, which other numbers do not."""
+        value = self.get(column)
+        if value is not None and type(value) not in (str, int):
+            raise self.wrong(column, needed + (": put it in quotes" if isinstance(value, float | bool) else ""), value)
+        return "" if value is None else str(value)
+
+    def join(self, columns: Sequence[str]) -> str:
+        """Returns the texts of those columns that have one, with a blank line between them."""
+        return "\n\n".join(text for text in map(self.text, columns) if text.strip())
+
+    def add(self, column: str, value: Any) -> None:
+        """Adds a column that is made of others."""
+        self.row = self.row._replace(values=self.row.values | {column: value})
+
+    def parsed(self, what: str, value: Any) -> Any:
+        """Returns a list or object, which a table may hold as a text of JSON."""
+        if not isinstance(value, str):
+            return value
+        try:
+            return json.loads(value) if value.strip() else None
+        except (ValueError, RecursionError):
+            raise self.wrong(what, "JSON, with double quotes, as json.dumps() writes it", value) from None
+
+    def wrong(self, what: str, needed: str, value: Any) -> ValueError:
+        return ValueError(f"{self.row.place}: {what} must be {needed} (got {json.dumps(value, default=str)[:50]})")
+
+    def missing(self, columns: tuple[str, ...], others: str = "") -> ValueError:
+        absent = next((column for column in columns if not self.has(column)), columns[0])
+        return ValueError(f"{self.row.place} has no {absent}: each line needs {', '.join(columns)}{others} ({self.row.contents})")
+
+    def note(self, fate: str) -> None:
+        self._notes.add("row", fate, self.row.place)
+
+    def note_unread(self) -> None:
+        """Names the columns that have a value and have not been read."""
+        for column, value in self.row.values.items():
+            if column not in self._read and not is_blank(value):
+                self._notes.name("columns that are not read", column)

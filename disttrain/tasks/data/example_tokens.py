@@ -1,0 +1,318 @@
+"""The tokens of examples, and which of them are scored: the same as in TRL's SFTTrainer and DPOTrainer.
+
+A prompt and its answer are encoded as one text. The answer begins where these tokens differ from those of the prompt alone, so a
+token that spans the boundary belongs to the answer. A text gets the tokens that the tokenizer adds, such as BOS, and the end
+token unless it has it. A conversation gets only what its chat template writes.
+"""
+
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import cached_property
+from importlib import metadata
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from disttrain.tasks.data.base import Tokens, Unit
+from disttrain.tasks.data.chat import PLAIN, Chat, Template, with_fixed_date
+from disttrain.tasks.data.encoders import dtype_for
+from disttrain.tasks.data.examples import Example, common_length
+from disttrain.tasks.data.omissions import Omissions
+from disttrain.tasks.data.spans import answer_spans, prompt_in
+from disttrain.tasks.data.tokenizer_files import (
+    BYTES,
+    TEMPLATE_FILE,
+    TOKENIZER_SETTINGS,
+    byte_tokenizer,
+    digests,
+    has_template,
+    json_file,
+    load_json_tokenizer,
+    load_pretrained,
+    locate,
+    named_end,
+    usual_end,
+)
+from disttrain.tasks.data.turns import Turns, is_learned
+from disttrain.tasks.huggingface_files import import_extra
+
+
+class Scored(NamedTuple):
+    """A prompt with one answer."""
+
+    tokens: Tokens
+    scored: NDArray[np.bool_]
+
+
+class ExampleEncoder:
+    """Encodes examples with a tokenizer, which is loaded when it is first needed.
+
+    ``template`` replaces the tokenizer's chat template. With ``score_all``, the tokens of prompts are scored too.
+    """
+
+    def __init__(
+        self, tokenizer: str = BYTES, revision: str | None = None, template: str | None = None, score_all: bool = False
+    ) -> None:
+        self.name = tokenizer
+        self.unit: Unit = "byte" if tokenizer == BYTES else "token"
+        self._place: Path | None = None if tokenizer == BYTES else locate(tokenizer, revision)
+        self._template = template
+        self._score_all = score_all
+
+    @property
+    def identity(self) -> dict[str, Any]:
+        """Everything that decides the tokens of an example. It needs no loading."""
+        return {
+            "files": self._place and digests(self._place),
+            "template": self._template,
+            "score_all": self._score_all,
+            "libraries": [_version("tokenizers"), _version("transformers")],
+        }
+
+    @cached_property
+    def vocabulary_size(self) -> int:
+        if self._place is None:
+            return 256
+        return max((self._pretrained if self._needs_transformers else self._bare).get_vocab().values()) + 1
+
+    @cached_property
+    def dtype(self) -> str:
+        return "<u1" if self._place is None else dtype_for(self.vocabulary_size)
+
+    @cached_property
+    def end(self) -> str:
+        """The token that ends a text; empty if the tokenizer has none."""
+        if self._needs_transformers:
+            return self._pretrained.eos_token or ""
+        return (self._place and named_end(self._place)) or usual_end(self._bare) or ""
+
+    @cached_property
+    def has_template(self) -> bool:
+        return self._template is not None or (self._place is not None and has_template(self._place))
+
+    @property
+    def ends_answers(self) -> bool:
+        """Whether the chat template writes anything after the last answer. GLM's leaves that to the next turn."""
+        return self._chat_template.closing != ""
+
+    def stop_tokens(self) -> list[int]:
+        """Returns the tokens that end an answer: the end of a text, and the template's end of a turn."""
+        if not self._needs_transformers and not (self.has_template and _version("transformers")):
+            return [self._bare.token_to_id(self.end)] if self.end else []
+        ends = [self._pretrained.eos_token_id, self._chat_template.end_of_turn() if self.has_template else None]
+        return [token for token in dict.fromkeys(ends) if token is not None]
+
+    def encode(self, examples: Sequence[Example]) -> list[list[Scored]]:
+        """Returns a sequence for each answer of each example. A ValueError names the example that cannot be encoded."""
+        for example in examples:
+            self._need_template(example)
+        if self._needs_transformers or any(isinstance(example.prompt, list) for example in examples):
+            _ = self._pretrained  # if it cannot be loaded, no example is to blame
+        try:
+            return self._encode(examples)
+        except ValueError as error:
+            if len(examples) == 1:
+                raise ValueError(f"{examples[0].place}: {error}") from error
+            return [self.encode([example])[0] for example in examples]
+
+    def lost_parts(self, example: Example) -> list[str]:
+        """Returns what the chat template leaves out of an example."""
+        lost = (part for turns in self._conversations(example) for part in self._omissions.parts(turns, example.options))
+        return list(dict.fromkeys(lost))
+
+    def unread_keys(self, example: Example) -> list[str]:
+        """Returns the keys of an example's turns, and its arguments for the chat template, that the template does not read."""
+        return [key for turns in self._conversations(example) for key in self._omissions.unread_keys(turns, example.options)]
+
+    def _conversations(self, example: Example) -> list[Turns]:
+        self._need_template(example)
+        return [example.prompt + answer for answer in example.answers] if isinstance(example.prompt, list) else []
+
+    @cached_property
+    def _chat_template(self) -> Template:
+        return Template(self._pretrained)
+
+    @cached_property
+    def _omissions(self) -> Omissions:
+        return Omissions(self._chat_template)
+
+    def _need_template(self, example: Example) -> None:
+        """Raises ValueError if the example is a conversation, and there is no chat template."""
+        if isinstance(example.prompt, list) and not self.has_template:
+            raise ValueError(f"{example.place} is a conversation, and the tokenizer {self.name} has no chat template: take the "
+                             f'model\'s instruct version, or set data.chat_template={PLAIN} ("User: … Assistant: …") or to a '
+                             ".jinja file")  # fmt: skip
+
+    def _encode(self, examples: Sequence[Example]) -> list[list[Scored]]:
+        """Encodes the examples of each form together, because a tokenizer does many texts in parallel."""
+        texts = [example for example in examples if isinstance(example.prompt, bytes)]
+        prompted = [example for example in examples if isinstance(example.prompt, list) and example.prompt]
+        whole = [example for example in examples if example.prompt == []]
+        encoded = zip(texts + prompted + whole, self._texts(texts) + self._prompted(prompted) + self._whole(whole), strict=True)
+        by_example = {id(example): sequences for example, sequences in encoded}
+        return [self._by_weight(example, by_example[id(example)]) for example in examples]
+
+    def _by_weight(self, example: Example, sequences: list[Scored]) -> list[Scored]:
+        """Takes the turns of weight 0 out of what is scored."""
+        for turns, (tokens, scored) in zip(self._conversations(example), sequences, strict=False):
+            if not any(turn.get("weight") == 0 for turn in turns[0 if self._score_all else len(example.prompt) :]):
+                continue
+            ids, places = self._answer_places(Chat(self._chat_template, example.options), turns)
+            if ids != tokens.tolist():
+                raise ValueError("a turn of weight 0 cannot be found where the tokenizer escapes special tokens: remove these")
+            learned = _mask(len(ids), [place for is_kept, place in places if is_kept])
+            for place in (place for is_kept, place in places if not is_kept):
+                # A template's marks may include more of the turn, such as its header.
+                scored[place if self._score_all or example.prompt else _widened(place, scored & ~learned)] = False
+        return sequences
+
+    def _texts(self, examples: Sequence[Example]) -> list[list[Scored]]:
+        if self._place is None:
+            return [[self._bytes(example.prompt, answer) for answer in example.answers] for example in examples]
+        texts = []
+        for example in examples:
+            prompt, *answers = (part.decode("utf-8", "surrogatepass") for part in (example.prompt, *example.answers))  # type: ignore[union-attr]
+            texts += [prompt, *(prompt + answer + ("" if answer.endswith(self.end) else self.end) for answer in answers)]
+        return self._after_prompts(examples, self._text_ids(texts) if texts else [])
+
+    def _bytes(self, prompt: Any, answer: bytes) -> Scored:
+        tokens = np.frombuffer(prompt + answer + b"\0", np.uint8)
+        return Scored(tokens, np.arange(len(tokens)) >= (0 if self._score_all else len(prompt)))
+
+    def _text_ids(self, texts: list[str]) -> list[list[int]]:
+        if self._needs_transformers:
+            return self._tokenized(texts)["input_ids"]
+        with _tokenizer_failures(texts):
+            return [each.ids for each in self._bare.encode_batch_fast(texts)]
+
+    def _prompted(self, examples: Sequence[Example]) -> list[list[Scored]]:
+        if not examples:
+            return []
+        # A tokenizer may be set to escape the special tokens in contents, which it can do only while it renders.
+        at_once = getattr(self._pretrained, "sanitize_control_tokens", False)
+        rendered: list[Any] = []
+        for example in examples:
+            chat, prompt = Chat(self._chat_template, example.options), list[Any](example.prompt)
+            if at_once:
+                rendered += [chat.ids(prompt, to_answer=True), *(chat.ids(prompt + answer) for answer in example.answers)]
+            else:
+                texts = [chat.text(prompt + answer) for answer in example.answers]
+                rendered += [prompt_in(chat, prompt + example.answers[0], len(prompt), texts[0]), *texts]
+        return self._after_prompts(
+            examples, rendered if at_once else self._tokenized(rendered, add_special_tokens=False)["input_ids"]
+        )
+
+    def _after_prompts(self, examples: Sequence[Example], ids: list[list[int]]) -> list[list[Scored]]:
+        """Scores what follows the prompts. For each example, ``ids`` has the prompt alone, and then with each answer."""
+        remaining = iter(ids)
+        result = []
+        for example in examples:
+            prompt = next(remaining)
+            sequences = [next(remaining) for _ in example.answers]
+            begin = 0 if self._score_all else min(common_length(prompt, tokens) for tokens in sequences)
+            result.append([Scored(np.array(tokens, self.dtype), np.arange(len(tokens)) >= begin) for tokens in sequences])
+        return result
+
+    def _whole(self, examples: Sequence[Example]) -> list[list[Scored]]:
+        return [[self._conversation(Chat(self._chat_template, example.options), example.answers[0])] for example in examples]
+
+    def _conversation(self, chat: Chat, turns: Any) -> Scored:
+        if self._score_all:
+            ids = chat.ids(turns)
+            return Scored(np.array(ids, self.dtype), np.ones(len(ids), bool))
+        if chat.marks_answers:
+            ids, marks = chat.marked(turns)
+            return Scored(np.array(ids, self.dtype), np.array(marks, bool))
+        ids, places = self._answer_places(chat, turns)
+        return Scored(np.array(ids, self.dtype), _mask(len(ids), [place for _, place in places]))
+
+    def _answer_places(self, chat: Chat, turns: Turns) -> tuple[list[int], list[tuple[bool, slice]]]:
+        """Returns the tokens of a conversation, and for each turn of the assistant whether it is learned, and where it is."""
+        text = chat.text(turns)
+        encoded = self._tokenized([text], add_special_tokens=False, return_offsets_mapping=True)
+        if "offset_mapping" not in encoded:
+            cure = "set data.loss_on=all, and remove turns of weight 0"
+            raise ValueError(f"the tokenizer {self.name} cannot tell which tokens the assistant says: {cure}")
+        ids = encoded["input_ids"][0]
+        ends = [end for _, end in encoded["offset_mapping"][0]]
+        places = []
+        for turn, (begin, end) in answer_spans(chat, turns, text):
+            first, after = bisect_right(ends, begin), bisect_right(ends, end)
+            # Some templates end only the last turn themselves, or end it with another token. The model must still learn to stop.
+            if first < after < len(ids) and ids[after] in self._special:
+                is_ended = ids[after - 1] in self._special or text[ends[after - 1] - 1].isspace()
+                after += not is_ended or ("tool_calls" in turn and not self.ends_answers)
+            places.append((is_learned(turn), slice(first, after)))
+        return ids, places
+
+    @cached_property
+    def _special(self) -> set[int]:
+        return set(self._pretrained.get_added_vocab().values())
+
+    def _tokenized(self, texts: list[str], **options: bool) -> Any:
+        tokenizer = self._pretrained
+        with _tokenizer_failures(texts):
+            return tokenizer(texts, return_attention_mask=False, verbose=False, **options)
+
+    @cached_property
+    def _needs_transformers(self) -> bool:
+        """Whether the tokenizer has a class in ``transformers``, which may encode otherwise than its file alone would."""
+        if self._place is None or self._place.is_file():
+            return False
+        described = any((self._place / name).is_file() for name in (TOKENIZER_SETTINGS, TEMPLATE_FILE, "config.json"))
+        return not json_file(self._place).is_file() or (described and _version("transformers") is not None)
+
+    @cached_property
+    def _bare(self) -> Any:
+        """The tokenizer, as the library ``tokenizers`` loads it."""
+        return byte_tokenizer() if self._place is None else load_json_tokenizer(json_file(self._place))
+
+    @cached_property
+    def _pretrained(self) -> Any:
+        """The tokenizer, as ``transformers`` loads it."""
+        what = f"a chat template, or a tokenizer without a tokenizer.json, as in {self.name},"
+        transformers = import_extra("transformers", what)
+        if self._needs_transformers:
+            assert self._place is not None
+            tokenizer = load_pretrained(self._place)
+        else:
+            tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=self._bare, eos_token=self.end or None)
+        tokenizer.chat_template = with_fixed_date(tokenizer.chat_template if self._template is None else self._template)
+        return tokenizer
+
+
+def _mask(size: int, places: list[slice]) -> NDArray[np.bool_]:
+    mask = np.zeros(size, bool)
+    for place in places:
+        mask[place] = True
+    return mask
+
+
+def _widened(place: slice, mask: NDArray[np.bool_]) -> slice:
+    """Returns ``place`` with the entries of ``mask`` that adjoin it on both sides."""
+    first, after = place.start, place.stop
+    while first and mask[first - 1]:
+        first -= 1
+    while after < len(mask) and mask[after]:
+        after += 1
+    return slice(first, after)
+
+
+@contextmanager
+def _tokenizer_failures(texts: list[str]) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # the library raises nothing narrower, as for a word that its vocabulary lacks
+        if any("\ud800" <= letter <= "\udfff" for text in texts for letter in text):
+            raise ValueError("the text has half of a character, such as \\ud83d without its partner: remove it") from error
+        raise ValueError(f"the tokenizer failed: {error}") from error
+
+
+def _version(package: str) -> str | None:
+    try:
+        return metadata.version(package)
+    except metadata.PackageNotFoundError:
+        return None

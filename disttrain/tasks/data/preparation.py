@@ -1,0 +1,251 @@
+"""``disttrain data prepare``: encodes text to tokens piece by piece. If it is interrupted, the same command resumes it.
+
+It may be killed at any moment: the output is files that only grow, and a small file with the progress. The result is bitwise
+identical to that of an uninterrupted run, because where pieces begin depends only on the file.
+"""
+
+import json
+import os
+import time
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+from copy import deepcopy
+from pathlib import Path
+from typing import IO, Any
+
+import numpy as np
+from pydantic import Field
+from rich.filesize import decimal
+from rich.progress import BarColumn, DownloadColumn, Progress, TimeRemainingColumn, TransferSpeedColumn
+
+from disttrain.core import versions
+from disttrain.core.batching import in_batches
+from disttrain.core.component import Config
+from disttrain.core.disk import remove_halves, sha256_of_file
+from disttrain.core.errors import UserError, users_mistakes
+from disttrain.core.forwarding import legacy
+from disttrain.recording.run_folder import write_atomically
+from disttrain.tasks.data.base import Tokens
+from disttrain.tasks.data.documents import BATCH_BYTES
+from disttrain.tasks.data.encoders import Encoder, load_encoder
+from disttrain.tasks.data.finding import ROW_SUFFIXES, Document, documents_at
+from disttrain.tasks.data.notes import Notes
+from disttrain.tasks.data.pieces import Piece, read_pieces
+from disttrain.tasks.data.prepared import ENDS, MANIFEST, RECIPE, TOKENS, TokenManifest, read_manifest
+from disttrain.tasks.data.rows import size_of
+from disttrain.tasks.data.tokenizer_files import BYTES, copy_tokenizer
+from disttrain.worlds.process.shutdown import DONE, STOPPED
+
+DEFAULT_SUFFIXES = (".txt", ".md", ".rst", ".jsonl", ".ndjson", ".parquet")
+
+
+def find_inputs(paths: Sequence[str], suffixes: Sequence[str], notes: Notes | None = None) -> list[Document]:
+    """Finds the files that ``paths`` name. With the default suffixes, a folder that has none of them gives its other rows."""
+    return documents_at(paths, suffixes, ROW_SUFFIXES if tuple(suffixes) == DEFAULT_SUFFIXES else (), notes)
+
+
+def prepare(
+    paths: Sequence[str],
+    output: Path,
+    stop: Callable[[], bool],
+    tokenizer: str = BYTES,
+    separator: str | None = None,
+    suffixes: Sequence[str] = DEFAULT_SUFFIXES,
+    field: str = "text",
+) -> int:
+    """Prepares a folder of tokens; returns an exit code. If ``stop()`` becomes true, it saves its progress and ends."""
+    with users_mistakes():
+        skipped = Notes()
+        inputs = find_inputs(paths, suffixes, skipped)
+        encoder = load_encoder(tokenizer, separator)
+        if (output / MANIFEST).is_file():
+            return _already_done(output, encoder, inputs)
+        facts = {str(each.path): [each.source, size_of(each.path), each.path.stat().st_mtime_ns] for each in inputs}
+        recipe = {"tokenizer": encoder.tokenizer, "separator": encoder.separator.tolist(), "field": field, "inputs": facts}
+        with closing(Writer(output, recipe, encoder)) as writer:
+            if writer.progress.input_bytes:
+                print(f"continuing after {decimal(writer.progress.input_bytes)}", flush=True)
+            if not _encode_all(inputs, field, encoder, writer, stop):
+                print("stopped; the same command goes on from here", flush=True)
+                return STOPPED
+            if not writer.progress.num_tokens:
+                raise ValueError(
+                    f"all files are empty ({len(inputs)} in all, the first is {inputs[0].path}){writer.progress.notes}"
+                )
+            if tokenizer != BYTES:
+                copy_tokenizer(tokenizer, output)
+            writer.finish(tuple(each.source for each in inputs))
+        _tidy(output)
+    made = f"{writer.progress.num_tokens:,} {encoder.unit}s of {len(inputs)} file{'s' * (len(inputs) > 1)}"
+    print(f"{output}: {made}{skipped}{writer.progress.notes}", flush=True)
+    return DONE
+
+
+def _tidy(output: Path) -> None:
+    for name in (RECIPE, PROGRESS):  # only an unfinished folder needs them
+        (output / name).unlink(missing_ok=True)
+        remove_halves(output / name)
+
+
+def _already_done(output: Path, encoder: Encoder, inputs: list[Document]) -> int:
+    manifest = read_manifest(output)
+    asked = (encoder.tokenizer, tuple(each.source for each in inputs), sum(size_of(each.path) for each in inputs))
+    if (manifest.tokenizer, manifest.sources, manifest.input_bytes) != asked:
+        raise UserError(f"{output} holds other prepared data: name another --output, or remove it")
+    with suppress(OSError):  # it may have been killed just before its end, or be on a disk that cannot be written
+        _tidy(output)
+    print(f"{output} is finished already: {manifest.num_tokens:,} {manifest.unit}s", flush=True)
+    return DONE
+
+
+def _encode_all(inputs: list[Document], field: str, encoder: Encoder, writer: "Writer", stop: Callable[[], bool]) -> bool:
+    sizes = [size_of(each.path) for each in inputs]
+    done = sum(sizes[: writer.progress.file])
+    notes = deepcopy(writer.progress.notes)
+    with Progress(BarColumn(), DownloadColumn(), TransferSpeedColumn(), TimeRemainingColumn()) as bar:
+        task = bar.add_task("", total=sum(sizes), completed=writer.progress.input_bytes)
+        for number in range(writer.progress.file, len(inputs)):
+            path = inputs[number].path
+            pieces = read_pieces(path, field, writer.progress.place, notes)
+            for batch in in_batches(pieces, lambda piece: len(piece.text), BATCH_BYTES):
+                if stop():
+                    return False
+                writer.write(_encode(encoder, batch, path), batch[-1].next, done + batch[-1].progress, notes)
+                bar.update(task, completed=writer.progress.input_bytes)
+            done += sizes[number]
+            writer.end_file(done)
+    return True
+
+
+def _encode(encoder: Encoder, batch: list[Piece], path: Path) -> list[Tokens]:
+    """Returns the tokens of each piece, and the separator's after each document."""
+    try:
+        encoded = encoder.encode([piece.text for piece in batch])
+    except ValueError as error:
+        raise ValueError(f"cannot encode {path}, before {batch[-1].next}: {error}") from error
+    return [part for piece, tokens in zip(batch, encoded, strict=True) for part in (tokens, encoder.separator)[: 1 + piece.ends]]
+
+
+PROGRESS = "progress.json"
+SAVE_SECONDS = 2.0
+"""Interval between saves of the progress: a killed preparation loses no more work than this."""
+
+
+class Bookmark(Config):
+    file: int = 0
+    """The number of the input that is being read."""
+    place: int = 0
+    """The place in this input at which the next piece begins."""
+    num_tokens: int = 0
+    input_bytes: int = 0
+    notes: Notes = Field(default_factory=Notes)
+    """What has been dropped so far."""
+
+
+class Writer:
+    """Writes tokens into ``folder``, and records the ``progress``; continues where an interrupted preparation ended.
+
+    The ``recipe`` is everything that decides the tokens. A folder that was begun with a different recipe is refused.
+    """
+
+    def __init__(self, folder: Path, recipe: dict[str, Any], encoder: Encoder) -> None:
+        self._folder, self._encoder, self.progress = folder, encoder, Bookmark()
+        try:
+            folder.mkdir(parents=True, exist_ok=True)
+            for name in (RECIPE, PROGRESS, MANIFEST):
+                remove_halves(folder / name)
+            if (folder / RECIPE).is_file():
+                self.progress = _progress_of_same_recipe(folder, recipe)
+            elif any(folder.iterdir()):
+                raise UserError(f"{folder} is not empty: name another --output")
+            else:
+                write_atomically(folder / RECIPE, json.dumps(recipe | versions.PREPARATION.stamp))
+            self._tokens = self._reopen(TOKENS, self.progress.num_tokens * np.dtype(encoder.dtype).itemsize)
+            self._ends = self._reopen(ENDS, 8 * self.progress.file)
+        except OSError as error:
+            raise UserError(f"{error.filename or folder} cannot be used: {error.strerror}") from None
+        self._saved = time.monotonic()
+
+    def _reopen(self, name: str, size: int) -> IO[bytes]:
+        """Opens a file for appending after its first ``size`` bytes: later ones were written after the last save."""
+        path = self._folder / name
+        path.touch()
+        if path.stat().st_size < size:
+            raise UserError(f"{path} has {path.stat().st_size} bytes, and {size} were written: remove {path.parent} first")
+        os.truncate(path, size)
+        return path.open("ab", buffering=2**20)
+
+    def close(self) -> None:
+        self.save()
+        self._tokens.close()
+        self._ends.close()
+
+    def write(self, tokens: Sequence[Tokens], place: int, input_bytes: int, notes: Notes) -> None:
+        for each in tokens:
+            self._tokens.write(np.ascontiguousarray(each, dtype=self._encoder.dtype).data)
+        written = self.progress.num_tokens + sum(map(len, tokens))
+        file = self.progress.file
+        self.progress = Bookmark(file=file, place=place, num_tokens=written, input_bytes=input_bytes, notes=deepcopy(notes))
+        if time.monotonic() - self._saved > SAVE_SECONDS:
+            self.save()
+
+    def end_file(self, input_bytes: int) -> None:
+        num_tokens = self.progress.num_tokens
+        self._ends.write(np.array([num_tokens], dtype="<i8").tobytes())
+        self.progress = Bookmark(
+            file=self.progress.file + 1, num_tokens=num_tokens, input_bytes=input_bytes, notes=self.progress.notes
+        )
+
+    def save(self) -> None:
+        for file in (self._tokens, self._ends):
+            file.flush()
+            os.fsync(file.fileno())
+        write_atomically(self._folder / PROGRESS, self.progress.model_dump_json())
+        self._saved = time.monotonic()
+
+    def finish(self, sources: tuple[str, ...]) -> None:
+        """Completes the folder, by its manifest: without one, it is never read. ``sources`` are those of the inputs."""
+        self.save()
+        manifest = TokenManifest(
+            dtype=self._encoder.dtype,
+            num_tokens=self.progress.num_tokens,
+            unit=self._encoder.unit,
+            vocabulary_size=self._encoder.vocabulary_size,
+            tokenizer=self._encoder.tokenizer,
+            sha256={TOKENS: sha256_of_file(self._folder / TOKENS), ENDS: sha256_of_file(self._folder / ENDS)},
+            sources=sources,
+            input_bytes=self.progress.input_bytes,
+        )
+        write_atomically(self._folder / MANIFEST, json.dumps(versions.TOKENS.stamp | manifest.model_dump()))
+
+
+def _progress_of_same_recipe(folder: Path, recipe: dict[str, Any]) -> Bookmark:
+    """Returns the progress in a folder that was begun; refuses one that cannot be continued with ``recipe``."""
+    path = folder / RECIPE
+    try:
+        stored = dict(json.loads(path.read_bytes()))
+    except (ValueError, TypeError):
+        raise UserError(f"{path} is damaged: remove {folder} and begin again") from None
+    _refuse_other_recipe(folder, versions.PREPARATION.upgraded(stored, path), recipe)
+    progress = _read_progress(folder / PROGRESS)
+    if versions.PREPARATION.version_of(stored, path) == 1:
+        legacy("preparation_1").refuse_misread(folder, recipe, progress)
+        write_atomically(path, json.dumps(recipe | versions.PREPARATION.stamp))
+    return progress
+
+
+def _read_progress(path: Path) -> Bookmark:
+    try:
+        return Bookmark.model_validate_json(path.read_text()) if path.exists() else Bookmark()
+    except ValueError:
+        raise UserError(f"{path} is damaged: remove {path.parent} and begin again") from None
+
+
+def _refuse_other_recipe(folder: Path, old: dict[str, Any], new: dict[str, Any]) -> None:
+    for key, value in new.items():
+        if key != "inputs" and old.get(key) != value:
+            raise UserError(f"{folder} was begun with {key} {old.get(key)!r}, not {value!r}: name another --output, or remove it")
+    before, after = old["inputs"], new["inputs"]
+    if list(before.items()) != list(after.items()):
+        changed = next((name for name in before | after if before.get(name) != after.get(name)), "their order")
+        raise UserError(f"the files have changed since {folder} was begun ({changed}): remove it and begin again")

@@ -1,0 +1,90 @@
+"""Reads what a row says about the worth of its answers: a label, the weight of a turn, or the certainty of a preference."""
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from disttrain.tasks.data.cells import Cells, is_blank
+
+BOOLEANS = {"true": 1.0, "false": 0.0}
+VERDICT_WORDS = BOOLEANS | {"yes": 1.0, "no": 0.0, "good": 1.0, "bad": 0.0}
+WEIGHT_KEYS = ("weight", "loss_weight", "loss", "loss_mask", "train", "training", "masked")
+"""The keys by which trainers mark a turn as not to be learned. They are 0 or false then, but ``masked`` is true."""
+
+
+def is_marked_as_bad(cells: Cells, column: str | None, noun: str = "answer") -> bool:
+    """Whether the label in ``column`` rejects the row's answer. None stands for KTO's usual columns, and "" for none.
+
+    Such a row is noted as dropped, with the ``noun`` for what is rejected.
+    """
+    if column is None:
+        return _has_bad_kto_label(cells)
+    if column and not cells.has(column):
+        raise ValueError(f"{cells.row.place} has no {column}, which data.label names ({cells.row.contents})")
+    return bool(column) and _says_bad(cells, column, noun)
+
+
+def _has_bad_kto_label(cells: Cells) -> bool:
+    """A ``label`` counts only if it is true or false, because a number is more often the class of a text."""
+    if cells.is_filled("kto_tag"):
+        return _says_bad(cells, "kto_tag")
+    label = cells.row.get("label")
+    if str(label).strip().lower() in BOOLEANS:
+        return _says_bad(cells, "label")
+    if (worth := _worth(label)) is not None and worth <= 0:
+        cells.note("imitated although label is 0, negative or no: if that marks a bad answer, set data.label=label")
+    return False
+
+
+def _says_bad(cells: Cells, column: str, noun: str = "answer") -> bool:
+    value = cells.get(column)
+    if is_blank(value):
+        cells.note(f"imitated although {column} is empty")
+        return False
+    if (worth := _worth(value)) not in (-1, 0, 1):
+        raise cells.wrong(column, "true or false, 1 or 0, or yes or no", value)
+    if worth != 1:
+        cells.note(f"dropped, as {column} marks the {noun} as bad")
+    return worth != 1
+
+
+def withdrawal_of(cells: Cells) -> str | None:
+    """Returns why OpenAssistant's marks take a message and all replies to it out of its tree; None if they do not."""
+    if _worth(cells.get("deleted")) == 1:
+        return "deleted is true in the conversation"
+    return "review_result is false in the conversation" if _worth(cells.get("review_result")) == 0 else None
+
+
+def weights_of(cells: Cells, column: str, turn: Mapping[str, Any]) -> dict[str, float]:
+    """Returns the weights that a turn has, by their keys. A key such as ``training`` with another kind of value is none."""
+    if not is_blank(turn.get("weight")) and _worth(turn["weight"]) is None:
+        raise cells.wrong(f"weight in a turn of {column}", "0 or 1, or true or false", turn["weight"])
+    worths = {key: _worth(turn[key]) for key in WEIGHT_KEYS if key in turn}
+    return {key: 1 - worth if key == "masked" else worth for key, worth in worths.items() if worth is not None}
+
+
+def has_no_weight(cells: Cells, weights: Mapping[str, float]) -> bool:
+    """Whether the weights of an assistant's turn say that it is not to be learned."""
+    if any(weight > 0 and weight != 1 for weight in weights.values()):
+        cells.note("read with a weight of 1 for a turn, since only 0 and 1 are told apart")
+    return any(weight <= 0 for weight in weights.values())
+
+
+def preference_of(cells: Cells) -> float:
+    """Returns the probability that the first answer is the better one."""
+    value = cells.get("preference")
+    if is_blank(value):
+        return 1.0
+    if (number := _number(value)) is None or not 0 <= number <= 1:
+        raise cells.wrong("preference", "a number from 0 to 1", value)
+    return number
+
+
+def _worth(value: Any) -> float | None:
+    return VERDICT_WORDS.get(str(value).strip().lower(), _number(value))
+
+
+def _number(value: Any) -> float | None:
+    if isinstance(value, str) and re.fullmatch(r"\s*-?[0-9]*[.,]?[0-9]+([eE][-+]?[0-9]+)?\s*", value):
+        return float(value.replace(",", "."))  # these numbers are small, so a comma cannot separate thousands
+    return float(value) if type(value) in (int, float) and abs(value) < 1e300 else None

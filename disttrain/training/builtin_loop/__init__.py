@@ -1,0 +1,1 @@
+"""The loop of ``disttrain train``."""

@@ -1,0 +1,161 @@
+"""The forward and backward passes of a worker's step, and what happens if one does not fit into memory.
+
+No pass has more samples than with equal shares: a larger share takes more passes. A pass that runs out of memory is made again in
+smaller pieces, and so are all later ones. The gradient stays the same, to rounding.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from disttrain.core.log import logger
+from disttrain.driver.attachment import Attachment
+from disttrain.strategies.roles import rounds_of
+from disttrain.tasks.data import Dataset
+from disttrain.tasks.objectives.base import Objective
+
+Weigh = Callable[[Tensor], float]
+"""Returns the number of things over which the loss of some samples is the mean, given their indices."""
+Loss = Callable[[nn.Module, Tensor, Tensor], Tensor]
+
+
+class Pass(NamedTuple):
+    indices: Tensor
+    divisor: float
+    """The step's loss is the sum of the passes' losses, each divided by this."""
+
+
+def weigher(objective: Objective, dataset: Dataset) -> Weigh:
+    """Reads the samples only if the objective counts something else than them."""
+    if type(objective).weight is Objective.weight:
+        return len
+    return lambda indices: objective.weight(dataset.batch(indices)[1])
+
+
+def passes_of(indices: Tensor, size: int, weigh: Weigh | None = None, least: int = 1) -> list[Pass]:
+    """Cuts a worker's samples into passes of at most ``size``, unless some would then have fewer than ``least``.
+
+    With ``weigh``, the step's loss is that of all samples in one pass. Without it, passes count equally.
+    """
+    if not len(indices):
+        return []
+    parts = indices.tensor_split(max(1, min(-(-len(indices) // size), len(indices) // least)))
+    if weigh is None or len(parts) == 1:
+        return [Pass(part, len(parts)) for part in parts]
+    return [Pass(parts[number], divisor) for number, divisor in _divisors([weigh(part) for part in parts])]
+
+
+def _divisors(weights: Sequence[float]) -> list[tuple[int, float]]:
+    """Returns the numbers of the parts that count, with their divisors. The mean of nothing would be NaN."""
+    total = sum(weights)
+    return [(number, total / weight) for number, weight in enumerate(weights) if weight] or [(0, 1.0)]
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    on_the_host = isinstance(error, RuntimeError) and "DefaultCPUAllocator" in str(error)
+    return on_the_host or isinstance(error, torch.OutOfMemoryError | MemoryError)
+
+
+def gradient_marks(parameters: Sequence[Tensor]) -> list[tuple[int, int] | None]:
+    """Returns something for each parameter that changes when backward adds to its gradient."""
+    return [None if (g := p.grad) is None else (0 if g.is_sparse else g.data_ptr(), g._version) for p in parameters]
+
+
+class PassSize:
+    """The most samples that this worker's memory takes in a pass; 0 as long as nothing has failed."""
+
+    def __init__(self) -> None:
+        self.most = 0
+
+    def shrink(self, error: BaseException, samples: int, worker: int) -> bool:
+        """Halves it if ``error`` is a lack of memory for so many ``samples``. Returns whether it is worth trying again."""
+        if not is_out_of_memory(error) or samples < 2:
+            return False
+        self.most = (samples + 1) // 2
+        logger.warning(f"worker {worker} has no memory for {samples} samples at once: it takes {self.most} at most from now on")
+        return True
+
+    def cut(self, batch: Tensor) -> Sequence[Tensor]:
+        return batch.tensor_split(-(-len(batch) // self.most)) if 0 < self.most < len(batch) else (batch,)
+
+
+class Backward:
+    """Adds the gradients of passes to the module's.
+
+    Backward may fail after some parameters have got their gradient, which DDP may have sent already. Then the gradients of the
+    others are computed aside, and handed to them at once. So every worker still takes part in each exchange exactly once.
+    """
+
+    def __init__(
+        self,
+        attached: Attachment,
+        loss: Loss,
+        weight: Callable[[Tensor], float],
+        size: PassSize,
+        scaled: Callable[[Tensor], Tensor] = lambda loss: loss,
+    ) -> None:
+        self._scaled = scaled
+        self._attached, self._loss, self._weight, self._size = attached, loss, weight, size
+        self._world = attached.strategy.world
+        self._may_repeat = not rounds_of(attached.strategy).sharded  # shards are gathered in every pass
+        self._parameters = [p for p in attached.module.parameters() if p.requires_grad and self._may_repeat]
+
+    def __call__(self, inputs: Tensor, targets: Tensor, divisor: float, is_last: bool) -> Tensor:
+        """Returns the pass's part of the step's loss. Only the last backward of a step exchanges gradients."""
+        if 0 < self._size.most < len(inputs):
+            pieces = list(self._pieces(inputs, targets, divisor))
+            losses = [self(*piece, is_last and piece is pieces[-1]) for piece in pieces]
+            return torch.stack(losses).sum()
+        before = gradient_marks(self._parameters)
+        try:
+            with nullcontext() if is_last else self._attached.accumulating():
+                return self._backward(inputs, targets, divisor)
+        except (RuntimeError, MemoryError) as error:
+            if not (self._may_repeat and self._size.shrink(error, len(inputs), self._world.rank)):
+                raise
+        # Only here are the activations free, which the error's traceback has held.
+        marks = zip(self._parameters, before, gradient_marks(self._parameters), strict=True)
+        missing = [parameter for parameter, old, new in marks if old == new]
+        if len(missing) == len(self._parameters):
+            return self(inputs, targets, divisor, is_last)
+        return self._complete(missing, inputs, targets, divisor)
+
+    def _backward(self, inputs: Tensor, targets: Tensor, divisor: float) -> Tensor:
+        with self._world.traffic.during("compute", "forward"):
+            loss = self._loss(self._attached.model, inputs, targets) / divisor
+        with self._world.traffic.during("compute", "backward"):
+            self._scaled(loss).backward()  # type: ignore[no-untyped-call]
+        return loss.detach()
+
+    def _pieces(self, inputs: Tensor, targets: Tensor, divisor: float) -> Iterator[tuple[Tensor, Tensor, float]]:
+        pieces = list(zip(self._size.cut(inputs), self._size.cut(targets), strict=True))
+        for number, own in _divisors([self._weight(piece[1]) for piece in pieces]):
+            yield *pieces[number], divisor * own
+
+    def _complete(self, missing: Sequence[Tensor], inputs: Tensor, targets: Tensor, divisor: float) -> Tensor:
+        sums: dict[Tensor, Tensor] = {}
+        total = torch.zeros((), device=inputs.device)
+        pieces = list(self._pieces(inputs, targets, divisor))
+        while pieces:
+            piece = pieces.pop(0)
+            try:
+                total += self._add_aside(sums, missing, *piece)
+            except (RuntimeError, MemoryError) as error:
+                if not self._size.shrink(error, len(piece[0]), self._world.rank):
+                    raise
+                pieces[:0] = self._pieces(*piece)
+        torch.autograd.backward(list(sums), list(sums.values()))
+        return total
+
+    def _add_aside(
+        self, sums: dict[Tensor, Tensor], missing: Sequence[Tensor], inputs: Tensor, targets: Tensor, divisor: float
+    ) -> Tensor:
+        loss = self._loss(self._attached.module, inputs, targets) / divisor
+        gradients = torch.autograd.grad(self._scaled(loss), missing, allow_unused=True) if missing else ()
+        for parameter, gradient in zip(missing, gradients, strict=True):
+            if gradient is not None:
+                sums[parameter] = sums[parameter].add_(gradient) if parameter in sums else gradient.clone()
+        return loss.detach()

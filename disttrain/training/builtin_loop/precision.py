@@ -1,0 +1,28 @@
+"""Settles the format in which disttrain's own loop computes on this worker, and says it."""
+
+import torch
+from torch import nn
+
+from disttrain.core.parameters import training_mode
+from disttrain.tasks.data.base import Dataset
+from disttrain.tasks.objectives.base import Objective
+from disttrain.training.config.precision import Precision
+
+
+def safe_precision(precision: Precision, module: nn.Module, objective: Objective, samples: Dataset) -> Precision:
+    """Tries float16 before it is chosen. Models that were trained in bfloat16 may have values beyond its 65,504."""
+    if precision.name != "fp16" or not precision.reason:
+        return precision
+    device = next(module.parameters()).device
+    batch = [each.to(device) for each in samples.batch(torch.arange(1, device="cpu"))]
+    with torch.no_grad(), training_mode(module, False), precision.autocast(device.type):
+        fits = bool(objective(module, *batch).isfinite())
+    return precision if fits else Precision("fp32", "this GPU has no bfloat16, and the model's values overflow in float16")
+
+
+def precision_line(precision: Precision, device: torch.device) -> str:
+    """Returns nothing for a CPU in float32, where there is nothing to choose."""
+    if device.type == "cpu" and precision.name == "fp32":
+        return ""
+    scaler = " with a GradScaler" * (precision.name == "fp16")
+    return f"{precision.name}{scaler}" + f", for {precision.reason}" * bool(precision.reason)

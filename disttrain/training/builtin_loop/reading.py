@@ -1,0 +1,87 @@
+"""Reads a worker's samples for disttrain's own loop."""
+
+from collections.abc import Sequence
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from disttrain.driver.balance.allocation import Row
+from disttrain.tasks.data import Dataset, Order
+from disttrain.tasks.data.base import Task
+from disttrain.tasks.objectives.base import Objective
+from disttrain.tasks.objectives.logits import units_in
+from disttrain.training.builtin_loop.passes import Pass, passes_of, weigher
+from disttrain.training.config.schema import TrainingConfig
+from disttrain.training.worker.session import Session
+
+
+class Reader:
+    """Reads this worker's samples for each pass of a step; for a GPU one pass ahead, while it computes."""
+
+    def __init__(self, session: Session, dataset: Dataset, order: Order, objective: Objective) -> None:
+        self._session, self._dataset, self._order = session, dataset, order
+        self._balancer = session.attached.balancer
+        self._weigh = weigher(objective, dataset)
+        self._targets: list[Tensor] = []
+        self._ahead: tuple[Tensor, tuple[Tensor, Tensor]] | None = None
+
+    def indices(self, steps_made: int, row: Row, worker: int | None = None) -> Tensor:
+        """Returns the samples of a worker, by default this one, in the step after so many."""
+        worker = self._session.world.rank if worker is None else worker
+        return row.indices(worker, partial(slot_of, self._session, self._order, steps_made))
+
+    def size_of(self, worker: int) -> float:
+        """Returns the number over which a worker's loss of the next step is the mean."""
+        return self._weigh(self.indices(self._session.step, self._balancer.row, worker))
+
+    def passes(self) -> list[Pass]:
+        """Returns the passes of the next step."""
+        row = self._balancer.row
+        return self._passes(self._session.step, row, weighs=not row.is_even)
+
+    def _passes(self, steps_made: int, row: Row, weighs: bool) -> list[Pass]:
+        size = row.slot // self._session.config.training.gradient_accumulation
+        return passes_of(self.indices(steps_made, row), size, self._weigh if weighs else None, self._balancer.rules.least)
+
+    def take(self, indices: Tensor) -> tuple[Tensor, Tensor]:
+        ahead, self._ahead = self._ahead, None  # it is in vain if steps were skipped, or shares have changed
+        batch = ahead[1] if ahead is not None and torch.equal(ahead[0], indices) else self._dataset.batch(indices)
+        self._targets.append(batch[1])
+        return to_device(self._session.device, batch)
+
+    def read_ahead(self, left: Sequence[Pass]) -> None:
+        """Reads the first of the passes ``left``, or of the next step, into memory from which a GPU copies without waiting."""
+        session = self._session
+        if session.device.type == "cuda":
+            following = (left or self._passes(session.step + 1, self._balancer.table.usual(session.step + 2), weighs=False))[0]
+            inputs, targets = self._dataset.batch(following.indices)
+            self._ahead = following.indices, (inputs.pin_memory(), targets.pin_memory())
+
+    def count_tokens(self, task: Task) -> int:
+        """Returns the number of tokens that were taken since the last call, without padding."""
+        tokens = sum(units_in(task, targets) for targets in self._targets)
+        self._targets.clear()
+        return tokens
+
+
+def slot_of(session: Session, order: Order, steps_made: int, worker: int) -> Tensor:
+    world = session.world
+    return slot_among(order, session.config.training, world.size, world.lacks_founders, steps_made, worker)
+
+
+def slot_among(
+    order: Order, training: TrainingConfig, founders: int, lacks_founders: bool, steps_made: int, worker: int
+) -> Tensor:
+    """A worker's equal share of a step. A newcomer takes a founder's place, and samples that this one would see after the end.
+
+    Once a founder is lost, workers move on to the next place in every step, so that its part of the data is still trained on.
+    """
+    later, place = divmod(worker, founders)
+    if lacks_founders:
+        place = (place + steps_made) % founders
+    return order.batch(steps_made + later * training.steps, training.batch_size, torch.tensor([place], device="cpu"))[0]
+
+
+def to_device(device: torch.device, batch: tuple[Tensor, Tensor]) -> tuple[Tensor, Tensor]:
+    return batch[0].to(device, non_blocking=True), batch[1].to(device, non_blocking=True)

@@ -1,0 +1,93 @@
+"""Divides the passes of disttrain's own loop among the processes of a sharded worker.
+
+Every process reads a pass's samples, and takes some of them. Each loss counts by its weight, so the gradient is that of one
+process with all samples, to rounding. FSDP needs every process in every pass: one without a sample repeats another's, which
+counts for nothing.
+"""
+
+from collections.abc import Iterable
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from disttrain.core.errors import UserError
+from disttrain.core.random import seed_model
+from disttrain.driver.attachment import Attachment
+from disttrain.driver.sharded.building import build_sharded
+from disttrain.tasks.data.base import Corpus, Task
+from disttrain.tasks.objectives.base import Objective
+from disttrain.training.builtin_loop.compute import AddPass, Batch, Compute, loss_of
+from disttrain.training.builtin_loop.passes import Loss, PassSize
+from disttrain.training.config import RunConfig
+from disttrain.training.config.precision import Precision
+from disttrain.worlds.site_group import ShardGroup
+
+
+class ShardedCompute(Compute):
+    """Serves one of the processes of a ``site``, over whose ``mesh`` the model is sharded."""
+
+    def __init__(self, device: torch.device, site: ShardGroup, mesh: Any) -> None:
+        super().__init__(device)
+        self._site, self._mesh = site, mesh
+
+    def check(self, corpus: Corpus) -> None:
+        if self._site.any(self._site.from_leader(lambda: corpus.fingerprint) != corpus.fingerprint):
+            raise UserError(
+                "the processes of a sharded worker have different data: give their hosts the same files and tokenizer"
+            )
+
+    def build(self, config: RunConfig, task: Task) -> nn.Module:
+        def build() -> nn.Module:
+            module = config.model.build_for(task, self.device)
+            config.freeze(module)
+            return module
+
+        seed_model(config.training.seed)
+        return build_sharded(build, self._mesh, self._site.group)
+
+    def passes(
+        self, attached: Attachment, objective: Objective, precision: Precision, size: PassSize, scaler: torch.amp.GradScaler
+    ) -> AddPass:
+        """Every pass ends with FSDP's reduction. Otherwise each process would keep the whole gradient between passes."""
+
+        def add_pass(inputs: Tensor, targets: Tensor, divisor: float, is_last: bool) -> Tensor:
+            with attached.world.traffic.during("compute", "forward and backward"):
+                batch, weight, total = self._own_rows(objective, inputs, targets)
+                loss = loss_of(objective, precision, self.device)(attached.module, *batch) * (weight / (total or 1) / divisor)
+                (loss * self._site.size).backward()  # type: ignore[no-untyped-call]  # FSDP takes the processes' mean
+                return self._site.sum(loss.detach())
+
+        return add_pass
+
+    def probed_loss(self, objective: Objective, precision: Precision) -> Loss:
+        def loss(model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
+            batch, weight, total = self._own_rows(objective, inputs, targets)
+            return loss_of(objective, precision, self.device)(model, *batch) * (self._site.size * weight / (total or 1))
+
+        return loss
+
+    def measure(
+        self, objective: Objective, module: nn.Module, precision: Precision, batches: Iterable[Batch]
+    ) -> dict[str, float]:
+        sums = [self._measure(objective, module, precision, batch) for batch in batches]
+        total = sum(weight for weight, _ in sums) or 1
+        return {name: sum(each[name] for _, each in sums) / total for name in sums[0][1]}
+
+    def _own_rows(self, objective: Objective, inputs: Tensor, targets: Tensor) -> tuple[Batch, float, float]:
+        """Returns this process's part of a batch, its weight, and that of all parts."""
+        parts = list(zip(inputs.tensor_split(self._site.size), targets.tensor_split(self._site.size), strict=True))
+        weights = [objective.weight(each) if len(each) else 0 for _, each in parts]
+        own = weights[self._site.rank]
+        return parts[self._site.rank if own else weights.index(max(weights))], own, sum(weights)  # the mean of nothing is NaN
+
+    def _measure(
+        self, objective: Objective, module: nn.Module, precision: Precision, batch: Batch
+    ) -> tuple[float, dict[str, float]]:
+        """Returns the batch's weight, and its measurements times that."""
+        rows, weight, total = self._own_rows(objective, *batch)
+        with precision.autocast(self.device.type):
+            measured = objective.evaluate(module, *rows)
+        own = [weight * float(each) if weight else 0.0 for each in measured.values()]
+        sums = self._site.sum(torch.tensor(own, dtype=torch.float64, device="cpu"))
+        return total, dict(zip(measured, sums.tolist(), strict=True))

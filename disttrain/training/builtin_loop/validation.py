@@ -1,0 +1,117 @@
+"""Validates the model that the strategy would export now, for disttrain's own loop."""
+
+from collections.abc import Iterable, Mapping, Sequence
+
+import torch
+from torch import Tensor
+
+from disttrain.driver.balance.allocation import divide
+from disttrain.recording.summary import figures_text
+from disttrain.tasks.data import Dataset
+from disttrain.tasks.objectives.base import Objective
+from disttrain.training.builtin_loop.reading import to_device
+from disttrain.training.worker.session import Session
+from disttrain.worlds.weighing import rank_ordered_mean
+
+
+def validate(session: Session, dataset: Dataset, objective: Objective) -> dict[str, float]:
+    """Returns the means of the objective's measurements, such as ``validation_loss``, over the first validation batches.
+
+    A worker's samples count by their number of tokens, or of whatever the loss is the mean over. If a site is lost with its
+    share, the others measure all samples themselves.
+    """
+    whole, members = _batches(session, len(dataset)), session.world.once(lambda world: world.members)
+    own = _own_shares(session, whole, members)
+    measured, row = _measure(session, dataset, objective, own or whole)
+    if session.config.training.own_data:
+        totals = of_all_sites(session, row, measured["loss"], sum(map(len, whole)))
+        session.scores = _metrics(measured, _sum_of(session.site_rows)) if totals.isfinite().all() else {}
+    elif _validates_alone(session):
+        totals = row[0]
+    elif session.world.elastic and session.strategy.lockstep:
+        rows = session.world.gather(row)[0]
+        lacks_a_share = own is not None and len(rows) != len(members)
+        totals = _measure(session, dataset, objective, whole)[1][0] if lacks_a_share else rank_ordered_mean(rows)
+    else:
+        totals = session.strategy.agree(row)[0]
+    metrics = _metrics(measured, totals)
+    if not session.config.training.own_data:
+        session.account.show_validation(metrics["validation_loss"])
+    return metrics
+
+
+def _metrics(names: Iterable[str], totals: Tensor) -> dict[str, float]:
+    means = (totals[:-1] / totals[-1]).tolist()
+    return {f"validation_{name}": mean for name, mean in zip(names, means, strict=True)}
+
+
+def _sum_of(rows: Mapping[int, Tensor]) -> Tensor:
+    return torch.stack([each for _, each in sorted(rows.items())]).sum(0)
+
+
+def _measure(session: Session, dataset: Dataset, objective: Objective, batches: list[Tensor]) -> tuple[dict[str, float], Tensor]:
+    """Returns the means, and a row ``[1, k]`` of their sums and the weight. Samples are divided into passes like a step's."""
+    training, shares = session.config.training, session.attached.balancer.table.usual(session.step)
+    size = min(-(-len(batches[0]) // training.gradient_accumulation), session.pass_size.most or training.batch_size)
+    if not shares.is_even or training.own_data:
+        size = min(size, shares.slot // training.gradient_accumulation)
+    weights = []
+
+    def read(indices: Tensor) -> tuple[Tensor, Tensor]:
+        batch = dataset.batch(indices)
+        weights.append(objective.weight(batch[1]))
+        return to_device(session.device, batch)
+
+    parts = (part for indices in batches for part in indices.split(size))
+    with session.evaluating() as module:
+        measured = session.compute.measure(objective, module, session.precision, map(read, parts))
+    return measured, sum(weights) * torch.tensor([[*measured.values(), 1.0]], dtype=torch.float64, device="cpu")
+
+
+def _validates_alone(session: Session) -> bool:
+    """Workers that train on while rounds are late do not meet before the end, and may have the anchors of different rounds."""
+    return session.attached.ticks is not None and not session.completed
+
+
+def _batches(session: Session, num_samples: int) -> list[Tensor]:
+    training = session.config.training
+    if training.own_data:
+        taken = min(num_samples, training.validation_batches * training.batch_size)
+        return list(torch.arange(taken, device="cpu").split(training.batch_size))
+    batch_size = min(training.batch_size, num_samples - num_samples % session.world.size) or num_samples
+    batches = min(training.validation_batches, num_samples // batch_size)
+    return list(torch.arange(batches * batch_size, device="cpu").split(batch_size))
+
+
+def _own_shares(session: Session, batches: list[Tensor], members: Sequence[int]) -> list[Tensor] | None:
+    """If all workers hold the same model and data, each takes its share of every batch, as in training, if that is possible."""
+    batch_size, shares = len(batches[0]), session.attached.balancer.table.usual(session.step)
+    divides = batch_size % len(members) == 0 if shares.is_even else batch_size >= len(members)
+    are_alike = (session.strategy.replicated or session.strategy.one_result) and not session.config.training.own_data
+    if _validates_alone(session) or not (divides and are_alike):
+        return None
+    sizes = divide(batch_size, [1 / shares.of(member) for member in members])
+    return [indices.split(sizes)[members.index(session.world.rank)] for indices in batches]
+
+
+def of_all_sites(session: Session, row: Tensor, loss: float, samples: int) -> Tensor:
+    """Tells every site's figure, and returns the sum of the rows ``[1, k]`` of those that are there and finite.
+
+    The search for the best weights needs sums that can be compared. Only there an absent site counts, with its last row, and a
+    new one begins it anew.
+    """
+    account, world = session.account, session.world
+    account.note_validation(loss, samples)
+    row = row / session.num_sharing_data
+    own = torch.cat([row, torch.tensor([[world.rank, loss, samples]], dtype=torch.float64, device="cpu")], dim=1)
+    everybody = world.gather(own)[0] if session.strategy.lockstep else own
+    for site, its_loss, its_samples in everybody[:, -3:].tolist():
+        account.figures[int(site)] = {"step": session.step, "loss": its_loss, "samples": int(its_samples)}
+    if not session.completed:
+        figures = {int(site): account.figures[int(site)] for site in everybody[:, -3].tolist()}
+        session.display.say(f"step {session.step}: validation loss {figures_text(figures, world.label)}")
+    heard = {int(each[-3]): each[:-3] for each in everybody if each.isfinite().all()}
+    if session.site_rows and heard.keys() - session.site_rows.keys():
+        session.forget_the_best()
+    session.site_rows |= heard
+    return _sum_of(heard) if heard else row[0]

@@ -1,0 +1,117 @@
+"""Decides when a run's workers save, and waits for the workers that save together."""
+
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+
+from disttrain.core.errors import UserError
+from disttrain.training.checkpoint.stopping import Stopping
+from disttrain.training.checkpoint.store import CheckpointError, CheckpointStore, Snapshot
+
+
+class Saving:
+    """Saves checkpoints during the run and at its end.
+
+    Training waits only while the state is copied into files. A thread brings them to the disk, waits for the other workers' parts
+    and completes the checkpoint. The next checkpoint, and the end of the run, wait for this thread.
+
+    Attributes:
+        not_until: no checkpoint is due up to this step, because other workers have theirs already.
+        last: the step that this worker saved last, or was restored from.
+    """
+
+    def __init__(
+        self,
+        store: CheckpointStore,
+        stopping: Stopping,
+        every: int,
+        timeout: float,
+        capture: Callable[[], Snapshot],
+        warn: Callable[[str], None],
+    ) -> None:
+        self._store, self._stopping, self._every, self._timeout = store, stopping, every, timeout
+        self._capture, self._warn = capture, warn
+        self._thread = ThreadPoolExecutor(1, "checkpoint")
+        self._under_way: Future[None] | None = None
+        self.not_until, self.last = 0, -1
+
+    def due(self, step: int) -> bool:
+        on_the_way = self._every > 0 and step % self._every == 0 and step > self.not_until
+        return on_the_way or step >= self._stopping.at
+
+    def save(self, step: int) -> None:
+        """Saves together with the other workers. A failure ends the run if it is the last checkpoint, else it is a warning."""
+        self.finish()
+        if step < self._stopping.at:
+            self._tell(self._begin(step))
+        elif fault := self._save_now(step):
+            raise RuntimeError(fault)
+
+    def leave(self, step: int) -> None:
+        """Saves after a loop that ended early, unless ``step`` is saved already. A failure is only a warning."""
+        self.finish()
+        if self.last == step and (self._stopping.lockstep or step >= self._stopping.at):
+            return
+        self._stopping.leave(step)
+        if fault := self._save_now(step):
+            self._warn(fault)
+
+    def settle(self) -> None:
+        """Runs between steps: reports a checkpoint that has failed since."""
+        if self._under_way is None or self._under_way.done():
+            self.finish()
+
+    def _begin(self, step: int) -> str:
+        """Copies the state and leaves the rest to the thread; returns what went wrong."""
+        stopping, self.last = self._stopping, step
+        meeting_place, patient = "stop" if stopping.apart else None, stopping.patience(self._timeout)
+        try:
+            self._under_way = self._thread.submit(self._store.begin(step, self._capture(), patient, meeting_place))
+        except (CheckpointError, UserError) as error:  # UserError: the optimizer now holds a value that cannot be saved
+            return self._described(error)
+        return ""
+
+    def _outcome(self) -> str:
+        """Waits for the thread; returns what went wrong."""
+        under_way, self._under_way = self._under_way, None
+        try:
+            if under_way is not None:
+                under_way.result()
+        except CheckpointError as error:
+            return self._described(error)
+        return ""
+
+    def _save_now(self, step: int) -> str:
+        """Saves and waits for the thread; returns what went wrong."""
+        stopping, fault = self._stopping, self._begin(step) or self._outcome()
+        if fault and self._others_stop and not stopping.interrupted:
+            stopping.interrupt(step)
+            return self._save_now(step)
+        return fault
+
+    def finish(self) -> None:
+        """Waits until the checkpoint that is under way is complete, or has failed."""
+        self._tell(self._outcome())
+
+    def _tell(self, fault: str) -> None:
+        if fault and not self._others_stop:  # otherwise all save together at once
+            self._warn(f"{fault}; training goes on")
+
+    @property
+    def _others_stop(self) -> bool:
+        """Whether the other workers are asked to stop, perhaps before they reach a step that this worker has saved."""
+        return not self._stopping.lockstep and self._stopping.asked()
+
+    def _described(self, error: Exception) -> str:
+        older = self._store.steps()
+        return f"{error}; {f'the one of step {older[0]} is whole' if older else 'there is no older one'}"
+
+    def wait_for_the_others(self, step: int) -> None:
+        """Waits until the last checkpoint is complete, or until the other workers are stopped before they reach it."""
+        while step not in self._store.steps() and not self._stopping.interrupted:
+            if self._stopping.asked():  # the others stop at other steps
+                self._stopping.interrupt(step)
+                self.save(step)
+            self.settle()
+            time.sleep(0.02)
+        self.finish()

@@ -1,0 +1,170 @@
+"""The checkpoint of a worker whose model is sharded. Each of its processes writes a part, and any number can read them.
+
+A part has the process's rows of the parameters and of the optimizer's state, and the strategy's state of the parameters that it
+keeps. A reader maps all parts, and touches only what it needs. torch's own distributed checkpoints would do that too, but their
+metadata are pickled.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from disttrain.core.errors import UserError
+from disttrain.core.frozen_base import before_loading, left_out, sha256_of_base, stands_for
+from disttrain.core.parameters import as_shard, in_dtypes_of, is_sharded, shard_of
+from disttrain.driver.sharded.base import Sharded
+from disttrain.recording.weights import BASE
+from disttrain.training.checkpoint.state import (
+    OTHER_MODEL,
+    OTHER_STRATEGY,
+    KeptObjects,
+    OptimizerState,
+    TrainingState,
+    copy_into,
+    generator_state,
+    parameters_and_buffers,
+    restore_generators,
+)
+from disttrain.training.checkpoint.store import CheckpointStore, Patience, Snapshot, part_file, read, write
+from disttrain.worlds.site_group import ShardGroup
+
+Part = dict[str, Any]
+
+
+class Parts:
+    """Writes and reads the part of one process of a ``site``."""
+
+    def __init__(self, attached: Sharded, site: ShardGroup) -> None:
+        self._attached, self._module, self._site = attached, attached.module, site
+        self._optimizer = OptimizerState(attached)
+
+    def write(self, paths: Sequence[Path]) -> None:
+        """Raises the first OSError of any process, in the leader."""
+        part, path, failure = self._capture(), paths[self._site.rank], []
+        try:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            write(path, part)
+        except OSError as error:
+            failure = [error.errno, error.strerror, error.filename]
+        for each in filter(None, self._site.collect(failure)):
+            raise OSError(*each)
+
+    def _capture(self) -> Part:
+        self._attached.reshard()
+        model, buffers = parameters_and_buffers(self._module)
+        base, state_dict = left_out(self._module), self._attached.keeper.state_dict()
+        return {
+            "model": {name: shard for name, shard in model.items() if name not in base},
+            BASE: sha256_of_base(self._module, base),
+            "optimizer": self._optimizer.capture(state_dict),
+            "sharded": {
+                number: [key for key in state if is_sharded(state[key])] for number, state in state_dict["state"].items()
+            },
+            "strategy": self._attached.pieces(),
+            "buffers": buffers,
+            "generators": generator_state(self._attached.strategy.x.device),
+        }
+
+    @torch.no_grad()
+    def read(self, paths: Sequence[Path], is_of_this_worker: bool) -> None:
+        parts, rank = [read(path, lazily=True) for path in paths], self._site.rank
+        self._attached.reshard()
+        self._read_model(parts)
+        self._read_optimizer(parts)
+        pieces, saved = self._attached.pieces(), {name: each for part in parts for name, each in part["strategy"].items()}
+        copy_into(pieces, {name: saved[name] for name in pieces if name in saved}, "strategy state", OTHER_STRATEGY)
+        _, buffers = parameters_and_buffers(self._module)
+        copy_into(buffers, in_dtypes_of(buffers, parts[rank % len(parts)]["buffers"]), "buffer", OTHER_MODEL)
+        if is_of_this_worker and rank < len(parts):
+            restore_generators(parts[rank]["generators"], self._attached.strategy.x.device)
+
+    def _read_model(self, parts: Sequence[Part]) -> None:
+        live, stored = dict(self._module.named_parameters()), parts[0]["model"].keys()
+        if different := (live.keys() - stands_for(self._module, stored, parts[0][BASE])) ^ stored:
+            raise UserError(f"the checkpoint is {OTHER_MODEL}: only one of the two has the parameter {min(different)}")
+        for name in stored:
+            saved = self._placed([part["model"][name] for part in parts], live[name], name)
+            before_loading(self._module, {name: saved})
+            shard_of(live[name]).copy_(shard_of(saved))
+
+    def _read_optimizer(self, parts: Sequence[Part]) -> None:
+        keeper, saved = self._attached.keeper, parts[0]["optimizer"]
+        self._optimizer.refuse_other(saved["kind"], saved["names"])
+        parameters, present = [p for group in keeper.param_groups for p in group["params"]], keeper.state_dict()["state"]
+        states: dict[int, dict[str, Any]] = {}
+        for number, state in saved["state_dict"]["state"].items():
+            states[number], likes = {}, present.pop(number, {})
+            for key, value in state.items():
+                if isinstance(value, Tensor):
+                    having = parts if key in parts[0]["sharded"][number] else parts[:1]
+                    like = likes.get(key, parameters[number] if key in parts[0]["sharded"][number] else value)
+                    value = self._placed([part["optimizer"]["state_dict"]["state"][number][key] for part in having], like, key)
+                states[number][key] = value
+        self._optimizer.restore(saved | {"state_dict": saved["state_dict"] | {"state": states}}, is_placed=True)
+
+    def _placed(self, shards: Sequence[Tensor], like: Tensor, name: str) -> Tensor:
+        """Returns a copy of the tensor whose rows are in the ``shards``, divided as ``like`` is."""
+        if not like.dim():
+            return shards[0].clone()
+        if (shape := [sum(map(len, shards)), *shards[0].shape[1:]]) != list(like.shape):
+            raise UserError(f"the checkpoint is {OTHER_MODEL}: {name} is {list(like.shape)} here, and {shape} in it")
+        own = shard_of(like)
+        first = self._site.rank * -(-len(like) // self._site.size) if is_sharded(like) else 0
+        rows = []
+        for shard in shards:
+            rows.append(shard[max(first, 0) : max(first + len(own), 0)])
+            first -= len(shard)
+        joined = torch.cat(rows).to(own.device)
+        return as_shard(joined, like) if is_sharded(like) else joined
+
+
+class ShardedState(TrainingState):
+    """The state of a sharded worker, in one of its processes. Its snapshots have only what is small, and name the parts."""
+
+    _attached: Sharded
+
+    def __init__(self, attached: Sharded, kept: KeptObjects, site: ShardGroup) -> None:
+        super().__init__(attached, attached.world.rank, kept)
+        self._parts = Parts(attached, site)
+        self._names = [part_file(self._worker, f"{process:05d}") for process in range(site.size)]
+
+    def capture(self, shared: dict[str, Any], own: dict[str, Any]) -> Snapshot:
+        self._attached.settle()
+        own = own | {
+            "worker": self._worker,
+            "parts": self._names,
+            "counts": asdict(self._attached.counts),
+            "kept": self._kept.capture(),
+            "driver": self._attached.own_state(),
+            "strategy": self._attached.small_state(),
+        }
+        return Snapshot(shared, own, lambda folder: self._parts.write([folder / name for name in self._names]))
+
+    def load(self, store: CheckpointStore, step: int, snapshot: Snapshot, adopts: bool) -> None:
+        own = snapshot.own
+        self._attached.settle()
+        # The small state comes first, for it says which pieces there are.
+        copy_into(self._attached.small_state(), own["strategy"], "strategy state", OTHER_STRATEGY)
+        self._parts.read([store.path(step) / name for name in own["parts"]], own["worker"] == self._worker)
+        if adopts:
+            self._strategy.adopt([self._strategy.local])
+        self._kept.restore(own["kept"], self._attached.optimizer)
+        self._attached.counts.restore(own["counts"])
+        self._attached.restore_own(own["driver"])
+
+
+class FollowersStore(CheckpointStore):
+    """Writes only this process's part of a checkpoint. Its leader does the rest."""
+
+    @property
+    def leads(self) -> bool:
+        return False
+
+    def begin(self, step: int, snapshot: Snapshot, patient: Patience, meeting_place: str | None = None) -> Callable[[], None]:
+        assert snapshot.write_parts is not None
+        snapshot.write_parts(self._partial(step, meeting_place))
+        return lambda: None

@@ -1,0 +1,338 @@
+"""Collects and restores the state of model, optimizer, strategy and random generators. ``Session`` adds the run's totals.
+
+Under a replicated strategy, the live parameters and the optimizer's state are equal on all workers and saved once. If optimizer
+state is divided among the workers, each saves its part. Under other strategies, each worker saves its own. Buffers and random
+generators always belong to one worker. A worker that the saved run did not have starts with another worker's buffers and fresh
+generators of its own. Of a frozen base, only the hash is saved.
+"""
+
+import copy
+import json
+import math
+import random
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import asdict
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from disttrain.core.errors import UserError
+from disttrain.core.frozen_base import before_loading, left_out, sha256_of_base, stands_for
+from disttrain.core.parameters import as_shard, first_difference, in_dtypes_of, is_sharded, shard_of
+from disttrain.driver.attachment import Attachment
+from disttrain.driver.elastic.schedulers import KeptSchedulers
+from disttrain.optim import MatrixOptimizer
+from disttrain.recording.weights import BASE
+from disttrain.training.checkpoint.store import CheckpointStore, Snapshot
+
+
+def generator_state(device: torch.device) -> dict[str, Any]:
+    _, keys, *numpy_rest = np.random.get_state(legacy=True)
+    version, internal, next_gauss = random.getstate()
+    return {
+        "cpu": torch.get_rng_state(),
+        "cuda": torch.cuda.get_rng_state(device) if device.type == "cuda" else None,
+        "numpy": (torch.from_numpy(np.asarray(keys, dtype=np.int64)), *map(float, numpy_rest)),
+        "python": (version, torch.tensor(internal, device="cpu"), next_gauss),  # numbers would be pickled one by one
+    }
+
+
+def restore_generators(state: dict[str, Any], device: torch.device) -> None:
+    torch.set_rng_state(state["cpu"])
+    if device.type == "cuda" and state["cuda"] is not None:
+        torch.cuda.set_rng_state(state["cuda"], device)
+    keys, position, has_gauss, gauss = state["numpy"]
+    np.random.set_state(("MT19937", keys.numpy().astype(np.uint32), int(position), int(has_gauss), gauss))
+    version, internal, next_gauss = state["python"]
+    random.setstate((version, tuple(internal.tolist()), next_gauss))
+
+
+Tensors = dict[str, Tensor]
+OTHER_MODEL, OTHER_STRATEGY = "of another model", "of a strategy with other settings, or of an older version of it"
+
+
+class KeptObjects:
+    """Objects with a ``state_dict``, by name. They may be added before a checkpoint is restored, or after."""
+
+    def __init__(self) -> None:
+        self._objects, self._saved, self._groups = dict[str, Any](), dict[str, Any](), list[tuple[Any, Any]]()
+        self.schedulers = KeptSchedulers(self._objects.values())
+
+    def add(self, objects: dict[str, Any]) -> None:
+        self._objects |= objects
+        self.capture()  # refuses what cannot be saved
+        self._give_back()
+
+    def capture(self) -> dict[str, Any]:
+        try:
+            return {name: plain(each.state_dict(), name) for name, each in self._objects.items()}
+        except (TypeError, AttributeError) as error:  # AttributeError: there is no state_dict
+            raise UserError(f"run.keep({', '.join(self._objects)}): a checkpoint cannot hold this: {error}") from None
+
+    def capture_schedules(self) -> dict[str, Any]:
+        """Returns the states that follow from the step alone, and so tell nothing of this worker's data."""
+        names = [name for name, each in self._objects.items() if isinstance(each, LRScheduler)]
+        timed = [name for name in names if not isinstance(self._objects[name], ReduceLROnPlateau)]
+        return {name: plain(self._objects[name].state_dict(), name) for name in timed}
+
+    def restore(self, saved: dict[str, Any], optimizer: Optimizer) -> None:
+        """Gives saved states back to their objects, now or when they are added. ``optimizer`` is restored already."""
+        self._saved = dict(saved)
+        self.schedulers.forget()
+        self._groups = [(group, copy.deepcopy({**group, "params": None})) for group in optimizer.param_groups]
+        self._give_back()
+
+    def _give_back(self) -> None:
+        for name in self._objects.keys() & self._saved.keys():
+            self._objects[name].load_state_dict(self._saved.pop(name))
+            for group, settings in self._groups:  # a scheduler that was built after the restore has changed the learning rate
+                group.update(settings | {"params": group["params"]})
+
+
+class TrainingState:
+    """The state of a worker whose process has all of it."""
+
+    def __init__(self, attached: Attachment, worker: int, kept: KeptObjects | None = None) -> None:
+        self._kept = kept or KeptObjects()
+        self._attached, self._module, self._strategy, self._worker = attached, attached.module, attached.strategy, worker
+        self.optimizer_state = OptimizerState(attached)
+        if extra := [name for name, value in self._module.state_dict(keep_vars=True).items() if not isinstance(value, Tensor)]:
+            raise UserError(f"the module keeps something other than tensors in {extra[0]}, which a checkpoint cannot hold")
+
+    def check_the_optimizer(self) -> None:
+        """Raises a UserError if no checkpoint could hold its state."""
+        self.optimizer_state.capture()
+
+    def capture(self, shared: dict[str, Any], own: dict[str, Any]) -> Snapshot:
+        """The present state, together with further entries of either kind. Its tensors are the live ones."""
+        self._attached.settle()
+        model, buffers = parameters_and_buffers(self._module)
+        base = left_out(self._module)
+        replica: dict[str, Any] = {
+            "model": {name: parameter for name, parameter in model.items() if name not in base},
+            "optimizer": self.optimizer_state.capture(),
+            "counts": asdict(self._attached.counts),
+        }
+        if base:
+            replica[BASE] = sha256_of_base(self._module, base)
+        shared = shared | {"strategy": self._strategy.shared}
+        own = own | {
+            "dealt_out": self.optimizer_state.split_off(replica["optimizer"]) if self._strategy.replicated else {},
+            "worker": self._worker,
+            "buffers": buffers,
+            "kept": self._kept.capture(),
+            "driver": self._attached.own_state(),
+            "strategy": self._strategy.local,
+            "generators": generator_state(self._strategy.x.device),
+        }
+        return Snapshot(shared | replica, own) if self._strategy.replicated else Snapshot(shared, own | replica)
+
+    def load(self, store: CheckpointStore, step: int, snapshot: Snapshot, adopts: bool) -> None:
+        """Restores the snapshot of a checkpoint, with whatever it needs from the other files there."""
+        dealt_anew = self._strategy.replicated and self.optimizer_state.has_other_owners(snapshot.shared["optimizer"])
+        self.restore(snapshot, store.load_everybody(step) if adopts or dealt_anew else (), adopts)
+
+    def restore(self, snapshot: Snapshot, everybody: Sequence[dict[str, Any]] = (), adopts: bool = False) -> None:
+        """Restores a snapshot, bitwise identically.
+
+        ``everybody`` is each worker's own state, needed if the number of workers has changed, or the settings of strategy or
+        optimizer. With ``adopts``, the strategy takes its share of all of it, in place of this worker's own.
+        """
+        strategy, own = self._strategy, snapshot.own
+        self._attached.make_room(own.get("driver", {}))
+        strategy.settle()
+        replica = snapshot.shared if strategy.replicated else own
+        base = stands_for(self._module, replica["model"], replica.get(BASE, ""))
+        before_loading(self._module, replica["model"])
+        model, buffers = parameters_and_buffers(self._module)
+        copy_into({name: p for name, p in model.items() if name not in base}, replica["model"], "parameter", OTHER_MODEL)
+        copy_into(strategy.shared, snapshot.shared["strategy"], "strategy state", OTHER_STRATEGY)
+        self.optimizer_state.restore(replica["optimizer"], [each["dealt_out"] for each in everybody or [own]])
+        self._kept.restore(own["kept"], self._attached.optimizer)
+        self._attached.counts.restore(replica["counts"])
+        copy_into(buffers, in_dtypes_of(buffers, own["buffers"]), "buffer", OTHER_MODEL)
+        if adopts:
+            strategy.adopt([each["strategy"] for each in everybody])
+        else:
+            copy_into(strategy.local, own["strategy"], "strategy state", OTHER_STRATEGY)
+        if own["worker"] == self._worker:  # otherwise the saved run did not have this worker
+            restore_generators(own["generators"], strategy.x.device)
+        self._attached.restore_own(own.get("driver", {}))
+
+
+def parameters_and_buffers(module: nn.Module) -> tuple[Tensors, Tensors]:
+    """All parameters (or this worker's shards), tied ones once, and the buffers that a ``state_dict`` would hold."""
+    persistent = module.state_dict(keep_vars=True).keys()
+    parameters = {name: shard_of(p) for name, p in module.named_parameters()}
+    return parameters, {name: b for name, b in module.named_buffers() if name in persistent}
+
+
+@torch.no_grad()
+def copy_into(live: Tensors, saved: Tensors, what: str, otherwise: str) -> None:
+    if found := first_difference(live, saved):
+        raise UserError("the checkpoint is {}: {} {} is {} here, and {} in it".format(otherwise, what, *found))
+    for name, tensor in live.items():
+        tensor.copy_(saved[name])
+
+
+class OptimizerState:
+    """Captures and restores an optimizer's state. Its groups' present settings count as the config's."""
+
+    def __init__(self, attached: Attachment) -> None:
+        self._optimizer, self._keeper, self._kind = attached.optimizer, attached.keeper, type(attached.keeper).__name__
+        self._module = attached.module
+        self._first_settings = self._settings()
+        self._names()  # refuses before training
+
+    def _names(self) -> list[list[str]]:
+        """The names of each group's parameters. A script may add groups, and parameters to the module."""
+        names = {id(p): name for name, p in self._module.named_parameters()}
+        if any(id(p) not in names for group in self._optimizer.param_groups for p in group["params"]):
+            raise UserError(
+                "the optimizer holds a parameter that is not the module's: a checkpoint could not name it; make it an attribute "
+                "of the module"
+            )
+        return [[names[id(p)] for p in group["params"]] for group in self._optimizer.param_groups]
+
+    @property
+    def _configured(self) -> list[dict[str, Any]]:
+        """The settings of each group at the start; none for a group that was added later."""
+        return self._first_settings + [{} for _ in self._optimizer.param_groups[len(self._first_settings) :]]
+
+    def capture(self, state_dict: dict[str, Any] | None = None) -> dict[str, Any]:
+        """Returns the state, of which the caller may have the ``state_dict``. Raises a UserError if no checkpoint can hold it."""
+        state_dict = self._plain(state_dict or self._keeper.state_dict())
+        settings = {"configured": self._configured, "settings": self._settings(), "owners": self.owners}
+        return {"kind": self._kind, "names": self._names(), "state_dict": state_dict} | settings
+
+    @property
+    def owners(self) -> list[list[int]]:
+        """For each parameter, the workers that keep parts of its state; none if every worker has all of it."""
+        owners = self._keeper.owners if isinstance(self._keeper, MatrixOptimizer) else {}
+        return [owners.get(parameter, []) for parameter in self._parameters]
+
+    def split_off(self, captured: dict[str, Any]) -> dict[int, Any]:
+        """Takes out of a captured state what no other worker has; returns it by the parameters' numbers."""
+        state = captured["state_dict"]["state"]
+        return {number: state.pop(number) for number, owners in enumerate(self.owners) if owners}
+
+    def has_other_owners(self, saved: dict[str, Any]) -> bool:
+        """Whether :meth:`restore` needs the parts that other workers have saved."""
+        return any(saved["owners"]) and saved["owners"] != self.owners
+
+    def restore(self, saved: dict[str, Any], split_off: Sequence[dict[int, Any]] = (), is_placed: bool = False) -> None:
+        """Restores the state, every tensor in the dtype in which it was saved. Refuses that of another optimizer.
+
+        ``split_off`` has the results of :meth:`split_off`: this worker's own, or all of them if matrices have other owners now.
+        Unless the state ``is_placed`` already, that of a sharded parameter has this worker's shards.
+        """
+        self.refuse_other(saved["kind"], saved["names"])
+        keeper, parameters, state_dict = self._keeper, self._parameters, saved["state_dict"]
+        state = state_dict.get("state", {})
+        for number, part in [item for each in split_off for item in each.items()]:
+            state[number] = state.get(number, {}) | part
+        present = {} if is_placed or not any(map(is_sharded, parameters)) else keeper.state_dict()["state"]
+        for number, parameter in enumerate(parameters):
+            if is_sharded(parameter) and number in state and not is_placed:
+                like = dict.fromkeys(state[number], parameter) | present.get(number, {})
+                state[number] = {key: _shard(value, like[key]) for key, value in state[number].items()}
+        try:
+            keeper.load_state_dict(state_dict | {"param_groups": keeper.state_dict()["param_groups"]})
+        except Exception as error:  # the optimizer may be any class
+            raise UserError(f"the checkpoint does not fit the optimizer: {type(error).__name__}: {error}") from error
+        for number, parameter in enumerate(parameters):
+            if number in state:
+                keeper.state[parameter] = _as_saved(keeper.state[parameter], state[number])
+        groups = zip(self._optimizer.param_groups, self._configured, saved["configured"], saved["settings"], strict=True)
+        for number, (group, configured, before, last) in enumerate(groups):
+            # A value that the optimizer itself advanced (a counter, say) continues. One that the config has changed since wins.
+            unchanged = [key for key in last if _text(configured.get(key)) == _text(before.get(key))]
+            unchanged += [key for key in keeper.chosen_keys(number) if key in last] if isinstance(keeper, MatrixOptimizer) else []
+            group.update(copy.deepcopy(configured | {key: last[key] for key in unchanged}))
+
+    def refuse_other(self, kind: str, names: list[list[str]]) -> None:
+        if (kind, names) == (self._kind, self._names()):
+            return
+        there, here = ([len(group) for group in groups] for groups in (names, self._names()))
+        order = ", which come in another order" if (kind, there) == (self._kind, here) else ""
+        raise UserError(f"the checkpoint is of another optimizer: {kind} with groups of {there} parameters there, "
+                        f"{self._kind} with {here} here{order}")  # fmt: skip
+
+    @property
+    def _parameters(self) -> list[Tensor]:
+        return [parameter for group in self._keeper.param_groups for parameter in group["params"]]
+
+    def _settings(self) -> list[dict[str, Any]]:
+        """Each group's settings. Values that a checkpoint cannot hold, such as functions, are left to the config."""
+        settings: list[dict[str, Any]] = [{} for _ in self._optimizer.param_groups]
+        for own, group in zip(settings, self._optimizer.param_groups, strict=True):
+            for key in [key for key in group if key != "params"]:
+                with suppress(TypeError):
+                    own[key] = copy.deepcopy(plain(group[key], key))
+        return settings
+
+    def _plain(self, state_dict: dict[str, Any]) -> Any:
+        try:
+            return plain({key: value for key, value in state_dict.items() if key != "param_groups"})
+        except TypeError as error:
+            raise UserError(f"{self._kind} keeps {error}, which a checkpoint cannot hold: take another optimizer") from None
+
+
+def plain(value: Any, place: str = "") -> Any:
+    """A copy of nested containers, of the basic types that ``torch.load(weights_only=True)`` accepts; tensors are not copied.
+
+    Raises a TypeError for any other type, naming it and its place.
+    """
+    if value is None:
+        return None
+    for basic in (bool, int, float, str):
+        if isinstance(value, basic):
+            return basic(value)  # a number of numpy's, say
+    if is_sharded(value) or type(value) in (Tensor, nn.Parameter):
+        return shard_of(value)
+    if type(value) in (list, tuple):
+        return type(value)(plain(each, f"{place}/{number}") for number, each in enumerate(value))
+    if isinstance(value, dict) and not any(isinstance(key, Tensor) for key in value):
+        return {plain(key, place): plain(each, f"{place}/{key}".lstrip("/")) for key, each in value.items()}
+    raise TypeError(f"a {type(value).__name__} in {place}")
+
+
+def _text(setting: Any) -> str:
+    """Equal for equal settings, tensors included."""
+    return json.dumps(setting, default=lambda tensor: [tensor.tolist(), str(tensor.dtype)])
+
+
+def _shard(value: Any, like: Tensor) -> Any:
+    """A saved part of a sharded parameter's state. What has no dimensions, such as a step count, was never sharded."""
+    return as_shard(value, like) if isinstance(value, Tensor) and value.dim() and is_sharded(like) else value
+
+
+def _as_saved(held: Any, saved: Any) -> Any:
+    """The value that ``load_state_dict`` made of a saved one, in the saved dtype. It casts tensors to the parameter's dtype."""
+    if isinstance(held, Tensor) and isinstance(saved, Tensor):
+        return held if held.dtype == saved.dtype else saved.to(held.device)
+    if isinstance(held, dict) and isinstance(saved, dict):
+        return {key: _as_saved(each, saved.get(key)) for key, each in held.items()}
+    if isinstance(held, list | tuple) and isinstance(saved, list | tuple) and len(held) == len(saved):
+        return type(held)(map(_as_saved, held, saved))
+    return saved if isinstance(saved, str) else held  # torch treats a string as a list
+
+
+class Best:
+    """The best value so far of ``metric``, and its step. Lower is better, except for accuracies."""
+
+    def __init__(self, metric: str) -> None:
+        self.metric, self.found = metric, dict[str, Any]()
+
+    def beaten_by(self, value: Any, step: int) -> bool:
+        """Whether ``value`` is better than all before; it is remembered then."""
+        sign = -1 if "accuracy" in self.metric else 1
+        better = isinstance(value, int | float) and sign * value < sign * self.found.get("value", sign * math.inf)
+        if better:
+            self.found = {"value": value, "step": step}
+        return better

@@ -1,0 +1,356 @@
+"""Checkpoints that are either complete or absent.
+
+A checkpoint is written beside its final place and renamed when every file is on disk. Workers that share the folder coordinate
+through it, not over the network, so a strategy without communication can save too. Hosts with separate folders each hold a
+checkpoint of their own. Files are read by ``torch.load(weights_only=True)``, which runs no code from them.
+
+::
+
+    step_00000100/  shared.pt         state that is equal on all workers
+                    rank00000.pt …    each worker's own state
+                    part00000-00000.pt …    under training.sharding, the shards of a worker's processes (`shards.py`)
+                    manifest.json     the version, the files' sizes and SHA-256, and its own digest
+
+The checkpoint of an earlier release is upgraded in memory while it is read. Its files stay as they are.
+
+Training waits only for :func:`write`, which copies the live tensors into the page cache. If it went on meanwhile, weights,
+buffers and error feedback in the file could be of different steps. :func:`seal`, which takes longer, can run in a thread. If the
+kernel has no room for unwritten pages (``vm.dirty_ratio``), :func:`write` is as slow as the disk.
+"""
+
+import hashlib
+import json
+import os
+import shutil
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from disttrain.core.disk import sha256_of_file, sync_folder
+from disttrain.core.forwarding import legacy
+from disttrain.core.versions import CHECKPOINT, Fresh, Stored
+from disttrain.recording.run_folder import step_folder, write_atomically
+
+PIECE_BYTES = 2**25
+"""The memory that a checkpoint needs, whatever the state's size."""
+
+
+class CheckpointError(RuntimeError):
+    """A checkpoint could not be written, or is damaged. The message names the file."""
+
+
+def write(path: Path, content: dict[str, Any]) -> None:
+    """Copies ``content`` into a file, laid out as by ``torch.save``. An OSError names the file.
+
+    ``torch.save`` alone would copy every GPU tensor to the host as a whole, and the largest may be a quarter of the state. It
+    therefore only lays out the file here, and the tensors' bytes follow in pieces.
+    """
+    try:
+        with path.open("wb") as file, torch.serialization.skip_data():
+            torch.save(content, file)
+        with path.open("r+b") as file:
+            records = torch._C.PyTorchFileReader(file)  # not by its name: a leader that gives up removes the folder
+            for number, storage in enumerate(_storages(content)):
+                file.seek(records.get_record_offset(f"data/{number}"))  # type: ignore[attr-defined]
+                for piece in _pieces(storage):
+                    file.write(piece)
+    except (OSError, RuntimeError) as error:
+        reason = error if isinstance(error, OSError) else error.__context__  # torch hides a full disk behind an error of its own
+        if not isinstance(reason, OSError):
+            raise
+        raise OSError(reason.errno, reason.strerror, str(path)) from None
+
+
+def _storages(content: Any) -> list[torch.UntypedStorage]:
+    """Returns the memory behind all tensors, each once, in the order in which ``torch.save`` numbers it."""
+    if isinstance(content, Tensor):
+        return [content.untyped_storage()]
+    inner = content.values() if isinstance(content, dict) else content if isinstance(content, list | tuple) else ()
+    return list({storage._cdata: storage for each in inner for storage in _storages(each)}.values())
+
+
+def _pieces(storage: torch.UntypedStorage) -> Iterator[memoryview]:
+    """Yields the bytes of a storage. Those on a GPU pass through one pinned buffer."""
+    whole = torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage)  # type: ignore[call-overload]
+    on_host = storage.device.type == "cpu"
+    buffer = whole if on_host else torch.empty(min(PIECE_BYTES, len(whole)), dtype=torch.uint8, pin_memory=True, device="cpu")
+    for piece in whole.split(PIECE_BYTES):
+        yield (piece if on_host else buffer[: len(piece)].copy_(piece)).numpy().data
+
+
+def seal(path: Path) -> dict[str, Any]:
+    """Waits until a file is on the disk; returns its size and SHA-256."""
+    with path.open("rb") as file:
+        os.fsync(file.fileno())
+    return _entry(path)
+
+
+def read(path: Path, lazily: bool = False) -> dict[str, Any]:
+    """Returns what :func:`write` has written; with ``lazily``, tensors are read when they are used."""
+    try:
+        return torch.load(path, map_location="cpu", weights_only=True, mmap=lazily)
+    except Exception as error:  # torch has many for a file that is not its own
+        raise CheckpointError(f"{path} is unreadable: {error}") from None
+
+
+def _entry(path: Path) -> dict[str, Any]:
+    return {"bytes": path.stat().st_size, "sha256": sha256_of_file(path)}
+
+
+def verify(path: Path, expected: dict[str, Any]) -> None:
+    """Raises a CheckpointError, naming the file, unless its size and SHA-256 are the expected ones."""
+    try:
+        found = _entry(path)
+    except OSError as error:
+        raise CheckpointError(f"{path} is unreadable: {error.strerror}") from None
+    if found["bytes"] != expected["bytes"]:
+        raise CheckpointError(f"{path} is damaged: {found['bytes']} bytes instead of {expected['bytes']}")
+    if found != expected:
+        raise CheckpointError(f"{path} is damaged: its SHA-256 is not the manifest's")
+
+
+Patience = Callable[[float], bool]
+"""Tells whether to keep waiting, given the seconds waited so far."""
+
+MANIFEST, SHARED = "manifest.json", "shared.pt"
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """The state that all workers share, and this worker's own: tensors and plain values, in dicts, lists and tuples.
+
+    A worker of several processes names their files in ``own["parts"]``, and ``write_parts`` writes these into a folder.
+    """
+
+    shared: dict[str, Any]
+    own: dict[str, Any]
+    write_parts: Callable[[Path], None] | None = None
+
+
+def members_of(shared: dict[str, Any]) -> list[int]:
+    return list(shared.get("members", range(shared["workers"])))
+
+
+def rank_file(rank: int) -> str:
+    return f"rank{rank:05d}.pt"
+
+
+def part_file(rank: int, process: str) -> str:
+    return f"part{rank:05d}-{process}.pt"
+
+
+class CheckpointStore:
+    """The checkpoints of a run, as one worker sees them.
+
+    Args:
+        members: returns the workers that share the folder. The first is the leader: it writes the shared state and the manifest.
+            A worker that is lost meanwhile has no part in a checkpoint.
+        token: equal on all workers and different in every start of the run, so that files left by a crashed start are not used.
+    """
+
+    def __init__(self, directory: Path, rank: int, members: Callable[[], Sequence[int]], token: str, keep: int = 2) -> None:
+        self.directory, self.rank, self.members, self.token, self.keep = directory, rank, members, token, keep
+
+    @property
+    def leads(self) -> bool:
+        return self.rank == self.members()[0]
+
+    # --- writing -----------------------------------------------------------------------------------------------------
+
+    def save(self, step: int, snapshot: Snapshot, patient: Patience) -> None:
+        """Saves at once: :meth:`begin` and the rest. On the leader, it returns when the checkpoint has its final name."""
+        self.begin(step, snapshot, patient)()
+
+    def begin(self, step: int, snapshot: Snapshot, patient: Patience, meeting_place: str | None = None) -> Callable[[], None]:
+        """Copies this worker's part into files; returns the rest of the work, which a thread may do while training goes on.
+
+        The snapshot's tensors may change as soon as this method returns. ``patient`` tells the leader whether to keep waiting for
+        the other members' parts. Members at different steps save together under a common ``meeting_place``. Raises a
+        CheckpointError if a file cannot be written, here or in the rest; older checkpoints stay intact.
+        """
+        partial, members = self._partial(step, meeting_place), self.members()
+        names = [rank_file(self.rank), *snapshot.own.get("parts", ())]
+
+        def rest() -> None:
+            with self._giving_up(partial, step):
+                write_atomically(_note(partial, self.rank), json.dumps({name: seal(partial / name) for name in names}))
+                if members[0] == self.rank:
+                    self._complete(partial, step, members, patient)
+
+        with self._giving_up(partial, step):
+            if snapshot.write_parts is not None:  # first, for the worker's other processes write theirs whatever fails here
+                snapshot.write_parts(partial)
+            partial.mkdir(parents=True, exist_ok=True)
+            write(partial / rank_file(self.rank), snapshot.own)
+            if self.leads:
+                write(partial / SHARED, snapshot.shared)
+        return rest
+
+    def _partial(self, step: int, meeting_place: str | None) -> Path:
+        return self.directory / f"{meeting_place or step_folder(step)}.partial-{self.token}"
+
+    def forget_leftovers(self) -> None:
+        """Removes the files of a save that crashed. The leader calls it before any worker saves."""
+        for path in self.directory.glob("*.partial-*"):
+            shutil.rmtree(path, ignore_errors=True)
+
+    def _complete(self, partial: Path, step: int, members: Sequence[int], patient: Patience) -> None:
+        files = {SHARED: seal(partial / SHARED)}
+        for rank in members:
+            if self._arrives(partial, rank, patient):
+                files |= json.loads(_note(partial, rank).read_text())
+                _note(partial, rank).unlink()
+            elif rank in self.members():
+                raise OSError(0, f"worker {rank} has not written its part", str(partial / rank_file(rank)))
+        manifest = CHECKPOINT.stamp | {"files": files}
+        write_atomically(partial / MANIFEST, json.dumps(manifest | {"sha256": _digest(manifest)}, indent=1))
+        sync_folder(partial)
+        if step in self.steps():  # the run resumed from before this step, whose checkpoint was damaged, or was repeated
+            self._remove(step)
+        partial.rename(self.path(step))
+        sync_folder(self.directory)
+        for old in self.steps()[self.keep :]:
+            self._remove(old)
+        for stray in self.directory.glob("step_*.partial-*"):  # the parts of workers that came too late
+            if stray.name < step_folder(step):
+                shutil.rmtree(stray, ignore_errors=True)
+
+    def _remove(self, step: int) -> None:
+        """Removes a checkpoint if it can. Its name goes first, so that half of it is never taken for a whole one."""
+        with suppress(OSError):
+            shutil.rmtree(self.path(step).rename(self.directory / f"{step}.partial-{self.token}"))
+
+    def _arrives(self, partial: Path, rank: int, patient: Patience) -> bool:
+        """Waits until a member's part is on disk. Returns False if it cannot be expected any more."""
+        started = time.monotonic()
+        while not _note(partial, rank).exists():
+            failed = _note(partial, rank).with_suffix(".failed").exists()
+            if failed or rank not in self.members() or not patient(time.monotonic() - started):
+                return False
+            time.sleep(0.005)
+        return True
+
+    @contextmanager
+    def _giving_up(self, partial: Path, step: int) -> Iterator[None]:
+        """Context that removes this worker's part if it cannot be written."""
+        try:
+            yield
+        except OSError as error:
+            if self.leads:
+                shutil.rmtree(partial, ignore_errors=True)
+            else:
+                for own in (partial / rank_file(self.rank), *partial.glob(part_file(self.rank, "*"))):
+                    own.unlink(missing_ok=True)  # on a full disk, the next file needs this space
+                with suppress(OSError):  # the leader stops waiting when its patience ends
+                    _note(partial, self.rank).with_suffix(".failed").touch()
+            raise CheckpointError(f"checkpoint of step {step} not saved: {error.strerror or error} ({error.filename})") from None
+
+    # --- reading -----------------------------------------------------------------------------------------------------
+
+    def steps(self) -> list[int]:
+        """The steps of all checkpoints that look complete, the newest first."""
+        names = [path.name.removeprefix("step_") for path in self.directory.glob("step_*")]
+        return sorted((int(name) for name in names if name.isdecimal()), reverse=True)
+
+    def fault(self, step: int) -> str | None:
+        """The fault of a checkpoint, naming the file; None if it verifies. That of a later release raises a UserError.
+
+        Every worker checks the files that it loads. The leader also checks the files that nobody loads.
+        """
+        try:
+            manifest = Manifest.read(self.path(step))
+            mine = {SHARED, manifest.own_file(self.rank)}
+            if self.leads:
+                mine |= manifest.files.keys() - {rank_file(member) for member in self.members()}
+            for name in sorted(mine):
+                verify(manifest.path(name), manifest.files[name])
+        except CheckpointError as error:
+            return str(error)
+        return None
+
+    def load(self, step: int, fresh: Callable[[], Snapshot] | None = None) -> Snapshot:
+        """Reads a verified checkpoint. A worker that the saved run did not have gets the first worker's own state.
+
+        ``fresh`` captures the run that is going to be restored. Only the checkpoint of an earlier release needs it.
+        """
+        manifest = Manifest.read(self.path(step))
+        parts = {"shared": manifest.content(SHARED), "own": manifest.content(manifest.own_file(self.rank))}
+        return Snapshot(**manifest.upgraded(parts, None if fresh is None else lambda: vars(fresh())))
+
+    def shared(self, step: int) -> dict[str, Any]:
+        manifest = Manifest.read(self.path(step))
+        return manifest.upgraded({"shared": manifest.content(SHARED)})["shared"]
+
+    def load_everybody(self, step: int) -> list[dict[str, Any]]:
+        """Each worker's own state, in the order of the workers. Tensors are read when used."""
+        manifest = Manifest.read(self.path(step))
+        shared = manifest.content(SHARED, lazily=True)
+        everybody = []
+        for rank in members_of(manifest.upgraded({"shared": shared})["shared"]):
+            name = rank_file(rank)
+            if name not in manifest.files:
+                raise CheckpointError(f"{manifest.path(name)} is not there: all workers' files must be in one folder")
+            verify(manifest.path(name), manifest.files[name])
+            everybody.append(manifest.upgraded({"shared": shared, "own": manifest.content(name, lazily=True)})["own"])
+        return everybody
+
+    def path(self, step: int) -> Path:
+        return self.directory / step_folder(step)
+
+
+@dataclass(frozen=True)
+class Manifest:
+    """The description of one checkpoint, of any release. ``files`` has the size and SHA-256 of each file, by its name."""
+
+    folder: Path
+    format: int
+    files: dict[str, Any]
+
+    @classmethod
+    def read(cls, folder: Path) -> "Manifest":
+        """Raises a CheckpointError if the manifest is damaged, and a UserError if it is of a version that cannot be read."""
+        path = folder / MANIFEST
+        damaged = CheckpointError(f"{path} is damaged: it is not the manifest of a checkpoint")
+        try:
+            stored = json.loads(path.read_bytes())
+        except OSError as error:
+            raise CheckpointError(f"{path} is unreadable: {error.strerror}") from None
+        except (ValueError, RecursionError):
+            raise damaged from None
+        if not isinstance(stored, dict) or type(stored.get("format")) is not int or stored["format"] < 1:
+            raise damaged
+        version = CHECKPOINT.version_of(stored, folder)
+        if version < 5:  # before it, files had other names, and manifests no digest
+            return legacy("format_1").manifest_of(folder, stored, damaged)
+        if stored.pop("sha256", None) != _digest(stored):
+            raise damaged
+        return cls(folder, version, stored["files"])
+
+    def path(self, file: str) -> Path:
+        return self.folder / file
+
+    def own_file(self, rank: int) -> str:
+        return rank_file(rank) if rank_file(rank) in self.files else min(name for name in self.files if name.startswith("rank"))
+
+    def content(self, file: str, lazily: bool = False) -> dict[str, Any]:
+        return read(self.path(file), lazily)
+
+    def upgraded(self, parts: Stored, fresh: Fresh = None) -> Stored:
+        """Returns the contents of ``shared``, and of ``own`` if it is among the parts, in today's layout."""
+        return CHECKPOINT.upgraded(parts | {"format": self.format}, self.folder, fresh)
+
+
+def _note(partial: Path, rank: int) -> Path:
+    """The file in which a worker says that its part is on disk."""
+    return partial / f"rank{rank:05d}.json"
+
+
+def _digest(manifest: Any) -> str:
+    """The digest of a manifest without its own digest. It is the same before writing and after reading the JSON."""
+    return hashlib.sha256(json.dumps(manifest).encode()).hexdigest()

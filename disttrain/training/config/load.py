@@ -1,0 +1,358 @@
+"""Makes a config from a file and the command line's overrides. All mistakes are reported together, each with its place.
+
+An override ``optimizer.lr=3e-4`` replaces the value at its key; its value is read by the rules of the file.
+"""
+
+import importlib
+import json
+import os
+import re
+import sys
+from codecs import BOM_UTF16_BE, BOM_UTF16_LE
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+from typing import Any, TypeVar
+
+from pydantic import BaseModel, ValidationError
+
+from disttrain.core.component import ComponentConfig, Config, classes_at
+from disttrain.core.forwarding import legacy
+from disttrain.core.versions import CONFIG
+from disttrain.recording.shares import read_shares
+from disttrain.training.config.errors import ConfigError, explain, respell
+from disttrain.training.config.schema import RunConfig
+from disttrain.training.config.yaml import (
+    ConfigProblem,
+    KeyPath,
+    Origin,
+    Reading,
+    difference,
+    dotted,
+    leaves,
+    read_yaml,
+    write_yaml,
+)
+
+Keys = tuple[str, ...]
+M = TypeVar("M", bound=Config)
+COMMAND_LINE = Origin("command line")
+DEFAULT = Origin("default")
+STAMP = "# written by disttrain {release}, format {format}\n"
+STAMP_PATTERN = re.compile(r"(?:#.*\n)*?# written by disttrain (?P<release>\S+), format (?P<format>[0-9]{1,9})\n")
+UNSTAMPED = {"imports", "federated", "checkpoint", "recording", "run", "launch"}
+"""Before 0.2.0 a stored config had no stamp. It has all of these sections, which people do not write."""
+
+
+@dataclass
+class Settings:
+    """The settings as they were written, not validated yet."""
+
+    tree: dict[str, Any] = field(default_factory=dict)
+    """Plain values, as in JSON."""
+    origins: dict[KeyPath, Origin] = field(default_factory=dict)
+    problems: list[ConfigProblem] = field(default_factory=list)
+    notices: list[str] = field(default_factory=list)
+    components: set[KeyPath] = field(default_factory=set)
+    """The sections in which ``name`` chooses a class."""
+    stamp: dict[str, Any] = field(default_factory=dict)
+    """The version of a config that a run has stored; empty if somebody wrote it."""
+
+    def origin(self, path: KeyPath) -> Origin:
+        """Where the value at ``path`` was written, or the nearest section around it."""
+        around = (path[:length] for length in range(len(path), -1, -1))
+        return next((self.origins[each] for each in around if each in self.origins), DEFAULT)
+
+    def get(self, path: KeyPath) -> Any:
+        node: Any = self.tree
+        for key in path:
+            node = node.get(key) if isinstance(node, dict) else None
+        return node
+
+    def complain(self, path: KeyPath, message: str, origin: Origin | None = None) -> None:
+        """Note a mistake about the value at ``path``; its origin, unless given, is that of the value."""
+        self.problems.append(ConfigProblem(origin or self.origin(path), path, message))
+
+
+def read_file(path: str | os.PathLike[str], section: str = "") -> Settings:
+    """The settings in a YAML file, which may be those of one ``section``; whatever is wrong with it stands in ``problems``."""
+    file = Origin(os.fspath(path))
+    settings = Settings(origins={(): file})
+    try:
+        content = Path(path).read_bytes()
+        text = content.decode("utf-16" if content.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig")
+    except OSError as error:
+        settings.complain((), f"cannot be read: {(error.strerror or str(error)).lower()}")
+        return settings
+    except UnicodeDecodeError as error:
+        settings.complain((), f"not UTF-8 text, in line {error.object.count(10, 0, error.start) + 1}: save it as UTF-8")
+        return settings
+    reading = read_yaml(text, (section,) if section else (), lambda line: file._replace(line=line))
+    settings.origins, settings.problems = reading.origins | settings.origins, reading.problems
+    if section or isinstance(reading.value, dict):
+        settings.tree = {section: reading.value} if section else reading.value
+        settings.stamp = _stamp(text, settings.tree)
+    elif not reading.problems:
+        is_empty = reading.value is None
+        settings.complain((), "empty; write {} to take every default" if is_empty else "must hold keys and values")
+    return settings
+
+
+def _stamp(text: str, tree: Mapping[str, Any]) -> dict[str, Any]:
+    if found := STAMP_PATTERN.match(text):
+        return {"release": found["release"], "format": int(found["format"])}
+    return {"format": 2} if tree.keys() >= UNSTAMPED else {}
+
+
+def _upgrade(settings: Settings, path: str | os.PathLike[str]) -> None:
+    """Gives a stored config the values that mean today what it meant. Refuses that of a later release."""
+    if settings.stamp and settings.stamp["format"] != CONFIG.version:
+        own = {key: value for key, value in settings.tree.items() if key in CONFIG.stamp}  # mistakes, which are reported later
+        settings.tree = CONFIG.upgraded(settings.tree | settings.stamp, path) | own
+
+
+def apply_overrides(settings: Settings, overrides: Sequence[str]) -> None:
+    """Set every ``a.b=value`` in ``settings``.
+
+    An override of a component's name takes the new class's defaults: what the file says for the old class is dropped,
+    with a notice, unless both classes call it ``lasting``.
+    """
+    given: dict[Keys, Reading] = {}
+    for text in overrides:
+        key, equals, value = text.partition("=")
+        keys = tuple(key.split("."))
+        if not (equals and all(keys) and key.isprintable()):
+            settings.complain((text,), "not an override; write section.key=value", COMMAND_LINE)
+        elif same := [other for other in given if all(a == b for a, b in zip(keys, other, strict=False))]:  # or one in the other
+            settings.complain(keys, f"given twice, first as {dotted(same[0])}", COMMAND_LINE)
+        else:
+            given[keys] = read_yaml(value, keys, lambda line: COMMAND_LINE)
+            settings.problems += given[keys].problems
+    for keys, reading in given.items():
+        if keys[-1] == "name" and keys[:-1] in settings.components:
+            _drop_other_class(settings, keys[:-1], reading.value, given)
+    for keys, reading in given.items():
+        _set(settings, keys, reading)
+
+
+def _drop_other_class(settings: Settings, section: Keys, name: Any, given: Collection[Keys]) -> None:
+    """Empties a component's section if the file wrote it for another class than ``name``. A notice lists the lost settings."""
+    written = settings.get(section)
+    old = (written or {}).get("name")
+    if old in (None, name):  # None: its settings went with the component around it, or were for no class
+        return
+    lasting = _lasting(classes_at(section, settings.tree, RunConfig), name)
+    kept = {} if any((*section, key) in given for key in lasting) else {key: written[key] for key in lasting if key in written}
+    origins = {(*section, key): settings.origin((*section, key)) for key in kept}
+    if dropped := [key for key in written if (*section, key) not in given and key not in kept]:
+        settings.notices.append(
+            f"{dotted(section)}.name={name} replaces {old}, so its settings no longer apply: {', '.join(dropped)} "
+            f"({settings.origin(section)})"
+        )
+    written.clear()
+    _forget_origins_inside(settings, section)
+    written |= kept
+    settings.origins |= origins | {section: COMMAND_LINE}
+
+
+def _lasting(classes: Sequence[type], name: Any) -> list[str]:
+    """Returns the settings that stay if ``name`` replaces the one class among ``classes``."""
+    if len(classes) != 1 or not issubclass(old := classes[0], ComponentConfig) or not old.lasting:
+        return []
+    return [key for key in old.lasting if name in old.registry.names() and key in old.registry[name].lasting]
+
+
+def _set(settings: Settings, keys: Keys, reading: Reading) -> None:
+    section = settings.tree
+    for depth, key in enumerate(keys[:-1], start=1):
+        outer = keys[:depth]
+        if section.get(key) is None:
+            section[key] = {}
+            settings.origins[outer] = COMMAND_LINE
+        section = section[key]
+        if not isinstance(section, dict):
+            settings.complain(keys, f"{dotted(outer)} is not a section ({settings.origin(outer)})", COMMAND_LINE)
+            return
+    section[keys[-1]] = reading.value
+    _forget_origins_inside(settings, keys)
+    settings.origins |= reading.origins | {keys: COMMAND_LINE}
+
+
+def _forget_origins_inside(settings: Settings, section: Keys) -> None:
+    for path in [path for path in settings.origins if path[: len(section)] == section and path != section]:
+        del settings.origins[path]
+
+
+@dataclass(frozen=True)
+class LoadedConfig:
+    config: RunConfig
+    origins: Mapping[str, str]
+    """Each value's origin by its dotted key: "default", "command line", or file and line such as "quickstart.yaml:7"."""
+    notices: tuple[str, ...]
+    """Adjustments to tell the user about."""
+    path: Path
+
+    @cached_property
+    def _changed(self) -> dict[str, str]:
+        """The origin of each value that was written and is not its default."""
+        origins = {key: self.origins.get(key, str(DEFAULT)) for key, _, _ in difference(_tree(RunConfig()), _tree(self.config))}
+        return {key: origin for key, origin in origins.items() if origin != str(DEFAULT)}
+
+    def origin(self, section: str) -> str | None:
+        """Where a value in ``section`` that is not its default was written; None if all of them are defaults."""
+        return next((origin for key, origin in self._changed.items() if f"{key}.".startswith(f"{section}.")), None)
+
+    def print_notices(self) -> None:
+        """Prints what was adjusted, and which model is trained if the config names none, like that of a script with its own."""
+        for notice in self.notices:
+            print(f"note: {notice}", flush=True)
+        if all(origin == str(DEFAULT) for key, origin in self.origins.items() if key.startswith("model.")):
+            print(f"note: {self.path.name} names no model, so the default is trained: {self.config.model.name} on "
+                  f"{self.config.data.name}. If it belongs to a script with its own model, start that by python or torchrun",
+                  flush=True)  # fmt: skip
+
+
+def load_config(path: str | os.PathLike[str], overrides: Sequence[str] = ()) -> LoadedConfig:
+    """Reads a YAML file, applies ``overrides`` such as ``optimizer.lr=3e-4``, and validates the result.
+
+    A ConfigError has every mistake that was found. The working directory and the file's own are added to the end of ``sys.path``,
+    for the user's own modules.
+    """
+    settings = read_file(path)
+    _upgrade(settings, path)
+    imports = [each for each in overrides if each.startswith("imports=")]
+    apply_overrides(settings, imports)
+    _import_modules(settings, Path(path))
+    _name_components(settings)
+    apply_overrides(settings, [each for each in overrides if each not in imports])
+    _name_components(settings)
+    settings.tree.setdefault("run", {})
+    name = re.sub("[^A-Za-z0-9._-]+", "-", Path(path).stem).strip("-._")[:100]
+    _name(settings, ("run",), name or "run")
+    _read_recorded_shares(settings)
+    config = validate(settings, RunConfig)
+    if config.training.resume == "auto" and legacy("defaults").keep_old_defaults(settings, config):
+        config = validate(settings, type(config))
+    return LoadedConfig(config, _origins(settings, config), tuple(settings.notices), Path(path))
+
+
+def _read_recorded_shares(settings: Settings) -> None:
+    """Replaces a run's folder in ``training.shares`` by that run's shares and pace, so that no other host needs the folder."""
+    key = ("training", "shares")
+    given = settings.get(key)
+    if not isinstance(given, str) or given in ("auto", "equal"):
+        return
+    try:
+        recorded = read_shares(Path(os.path.expanduser(given)))
+    except ValueError as error:
+        settings.complain(key, f'must be "auto", "equal", a ratio such as [3, 1], or the folder of a run; {error}')
+        return
+    training = settings.tree["training"]
+    training["shares"] = recorded["shares"]
+    if training.get("pace", "auto") == "auto" or settings.stamp:  # a stored config names every value, also unchosen ones
+        training["pace"] = recorded["pace"]
+        settings.origins["training", "pace"] = settings.origin(key)
+
+
+def show(loaded: LoadedConfig) -> str:
+    """The config as YAML, with the origin of each value as a comment; it loads again as the same config."""
+    return write_yaml(_tree(loaded.config), lambda path: loaded.origins[dotted(path)])
+
+
+def dump(config: RunConfig, exclude: Collection[str] = ()) -> str:
+    """The config as a run stores it: a line with its version, then every setting outside the sections in ``exclude``."""
+    sections = {key: value for key, value in _tree(config).items() if key not in exclude}
+    return STAMP.format_map(CONFIG.stamp) + write_yaml(sections)
+
+
+def with_defaults(tree: Mapping[str, Any], model: type[BaseModel] = RunConfig) -> dict[str, Any]:
+    """Adds to a stored config the keys that have been introduced since, at their defaults. Nothing is validated."""
+    filled = dict(tree)
+    for key, info in model.model_fields.items():
+        if key not in tree and not info.is_required():
+            default = info.get_default(call_default_factory=True)
+            filled[key] = model.model_construct(**{key: default}).model_dump(mode="json", include={key})[key]
+        elif isinstance(tree.get(key), dict) and len(classes := classes_at((key,), tree, model)) == 1:
+            filled[key] = with_defaults(tree[key], classes[0])
+    return filled
+
+
+def _tree(config: RunConfig) -> dict[str, Any]:
+    return config.model_dump(mode="json")
+
+
+def _import_modules(settings: Settings, file: Path) -> None:
+    """Imports the modules that the config names. A failure ends loading: without a module, other names look like mistakes."""
+    sys.path += [each for each in dict.fromkeys([os.getcwd(), str(file.absolute().parent)]) if each not in sys.path]
+    importlib.invalidate_caches()
+    names, known = settings.tree.get("imports"), len(settings.problems)
+    for index, name in enumerate(names if isinstance(names, list) else []):
+        try:
+            importlib.import_module(str(name))
+        except (Exception, SystemExit) as error:  # a user's module may do anything while it is imported
+            reason = " ".join(str(error).split())
+            settings.complain(("imports", index), f"{name} cannot be imported: {type(error).__name__}: {reason}")
+    if len(settings.problems) > known:
+        raise _error(settings)
+
+
+def _name_components(settings: Settings, path: KeyPath = ()) -> None:
+    """Give every component that was written without a name that of its field's default, with its settings, from ``path`` down.
+
+    A section of which all keys are commented out is an empty one.
+    """
+    section = settings.get(path)
+    if not isinstance(section, dict):
+        return
+    classes = classes_at(path, settings.tree, RunConfig)
+    if any(issubclass(each, ComponentConfig) for each in classes):
+        settings.components.add(path)
+    for key, info in classes[0].model_fields.items() if len(classes) == 1 else ():
+        inner = (*path, key)
+        if key in section and section[key] is None and isinstance(info.default, Config):
+            section[key] = {}
+        if isinstance(info.default, ComponentConfig):
+            _name(settings, inner, info.default.name, info.default.model_dump(mode="json", exclude_unset=True))
+        _name_components(settings, inner)
+
+
+def _name(settings: Settings, path: KeyPath, name: str, defaults: Mapping[str, Any] | None = None) -> None:
+    section = settings.get(path)
+    if isinstance(section, dict) and section.get("name") is None:
+        for key, value in {**(defaults or {}), "name": name}.items():
+            if section.get(key) is None:
+                section[key] = value
+                settings.origins[*path, key] = DEFAULT
+
+
+def validate(settings: Settings, model: type[M], context: Mapping[str, Any] | None = None) -> M:
+    """The settings as ``model``, or every mistake in them; what has a problem already is not reported a second time.
+
+    Names, keys and values of earlier releases are translated, with a notice each.
+    """
+    try:
+        config = model.model_validate_json(json.dumps(settings.tree), context=context)
+    except ValidationError as error:
+        if respell(error.errors(), settings.tree, model):
+            return validate(settings, model, context)
+        if older := legacy("settings").translate(settings, model):
+            return validate(settings, older, context)
+        known = {problem.path for problem in settings.problems}
+        for path, message in explain(error.errors(), settings.tree, model):
+            if path not in known and () not in known:  # (): the whole file cannot be read
+                settings.complain(path, message)
+    if settings.problems:
+        raise _error(settings)
+    return config
+
+
+def _error(settings: Settings) -> ConfigError:
+    """Every problem, in the order of the file's lines; the command line's last."""
+    in_order = sorted(settings.problems, key=lambda each: (each.origin == COMMAND_LINE, each.origin.line or 0))
+    return ConfigError(map(str, in_order))
+
+
+def _origins(settings: Settings, config: RunConfig) -> dict[str, str]:
+    origins = {path: settings.origins.get(path, DEFAULT) for path, _ in leaves(_tree(config))}
+    return {dotted(path): str(origin._replace(source=Path(origin.source).name)) for path, origin in origins.items()}

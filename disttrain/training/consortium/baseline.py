@@ -1,0 +1,35 @@
+"""Trains a site by itself, to show what it has gained by the others. Nothing of this leaves the site."""
+
+import math
+from functools import partial
+
+from disttrain.core.log import logger
+from disttrain.federated import FederatedConfig, Federation
+from disttrain.federated.algorithms.fedavg import FedAvg
+from disttrain.federated.rounds import SerialEngine
+from disttrain.tasks.data import Corpus
+from disttrain.training.config import RunConfig
+from disttrain.training.simulation.federated import local_lr
+from disttrain.training.simulation.own_data import OwnDataProblem
+
+LOCAL_SETTINGS = ("rounds", "local_steps", "batch_size", "lr", "momentum", "weight_decay", "clip_norm", "ordering")
+
+
+def train_alone(config: RunConfig, problem: OwnDataProblem, corpus: Corpus, rounds: int) -> float:
+    """Returns the lowest validation loss in so many rounds, since a site with few samples would stop early.
+
+    It has the run's first weights and local steps, and a server's optimizer if the run has one. Nothing is compressed.
+    """
+    together, every = config.federated, config.training.validate_every
+    assert together is not None
+    logger.info(f"the run is over; this site now trains alone for {rounds} rounds")
+    algorithm = together.algorithm if isinstance(together.algorithm, FedAvg) else FedAvg()
+    section = FederatedConfig(clients=1, cohort=1, algorithm=algorithm, **{key: getattr(together, key) for key in LOCAL_SETTINGS})
+    problem.corpora = {0: corpus}
+    engine, lr = SerialEngine(section.build(), problem), partial(local_lr, config)
+    alone, best = Federation(section, engine.clients, engine, problem.start, problem.sizes, config.training.seed, lr), math.inf
+    while alone.round < rounds:
+        alone.step()
+        if alone.round == rounds or (every and alone.round % every == 0):
+            best = min(best, problem.validate(alone.x, corpus)["loss"])
+    return best

@@ -1,0 +1,143 @@
+"""A site's place in the log: it beats, hears the owner's calls, and keeps the server's vectors up to date."""
+
+from contextlib import suppress
+
+import torch
+
+from disttrain.core.errors import UserError
+from disttrain.core.log import logger
+from disttrain.federated.link_compression import Downlink, compresses
+from disttrain.hub.protocol import rules
+from disttrain.hub.protocol.connection import Forgotten
+from disttrain.hub.protocol.heartbeats import send_heartbeats
+from disttrain.hub.protocol.messages import Record, SnapshotHead
+from disttrain.hub.protocol.pieces import Streams
+from disttrain.hub.protocol.run_state import RunState
+from disttrain.training.consortium.messages import Call, Offer, digest_of, download, folder_of
+
+
+class Follower:
+    """Follows a run for one worker, from the initial model ``x [d]`` on.
+
+    Attributes:
+        held: the vectors that sites hold after so many ``rounds``.
+        call: the newest one.
+        busy_since: when the site's present pass through the model began; None while it does not compute.
+        received_bytes: those of all payloads.
+    """
+
+    def __init__(self, run_state: RunState, worker: int, downlink: Downlink, x: torch.Tensor, offer: Offer) -> None:
+        self._run_state, self._connection, self._worker = run_state, run_state.connection, worker
+        self._downlink, self._offer, self._streams = downlink, offer, Streams(run_state.connection)
+        self.held = downlink.published(downlink.algorithm.init(x))
+        self.rounds = self.received_bytes = 0
+        self.call: Call | None = None
+        self.busy_since: float | None = None
+        self._ready_notice = -1
+        run_state.is_far_behind = lambda: self.call is None or self.call.round > run_state.newest.number + 2
+
+    def start(self) -> None:
+        number = self._connection.first_free("call/", 0)
+        if number:
+            self.call = Call.decode(self._connection.await_object(f"call/{number - 1}"))
+        self._connection.spawn(self._follow_calls, number)
+        self._connection.spawn(self._beat)
+
+    @property
+    def has_ended(self) -> bool:
+        return self._run_state.newest.stop_at is not None or self._run_state.is_over
+
+    def _follow_calls(self, number: int) -> None:
+        connection = self._connection
+        while True:
+            is_old = True
+            with suppress(Forgotten):
+                self.call = Call.decode(connection.await_object(f"call/{number}"))
+                connection.wake()
+                is_old = self.call.round < self._run_state.newest.number
+            number = max(number + 1, connection.first_free("call/", number + 1) - 1 if is_old else 0)
+
+    def _beat(self) -> None:
+        """Beats in a round that is open for long, unless the model hangs."""
+        while not self._run_state.is_over:
+            self._beat_in(self._run_state.newest.number + 1)
+
+    def _beat_in(self, round: int) -> None:
+        connection, run_state = self._connection, self._run_state
+
+        def content() -> bytes | None:
+            since = self.busy_since
+            return b"" if since is None or connection.clock.monotonic() - since < connection.patience.stuck else None
+
+        def is_closed() -> bool:
+            return run_state.is_over or run_state.newest.number >= round
+
+        send_heartbeats(connection, f"round/{round}/", self._worker, is_closed, content)
+
+    def be_a_member(self) -> None:
+        """Asks to be called, unless the newest record has this worker, or the next one will."""
+        newest = self._run_state.newest
+        if (end := self._run_state.ended.get(self._worker)) is not None and end.text != rules.LEFT:
+            raise UserError(f"this process is no longer the site in the run: {end.text}")
+        if self._worker not in newest.members and self._ready_notice < newest.notices:
+            if self._worker in newest.lost:
+                logger.info(f"round {newest.number}: the run has gone on without this site, which takes part again")
+            self._say_ready()
+
+    def _say_ready(self) -> None:
+        self._ready_notice = self._run_state.post("ready", self._worker, self._offer.encode().decode())
+
+    def catch_up(self) -> None:
+        """Applies the rounds that have closed. Whole vectors need only the newest one."""
+        while self.rounds < (newest := self._run_state.newest).number and not self.has_ended:
+            if newest.number == self._run_state.spec.start:  # the rounds so far are in another log
+                has_applied = False
+            elif self.rounds + 1 == newest.number or not compresses(self._downlink.compressor):
+                has_applied = self._apply(newest)
+            else:
+                has_applied = self.rounds + 1 >= newest.kept_from and self._apply(self._run_state.record(self.rounds + 1))
+            if not has_applied:
+                self.load_snapshot()
+
+    def _apply(self, record: Record) -> bool:
+        if record.mean is not None:
+            payload = self._download(folder_of(record.number, record.mean), self._downlink.payload_bytes(self.held))
+            if payload is None:
+                return False
+            self.held = self._downlink.applied(self.held, payload)
+        self.rounds = record.number
+        return True
+
+    def load_snapshot(self) -> None:
+        """Changes nothing if the run ends meanwhile."""
+        folder, x = f"snapshot/{self._run_state.post('load', self._worker)}/", self.held["x"]
+        clock, patience = self._connection.clock, self._connection.patience
+        tell_at = clock.monotonic() + patience.silence
+        while (data := self._connection.get(f"{folder}head", patience.beat)) is None:
+            if self.has_ended:
+                return
+            if clock.monotonic() > tell_at:
+                tell_at = clock.monotonic() + patience.stuck
+                logger.info("this site waits for the run's model, which the owner's process sends")
+        rounds = SnapshotHead.decode(data).after_round
+        if (payload := self._download(f"{folder}{rounds}/", len(self.held) * x.nbytes)) is not None:
+            self.held = dict(zip(self.held, payload.view(x.dtype).view(len(self.held), -1), strict=True))
+            self.rounds = rounds
+        self._say_ready()
+
+    def result(self) -> tuple[int, torch.Tensor] | None:
+        """Returns the number of rounds and the model of a run that has ended; None if its owner has written no last record."""
+        last = self._run_state.record(self._connection.first_free("record/", self._run_state.newest.number + 1) - 1)
+        if last.stop_at is None:
+            return None
+        x = self.held["x"]
+        if self.call is not None and self.call.is_last and self.call.held == digest_of(self.held):
+            return last.stop_at, x
+        if (payload := self._download(f"result/{last.stop_at}/", x.nbytes)) is None:
+            raise UserError("the run has ended, and the hub has no result for this model: ask the owner for it")
+        return last.stop_at, payload.view(x.dtype)
+
+    def _download(self, folder: str, size: int) -> torch.Tensor | None:
+        payload = download(self._streams, folder, size)
+        self.received_bytes += 0 if payload is None else size
+        return payload

@@ -1,0 +1,113 @@
+"""The objects that a federated run has beside those of ``hub/protocol/messages.py``. Only the owner writes them.
+
+::
+
+    model                 Model          what sites compare theirs with
+    call/K                Call           K = 0, 1, 2, ...: asks sites for their replies. A round may have several
+    round/R/mean/C-TAG/I  bytes          what ``Downlink`` makes of round R
+    snapshot/N/head       SnapshotHead   answers notice N, of a site that cannot replay the rounds that it has missed
+    snapshot/N/R/I        bytes          the vectors that sites hold after round R
+    result/R/I            bytes          the model after the last round, for sites that come too late for it
+
+Record R closes the federated round R − 1, counted from 0. One more record collects the last validations, and has ``stop_at``.
+"""
+
+import hashlib
+import math
+from typing import Self
+
+import torch
+from pydantic import Field, NonNegativeInt, PositiveInt, model_validator
+from torch import Tensor, nn
+
+from disttrain.core.frozen_base import left_out, sha256_of_base
+from disttrain.federated.work import Vectors
+from disttrain.hub.protocol import pieces
+from disttrain.hub.protocol.connection import Condition, never
+from disttrain.hub.protocol.messages import Mean, SiteName, WireMessage
+from disttrain.hub.protocol.pieces import Streams
+from disttrain.tasks.data.base import ClassificationTask, PairTask, Task, TokenTask
+
+LARGEST_SIZE = 2**22
+"""Bounds a vocabulary, a sequence or a sample that a site names."""
+
+
+class Offer(WireMessage):
+    """The text of a site's notice ``ready``: the task of its data, for which the owner builds the model."""
+
+    task: TokenTask | ClassificationTask
+    has_pairs: bool = False
+
+    @classmethod
+    def of(cls, task: Task) -> Self:
+        return cls(task=task, has_pairs=isinstance(task, PairTask))
+
+    @model_validator(mode="after")
+    def _is_bounded(self) -> Self:
+        shapes = [each if isinstance(each, tuple) else (each,) for each in vars(self.task).values()]
+        if not all(min(shape, default=1) > 0 and math.prod(shape) <= LARGEST_SIZE for shape in shapes):
+            raise ValueError(f"the data's sizes must be from 1 to {LARGEST_SIZE:,} in a federated run, got {self.task}")
+        return self
+
+    def as_task(self) -> Task:
+        return PairTask(**vars(self.task)) if self.has_pairs and isinstance(self.task, TokenTask) else self.task
+
+
+class Model(WireMessage):
+    offer: Offer
+    shapes: str
+    """A hash of the trained parameters' names and shapes."""
+    base: str
+    """A hash of the frozen, pretrained weights."""
+
+    @classmethod
+    def of(cls, module: nn.Module, task: Task) -> Self:
+        shapes = repr([(name, list(each.shape)) for name, each in module.named_parameters() if each.requires_grad])
+        base = sha256_of_base(module, left_out(module))
+        return cls(offer=Offer.of(task), shapes=hashlib.sha256(shapes.encode()).hexdigest(), base=base)
+
+
+class Call(WireMessage):
+    round: PositiveInt
+    """The number of the record that will close it."""
+    asked: tuple[NonNegativeInt, ...]
+    """Workers of the log."""
+    sites: tuple[SiteName, ...]
+    """A site's place here is its number as a client: first the founders by name, then the others as they came."""
+    counted: dict[int, int] = Field(default_factory=dict)
+    """The last round in which each client has counted."""
+    authors: dict[int, int] = Field(default_factory=dict)
+    """The worker that each of them was then, as far as that is known."""
+    held: str
+    """The digest of the vectors that sites must hold now."""
+    is_last: bool = False
+    """Whether it only asks for validations."""
+    lone_rounds: NonNegativeInt = 0
+    """In the last call, the rounds that one site has made alone."""
+
+    @property
+    def step(self) -> int:
+        """The federated rounds that are made once it has closed."""
+        return self.round - self.is_last
+
+
+def digest_of(vectors: Vectors) -> str:
+    digest = hashlib.sha256()
+    for name in sorted(vectors):
+        digest.update(vectors[name].contiguous().numpy().data)
+    return digest.hexdigest()[:32]
+
+
+def folder_of(round: int, mean: Mean) -> str:
+    return f"round/{round}/mean/{mean.by}-{mean.tag}/"
+
+
+def upload(streams: Streams, folder: str, payload: Tensor, head: bytes = b"", unless: Condition = never) -> bool:
+    """Stores a tensor in pieces, and returns whether all are up."""
+    return pieces.upload(streams, folder, payload.contiguous().view(torch.uint8).flatten().numpy().data, unless, head).wait()
+
+
+def download(streams: Streams, folder: str, size: int) -> Tensor | None:
+    """Returns uint8 ``[size]``; None if a piece has been deleted."""
+    data = pieces.download(streams, size, lambda number, _: streams.connection.get(f"{folder}{number}"))
+    return None if data is None else torch.frombuffer(data, dtype=torch.uint8)

@@ -1,0 +1,380 @@
+"""The owner of a federated run, who has no data: calls each round, makes the server's step, and writes the record."""
+
+import math
+import secrets
+import socket
+import statistics
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any, NoReturn
+
+import torch
+from torch import Tensor, nn
+
+from disttrain.core.errors import UserError, users_mistakes
+from disttrain.core.log import logger
+from disttrain.core.parameters import FlatParameters
+from disttrain.federated.divergence import cure
+from disttrain.federated.link_compression import compresses
+from disttrain.hub.protocol import disk_space, private_metrics, rules
+from disttrain.hub.protocol.announcements import Teller
+from disttrain.hub.protocol.cleanup import clean_up
+from disttrain.hub.protocol.connection import Connection
+from disttrain.hub.protocol.messages import Contribution, Mean, Record, Refusal, SnapshotHead
+from disttrain.hub.protocol.round_keys import Routes, Venue
+from disttrain.hub.protocol.run_state import RunState
+from disttrain.recording.run_folder import RunFolder, read_metrics
+from disttrain.tasks.data.base import ClassificationTask
+from disttrain.training.config import RunConfig
+from disttrain.training.consortium.continuation import standing
+from disttrain.training.consortium.kept_model import KeptModel
+from disttrain.training.consortium.messages import Call, Model, Offer, digest_of, folder_of, upload
+from disttrain.training.consortium.open_round import Calling, OpenRound, present
+from disttrain.training.consortium.replies import Answer, ReplyFormat
+from disttrain.training.consortium.run_writer import Books
+from disttrain.training.consortium.server import Server
+from disttrain.training.consortium.site_list import Roll
+from disttrain.training.consortium.states import States, Version
+from disttrain.training.simulation.in_process import Diverged
+from disttrain.training.simulation.own_data import first_model
+
+FEWEST_KEPT = 2
+"""The hub keeps the means of so many rounds. A site may still fetch the one before the newest."""
+CALLS_KEPT = 64
+NO_QUORUM = "in a round without a quorum of sound updates"
+
+
+class _Halted(Exception):
+    """The run was stopped on a full hub, so its open round cannot close."""
+
+
+class Owner:
+    """Begins the run, or continues it from its folder, in a log that `continuation.py` has found fit."""
+
+    def __init__(self, config: RunConfig, folder: RunFolder, run_state: RunState) -> None:
+        assert config.federated is not None
+        self._config, self._section, self._folder = config, config.federated, folder
+        self._run_state, self._connection = run_state, run_state.connection
+        self._routes, self._states = Routes(self._connection), States(folder.checkpoints)
+        self._teller, self._roll = Teller(run_state, None), Roll(run_state)
+        self._kept_model = KeptModel(folder.weights, self._module_at)
+        self._authors: dict[int, int] = {}  # the worker that each client was when it last counted
+        self._late: set[int] = set()  # the workers that have missed their last deadline
+        self._served: set[int] = set()  # the notices that have asked for a snapshot
+        run_state.is_far_behind = lambda: False
+
+    def run(self) -> bool:
+        """Returns whether all rounds were made. Raises ``Cancelled`` if the connection is given up."""
+        run_state = self._run_state
+        self._number = run_state.post("coordinates", text=socket.gethostname())
+        self._calls = self._connection.first_free("call/", 0)
+        record = run_state.newest
+        version = standing(self._states, run_state.spec, record)
+        if version is None and self._states.versions():
+            raise UserError("the hub has lost rounds while this command started: give it again")
+        facts = {} if version is None else self._states.facts(version)
+        if (offer := self._meet(facts)) is None:
+            logger.info("the run was stopped before its first round")
+            run_state.post("halt")
+            return False
+        self._set_up(offer, version)
+        self._connection.delete("snapshot/")  # an earlier process may have left some
+        try:
+            if version is not None and not self._calls:
+                self._roll.await_return(facts.get("present", self._roll.names))
+            while record.stop_at is None:
+                record = self._close_the_round_after(record)
+        except _Halted:
+            self._go_back_to(record)
+        finally:
+            self._books.display.close()
+            self._kept_model.write()
+        if not run_state.is_over:
+            run_state.post("done")
+        self._finish()
+        return record.finished
+
+    # --- before the first round --------------------------------------------------------------------------------------
+
+    def _meet(self, facts: Mapping[str, Any]) -> Offer | None:
+        """Waits for the founders, unless an earlier process has. Returns the task of most of them; None at a stop."""
+        connection, roll = self._connection, self._roll
+        if not facts:
+            return roll.meet(self._section.clients)
+        roll.names = facts.get("sites") or self._names_in_the_records()
+        if self._calls:  # the open round may have admitted further sites
+            roll.names = max(roll.names, list(Call.decode(connection.await_object(f"call/{self._calls - 1}")).sites), key=len)
+        if "offer" in facts:
+            return Offer.decode(facts["offer"].encode())
+        first_log = Connection(connection.store, connection.patience)  # version 0.2 has kept the task only there
+        return Model.decode(data).offer if (data := first_log.get("model")) else roll.meet(1)
+
+    def _names_in_the_records(self) -> list[str]:
+        lines = read_metrics(self._folder.rounds) if self._folder.rounds.is_file() else ()
+        if not (named := [line["names"] for line in lines if isinstance(line.get("names"), dict)]):
+            raise UserError(f"{self._folder.rounds} lacks the sites' names, and the run needs them: restore it")
+        return list(named[-1].values())
+
+    def _set_up(self, offer: Offer, version: Version | None) -> None:
+        self._offer, task = offer, offer.as_task()
+        self._units = task.units_per_sample
+        with users_mistakes():
+            self._module = first_model(self._config, task)
+            self._flat = FlatParameters(self._module, alignment=1)
+        self._connection.create("model", Model.of(self._module, task).encode())
+        self._server = server = Server(self._config, self._flat.x[0].clone())
+        self._format = ReplyFormat(self._section, server.x)
+        if version is None:
+            self._save(Version(0, self._number), self._roll.names, log="")
+        else:
+            vectors, facts = self._states.load(version)
+            with users_mistakes(f"the state in {self._states.folder} is not of this model: "):
+                server.load(vectors, facts)
+            self._authors = {int(client): worker for client, worker in facts.get("authors", {}).items()}
+            self._states.keep_only(version, version.round)
+            logger.info(f"continuing after round {server.round}")
+        if not self._folder.weights.exists():
+            self._kept_model.note(server.x.clone())
+            self._kept_model.write()
+        self._check_the_hubs_room()
+        unit = self._config.objective.unit("sample" if isinstance(task, ClassificationTask) else "token")
+        self._books = Books(self._config, self._folder, server.round, self._units, unit)
+        self._books.display.announce({
+            "sites": ", ".join(self._roll.names),
+            "model": f"{self._config.model.description}, {len(server.x):,} trainable parameters",
+            "algorithm": f"{self._section.algorithm.name}, with {self._section.mean} and a quorum of {self._section.quorum}",
+        })  # fmt: skip
+
+    def _check_the_hubs_room(self) -> None:
+        """A round's replies are deleted only once its mean is up, and so is the oldest of the kept means."""
+        server, cohort, rounds = self._server, self._section.cohort_size, self._section.rounds - self._server.round
+        if rounds <= 0 or self._roll.is_to_stop:
+            return
+        stored, means = partial(disk_space.stored_bytes, self._connection), min(self._kept_rounds + 1, rounds)
+        mean = stored(server.downlink.payload_bytes(server.held))
+        at_the_end = min(self._kept_rounds, rounds) * mean + stored(server.x.nbytes)
+
+        def need(reply_bytes: int) -> int:
+            return max(means * mean + cohort * stored(reply_bytes), at_the_end) + disk_space.log_bytes(rounds)
+
+        what = f"the replies of {cohort} sites and the means of {means} rounds"
+        smaller = "begin a run with a smaller federated.cohort, or compress by federated.up"
+        disk_space.check_fit(self._connection, need(self._format.least_bytes), need(self._format.most_bytes), what, smaller)
+
+    def _module_at(self, x: Tensor) -> nn.Module:
+        self._flat.x[0].copy_(x)
+        return self._module
+
+    # --- sites -------------------------------------------------------------------------------------------------------
+
+    def _draw(self, is_last: bool, workers: Sequence[int]) -> list[int]:
+        """Admits new sites, unless the server keeps a mean over a fixed number of clients' states."""
+        roll = self._roll
+        if not self._section.algorithm.client_vectors:
+            roll.admit(workers)
+        by_client = {roll.client_of(worker): worker for worker in workers if roll.name_of(worker) in roll.names}
+        return [by_client[client] for client in (by_client if is_last else self._server.cohort(list(by_client)))]
+
+    def _call(self, is_last: bool, asked: Sequence[int]) -> None:
+        server = self._server
+        call = Call(
+            round=server.round + 1,
+            asked=tuple(asked),
+            sites=tuple(self._roll.names),
+            counted=server.counted,
+            authors=self._authors,
+            held=digest_of(server.held),
+            is_last=is_last,
+            lone_rounds=server.lone_rounds * is_last,
+        )
+        while not self._connection.create(f"call/{self._calls}", call.encode()):  # a call that is made twice does no harm
+            self._calls += 1
+        if self._calls >= CALLS_KEPT:
+            self._connection.spawn(self._connection.forget, f"call/{self._calls - CALLS_KEPT}")
+        self._calls += 1
+
+    def _serve_snapshots(self) -> None:
+        """Uploads one for each worker whose last notice asks for it, and deletes those that have been loaded."""
+        notices = self._run_state.notices.since(0)
+        last = {each.worker: number for number, each in notices.items()}
+        wanted = {number for number in last.values() if notices[number].kind == "load"}
+        for number in wanted - self._served:
+            self._connection.spawn(self._upload_snapshot, number, self._server.round, torch.stack([*self._server.held.values()]))
+        for number in self._served - wanted:
+            self._connection.spawn(self._connection.delete, f"snapshot/{number}/")
+        self._served = wanted
+
+    def _upload_snapshot(self, notice: int, round: int, held: Tensor) -> None:
+        upload(self._routes.means, f"snapshot/{notice}/{round}/", held)
+        self._connection.create(f"snapshot/{notice}/head", SnapshotHead(after_round=round, size=held.nbytes).encode())
+
+    # --- a round -----------------------------------------------------------------------------------------------------
+
+    def _close_the_round_after(self, previous: Record) -> Record:
+        server = self._server
+        is_last = server.round >= self._section.rounds or self._roll.is_to_stop
+        round = OpenRound(self._run_state, Venue.of_round(previous.number + 1, self._routes), previous, self._calling(is_last))
+        arrived = round.run()
+        heads = {worker: head for worker, (head, _) in arrived.items()}
+        answers = {worker: self._format.decode(payload) for worker, (_, payload) in arrived.items()}
+        self._note_figures(heads, answers)
+        self._books.log(server.round, server.loss, server.totals, server.validation())
+        if is_last:
+            loss = statistics.median_low([each["loss"] for each in server.present_figures] or [server.loss])
+            if server.losses.is_far_too_high(loss):
+                self._end_as_diverged(loss)
+            self._publish_the_result()
+            ending = {"stop_at": server.round, "finished": server.round >= self._section.rounds}
+            return self._commit(previous, self._record(previous, round, heads, {}, None).model_copy(update=ending))
+        if disk_space.has_halted(self._run_state):
+            raise _Halted
+        reasons = self._step(answers, round.asked)
+        if server.losses.has_diverged:
+            self._end_as_diverged(server.loss)
+        return self._commit(previous, self._record(previous, round, heads, reasons, self._publish(round.venue)))
+
+    def _go_back_to(self, record: Record) -> None:
+        """Takes back the step of a round that has no record."""
+        version = standing(self._states, self._run_state.spec, record)
+        assert version is not None
+        self._server.load(*self._states.load(version))
+        logger.info(f"the run has {disk_space.HALTED}")
+
+    def _end_as_diverged(self, loss: float) -> NoReturn:
+        words = self._server.losses.words(loss, self._server.round)
+        self._run_state.post("halt", text=words)
+        raise Diverged(f"{words}. {cure(self._folder.weights)}")
+
+    def _calling(self, is_last: bool) -> Calling:
+        return Calling(
+            step=self._server.round + (not is_last),
+            quorum=0 if is_last else self._server.awaited,
+            seconds=getattr(self._section.waiting, "seconds", math.inf),
+            most_bytes=self._format.most_bytes,
+            draw=partial(self._draw, is_last),
+            call=partial(self._call, is_last),
+            on_notices=self._serve_snapshots,
+        )
+
+    def _note_figures(self, heads: Mapping[int, Contribution], answers: Mapping[int, Answer | None]) -> None:
+        for worker, head in heads.items():
+            figure, answer = head.progress.validation, answers[worker]
+            if answer and figure and 0 < figure.samples < 2**53 and figure.loss is not None and math.isfinite(figure.loss):
+                own = {"step": figure.step, "loss": figure.loss, "samples": figure.samples, "accuracy": answer.accuracy}
+                self._server.figures[self._roll.client_of(worker)] = own
+        if self._server.round == 0:
+            self._server.losses.first = max((each["loss"] for each in self._server.present_figures), default=None)
+
+    def _step(self, answers: Mapping[int, Answer | None], asked: Sequence[int]) -> dict[int, str]:
+        """Returns the workers whose replies do not count, with the reason."""
+        server, cohort = self._server, self._in_order(map(self._roll.client_of, asked))
+        by_client = {self._roll.client_of(worker): each for worker, each in answers.items()}
+        refused = server.take({client: by_client[client] for client in cohort if client in by_client}, cohort)
+        self._authors |= {client: worker for worker in answers if (client := self._roll.client_of(worker)) in server.used}
+        if server.sound is not None:
+            self._kept_model.note(server.sound)
+        self._books.note_round(server.round, list(server.used), dict(enumerate(self._roll.names)), asked=cohort)
+        return {w: refused.get(self._roll.client_of(w), NO_QUORUM) for w in answers if self._roll.client_of(w) not in server.used}
+
+    def _in_order(self, clients: Iterable[int]) -> list[int]:
+        """Orders them as a round without faults does. So the sum's last bits do not depend on which site has come back first."""
+        asked = dict.fromkeys(clients)
+        usual = [client for client in self._server.cohort(range(len(self._roll.names))) if client in asked]
+        return list(dict.fromkeys([*usual, *asked]))
+
+    def _publish(self, venue: Venue) -> Mean | None:
+        server = self._server
+        payload = server.change if compresses(self._section.down) else torch.stack([*server.held.values()])
+        if payload is None:
+            return None
+        mean = Mean(by=self._number, size=payload.nbytes, tag=secrets.token_hex(16))
+        if not upload(
+            self._routes.up, folder_of(venue.number, mean), payload, unless=partial(disk_space.has_halted, self._run_state)
+        ):
+            raise _Halted
+        return mean
+
+    def _publish_the_result(self) -> None:
+        """Waits for room on the hub only if the sites hold a compressed copy, and so lack the result."""
+        server, run_state, folder = self._server, self._run_state, f"result/{self._server.round}/"
+        self._kept_model.note(server.x)
+        self._kept_model.write()
+        with disk_space.watching(run_state) as is_stuck:
+
+            def is_in_vain() -> bool:
+                return disk_space.has_halted(run_state) or (is_stuck() and not compresses(self._section.down))
+
+            if upload(self._routes.up, folder, server.x, unless=is_in_vain):
+                return
+        self._connection.delete(folder)
+        logger.warning(f"the hub has no room for the result: give {self._folder.weights} to the sites that lack it")
+
+    def _absent(self, round: OpenRound) -> dict[int, str]:
+        """Returns whom later rounds do not ask. A deadline may be too short to tell a dead site from a slow one."""
+        twice = self._late & {*round.late}
+        self._late = (self._late - {*round.asked}) | ({*round.late} - twice)
+        return dict.fromkeys(twice, "it has missed two deadlines") | dict.fromkeys(round.silent, rules.SILENT)
+
+    def _record(
+        self, previous: Record, round: OpenRound, heads: Mapping[int, Contribution], reasons: Mapping[int, str], mean: Mean | None
+    ) -> Record:
+        server, notices, number = self._server, self._run_state.notices, round.venue.number
+        absent = {worker: reason for worker, reason in self._absent(round).items() if worker not in heads}
+        members = tuple(worker for worker in present(previous, notices) if worker not in absent)
+        return rules.record_after(
+            previous,
+            notices,
+            members,
+            absent,
+            number + 1 - self._kept_rounds,
+            author=None,
+            time=self._connection.clock.wall(),
+            contributions=tuple(heads[worker].model_copy(update={"order": None}) for worker in sorted(heads.keys() - reasons)),
+            mean=mean,
+            coordinator=self._number,
+            refused=tuple(Refusal(worker=worker, step=server.round, reason=reason) for worker, reason in sorted(reasons.items())),
+            tokens=server.totals.evaluations * self._units,
+            steps=self._section.rounds,
+        )
+
+    @property
+    def _kept_rounds(self) -> int:
+        """Whole vectors are never replayed. Compressed changes are, as long as they weigh less than a snapshot."""
+        server = self._server
+        if not compresses(self._section.down):
+            return FEWEST_KEPT
+        kept = rules.kept_rounds(len(server.held) * server.x.nbytes, server.downlink.payload_bytes(server.held), FEWEST_KEPT)
+        return kept * (rules.LOADING_FACTOR if self._served else 1)
+
+    def _save(self, version: Version, present: Sequence[str], log: str) -> None:
+        """Stores all that the run needs to go on without its hub. ``log`` is the one that has this round."""
+        vectors, facts = self._server.saved()
+        more = {"sites": self._roll.names, "present": present, "authors": self._authors, "offer": self._offer.encode().decode()}
+        self._states.save(version, vectors, facts | more | {"log": log})
+
+    def _commit(self, previous: Record, full: Record) -> Record:
+        """Stores the server's state, and then the record that makes it stand."""
+        connection, version = self._connection, Version(full.number, self._number)
+        self._save(version, [self._roll.name_of(worker) for worker in full.members], self._run_state.spec.place)
+        record = private_metrics.set_apart(connection, full)
+        if not connection.create(f"record/{record.number}", record.encode()) and self._run_state.record(record.number) != record:
+            raise UserError(f"another process of the owner has closed round {record.number}: let only one run")
+        self._run_state.note(record)
+        self._states.keep_only(version, record.number)
+        connection.spawn(clean_up, self._run_state, previous, record)
+        self._teller.tell_of_others(previous, full)
+        self._books.warn_if_few(record)
+        self._kept_model.write_if_due()
+        return record
+
+    def _finish(self) -> None:
+        server = self._server
+        self._kept_model.write_the_result(server.x)
+        more = {
+            "clients": len(self._roll.names),
+            "sites": dict(enumerate(self._roll.names)),
+            "site_validation": dict(sorted(server.figures.items())),
+            "validating_sites": len(server.present_figures),
+            "lone_rounds": server.lone_rounds,
+        }
+        self._books.finish(server.round, self._module, server.totals, more)

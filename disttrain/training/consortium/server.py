@@ -1,0 +1,152 @@
+"""The owner's mathematics: the simulator's Federation, with an engine that hands it the sites' replies."""
+
+import math
+import statistics
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from disttrain.federated.divergence import LossWatch
+from disttrain.federated.rounds import Block, BlockResult, Counts, ObedientFederation, joined, reduce
+from disttrain.federated.work import Clients, Vectors
+from disttrain.hub.protocol import guards
+from disttrain.hub.protocol.messages import Usual
+from disttrain.training.config import RunConfig
+from disttrain.training.consortium.replies import Answer
+from disttrain.training.simulation.federated import MOST_FAILURES, local_lr
+from disttrain.training.simulation.in_process import Diverged
+
+MALFORMED = "not in the run's format"
+GRADIENTS_LEEWAY = 1e6
+"""The weights' length says little about a gradient's, so the guards compare gradients only with each other."""
+
+
+class _Delivered:
+    """An engine whose clients have been computed at their sites."""
+
+    answers: Mapping[int, Answer]
+
+    def run(self, blocks: Sequence[Block]) -> list[BlockResult]:
+        rows = [joined([self.answers[client][:2] for client in block.clients.tolist()]) for block in blocks]
+        return [reduce(block, reply, {}, ledger) for block, (reply, ledger) in zip(blocks, rows, strict=True)]
+
+
+class Server(ObedientFederation):
+    """Holds nothing of any client's state.
+
+    Attributes:
+        counted: the last round in which each client has counted, from 1.
+        figures: each client's latest validation.
+        lone_rounds: the rounds that one client has made alone, although more were to take part.
+        sound: the model with which the last round began, unless that round's losses were too high.
+    """
+
+    def __init__(self, config: RunConfig, x: Tensor) -> None:
+        section = config.federated
+        assert section is not None
+        self._delivered = _Delivered()
+        sizes = torch.ones(section.clients, dtype=torch.int64)
+        super().__init__(section, section.algorithm, self._delivered, x, sizes, config.training.seed, partial(local_lr, config))
+        self.counted: dict[int, int] = {}
+        self.figures: dict[int, dict[str, Any]] = {}
+        self.lone_rounds = 0
+        self.losses = LossWatch()
+        self.sound: Tensor | None = None
+        self._usual: dict[int, Usual] = {}
+        self._failures = 0
+
+    def _first_states(self, clients: Clients, x: Tensor, folder: Path | None) -> dict[str, Tensor]:
+        return {}
+
+    @property
+    def awaited(self) -> int:
+        """The replies without which the next round does not close."""
+        if self.algorithm.meets_everybody and self.round == 0:
+            return self.config.clients
+        return max(self.config.quorum, self.config.mean.least_sites)
+
+    def cohort(self, there: Sequence[int]) -> list[int]:
+        """Draws as the simulator does if all are there. A cohort of all founders also has every later site."""
+        config, clients = self.config, torch.tensor(sorted(there), dtype=torch.int64)
+        if not there or (self.algorithm.meets_everybody and self.round == 0):
+            return sorted(there)
+        is_for_all = config.cohort_size == config.clients or self.algorithm.with_everybody(self.plan(self.round))
+        count = len(there) if is_for_all else min(config.cohort_size, len(there))
+        return config.participation.cohort(clients, torch.ones_like(clients), count, self._seed, self.round).tolist()
+
+    def take(self, answers: Mapping[int, Answer | None], asked: Sequence[int]) -> dict[int, str]:
+        """Makes a round of the clients' answers, in their order. Returns why some were refused; ``used`` has those that count."""
+        whole = {client: each for client, each in answers.items() if each and any(p.weights for p in each.reply.values())}
+        reasons = dict.fromkeys(answers.keys() - whole.keys(), MALFORMED) | self._judge(whole)
+        sound = [client for client in whole if client not in reasons]
+        self.used = sound if len(answers) >= self.awaited and len(sound) >= self.config.quorum else []
+        self.lost = [client for client in asked if client not in self.used]
+        self._delivered.answers, self.change = whole, None
+        before = self.x.clone()
+        self.step()
+        self.sound = before if self.losses.note(self._median_loss(whole)) else None
+        self.lone_rounds += len(self.used) == 1 < self.config.cohort_size
+        self.totals += Counts(clients_refused=len(reasons))
+        self.counted |= dict.fromkeys(self.used, self.round)
+        self._failures = 0 if self.used else self._failures + 1
+        if self._failures >= MOST_FAILURES or not self.x.isfinite().all():
+            raise Diverged(f"too few of the sites' updates are sound, up to round {self.round}: mend those sites and give the "
+                           "same command again, or begin a run with a smaller federated.lr")  # fmt: skip
+        return reasons
+
+    def _median_loss(self, answers: Mapping[int, Answer]) -> float:
+        """Takes the median, so that no single site can end the run by its figure."""
+        losses = [float(answers[client].ledger.loss_sums / answers[client].ledger.losses) for client in self.used]
+        return statistics.median_low([each for each in losses if math.isfinite(each)] or [math.nan])
+
+    def _judge(self, answers: Mapping[int, Answer]) -> dict[int, str]:
+        """Lets the guards judge each vector of the replies, with a history of its own."""
+        scale = guards.scale_of(float(self.x.norm()), len(self.x))
+        reasons: dict[int, str] = {}
+        for fragment, name in enumerate(self.algorithm.replied):
+            sent = {client: each.reply[name].values for client, each in answers.items() if each.reply[name].weights}
+            deltas = {client: guards.Delta(float(each.norm()), self.config.local_steps) for client, each in sent.items()}
+            guard = guards.Guard(fragment, scale, None, 1.0 if name == "delta" else GRADIENTS_LEEWAY)
+            is_alone = len({*deltas, *self.clients.tolist()}) == 1
+            refused, self._usual = guards.judge_lengths(guard, deltas, self._usual, is_alone)
+            reasons |= refused
+        return reasons
+
+    @property
+    def present_figures(self) -> list[dict[str, Any]]:
+        """The validations of the present model. An absent site's last one says nothing about it."""
+        return [each for _, each in sorted(self.figures.items()) if each["step"] == self.round]
+
+    def validation(self) -> dict[str, float]:
+        """Returns the means of the present figures by their samples."""
+        if not (figures := self.present_figures):
+            return {}
+        total = sum(each["samples"] for each in figures)
+        means = {name: sum(each["samples"] * each[name] for each in figures) / total for name in ("loss", "accuracy")}
+        return {f"validation_{name}": mean for name, mean in means.items() if math.isfinite(mean)}
+
+    def saved(self) -> tuple[Vectors, dict[str, Any]]:
+        vectors, _, counts = self.state()
+        return vectors, {
+            "counts": counts,
+            "loss": self.loss,
+            "counted": self.counted,
+            "figures": self.figures,
+            "usual": self._usual,
+            "lone_rounds": self.lone_rounds,
+            "losses": asdict(self.losses),
+        }
+
+    def load(self, vectors: Vectors, facts: Mapping[str, Any]) -> None:
+        self.restore(vectors, {}, facts["counts"])
+        self.loss = facts["loss"]
+        self.lone_rounds = facts.get("lone_rounds", 0)
+        self.losses = LossWatch(**facts.get("losses", {}))
+        self.counted = {int(client): each for client, each in facts["counted"].items()}
+        self.figures = {int(client): each for client, each in facts["figures"].items()}
+        self._usual = {int(fragment): Usual(*each) for fragment, each in facts["usual"].items()}

@@ -1,0 +1,154 @@
+"""The settings that the owner decides for all, and those that only a site decides.
+
+A site takes nothing from the owner's config but :data:`SHARED`. So the owner cannot choose where it writes, or what it logs to.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from disttrain.core.errors import UserError
+from disttrain.core.versions import CONFIG
+from disttrain.tasks.huggingface_files import is_name
+from disttrain.training.config import ConfigError, LoadedConfig, RunConfig, load_config
+from disttrain.training.config.load import STAMP
+from disttrain.training.config.yaml import Origin, dotted, leaves, read_yaml, write_yaml
+from disttrain.training.simulation.federated import UNUSED
+
+SHARED = (
+    "imports", "model", "data", "objective", "schedule", "federated", "launch.timeout", "recording.log_every", "run.name",
+    "training.seed", "training.trainable", "training.validate_every", "training.initial_weights",
+)  # fmt: skip
+OWNERS_OWN = ("data.paths", "data.folders", "data.validation", "federated.waiting", "federated.min_completion")
+"""Sites are not told these, so the owner may change them at a restart."""
+FIXED = ("federated", "objective", "schedule", "training.seed", "training.trainable", "model.lora.rank", "model.lora.alpha")
+"""A site cannot change these."""
+FILES: Mapping[str, tuple[str, ...]] = {
+    "data.paths": (), "data.folders": (), "data.validation": (), "data.tokenizer": ("bytes",),
+    "data.chat_template": ("own", "plain"), "model.path": (), "training.initial_weights": (),
+    "federated.participation.path": (), "federated.ordering.expert": (),
+}  # fmt: skip
+"""The settings that name files, each with its values that do not."""
+MAY_BE_PUBLISHED = ("model.path", "data.tokenizer")
+NOT_BETWEEN_SITES = {
+    **dict.fromkeys(
+        ("federated.dropout", "federated.latency", "federated.noise"), "it imitates faults, and sites have real ones"
+    ),
+    "federated.decentralized": "members would need open ports, and would see each other's models",
+    "federated.ray": "every site computes by itself",
+    "federated.ordering.expert": "sites do not have that model",
+    "partition": "every site has its own data",
+    "checkpoint": "the state is saved in every round",
+    "training.stop_after": "press Ctrl-C, or use `disttrain stop`",
+    **dict.fromkeys(("launch.emulated_step_time", "launch.emulated_sample_time"), "compute is real"),
+}
+CHOICES = {
+    "federated.participation.name": (
+        ("uniform", "cyclic"),
+        "cohorts are drawn from the sites that are there, whatever their data",
+    ),
+    "federated.waiting.name": (("all", "deadline"), "a round closes by its quorum and its deadline"),
+    "federated.engine": (("auto", "serial"), "every site computes by itself"),
+}
+
+
+def check(loaded: LoadedConfig) -> None:
+    """Raises a ConfigError for settings that a run between real sites would ignore."""
+    if loaded.config.federated is None:
+        raise ConfigError([f"{loaded.path}: no section federated; `disttrain init federated` writes an example"])
+    settings, usual = _settings(loaded.config), _settings(RunConfig.model_validate_json('{"federated": {}}'))
+    changed = [key for key, value in settings.items() if value != usual.get(key)]
+    ignored = {part: why for part, why in (UNUSED | NOT_BETWEEN_SITES).items() if any(_is_in(key, [part]) for key in changed)}
+    problems = [f"{part}: is not for a federated run between real sites: {why}" for part, why in ignored.items()]
+    for key, (allowed, why) in CHOICES.items():
+        if settings[key] not in allowed:
+            problems.append(f"{key}={settings[key]}: is only simulated, because {why}: take {' or '.join(allowed)}")
+    if problems:
+        raise ConfigError(problems)
+
+
+def for_sites(config: RunConfig) -> str:
+    """Returns the YAML that the owner publishes."""
+    return _yaml(_shared(config.model_dump(mode="json")))
+
+
+def differences(config: RunConfig, published: str) -> list[str]:
+    """Returns the settings in which a config is not the one that its run has published."""
+    here, there = _flat(_tree(for_sites(config))), _flat(_tree(published))
+    return [f"{key}: {there[key]} there, {here.get(key)} here" for key in there if there[key] != here.get(key)]
+
+
+def is_federated(published: str) -> bool:
+    return _tree(published).get("federated") is not None
+
+
+def at_a_site(published: str, overrides: Sequence[str]) -> RunConfig:
+    """Returns a site's config, or refuses a file that only the owner names. It imports the owner's modules, so ask first."""
+    named, tree = [each.partition("=")[0] for each in overrides], _shared(_tree(published))
+    if fixed := [key for key in named if _is_in(key, FIXED) or key == "training"]:
+        raise UserError(f"{fixed[0]} is the same at all sites, and the run's owner decides it: leave it out")
+    _refuse_files(_flat(tree), named)
+    with TemporaryDirectory() as place:
+        (path := Path(place, "run.yaml")).write_text(_yaml(tree), encoding="utf-8")
+        try:
+            loaded = load_config(path, overrides)
+        except ConfigError as error:
+            if "data.paths" not in named and "data.paths" in str(error):
+                raise UserError('name this site\'s data after the line, such as "data.paths=[ours.jsonl]"') from None
+            raise
+    _refuse_files(_settings(loaded.config), named)  # loading translates the keys of earlier releases
+    for source in getattr(loaded.config.model, "sources", []):  # a published adapter names its base
+        _refuse_files({"model.path": source.name}, named)
+    check(loaded)
+    return loaded.config
+
+
+def _refuse_files(settings: Mapping[str, Any], named: Sequence[str]) -> None:
+    for key in _reaching_out(settings):
+        if not _is_in(key, named):
+            raise UserError(f"the run's config has {key!a:.80} = {settings[key]!a:.200}, and a site uses no files that it has "
+                            "not named itself: give that setting after the line, with your own value")  # fmt: skip
+
+
+def _reaching_out(settings: Mapping[str, Any]) -> Iterator[str]:
+    """Yields the keys that name local files, or kernels that transformers would fetch."""
+    for key, value in settings.items():
+        is_published = key in MAY_BE_PUBLISHED and isinstance(value, str) and is_name(value)
+        is_kernel = key.startswith("model.config.") and "implementation" in key and "/" in str(value)
+        leaves_the_cache = key.endswith("revision") and (".." in str(value) or str(value).startswith("/"))
+        if is_kernel or leaves_the_cache or (key in FILES and value not in (None, *FILES[key]) and not is_published):
+            yield key
+
+
+def _shared(tree: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    kept = {}
+    for name, value in tree.items():
+        key = f"{prefix}{name}"
+        if not prefix and isinstance(value, dict):
+            if (inner := _shared(value, f"{key}.")) or key in SHARED:
+                kept[name] = inner
+        elif _is_in(key, SHARED) and key not in OWNERS_OWN:
+            kept[name] = value
+    return kept
+
+
+def _is_in(key: str, parts: Sequence[str]) -> bool:
+    return any(f"{key}.".startswith(f"{part}.") for part in parts)
+
+
+def _tree(text: str) -> dict[str, Any]:
+    tree = read_yaml(text, (), lambda _: Origin("the run's config")).value
+    return tree if isinstance(tree, dict) else {}
+
+
+def _yaml(tree: Mapping[str, Any]) -> str:
+    return STAMP.format_map(CONFIG.stamp) + write_yaml(tree)
+
+
+def _flat(tree: Mapping[str, Any]) -> dict[str, Any]:
+    return {dotted(path): value for path, value in leaves(tree)}
+
+
+def _settings(config: RunConfig) -> dict[str, Any]:
+    return _flat(config.model_dump(mode="json"))

@@ -1,0 +1,304 @@
+"""``disttrain.attach``: one call that gives a strategy to a training loop, whoever wrote it."""
+
+import atexit
+import json
+from collections.abc import Sequence
+from dataclasses import replace
+from importlib import import_module
+from typing import Any
+from weakref import ref
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from disttrain.core.component import Config
+from disttrain.core.errors import UserError, users_mistakes
+from disttrain.core.log import logger
+from disttrain.core.parameters import check_alike, exchange_device, sharded_parts
+from disttrain.driver.attachment import Attachment, followed
+from disttrain.driver.balance.settings import PaceSetting
+from disttrain.driver.optimizers.several import SeveralOptimizers, members_of
+from disttrain.federated import federated_algorithms
+from disttrain.optim import OptimizerConfig
+from disttrain.strategies import LocalConfig, OneByteConfig, StrategyConfig
+from disttrain.strategies.base import strategies
+from disttrain.training.config import load_config
+from disttrain.training.config.load import Settings, validate
+from disttrain.training.config.yaml import Origin
+from disttrain.training.integrations.beginning import Request, begin_alone, begin_among
+from disttrain.training.integrations.first_broadcast import tell_the_cost
+from disttrain.training.integrations.handle import Handle, Training
+from disttrain.training.integrations.meshes import begin_on_meshes
+from disttrain.training.integrations.privacy import Privacy, guarded
+from disttrain.training.integrations.site import Site
+from disttrain.training.worker.accounts import Account
+from disttrain.training.worker.model_function import tokenizer_facts
+from disttrain.worlds import StackedWorld, TorchWorld
+from disttrain.worlds.process.rendezvous import prepare_gloo
+from disttrain.worlds.same_start import speaks, start_alike
+
+TRAINERS = {
+    "transformers.trainer": "disttrain.training.integrations.transformers_trainer.hooks",
+    "lightning": "disttrain.training.integrations.lightning_trainer.hooks",
+}
+"""Modules whose trainers need a callback, and the module that has it."""
+SHARDS = {"FullyShardedDataParallel", "DTensor", "DeepSpeedEngine"}
+"""Types of modules and parameters of which a worker holds only a part. DeepSpeed may not be installed, so these are names."""
+SHARDED = "a sharded model needs FSDP2 (torch's fully_shard): otherwise switch DeepSpeed or FSDP off"
+
+
+def attach(
+    model: Any,
+    optimizer: Optimizer | Sequence[Optimizer] | OptimizerConfig | None = None,
+    strategy: str | StrategyConfig = "ddp",
+    *,
+    steps: int | None = None,
+    seed: int = 0,
+    scaler: torch.amp.GradScaler | None = None,
+    join: str | None = None,
+    scheduler: Any = None,
+    pace: PaceSetting = "auto",
+    batch_size: int | None = None,
+    samples: int | None = None,
+    site_name: str | None = None,
+    tokenizer: Any = None,
+    privacy: Privacy | None = None,
+    **settings: Any,
+) -> Handle:
+    """Lets a strategy decide what the workers exchange in a training loop that stays as it is.
+
+    ::
+
+        model, optimizer = DDP(model), torch.optim.AdamW(model.parameters())
+        exchange = disttrain.attach(model, optimizer, "auto")
+        ...  # the loop, unchanged
+        exchange.finish()  # every worker's model is the result
+
+    Args:
+        model: a module in torch's DDP, or what Accelerate's ``prepare`` or Fabric's ``setup`` returned; a plain module if the
+            strategy exchanges no gradients, or if there is one process. Or a Trainer of transformers, TRL or Lightning, before
+            it trains: it then finishes by itself. Any of these may shard its model by FSDP2 (``fully_shard``). The processes of
+            a mesh are then one worker. Without ``join``, a Trainer has only one mesh, and so takes the strategy ``ddp``.
+        optimizer: the optimizer whose steps count, or a list of several that the loop steps once each in every step. For a
+            Trainer of transformers or TRL: an optimizer's config, such as ``MuonConfig()``, or None for the Trainer's own.
+        strategy: a strategy's name, its config, or a YAML file with a ``strategy`` section.
+        steps: the length of the run in optimizer steps, which some strategies use. A Trainer knows it.
+        seed: for the strategy's random numbers. For a Trainer of transformers, 0 stands for the Trainer's own seed.
+        scaler: the GradScaler that multiplies the loss, if any. Those of a Trainer and of Accelerate are found.
+        join: the line of an elastic run, from ``disttrain new-run`` or ``invite``. The script is one site, and starts the run
+            if nobody has. It needs ``steps``, and no process group. End the loop once ``exchange.should_stop`` is true.
+        scheduler: with ``join``, the scheduler that the loop steps after every step, or a list of them. It is moved on when the
+            run is ahead.
+        pace: ``"auto"`` lets workers that are slower for good make fewer steps, and ``"equal"`` never does. By hand: the
+            workers' counts, such as ``[3, 1]``, or an earlier run's ``summary()["pace"]``. Under torchrun, a loop of your own
+            must ask ``exchange.trains()``.
+        batch_size: this worker's samples in a step, by which its part in a round counts. A Trainer knows it.
+        samples: the size of this worker's training data, if each has its own. It then counts by that. With ``join``, a Trainer
+            knows it.
+        site_name: with ``join``, the name under which this site is known, and comes back. Default: its folder and its host.
+        tokenizer: one of transformers, whose vocabulary and chat template must be equal on all workers. A Trainer has its own.
+        privacy: in a private run, the budget of a loop that Opacus makes differentially private. The site then sends no figures.
+        settings: of the strategy, as in a config file.
+
+    Raises:
+        UserError: if these do not fit together.
+    """
+    request = Request(
+        chosen(strategy, settings), steps, seed, scaler, join, pace, batch_size, site_name=site_name, samples=samples
+    )
+    request = replace(request, tokenizer=tokenizer_facts(tokenizer))
+    model, optimizer = guarded(model, optimizer, request, privacy)
+    if join is not None:
+        check_for_sites(request.strategy)
+    elif scheduler is not None:
+        raise UserError("attach(scheduler=...) is for runs that sites join: remove it, or add join=LINE")
+    if home := next((TRAINERS[module] for module in map(_home, type(model).__mro__) if module in TRAINERS), None):
+        if steps is not None:
+            logger.warning("attach(steps=%s) has no effect, because a Trainer knows its steps: set its max_steps", steps)
+        if scaler is not None:
+            logger.warning("attach(scaler=...) has no effect, because a Trainer makes its own: set its precision")
+        handle: Handle = import_module(home).attach(model, optimizer, request)
+        return handle
+    if join is not None:
+        return _as_site(Site(join, site_name), model, optimizer, request, scheduler, privacy)
+    inner = _innermost(model)
+    if isinstance(inner, DistributedDataParallel) and dist.get_rank() == 0 and dist.get_world_size() > 1:
+        tell_the_cost(model, inner)
+    return Handle(Training(begin(model, optimizer, request)))
+
+
+def _as_site(site: Site, model: nn.Module, optimizer: Any, request: Request, scheduler: Any, privacy: Privacy | None) -> Handle:
+    account = begin(model, optimizer, request, site=site)
+    if privacy is not None:
+        assert account.member is not None
+        account.member.status.sends_figures = False
+    if scheduler is not None:
+        site.schedulers = scheduler if isinstance(scheduler, list | tuple) else [scheduler]
+    elif "initial_lr" in account.attached.optimizer.param_groups[0]:
+        logger.warning("the optimizer has a scheduler, which falls behind when the run is ahead: pass it, as scheduler=...")
+    site.reseed()
+    if site.is_newcomer:
+        site.start()
+    if privacy is not None:
+        privacy.begin((request.steps or 0) - account.step)
+    return Handle(Training(account, site, privacy))
+
+
+def chosen(strategy: str | StrategyConfig, settings: dict[str, Any]) -> StrategyConfig:
+    """Returns a strategy's config from its name and settings. A ConfigError names every mistake."""
+    if isinstance(strategy, str) and strategy.endswith((".yaml", ".yml")):
+        strategy = load_config(strategy).config.strategy
+    if isinstance(strategy, str) and strategy in federated_algorithms.names() and strategy not in strategies.names():
+        raise UserError(
+            f"{strategy} is a federated algorithm, which brings its own loop: see `disttrain init federated`. For FedAvg in "
+            'your loop, write attach(model, optimizer, "local_sgd", period=LOCAL_STEPS, samples=len(data), steps=STEPS, '
+            "join=LINE), with a line of `disttrain new-run ADDRESS --private` and `disttrain invite`"
+        )
+    given = strategy.model_dump(mode="json") if isinstance(strategy, StrategyConfig) else {"name": strategy}
+    text = json.dumps({"strategy": given | settings}, default=lambda config: config.model_dump(mode="json"))
+    return validate(Settings(json.loads(text), {(): Origin("attach()")}), _Chosen).strategy
+
+
+class _Chosen(Config):
+    strategy: StrategyConfig
+
+
+def connect(model: nn.Module) -> TorchWorld | StackedWorld:
+    """Returns the world of the workers that train a model. All of them must call it."""
+    if not dist.is_initialized() or dist.get_world_size() == 1:
+        return StackedWorld(1)
+    model = _innermost(model)
+    group = getattr(model, "process_group", None)
+    prepare_gloo(group)
+    return TorchWorld(group, device=exchange_device(next(model.parameters()).device))
+
+
+def begin(
+    model: nn.Module, optimizer: Any, request: Request, world: TorchWorld | StackedWorld | None = None, site: Site | None = None
+) -> Account:
+    """Begins a strategy on a model and an optimizer, as the loop's library has wrapped them. A Trainer brings its ``world``."""
+    model = _innermost(model)
+    module = model.module if isinstance(model, DistributedDataParallel) else model
+    chains = [
+        _nested_optimizers(each) for each in (optimizer if optimizer and isinstance(optimizer, list | tuple) else [optimizer])
+    ]
+    request = replace(request, scaler=request.scaler or _scaler_of(chains[0][0]))
+    optimizers = chains[0] if len(chains) == 1 else _as_one(chains, request)
+    optimizer = optimizers[-1]
+    has_fsdp2 = bool(sharded_parts(module))
+    if not has_fsdp2 and SHARDS & {type(each).__name__ for each in (*model.modules(), *model.parameters())}:
+        raise UserError(SHARDED)
+    with users_mistakes():
+        check_alike([(name, p) for name, p in module.named_parameters() if p.requires_grad], dtypes=False)
+    _refuse_a_second_strategy(module, optimizer)
+    if site is not None:
+        if module is model and not has_fsdp2 and dist.is_initialized() and dist.get_world_size() > 1:
+            raise UserError("the processes of a site average their gradients themselves: put the model into torch's DDP")
+        if isinstance(model, DistributedDataParallel):  # it may have skipped its broadcast, and a run hands on only what trains
+            start_alike(module, world or connect(model), model.parameters_to_ignore)
+        return site.attach(module, optimizers, request)
+    if has_fsdp2:
+        return _announced(begin_on_meshes(module, optimizers, request, in_a_trainer=world is not None))
+    world, config = world or connect(model), request.strategy
+    if isinstance(world, StackedWorld):
+        alone = config if isinstance(config, OneByteConfig) else LocalConfig()  # without gradients, a plain step does nothing
+        logger.info("one process: it trains without a strategy")
+        return begin_alone(module, [optimizer], alone, config.name, request.seed)
+    return _announced(begin_among(world, model, optimizers, request))
+
+
+def _as_one(chains: list[list[Optimizer]], request: Request) -> list[Optimizer]:
+    """Returns the wrappers of several optimizers, and last one that stands for those that step."""
+    if request.scaler is not None and request.scaler.is_enabled():
+        raise UserError("a GradScaler may skip the step of one optimizer and make another's, which no strategy can follow: "
+                        "compute in bfloat16, or take one optimizer. disttrain's Muon has an AdamW inside")  # fmt: skip
+    return [*(wrapper for chain in chains for wrapper in chain[:-1]), SeveralOptimizers([chain[-1] for chain in chains])]
+
+
+def _refuse_a_second_strategy(module: nn.Module, optimizer: Optimizer) -> None:
+    if any(member in followed for member in members_of(optimizer)):
+        raise UserError("this optimizer already has a strategy: call finish() on it first")
+    own, in_the_model = _held_by(optimizer), set(map(id, module.parameters()))
+    if any(theirs & in_the_model and not theirs & own for theirs in map(_held_by, followed)):
+        raise UserError("this model already has a strategy, with another optimizer: give attach() all of them at once, as in "
+                        "attach(model, [muon, adamw], ...), or call finish() first")  # fmt: skip
+
+
+def _held_by(optimizer: Optimizer) -> set[int]:
+    return {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+
+
+def _tell_of_other_parameters(attached: Attachment) -> None:
+    """A second optimizer that the strategy does not follow would step after each exchange has begun."""
+    held, exchanged = _held_by(attached.optimizer), {unit.name for unit in attached.whole_layout.units}
+    others = [name for name, p in attached.module.named_parameters() if name in exchanged and id(p) not in held]
+    if others and attached.strategy.lockstep and not attached.strategy.replicated:
+        logger.warning(f"{others[0]} requires gradients, and the optimizer that attach() was given does not have it. If another "
+                       "one steps it, give attach() a list of both. If none does, freeze it, to save its bytes")  # fmt: skip
+
+
+def _announced(account: Account) -> Account:
+    """Tells of a strategy that has begun among several workers."""
+    world, strategy = account.world, account.attached.strategy
+    atexit.register(_miss_the_end, ref(account.attached))
+    if world.size > 1 and speaks(world):
+        logger.info("%s on %d workers%s", account.name, world.size, f": {strategy.description}" if strategy.description else "")
+        if strategy.warning:
+            logger.warning("%s", strategy.warning)
+        _tell_of_other_parameters(account.attached)
+    return account
+
+
+def _miss_the_end(attached: ref[Attachment]) -> None:
+    """Tells a script that ends without ``finish()`` that its workers' models differ."""
+    left = attached()
+    if left is None or left.optimizer not in followed or left.strategy.world.size == 1:
+        return
+    if left.counts.steps and not left.strategy.replicated:
+        logger.warning("the script ended without finish(), so every worker has a model of its own")
+
+
+def _home(kind: type) -> str:
+    """The module that defines a class; all of Lightning counts as one."""
+    name = kind.__module__
+    return "lightning" if name.startswith(("lightning.pytorch.trainer", "pytorch_lightning.trainer")) else name
+
+
+def _innermost(model: Any) -> nn.Module:
+    """The module behind Fabric's wrapper, torch.compile's and ``DataParallel``, down to its DDP."""
+    while not isinstance(model, DistributedDataParallel):
+        inner = getattr(model, "_forward_module", None) or getattr(model, "_orig_mod", None)
+        inner = model.module if isinstance(model, nn.DataParallel) else inner
+        if inner is None or inner is model:
+            break
+        model = inner
+    if not isinstance(model, nn.Module):
+        raise UserError(f"attach() takes a module or a Trainer, not {type(model).__name__}")
+    return model
+
+
+def _scaler_of(optimizer: Optimizer) -> torch.amp.GradScaler | None:
+    """Accelerate's wrapper holds its scaler, and Fabric's holds a strategy that does."""
+    holder = getattr(getattr(optimizer, "_strategy", None), "precision", optimizer)
+    return getattr(holder, "scaler", None)
+
+
+def _nested_optimizers(optimizer: Any) -> list[Optimizer]:
+    """Returns an optimizer and those inside it, such as Accelerate's wrapper, a Lookahead, and last the one that steps."""
+    nested = [optimizer]
+    while isinstance(getattr(nested[-1], "optimizer", None), Optimizer):
+        nested.append(nested[-1].optimizer)
+    if not isinstance(nested[-1], Optimizer):
+        raise UserError(f"attach() needs the optimizer that the loop steps, not {type(optimizer).__name__}")
+    return [each for each in nested if isinstance(each, Optimizer)]
+
+
+def check_for_sites(config: StrategyConfig) -> None:
+    """Raises a UserError if sites could not come and go under a strategy."""
+    with users_mistakes("join=...: strategy: "):
+        config.check_elastic()
+        if isinstance(config, OneByteConfig):
+            raise ValueError("one_byte needs the same learning rate on all sites in every step: use disttrain.Run")

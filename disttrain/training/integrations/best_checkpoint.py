@@ -1,0 +1,80 @@
+"""Chooses one best checkpoint for a run of sites, from the validation of all of them.
+
+Sites validate when they like, and nobody waits for that. So they compare their curves once, after the last step.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from disttrain.core.log import logger
+from disttrain.training.integrations.site import Site
+from disttrain.training.worker.accounts import Account
+
+
+class Findings(NamedTuple):
+    """A site's validation, as the other sites get it.
+
+    Attributes:
+        scores: the metric that chooses the best checkpoint, as pairs of step and value. Lower ones are better.
+        saved: the steps of which the site has a checkpoint.
+    """
+
+    site: int
+    figure: dict[str, Any] | None
+    scores: Sequence[tuple[int, float]] = ()
+    saved: Sequence[int] = ()
+    wants_the_best: bool = False
+
+
+class Best(NamedTuple):
+    step: int
+    score: float
+
+
+def conclude(
+    site: Site, account: Account, scores: Mapping[int, float], saved: Sequence[int], wants_the_best: bool
+) -> Best | None:
+    """Exchanges the sites' findings, and returns the best checkpoint if any site wants one. All sites must call it."""
+    finite = sorted((step, score) for step, score in scores.items() if math.isfinite(score))
+    own = Findings(site.number, account.figures.get(site.number), finite, saved, wants_the_best)
+    everybody = [Findings(**each) for each in site.exchange_at_the_end(own._asdict()) if each]
+    account.figures |= {each.site: each.figure for each in everybody if each.figure is not None}
+    best = best_of(everybody) if any(each.wants_the_best for each in everybody) else None
+    if best is not None and not site.as_on_the_first(best.step in saved) and all(each.site != site.number for each in everybody):
+        logger.warning(f"the other sites have chosen the checkpoint of step {best.step} without this one, which took too long "
+                       "after the last step. It keeps the last weights: copy that checkpoint from another site")  # fmt: skip
+        return None
+    if best is not None and site.world is not None and site.world.is_private:
+        logger.warning(f"a private run shares no validation, so this site takes its own best checkpoint, of step {best.step}")
+    elif best is not None and site.world is not None:
+        count = sum(bool(each.scores) for each in everybody)
+        logger.info(f"the best checkpoint is that of step {best.step}, by the validation of {count} site{'s' * (count > 1)}")
+        present = {site.number, *(each.site for each in everybody)}
+        for absent in sorted(site.world.seats.keys() - site.world.lost.keys() - present):
+            logger.warning(f"{site.world.label(absent)} has no Trainer or was late, so it keeps the last weights: copy the best "
+                           "checkpoint to it")  # fmt: skip
+    return best
+
+
+def best_of(everybody: Sequence[Findings]) -> Best | None:
+    """Weighs the sites' curves by their samples. Between two validations, a curve is a straight line.
+
+    Before a site's first validation, its curve is flat. So a checkpoint counts only if half of all samples have been validated by
+    then, or if there is no other.
+    """
+    judges = [each for each in everybody if each.scores]
+    saved = sorted({step for each in everybody for step in each.saved})
+    if not judges or not saved:
+        return None
+    weights = [max(1, each.figure["samples"]) if each.figure else 1 for each in judges]
+    begun = {step: sum(w for w, each in zip(weights, judges, strict=True) if each.scores[0][0] <= step) for step in saved}
+    steps = [step for step in saved if 2 * begun[step] >= sum(weights)] or saved
+    curves = [np.interp(steps, *np.array(each.scores).T) for each in judges]
+    pooled = [
+        math.fsum(w * curve[at] for w, curve in zip(weights, curves, strict=True)) / sum(weights) for at in range(len(steps))
+    ]
+    score, step = min(zip(pooled, steps, strict=True))
+    return Best(step, score)

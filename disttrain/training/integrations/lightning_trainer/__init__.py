@@ -1,0 +1,1 @@
+"""Strategies inside Lightning's Trainer."""

@@ -1,0 +1,1 @@
+"""Strategies inside the Trainer of transformers."""

@@ -1,0 +1,90 @@
+"""The file that each worker adds to a Trainer's checkpoint, and the workers' agreement on what to resume from.
+
+A Trainer saves one model and one optimizer. Each worker writes the rest on its own disk, so a checkpoint costs the link nothing.
+Paths may be URLs that fsspec knows, as Lightning's may.
+"""
+
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from fsspec.core import url_to_fs
+
+from disttrain.core.errors import UserError
+from disttrain.worlds.world import World
+
+ACCOUNTS = "accounts"
+"""The key of a file's step, bytes and seconds. All other keys are ``Attachment.state_dict()``'s, which a result has none of."""
+
+
+@dataclass(frozen=True)
+class Saved:
+    """A worker's own state, as found in a checkpoint; by default nothing, because there was nothing to keep."""
+
+    state: dict[str, Any] = field(default_factory=dict)
+    accounts: dict[str, Any] = field(default_factory=dict)
+    missing: str = ""
+    """The reason why the worker cannot go on exactly as it was."""
+    damage: str = ""
+
+
+def write(path: str, state: dict[str, Any], accounts: dict[str, Any]) -> None:
+    """Writes a worker's file, and its folder if need be. A reader never sees half of it."""
+    files, place = url_to_fs(path)
+    files.makedirs(place.rpartition("/")[0], exist_ok=True)
+    with files.open(f"{place}.partial", "wb") as file:
+        torch.save(state | {ACCOUNTS: accounts}, file)
+    files.mv(f"{place}.partial", place)
+
+
+def remove(path: str) -> None:
+    files, place = url_to_fs(path)
+    if files.exists(place):
+        files.rm_file(place)
+
+
+def read(path: str, step: int) -> Saved:
+    """Returns the content of a worker's file. It raises nothing, because the other workers must hear of a failure too."""
+    try:
+        files, place = url_to_fs(path)
+        if not files.exists(place):
+            return Saved(missing=f"{path} is missing")
+        with files.open(place, "rb") as file:
+            state = dict(torch.load(file, map_location="cpu", weights_only=True))
+        accounts = state.pop(ACCOUNTS, {})
+        if accounts.get("step", step) != step:
+            return Saved(missing=f"{path} is of step {accounts['step']}")
+        return Saved(state, accounts)
+    except Exception as error:  # torch.load has no error of its own
+        return Saved(damage=f"{path} cannot be read ({type(error).__name__})")
+
+
+def agree(saved: Saved, step: int, world: World) -> Saved:
+    """Returns ``saved`` if every worker has its own state. Otherwise, none keeps its state, and all have the same reason.
+
+    Raises:
+        UserError: on all workers, if they are at different steps, or if a file is damaged.
+    """
+    own = {"step": step, "missing": saved.missing, "damage": saved.damage, "worker": saved.state.get("worker")}
+    everybody = world.exchange_facts(own)
+    for rank, facts in enumerate(everybody):
+        if facts["step"] != everybody[0]["step"]:
+            raise UserError(f"worker 0 begins at step {everybody[0]['step']}, and worker {rank} at step {facts['step']}: "
+                            "resume from the same checkpoint on every host")  # fmt: skip
+        if facts["damage"]:
+            raise UserError(f"on worker {rank}, {facts['damage']}: resume from an earlier checkpoint, or delete this file to go "
+                            "on from the checkpoint's model")  # fmt: skip
+    reasons = [_other_worker(facts["worker"], rank, world.size) for rank, facts in enumerate(everybody)]
+    reasons += [facts["missing"] for facts in everybody]
+    if len({facts["worker"] is None for facts in everybody}) > 1:
+        reasons.append("only some workers have a state in the checkpoint")
+    reason = next(filter(None, reasons), "")
+    return Saved(accounts=saved.accounts, missing=reason) if reason else saved
+
+
+def _other_worker(saved_by: list[int] | None, rank: int, size: int) -> str:
+    if saved_by is None or saved_by == [rank, size]:
+        return ""
+    if saved_by[1] != size:
+        return f"the number of workers was {saved_by[1]} and is {size} now"
+    return f"worker {rank} has found the file of worker {saved_by[0]}"

@@ -1,0 +1,1 @@
+"""``disttrain.Run``, around a loop of the user's."""

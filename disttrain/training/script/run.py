@@ -1,0 +1,376 @@
+"""The library's entry point for scripts: a run from a config, around the user's own loop."""
+
+import atexit
+import math
+import os
+import socket
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from itertools import count
+from pathlib import Path
+from typing import Any, Self
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader, IterableDataset
+
+from disttrain.core.errors import UserError, users_mistakes
+from disttrain.core.parameters import is_sharded
+from disttrain.core.random import Stream, key
+from disttrain.driver.balance.speeds import ONE_SIZE
+from disttrain.driver.iterable_data import EveryNth
+from disttrain.recording.commands import directory_override
+from disttrain.recording.trackers import close_trackers_on_errors
+from disttrain.training.builtin_loop.loop import strategy_lines
+from disttrain.training.builtin_loop.validation import of_all_sites
+from disttrain.training.config import ConfigError, LoadedConfig, RunConfig, dump, load_config
+from disttrain.training.config.precision import Precision
+from disttrain.training.script.batches import ScriptBatches
+from disttrain.training.script.sharded_batches import check_data, own_batches
+from disttrain.training.worker.assembly import expect_samples
+from disttrain.training.worker.handshake import refuse_other_length
+from disttrain.training.worker.model_function import refuse_other_function, tokenizer_facts
+from disttrain.training.worker.own_data import count_by_samples
+from disttrain.training.worker.session import Session
+from disttrain.training.worker.settling import settle_strategy
+from disttrain.worlds.elastic_world import ElasticWorld
+from disttrain.worlds.lane_rules import tensors_in
+from disttrain.worlds.process.rank_info import SCRIPTS_FOLDER, RankInfo
+from disttrain.worlds.process.shutdown import DONE, FAILED, STOPPED, StopRequest, leave, leave_on_errors, leave_world
+from disttrain.worlds.process.start import end_earlier_entry
+
+OWN_SECTIONS = ("model", "data", "partition", "objective")
+OWN_SETTINGS = (
+    "launch.emulated_step_time",
+    "launch.emulated_sample_time",
+    "training.compile",
+    "training.precision",
+    "training.validate_every",
+    "training.validation_batches",
+)
+"""What a script decides itself: only the built-in loop follows these sections and settings."""
+
+
+class Run(Session):
+    """A run around the user's own module, data and loop. `docs/how-to/use_your_own_script.md` explains an example.
+
+    There are also ``run.rank``, ``run.world_size``, ``run.is_main`` (whether it writes the results) and ``run.directory``.
+    """
+
+    _finished = False
+    _caught_up = False
+    _optimizer_origin: str | None = None
+    _batches: ScriptBatches | None = None
+
+    def __init__(self, config: RunConfig, info: RankInfo, stop_request: StopRequest) -> None:
+        if config.is_sharded:  # a single worker's auto has no rounds
+            super().__init__(config, info, stop_request, settle_strategy)
+        else:
+            super().__init__(config, info, stop_request)
+        self.rank, self.world_size, self.is_main = self.world.rank, self.world.size, self.world.leads
+        self.directory = self.folder.path
+        self.precision = Precision("fp32")  # whatever the GPU: autocast is the script's affair
+
+    @classmethod
+    def from_config(
+        cls, path: str | Path, overrides: Sequence[str] = (), join: str | None = None, site_name: str | None = None
+    ) -> Self:
+        """Reads a config, with ``overrides`` such as ``a.b=c``; connects to the other workers, and opens the run folder.
+
+        With the line of an elastic run as ``join``, this process starts that run, or joins it if another one has. It is
+        known there by ``site_name``, or else by its folder and host.
+        """
+        has_shards = False  # until the config is read, whose mistakes are reported too
+        leave_on_errors(lambda: has_shards)
+        close_trackers_on_errors()
+        loaded = load_config(path, overrides)
+        has_shards = loaded.config.has_shards
+        if SCRIPTS_FOLDER in os.environ and loaded.config.run.directory is None:  # started by `disttrain train SCRIPT`
+            loaded = load_config(path, [*overrides, directory_override(Path(os.environ[SCRIPTS_FOLDER]))])
+        if set_in_vain := [(key, origin) for key in OWN_SECTIONS + OWN_SETTINGS if (origin := loaded.origin(key))]:
+            why = "would be ignored by a script with its own loop: remove it"
+            raise ConfigError(f"{origin}: {key}: {why}" for key, origin in set_in_vain)
+        stop_request = StopRequest().listen()
+        if join is None and site_name is not None:
+            raise UserError("site_name is for runs that sites join: remove it, or add join=LINE")
+        info = RankInfo.from_environment() if join is None else _site(loaded.config, join, site_name)
+        entered: list[Run] = []
+        if join is not None and not loaded.config.is_sharded:
+            end_earlier_entry(join, site_name, lambda: entered[0]._give_way() if entered else None)
+        run = cls(loaded.config, info, stop_request)
+        entered.append(run)
+        return run._from(loaded)
+
+    def _from(self, loaded: LoadedConfig) -> Self:
+        self._optimizer_origin = loaded.origin("optimizer")
+        atexit.register(self._miss_the_end)
+        for notice in loaded.notices:
+            self.display.say(f"note: {notice}")
+        return self
+
+    def _give_way(self) -> None:
+        """Leaves an elastic run, because this process enters it again."""
+        assert isinstance(self.world, ElasticWorld)
+        self._finished = True
+        self.world.leave()
+        if hasattr(self, "attached"):
+            self.attached.detach()
+
+    @property
+    def part(self) -> tuple[int, int]:
+        """Which part of how many is this process's own, for a script that divides one data set itself."""
+        parts, site = self.world.num_parts, self.world.site
+        return self.rank + parts * site.rank, parts * site.size  # so workers may have unlike numbers of processes
+
+    def _miss_the_end(self) -> None:
+        """Fails a script that has trained but ends without :meth:`finish`. An uncaught error has been reported already."""
+        has_failed = hasattr(sys, "last_value")
+        if self._finished or has_failed or not hasattr(self, "attached") or not self.step:
+            return
+        if self.is_main:
+            reason = "the script ended without run.finish(): neither weights nor a summary were written; call it after the loop"
+            print(f"disttrain: {reason}", file=sys.stderr)
+        leave(FAILED)
+
+    def prepare(
+        self,
+        module: nn.Module,
+        optimizer: Optimizer | None = None,
+        scaler: torch.amp.GradScaler | None = None,
+        tokenizer: Any = None,
+    ) -> tuple[nn.Module, Optimizer]:
+        """Connects the config's strategy to ``module`` and its optimizer: the config's, or the given one.
+
+        Every worker starts from worker 0's weights or, with ``training.resume=auto``, from the newest complete checkpoint. Call
+        the returned module, which may be torch's DDP around ``module``. If a ``scaler`` multiplies the loss, pass it here. A step
+        whose gradients overflow counts as a step, too. The vocabulary and the chat template of a ``tokenizer`` of transformers
+        are compared with the other workers'.
+        """
+        if isinstance(optimizer, list | tuple):
+            raise UserError("prepare() takes one optimizer, because checkpoints hold one: disttrain's Muon has an AdamW inside. "
+                            "For several, use disttrain.attach(model, [first, second], ...)")  # fmt: skip
+        if optimizer is not None and self._optimizer_origin:
+            raise UserError(f"{self._optimizer_origin}: optimizer: prepare() was given one, and only one can be used")
+        self._process.take(self.config, module, optimizer, scaler)
+        if self.world.elastic or self.world.size > 1:
+            refuse_other_function(self.world, tokenizer_facts(tokenizer), "tokenizer")
+        expect_samples(module, self.config.training, self.world.size)
+        prepared = super().prepare(module, optimizer, scaler)
+        passes = self._summed_passes
+        self.attached.passes, self.attached.completes = passes, passes == 1  # one pass needs no accumulate()
+        self.attached.allow_uneven_ends(self._checkpoints.saving.due)
+        self.display.announce(strategy_lines(self))
+        if self.config.is_sharded and self.world.elastic:  # or sites with whole models would divide the batches
+            self.attached.balancer.most = ONE_SIZE
+        self.begin()
+        self._name_own(model=f"{type(module).__name__}, {sum(p.numel() for p in module.parameters()):,} parameters")
+        return prepared
+
+    @property
+    def _summed_passes(self) -> int:
+        return self.config.training.gradient_accumulation
+
+    def _name_own(self, **own: str) -> None:
+        """Names the script's own parts in ``config.yaml``, in place of the sections that it does not use."""
+        self._results.own |= own
+        if self._results.recorder is not None:
+            names = "".join(f"# the script's own {part}: {name}\n" for part, name in self._results.own.items())
+            self._results.recorder.write_settings(names + dump(self.config, exclude=OWN_SECTIONS))
+
+    def record(self, loss: Tensor | float | None, tokens: int = 0, log: bool = False, **metrics: float) -> None:
+        """Ends a step: see :meth:`Session.record`. The processes of a sharded worker each give their own loss and tokens."""
+        loss, tokens = self._process.pool(loss, tokens)
+        super().record(loss, tokens, log, **metrics)
+
+    def mean(self, value: Tensor | float) -> float:
+        """The mean of a number over the workers. All of them must call this, and get the same."""
+        own = self.world.site.sum(torch.tensor([[float(value)]], dtype=torch.float64, device="cpu")) / self.num_processes
+        return float(self.world.mean(own))
+
+    def validated(self, loss: Tensor | float, samples: int) -> float:
+        """Takes this host's loss on its own held-out ``samples``, and returns the loss on those of all. All must call it.
+
+        Every host's figure is shown, here and in the closing lines.
+        """
+        row = torch.tensor([[float(loss) * samples, samples]], dtype=torch.float64, device="cpu")
+        total, count = of_all_sites(self, row, float(loss), samples).tolist()
+        return total / count if count else math.nan
+
+    def keep(self, **objects: Any) -> None:
+        """Lets checkpoints hold the state of objects with a ``state_dict``: ``run.keep(ema=ema, scheduler=scheduler)``."""
+        for name, each in objects.items() if self.config.is_sharded else ():
+            if any(map(is_sharded, tensors_in(getattr(each, "state_dict", dict)()))):
+                raise UserError(f"run.keep({name}=...): a checkpoint cannot hold its sharded tensors: save it yourself")
+        self.kept.add(objects)
+
+    def stop(self, reason: str = "run.stop() was called") -> None:
+        """Ends the run early, as a finished one, after the next step with a record. One worker's call is enough.
+
+        :meth:`shard` ends there, on all workers, so the loop needs no ``break``.
+        """
+        self.stopping.call_finished(reason)
+
+    @contextmanager
+    def evaluating(self) -> Iterator[nn.Module]:
+        """Inside this context, the module has the weights that all workers share, and is in evaluation mode.
+
+        During training, these may be some steps old. Once the last step is recorded, they are those that :meth:`finish` saves.
+        """
+        if self.should_stop and self.completed and self.step == self.stopping.at:
+            self._merge_once()
+        with super().evaluating() as module:
+            yield module
+
+    def _merge_once(self) -> None:
+        self._catch_up()
+        super()._merge_once()
+
+    def _merge_parameters(self) -> None:
+        self.attached.merge()
+
+    def _catch_up(self) -> None:
+        """Takes part in the steps of workers whose loops go on. Every worker does that once, at the end of its own loop."""
+        if not self._caught_up:
+            self._caught_up = True
+            self.attached.catch_up(self._follow)
+
+    def _follow(self) -> None:
+        """Makes and records a step without data, for the sake of workers whose loops go on."""
+        if self._recorded != self.step:
+            self.record(None)
+        self.attached.optimizer.zero_grad()
+        self.attached.completes = True
+        self.skip_step()
+        self.record(None)
+
+    def merge_average(self, average: nn.Module) -> None:
+        """Makes a copy of the model, such as an average of its weights, equal on all workers. All must call it in the same step.
+
+        :meth:`finish` does that by itself for torch's ``AveragedModel``.
+        """
+        if self.config.is_sharded:
+            raise UserError("merge_average() needs a whole copy of the model, and training.sharding=fsdp has none: leave it out")
+        self.attached.merge_average(average)
+
+    @contextmanager
+    def accumulate(self) -> Iterator[bool]:
+        """Surrounds a pass: forward, backward, ``optimizer.step()``, and everything that belongs to a step.
+
+        With ``training.gradient_accumulation: 4``, four passes make a step. In the first three, the block ends at
+        ``optimizer.step()``: nothing after it is run. The step uses the mean of the gradients, so do not divide the loss.
+        Code between backward and the step, such as ``clip_grad_norm_``, finds that mean in the last pass, and zeros in the
+        others. ``with run.accumulate() as is_last`` tells them apart.
+        If a pass runs out of memory, :meth:`shard` yields the step again in smaller batches.
+        """
+        attached, batches = self.attached, self._batches
+        passes = attached.passes if batches is None else batches.passes
+        is_last = attached.passes_made == passes - 1
+        with nullcontext() if batches is None else batches.one_pass(is_last), attached.one_pass(passes):
+            yield is_last
+
+    def trains(self) -> bool:
+        """Returns whether this worker trains in the next step. A slower one skips some steps, if its script asks this.
+
+        It is for scripts with batches of their own. Put forward and backward under ``if run.trains():``, and leave
+        ``optimizer.step()`` and :meth:`record` outside.
+        """
+        return self.attached.trains()
+
+    def shard(self, data: Any, **loader_options: Any) -> Iterator[Any]:
+        """Yields this worker's batches, up to the run's last step. A resumed run continues where it stopped.
+
+        A step has ``training.batch_size`` samples of all workers, in ``training.gradient_accumulation`` batches on each. A
+        dataset with a length is shuffled, and the workers together see every sample once per epoch. A faster worker gets larger
+        batches of it (``training.shares``). Of an iterable one, each of n workers takes every n-th sample. The batches of a
+        ``DataLoader`` are used as they are: it must divide the data itself, as a ``DistributedSampler`` does.
+        ``loader_options`` are for torch's ``DataLoader``, such as ``num_workers``.
+        """
+        training, stream = self.config.training, isinstance(data, IterableDataset) or not hasattr(data, "__len__")
+        place = self.rank % self.world_size  # a newcomer to an elastic run takes a founder's place, with another order
+        seed = training.seed + self.rank // self.world_size
+        if self.config.is_sharded:
+            check_data(self, data)
+        self._meet_data(data, has_a_length=not stream and not isinstance(data, DataLoader))
+        if stream or isinstance(data, DataLoader):
+            reason = "run.shard() cannot divide a stream or a DataLoader: give it a data set with a length"
+            self.attached.balancer.refuse_given_shares(reason)
+        if self.config.is_sharded:
+            batches = own_batches(self, data, self.part[0], loader_options)
+        elif isinstance(data, DataLoader):
+            batches = self._repeated(data)
+        elif stream:
+            size = training.batch_size // self.world_size // training.gradient_accumulation
+            own = EveryNth(data, place, self.world_size, size, seed)
+            batches = self._repeated(DataLoader(own, size, drop_last=True, **loader_options))
+        else:
+            self._batches = ScriptBatches(self)
+            batches = self._batches.of(data, loader_options)
+        while self.step < self.stopping.at and (batch := next(batches, None)) is not None:
+            yield batch
+
+    def _meet_data(self, data: Any, has_a_length: bool) -> None:
+        if self.config.training.own_data:
+            self._count_by_samples(data)
+        elif "data" not in self._results.own and not self.world.elastic:
+            refuse_other_length(self.world, len(data) if has_a_length else None)
+        self._name_own(data=type(getattr(data, "dataset", data)).__name__)
+
+    def _count_by_samples(self, data: Any) -> None:
+        samples = getattr(data, "dataset", data) if isinstance(data, DataLoader) else data
+        if isinstance(samples, IterableDataset) or not hasattr(samples, "__len__"):
+            raise UserError("training.own_data=true counts each host by its samples: give run.shard() data with a length")
+        if "data" not in self._results.own:
+            self.num_sharing_data = count_by_samples(self.attached, len(samples), f"{socket.gethostname()} {len(samples)}")
+
+    def _repeated(self, loader: DataLoader[Any]) -> Iterator[Any]:
+        """Yields a loader's batches, epoch after epoch. A resumed run reads what it has used once more, to find its place."""
+        used, batches = self.step * self.config.training.gradient_accumulation, iter(())
+        used = 0 if self.world.is_newcomer else used  # a newcomer has read nothing yet
+        epochs = count()
+        for number in count():
+            with torch.random.fork_rng(devices=[]):  # order and augmentation are the same when they are read once more
+                torch.manual_seed(key(self.config.training.seed, Stream.WORKER, number, self.rank))
+                if (batch := next(batches, None)) is None:  # the next epoch
+                    if hasattr(loader.sampler, "set_epoch"):
+                        loader.sampler.set_epoch(number)
+                    if isinstance(loader.dataset, EveryNth):
+                        loader.dataset.epoch = next(epochs)
+                    batches = iter(loader)
+                    batch = next(batches, None)
+            if batch is None:
+                raise UserError(f"run.shard() found no whole batch in {self._results.own['data']}: lower training.batch_size")
+            if number >= used:
+                yield batch
+
+    @property
+    def exit_code(self) -> int:
+        """The exit code for the script: 143 if the run was asked to stop before its last step, else 0."""
+        return STOPPED if self.stopping.by_request and not self.completed else DONE
+
+    def finish(self, batches: Iterator[Any] | None = None, **metrics: float) -> nn.Module:
+        """Ends the run: merges the workers' models, and writes weights, metrics and summary. Returns the module, ready to save.
+
+        ``batches`` are training inputs, for ``strategy.buffers=recalibrate``; ``metrics`` are added to the last record.
+        """
+        self._catch_up()
+        if self.step < self.stopping.at:
+            ended = f"the loop ended after {self.step} of {self.stopping.at} steps"
+            self.display.say(f"warning: {ended}; if several batches make one step, set training.gradient_accumulation")
+        self.merge(batches)
+        self.close(**metrics)
+        self._finished = True
+        leave_world()
+        return self.attached.module
+
+
+def _site(config: RunConfig, line: str, name: str | None) -> RankInfo:
+    """Returns the place of a script that enters an elastic run by itself."""
+    own = RankInfo.from_environment()
+    if own.world_size > 1 and not config.is_sharded:
+        raise UserError("Run.from_config(join=...) is for one process on each site: for several GPUs, use attach(join=...), or "
+                        "set training.sharding=fsdp")  # fmt: skip
+    with users_mistakes("join=...: strategy: "):
+        config.strategy.check_elastic()
+    return RankInfo(meeting_point=line, site_name=name, site=own if config.is_sharded else None)

@@ -1,0 +1,47 @@
+"""A recorded world in which coordinators have closed some rounds. It makes their means with the class that they run."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from disttrain.compression.coordinator_mean import Averager
+from disttrain.worlds.messages import Attendance, Message, Result
+from disttrain.worlds.recorded_world import RecordedWorld
+from disttrain.worlds.weighing import Weights
+
+
+class Closed(NamedTuple):
+    """The rows that count in a round, and the number of the coordinator that has averaged them."""
+
+    rows: Sequence[int]
+    coordinator: int | None = None
+
+
+class CoordinatedWorld(RecordedWorld):
+    """``next_round`` returns how the next round of a fragment closes."""
+
+    def __init__(self, sites: Sequence[int], founders: int, next_round: Callable[[int], Closed]) -> None:
+        super().__init__(sites, founders, self._rows_of_next)
+        self._next_round = next_round
+        self._coordinator: int | None = None
+        self._averagers: dict[tuple[int, int, bytes], Averager] = {}
+
+    def _rows_of_next(self, fragment: int) -> Sequence[int]:
+        rows, self._coordinator = self._next_round(fragment)
+        return rows
+
+    def _close(self, message: Message, payloads: Tensor, attendance: Attendance) -> Result:
+        fragment, _, update = message.header
+        if update is None or self._coordinator is None or (recipe := message.recipe()) is None:
+            return super()._close(message, payloads, attendance)
+        key = self._coordinator, fragment, recipe.encode()
+        if key not in self._averagers:
+            self._averagers[key] = Averager(recipe)
+        mean, work = self._averagers[key].mean([row.view(torch.uint8).numpy().data for row in payloads])
+        self._averagers[key].commit()
+        weights = attendance.weights if work is None else Weights.of(work)
+        attendance = replace(attendance, weights=weights, coordinator=self._coordinator)
+        return Result(torch.frombuffer(mean, dtype=payloads.dtype)[None], True, attendance)

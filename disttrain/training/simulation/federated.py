@@ -1,0 +1,402 @@
+"""``disttrain federated``: a run of many clients from a config, whose rounds are its steps.
+
+A federated algorithm sees a model's losses as functions of flat vectors.
+"""
+
+import secrets
+from collections.abc import Sequence
+from contextlib import ExitStack, nullcontext
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any, NoReturn
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.func import functional_call, vmap
+
+from disttrain.core import random
+from disttrain.core.errors import UserError, users_mistakes
+from disttrain.core.parameters import training_mode
+from disttrain.driver.status import LossMean
+from disttrain.federated import BatchedEngine, Federation
+from disttrain.federated.decentralized import MemberProcesses, Members
+from disttrain.federated.divergence import LossWatch, cure
+from disttrain.federated.ray_engine import RayEngine
+from disttrain.federated.rounds import BlockEngine, EngineFailed, SerialEngine
+from disttrain.recording.run_folder import RunFolder
+from disttrain.recording.weights import export_weights, load_weights
+from disttrain.tasks.data import Dataset
+from disttrain.tasks.data.partitions import Part, describe
+from disttrain.tasks.models.base import num_trainable
+from disttrain.tasks.objectives import Objective
+from disttrain.training.checkpoint.resume import newest_agreed, refuse_other_run
+from disttrain.training.checkpoint.store import CheckpointStore, Snapshot
+from disttrain.training.config import ConfigError, LoadedConfig, RunConfig
+from disttrain.training.simulation.gradients import Method, ModuleLoss, WorkerGradients, stacked_batches
+from disttrain.training.simulation.in_process import Diverged, InProcessRun, cpu_only
+from disttrain.training.simulation.own_data import PIECE, RUNNING_STATISTICS
+from disttrain.training.simulation.replicas import Replicas
+from disttrain.worlds import StackedWorld
+from disttrain.worlds.process.ray_cluster import joined, missing
+from disttrain.worlds.process.shutdown import StopRequest
+from disttrain.worlds.process.start import start_cpu
+
+
+class ModelProblem:
+    """See :class:`~disttrain.federated.work.Problem`. Parameters have no padding, so that what is sent is what there is.
+
+    Each client owns the samples of its part, and at most ``rows`` clients are computed at once. Without a ``method`` to compute
+    gradients, one is chosen for the model; ``reason`` says why.
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        objective: Objective,
+        dataset: Dataset,
+        parts: Sequence[Part],
+        seed: int,
+        rows: int,
+        method: Method | None = None,
+    ) -> None:
+        self._objective, self._dataset, self._parts, self._seed = objective, dataset, parts, seed
+        self.sizes = torch.tensor([len(part) for part in parts])
+        self._samples = torch.from_numpy(np.concatenate(parts))
+        self._own = self._samples.split(self.sizes.tolist())
+        self._starts = self.sizes.cumsum(0) - self.sizes
+        self.replicas = Replicas(module, rows, alignment=1)
+        self._evaluated, self._scores_at_once = ModuleLoss(self.replicas.fresh_module(), objective).eval(), True
+        self._gradients = WorkerGradients(self.replicas, objective, seed, rows, nullcontext)
+        inputs, targets = stacked_batches(dataset, self._samples[:2].repeat(rows, 1))
+        self.reason = self._gradients.choose(inputs, targets, method)
+        self.method = self._gradients.method
+        before = {name: buffer.clone() for name, buffer in self.replicas.buffers.items()}
+        self._gradients(inputs[:2], targets[:2])
+        if any(not torch.equal(before[name], buffer) for name, buffer in self.replicas.buffers.items()):
+            raise UserError(RUNNING_STATISTICS)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickles the constructor's arguments: the tensors here are views of one vector."""
+        module, rows = self.replicas.fresh_module(), len(self.replicas)
+        return ModelProblem, (module, self._objective, self._dataset, self._parts, self._seed, rows, self.method)
+
+    @property
+    def start(self) -> Tensor:
+        return self.replicas.x[0].clone()
+
+    def gradients(self, y: Tensor, clients: Tensor, draws: Tensor | None) -> tuple[Tensor, Tensor]:
+        if draws is None:
+            rows = [self._on_all(y[row : row + 1], int(client)) for row, client in enumerate(clients)]
+            return torch.stack([loss for loss, _ in rows]), torch.cat([gradient for _, gradient in rows])
+        return self._at(y, self._samples[self._starts[clients, None] + draws % self.sizes[clients, None]], draws[:, 0])
+
+    def sample_losses(self, y: Tensor, clients: Tensor) -> list[Tensor]:
+        pieces = [self._own[client].split(PIECE) for client in clients]
+        return [torch.cat([self._losses(x, piece) for piece in own]) for x, own in zip(y, pieces, strict=True)]
+
+    @torch.no_grad()
+    def _losses(self, x: Tensor, samples: Tensor) -> Tensor:
+        """The losses ``[n]`` of a model ``[d]`` on single samples, in evaluation mode; all at once where torch can."""
+        parameters = {f"module.{name}": p[0] for name, p in self.replicas.layout.named(x[None])}
+
+        def loss(inputs: Tensor, targets: Tensor) -> Tensor:
+            return functional_call(self._evaluated, parameters, (inputs[None], targets[None]))
+
+        batch = self._dataset.batch(samples)
+        if self._scores_at_once:
+            try:
+                return vmap(loss)(*batch)
+            except Exception:  # whatever a model's code may raise on tensors that are not quite tensors
+                self._scores_at_once = False
+        with torch.random.fork_rng(devices=[]):  # a model may draw numbers even so, which must not depend on what came before
+            torch.manual_seed(0)
+            return torch.stack([loss(*sample) for sample in zip(*batch, strict=True)])
+
+    def _on_all(self, y: Tensor, client: int) -> tuple[Tensor, Tensor]:
+        self._gradients.method = "loop"
+        own, loss, gradient = self._own[client], torch.zeros(()), torch.zeros_like(y)
+        for number, piece in enumerate(own.split(PIECE)):
+            key = torch.tensor([random.key(self._seed, random.Stream.LARGE_BATCH, number, client)])
+            losses, gradients = self._at(y, piece[None], key)
+            loss = loss + losses[0] * (len(piece) / len(own))
+            gradient = gradient + gradients * (len(piece) / len(own))
+        self._gradients.method = self.method
+        return loss, gradient
+
+    def _at(self, y: Tensor, samples: Tensor, keys: Tensor) -> tuple[Tensor, Tensor]:
+        """Losses and gradients on samples, int64 ``[L, b]``; a model that draws numbers is seeded by keys, int64 ``[L]``."""
+        if len(y) == 1 and self._gradients.method == "vmap":  # torch rounds a batch of one in another way
+            losses, gradients = self._at(y.expand(2, -1), samples.expand(2, -1), keys.expand(2))
+            return losses[:1], gradients[:1]
+        self._gradients.reseed(keys)
+        losses, gradients = self._gradients.at(y, *stacked_batches(self._dataset, samples))
+        return losses.detach(), gradients
+
+
+VALIDATION_BATCH = 512
+MOST_TOGETHER, TOGETHER_BYTES = 64, 2 << 20
+"""Blocks are computed together up to so many clients, as long as all their models fit a processor's cache."""
+MOST_FAILURES = 10
+"""Rounds in a row without any answer that can be used, before the run ends."""
+METHODS: dict[str, Method] = {"serial": "loop", "batched": "vmap"}
+UNUSED = {
+    "optimizer": "clients take the steps that federated.lr, momentum and weight_decay describe",
+    "strategy": "federated.algorithm takes its place",
+    "training.steps": "set federated.rounds",
+    "training.batch_size": "set federated.batch_size",
+    "training.clip_norm": "set federated.clip_norm",
+    "training.gradient_accumulation": "a client's batch is computed in one pass",
+    **dict.fromkeys(("training.shares", "training.pace"), "every client has a batch and steps of its own"),
+    "training.own_data": "partition gives every client its data",
+    "training.precision": "clients compute in fp32",
+    "training.compile": "clients' models are not compiled",
+    "checkpoint.best": "only the last weights are kept",
+    "training.validation_batches": "all validation data are used",
+    **dict.fromkeys(("recording.trace", "recording.trace_from", "recording.trace_steps"), "clients' time is virtual"),
+}
+"""Settings of other runs, and what there is instead."""
+
+
+def check(loaded: LoadedConfig, processes: bool = False) -> None:
+    """Checks what the section cannot see alone, before anything is built. Raises a ConfigError if settings would be ignored."""
+    config, section = loaded.config, loaded.config.federated
+    if section is None:
+        raise ConfigError([f"{loaded.path}: no section federated, which `disttrain federated` is about: write `federated: {{}}` "
+                           "to take every default"])  # fmt: skip
+    config.pinned().check_data()
+    ignored = {key: f"in a federated run: {instead}" for key, instead in UNUSED.items()}
+    if section.engine != "ray":
+        ignored["federated.ray"] = f"with federated.engine={section.engine}: set ray"
+    problems = [f"{origin}: {key}: would be ignored {why}" for key, why in ignored.items() if (origin := loaded.origin(key))]
+    problems += cpu_only(config.launch, "clients are simulated")
+    stop = config.training.stop_after
+    if stop is not None and stop > section.rounds:
+        problems.append(f"training.stop_after={stop} must be at most federated.rounds={section.rounds}")
+    if section.engine == "ray" and (fault := missing("federated.engine=ray")):
+        problems.append(fault)
+    if processes and (section.decentralized is None or section.participation.name != "uniform" or section.engine == "ray"):
+        problems.append("--workers: is for runs without a server: set federated.decentralized={}, and neither a trace nor Ray")
+    if config.partition.name == "none" and len(site_paths(config)) != section.clients:
+        problems.append("partition.name=none: clients must own their samples: take iid, shards, dirichlet or another partition, "
+                        f"or give data.paths one entry for each of federated.clients={section.clients}")  # fmt: skip
+    elif site_paths(config) and (
+        section.engine in ("batched", "ray") or section.decentralized or getattr(section.ordering, "expert", None)
+    ):
+        problems.append("federated: engine=batched or ray, decentralized and ordering.expert need a partition of common data")
+    if problems:
+        raise ConfigError(problems)
+
+
+def site_paths(config: RunConfig) -> list[str]:
+    """Returns each client's own data; nothing if a partition divides common ones."""
+    return getattr(config.data, "paths", []) if config.partition.name == "none" else []
+
+
+def local_lr(config: RunConfig, round: int) -> float:
+    assert config.federated is not None
+    return config.federated.lr * config.schedule.multiplier(round, config.federated.rounds)
+
+
+class FederatedRun(InProcessRun):
+    """A run of all its clients, in this process or on Ray, with a config that passed :func:`check`; to be closed."""
+
+    mode = "federated"
+
+    def __init__(self, loaded: LoadedConfig, folder: RunFolder, stop_request: StopRequest, processes: bool = False) -> None:
+        config, section = loaded.config, loaded.config.federated
+        assert section is not None, "checked"
+        self._processes = processes
+        self._section = section
+        # One thread is Ray's default, too. Bits must not depend on the number of processes, so these cannot share the cores.
+        self._threads = start_cpu(config.launch.threads or (1 if section.engine == "ray" else None), local_world_size=1)
+        super().__init__(config, folder, stop_request, section.rounds)
+        self.display.step_name = "round"
+        with users_mistakes(), ExitStack() as resources:
+            self.federation = self._set_up(resources)
+            self._resources = resources.pop_all()
+        self._store = CheckpointStore(folder.checkpoints, 0, lambda: [0], secrets.token_hex(4), config.checkpoint.keep)
+        self._store.forget_leftovers()
+        self._loss, self._failures = LossMean(), 0
+        self._losses = LossWatch()
+        self._sound: Tensor | None = None  # the last model whose round had a sound loss
+        self._is_sound = True  # whether the last round had one
+
+    def close(self) -> None:
+        self._resources.close()
+
+    # --- before training ---------------------------------------------------------------------------------------------
+
+    def _set_up(self, resources: ExitStack) -> Federation:
+        section, config, data = self._section, self.config, self.corpus.train
+        parts = config.partition.divide(data, section.clients, config.training.seed)
+        assert parts is not None, "checked"
+        module = self.build_model()
+        rows = max(section.block_size, min(MOST_TOGETHER, TOGETHER_BYTES // (4 * num_trainable(module))))
+        self._problem = ModelProblem(module, self.objective, data, parts, config.training.seed, rows, METHODS.get(section.engine))
+        clients = f"{config.partition.name}: {describe(parts, data, 'clients')}"
+        self._say_what(self.corpus.description, clients, num_trainable(module))
+        return self._build(resources)
+
+    def _say_what(self, data: str, clients: str, num_parameters: int) -> None:
+        section, config = self._section, self.config
+        steps = f"{section.local_steps} local steps of {section.batch_size} samples"
+        self.display.announce({
+            "data": data,
+            "clients": clients,
+            "model": f"{config.model.description}, {num_parameters:,} trainable parameters",
+            "order": f"clients {section.participation.name}, samples {section.ordering.name}",
+            "algorithm": f"{section.algorithm.name}, {section.cohort_size} clients a round, {steps}",
+        })  # fmt: skip
+
+    def _build(self, resources: ExitStack) -> Federation:
+        section, problem = self._section, self._problem
+        clients, rows = section.build(self._expert()), len(problem.replicas)
+        self.engine_name = "serial" if problem.method == "loop" else "batched"
+        engine: BlockEngine = BatchedEngine(clients, problem, rows)
+        if problem.method == "loop":
+            engine = SerialEngine(clients, problem)
+        how = "one client after another" if problem.method == "loop" else "several clients at once"
+        self.display.say(f"engine    {self.engine_name}, {how}: {problem.reason}")
+        if section.engine == "ray":
+            self.engine_name, engine = "ray", self._on_ray(engine, resources)
+        folder = self.folder.path / "clients"
+        kind = Federation
+        if section.decentralized is not None:
+            kind = MemberProcesses if self._processes else Members
+        return kind(section, clients, engine, problem.start, problem.sizes, self.config.training.seed, self._lr, folder)
+
+    def _on_ray(self, engine: BlockEngine, resources: ExitStack) -> RayEngine:
+        """The same engine on a Ray cluster, or a Ray on this machine, for as long as the run lasts."""
+        timeout = self.config.launch.timeout
+        cluster = resources.enter_context(joined(self._section.ray.address, "federated.ray.address", timeout))
+        if self._threads > cluster.cpus:
+            raise UserError(f"launch.threads={self._threads}: {cluster.place} has {cluster.cpus} CPUs")
+        self.display.say(f"ray       {cluster.cpus // self._threads} processes of {self._threads} threads, on {cluster.place}")
+        return RayEngine(engine, self._threads, timeout)
+
+    def _lr(self, number: int) -> float:
+        return local_lr(self.config, number)
+
+    def _expert(self) -> Tensor | None:
+        """The parameters ``[d]`` of the model that says which samples are easy, if there is one."""
+        if (path := getattr(self._section.ordering, "expert", None)) is None:
+            return None
+        module = self._problem.replicas.fresh_module()
+        with users_mistakes(f"federated.ordering.expert={path}: "):
+            load_weights(module, Path(path))
+        return Replicas(module, 1, alignment=1).x[0]
+
+    # --- rounds ------------------------------------------------------------------------------------------------------
+
+    @property
+    def steps_made(self) -> int:
+        return self.federation.round
+
+    def step(self) -> int:
+        """Makes one round. Raises :class:`Diverged`, or :class:`EngineFailed` if clients can no longer be computed."""
+        if self._losses.first is None:
+            self._losses.first = self.validate()["validation_loss"]
+        before = self.federation.x.clone()
+        counts = self.federation.step()
+        self._is_sound = self._losses.note(self.federation.loss)
+        if self._is_sound or self._sound is None:
+            self._sound = before
+        if counts.clients_used:
+            self._loss.add(self.federation.loss, 1)
+        self._failures = 0 if counts.clients_used else self._failures + (counts.clients_refused + counts.clients_dropped > 0)
+        if self._failures >= MOST_FAILURES and counts.clients_dropped:
+            raise EngineFailed(
+                f"nothing of {MOST_FAILURES} rounds in a row has come back from Ray, up to round {self.steps_made}: its "
+                "processes die, or take longer than launch.timeout"
+            )
+        if self._failures >= MOST_FAILURES or not self.federation.x.isfinite().all():
+            self._end_as_diverged(f"diverged: clients' numbers are not finite, up to round {self.steps_made}")
+        if self._losses.has_diverged:
+            self._end_as_diverged(self._losses.words(self.federation.loss, self.steps_made))
+        return counts.evaluations * self.corpus.task.units_per_sample
+
+    def _validated(self) -> dict[str, float]:
+        measured = super()._validated()
+        if self.completed and self._sound is not None and self._losses.is_far_too_high(loss := measured["validation_loss"]):
+            self._end_as_diverged(self._losses.words(loss, self.steps_made))
+        return measured
+
+    def _end_as_diverged(self, words: str) -> NoReturn:
+        assert self._sound is not None
+        export_weights(self._module_at(self._sound), self.folder.weights)
+        raise Diverged(f"{words}. {cure(self.folder.weights)}")
+
+    def validate(self) -> dict[str, float]:
+        dataset, module = self.corpus.validation, self.result()
+        batches = map(dataset.batch, torch.arange(len(dataset)).split(VALIDATION_BATCH))
+        with torch.no_grad(), training_mode(module, False):
+            return {f"validation_{name}": value for name, value in self.objective.evaluate_all(module, batches).items()}
+
+    def result(self) -> nn.Module:
+        return self._module_at(self.federation.x)
+
+    def _module_at(self, x: Tensor) -> nn.Module:
+        return self._problem.replicas.load(x[None])
+
+    # --- checkpoints -------------------------------------------------------------------------------------------------
+
+    def save(self) -> None:
+        server, clients, counts = self.federation.state()
+        shared = {"config": self.config.model_dump(mode="json"), "seconds": self.clock.seconds, "unlogged": self._loss.state()}
+        shared |= {"server": server, "federation": counts, "objective": self.objective.state_dict()}
+        shared |= {"losses": asdict(self._losses)} | ({} if self._is_sound else {"sound": self._sound})
+        self._store.save(self.steps_made, Snapshot(shared, clients), lambda seconds: True)
+
+    def resume(self) -> None:
+        """Continues from the newest checkpoint that is whole. Rounds depend on their number and the state alone, so the run's
+        result is bitwise that of a run without interruption.
+        """
+        if self.config.training.resume != "auto":
+            return
+        step = newest_agreed(self._store, StackedWorld(1), self.display.say)
+        if step is not None:
+            self._restore(self._store.load(step))
+            self.display.say(f"continuing from round {self.steps_made} of {self.folder.checkpoints}")
+        else:
+            self.display.say(f"nothing to continue in {self.folder.path}: a new run begins")
+
+    def _restore(self, snapshot: Snapshot) -> None:
+        saved = snapshot.shared
+        for key, old, new in refuse_other_run(saved["config"], self.config.model_dump(mode="json"), self.config.strategy):
+            self.display.say(f"note: {key} is {new} now, was {old}")
+        self._losses = LossWatch(**saved.get("losses", {}))
+        self._sound, self._is_sound = saved.get("sound"), "sound" not in saved
+        if "objective" in saved:
+            self.objective.load_state_dict(saved["objective"])
+        if (number := saved["federation"]["round"]) > self.total_steps:
+            raise UserError(f"the checkpoint is of round {number}, beyond federated.rounds={self.total_steps}")
+        try:
+            self.federation.restore(saved["server"], snapshot.own, saved["federation"])
+        except ValueError as error:
+            raise UserError(
+                f"the checkpoint is of another run ({error}); nothing was changed. Start anew in another run.directory"
+            ) from None
+        tokens = self.federation.totals.evaluations * self.corpus.task.units_per_sample
+        self.clock.go_on_from(tokens, saved["seconds"])
+        self._loss.add(*saved["unlogged"])
+
+    # --- records -----------------------------------------------------------------------------------------------------
+
+    def numbers(self, seconds_per_step: float) -> dict[str, Any]:
+        lr = self._lr(max(0, self.steps_made - 1))
+        return {"loss": self._loss.take(), "learning_rate": lr, "rounds_per_second": 1 / seconds_per_step, **self._counts()}
+
+    def _counts(self) -> dict[str, Any]:
+        names = {"evaluations": "gradient_evaluations", "scored": "samples_scored"}
+        return {names.get(name, name): count for name, count in asdict(self.federation.totals).items()}
+
+    def summary(self) -> dict[str, Any]:
+        section = self._section
+        return {
+            "algorithm": section.algorithm.name,
+            "clients": section.clients,
+            "cohort": section.cohort_size,
+            "engine": self.engine_name,
+            **self._counts(),
+        }

@@ -1,0 +1,1 @@
+"""One worker's run under a config."""

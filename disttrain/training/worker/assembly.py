@@ -1,0 +1,151 @@
+"""Puts strategy, schedule and clipping around a module and its optimizer, as a config says."""
+
+from functools import partial
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _BatchNorm
+from torch.optim import Optimizer
+
+from disttrain.core.errors import UserError, users_mistakes
+from disttrain.driver.attachment import Attachment, attach
+from disttrain.driver.balance.settings import BatchRules
+from disttrain.optim import MatrixOptimizer
+from disttrain.strategies.base import Strategy
+from disttrain.strategies.local_updates.engine import LocalUpdates, LocalUpdatesConfig
+from disttrain.strategies.roles import rounds_of
+from disttrain.training.config import RunConfig
+from disttrain.training.config.precision import Precision
+from disttrain.training.config.schema import TrainingConfig
+from disttrain.training.worker.handshake import meet_optimizers
+from disttrain.worlds import TorchWorld
+from disttrain.worlds.process.differences import refuse_differences
+
+
+def assemble(
+    config: RunConfig,
+    strategy: Strategy,
+    world: TorchWorld,
+    module: nn.Module,
+    optimizer: Optimizer | None,
+    scaler: torch.amp.GradScaler | None = None,
+    passes: int = 1,
+    precision: Precision | None = None,
+) -> Attachment:
+    """Moves the module to its device, begins the strategy, and lets it follow the optimizer: the user's own, or the config's."""
+    training, ours = config.training, optimizer is None
+    inner = config.strategy.inner if isinstance(config.strategy, LocalUpdatesConfig) else None
+    with users_mistakes():
+        if inner == "fsdp":
+            from disttrain.driver.sharded.in_groups import attach_sharded  # takes half a second to import
+
+            refuse_to_shard(config, optimizer, scaler)
+            assert isinstance(strategy, LocalUpdates)
+            is_rounded = (precision or config.precision_on(world.device)).name == "bf16"
+            refuse_differences(world, "shards", {"computing in bf16": is_rounded}, "Set training.precision=fp32 on every host")
+            attached: Attachment = attach_sharded(module, strategy, world, training.seed, is_rounded)
+            optimizer = config.optimizer.build(module)
+        else:
+            module.to(world.device)
+            optimizer = optimizer or config.optimizer.build(module)
+            attached = attach(module, strategy, world, training.seed, scaler, passes=passes)
+            if inner == "zero1":
+                optimizer = deal_out(config, strategy, optimizer, ours)
+            elif ours:
+                config.optimizer.share(optimizer, world, strategy.replicated)
+        if world.elastic or not ours:  # otherwise all have the same
+            meet_optimizers(world, strategy, optimizer)
+        attached.follow(optimizer, config.lr_multiplier, training.clip_norm)
+        return attached
+
+
+def deal_out(config: RunConfig, strategy: Strategy, optimizer: Optimizer, ours: bool) -> Optimizer:
+    """Shards the optimizer's state inside the replica group: by matrices if the optimizer supports that, else by parameters."""
+    assert isinstance(strategy, LocalUpdates)
+    assert strategy.groups is not None
+    lane = strategy.groups.own_steps
+    if isinstance(optimizer, MatrixOptimizer):
+        optimizer.shard(lane, getattr(config.optimizer, "sharding", None) or "float32")
+        return optimizer
+    if not ours:
+        raise ValueError(
+            f"strategy.inner=zero1 builds an optimizer for each member's parameters, and the {type(optimizer).__name__} that "
+            "prepare() was given is built already: choose one by optimizer.name, or set strategy.inner=ddp"
+        )
+    from disttrain.driver.optimizers.zero import ZeroOptimizer  # takes half a second to import
+
+    assert isinstance(lane, TorchWorld)
+    return ZeroOptimizer(optimizer, lane)
+
+
+def refuse_to_shard(config: RunConfig, optimizer: Optimizer | None, scaler: torch.amp.GradScaler | None = None) -> None:
+    if scaler is not None and scaler.is_enabled():
+        raise ValueError("strategy.inner=fsdp shows a GradScaler only a part of the gradients: compute in bfloat16 or float32, "
+                         "or set strategy.inner=zero1")  # fmt: skip
+    if optimizer is not None:
+        raise ValueError(
+            f"strategy.inner=fsdp replaces the module's parameters by shards, and the {type(optimizer).__name__} that prepare() "
+            "was given holds the old ones: choose one by optimizer.name, or set strategy.inner=zero1 or ddp"
+        )
+    if getattr(config.optimizer, "sharding", None):
+        raise ValueError("strategy.inner=fsdp divides the optimizer's work too: remove optimizer.sharding")
+    if config.checkpoint.best is not None:
+        raise ValueError("strategy.inner=fsdp has no whole model during the run to keep by checkpoint.best: remove it, or set "
+                         "training.sharding=fsdp in place of inner and group_size")  # fmt: skip
+    if config.launch.emulated_step_time is not None:
+        raise ValueError("strategy.inner=fsdp works inside the model, which launch.emulated_step_time does not run")
+
+
+def batch_rules(config: RunConfig, module: nn.Module, strategy: Strategy, num_processes: int = 1) -> BatchRules:
+    """Returns how the batches may be divided. BatchNorm may need 2 samples in a pass, unless equal shares have fewer.
+
+    A sharded worker needs them in each of its ``num_processes``.
+    """
+    slot = config.training.batch_size // strategy.world.size
+    has_norm = any(isinstance(layer, _BatchNorm) for layer in module.modules())
+    passes = {"training.gradient_accumulation": config.training.gradient_accumulation}
+    if rounds_of(strategy).sharded or any(isinstance(layer, nn.SyncBatchNorm) for layer in module.modules()):
+        refuse_differences(strategy.world, "passes", passes, "Under inner=fsdp or SyncBatchNorm, give every host the same")
+    own = passes | {"processes": num_processes}
+    everybody = strategy.world.exchange_facts(own)[: strategy.world.size] if has_norm else [own]
+    needed = 2 * max(each["processes"] for each in everybody) if has_norm else 1
+    least = min(needed, slot // max(each["training.gradient_accumulation"] for each in everybody))
+    return BatchRules(config.training.shares, slot, least, _why_equal(config, module, strategy))
+
+
+def _why_equal(config: RunConfig, module: nn.Module, strategy: Strategy) -> str:
+    if config.training.own_data:
+        return "training.own_data=true leaves each host its own samples"
+    if config.partition.name != "none":
+        return f"partition.name={config.partition.name} gives each worker samples of its own"
+    if rounds_of(strategy).sharded:
+        return "strategy.inner=fsdp needs all workers of a group in every pass"
+    if any(isinstance(layer, nn.SyncBatchNorm) for layer in module.modules()):
+        return "SyncBatchNorm needs all workers in every pass"
+    return ""
+
+
+def expect_samples(module: nn.Module, training: TrainingConfig, num_workers: int) -> None:
+    """Makes BatchNorm refuse the first batch if a worker has one sample with one value per channel, which has no variance.
+
+    Only the layer's inputs show whether that is so: an image has many values per channel.
+    """
+    if training.batch_size == num_workers * training.gradient_accumulation:
+        refuse_single_samples(module, "a worker")
+
+
+def refuse_single_samples(module: nn.Module, who: str) -> None:
+    """Makes BatchNorm raise a UserError for one value per channel, in place of torch's error, which names no cure."""
+    for layer in local_batch_norms(module):
+        layer.register_forward_pre_hook(partial(_refuse_single_values, who))
+
+
+def local_batch_norms(module: nn.Module) -> list[nn.Module]:
+    """Returns the BatchNorm layers that see only the samples of their own process."""
+    return [each for each in module.modules() if isinstance(each, _BatchNorm) and not isinstance(each, nn.SyncBatchNorm)]
+
+
+def _refuse_single_values(who: str, layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
+    if layer.training and inputs[0].numel() == inputs[0].shape[1]:
+        raise UserError(f"{type(layer).__name__} needs several values per channel, and {who} has one sample in a pass: "
+                        "raise training.batch_size, or lower training.gradient_accumulation")  # fmt: skip

@@ -1,0 +1,234 @@
+"""The first exchange with the other workers of a run: do all run the same thing, and which of them share the run folder?"""
+
+import secrets
+import socket
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from torch.optim import Optimizer
+
+from disttrain.core.errors import UserError
+from disttrain.core.log import logger
+from disttrain.recording.run_folder import RunFolder, unused_directory
+from disttrain.strategies import Strategy, StrategyConfig
+from disttrain.strategies.optimizer_kind import OptimizerKind, Steps
+from disttrain.tasks.data import Corpus, Order
+from disttrain.training.config import RunConfig
+from disttrain.training.config.yaml import dotted, leaves
+from disttrain.worlds import ElasticWorld, TorchWorld, World
+from disttrain.worlds.process.differences import refuse_differences, refuse_other_versions
+from disttrain.worlds.process.rank_info import RankInfo
+from disttrain.worlds.process.start import choose_device, start_cpu, start_world
+from disttrain.worlds.process.waiting import WaitWatch
+
+OF_THE_HOST = (
+    "run.",
+    "launch.interface",
+    "launch.threads",
+    "launch.timeout",
+    "launch.emulated_sample_time",
+    "launch.emulated_speeds",
+    "training.compile",
+    "training.precision",
+    "training.gradient_accumulation",
+    "strategy.offload",
+    "checkpoint.keep",
+    "recording.report",
+    "recording.wandb",
+    "recording.tensorboard",
+    "data.path",
+    "data.folders",
+    "data.tokenizer",
+    "data.chat_template",
+    "model.gradient_checkpointing",
+    "model.lora.base_dtype",
+)
+"""The beginnings of keys in which hosts may differ. Data may lie anywhere, because the samples themselves are compared."""
+OF_ALL_DATA = ("data.name", "data.sequence_length")
+"""Hosts with data of their own may differ in all other keys of that section."""
+FAR_RATE = 5
+"""Learning rates that differ by this factor are named."""
+
+
+@dataclass(frozen=True)
+class Meeting:
+    world: World
+    folder: RunFolder
+    members: Callable[[], list[int]]
+    """Returns the workers that write to the same run folder as this one."""
+    token: str
+    """A token that is equal on all workers and different in every start."""
+    resumes: bool
+    """Whether to resume from a checkpoint, if there is one."""
+
+
+def meet(config: RunConfig, info: RankInfo, connected: TorchWorld | None = None) -> Meeting:
+    """Connects this worker to the others, and opens the run folder, by default worker 0's. All raise the same UserError.
+
+    A worker of several processes is ``connected`` already, and has its device.
+    """
+    config.check_world(info.world_size)
+    if info.max_restarts and config.run.directory is None:
+        raise UserError("restarts continue the run in its folder, so they need one: set run.directory")
+    launch = config.launch
+    if not info.meeting_point:
+        launch.check_speeds(info.world_size)
+    world = connected or _connect(config, info)
+    directory = config.run.directory or ""
+    if not directory and (world.rank == 0 or world.elastic):  # otherwise worker 0 makes a new one for all
+        directory = str(unused_directory(str(config.run.name)))
+    everybody = introduce(world, directory=directory, token=secrets.token_hex(4), restarts=info.restarts)
+    try:
+        refuse_other_settings(world, config)
+        world.debug = launch.debug  # only now, because it adds messages
+        world.device = world.device if connected else choose_device(launch.device, world, info)
+    except UserError:
+        if directory and not config.run.directory:
+            Path(directory).rmdir()
+        raise
+    folder, token = RunFolder(Path(directory or everybody[0]["directory"])), everybody[0]["token"]
+    if isinstance(world, ElasticWorld):
+        if info.launcher == "none":  # a launcher has claimed the folder for the workers that it starts
+            folder.claim(config.training.resume == "auto")
+        return Meeting(world, folder, world.neighbours, token, config.training.resume == "auto")
+    resumes = config.training.resume == "auto" or any(facts["restarts"] for facts in everybody)
+    members = _claim_together(world, folder, token, resumes, [f"{facts['host']}:{facts['directory']}" for facts in everybody])
+    return Meeting(world, folder, lambda: members, token, resumes)
+
+
+def _connect(config: RunConfig, info: RankInfo) -> TorchWorld:
+    launch = config.launch
+    start_cpu(launch.threads, info.local_world_size)
+    return start_world(info, launch.backend, launch.device != "cpu", launch.interface, launch.timeout)
+
+
+def refuse_other_settings(world: World, config: RunConfig) -> None:
+    refuse_other_versions(world)
+    settings = shared_settings(config.in_new_folder() if world.elastic else config, world.elastic)
+    refuse_differences(world, "settings", settings, "Give every host the same config and overrides")
+
+
+def meet_attached(world: World, optimizer: Optimizer, strategy: StrategyConfig, steps: int | None, seed: int) -> int:
+    """Meets the other workers of a script that has made its own process group. All raise the same UserError.
+
+    Returns worker 0's ``seed``, because all must draw the strategy's random numbers alike.
+    """
+    everybody = introduce(world, seed=seed)
+    refuse_other_versions(world)
+    settings = _by_key({"strategy": strategy.model_dump(mode="json", exclude={"offload"}), "steps": steps})
+    if strategy.build().replicated:  # otherwise every worker may step in its own way
+        settings |= _optimizer_settings(optimizer)
+    length = {"steps": settings.pop("steps")}
+    refuse_differences(world, "settings", settings, "Give every worker the same")
+    refuse_differences(world, "length", length, "Give every worker the same; Trainers whose data differ in size need max_steps")
+    return int(everybody[0]["seed"])
+
+
+def meet_optimizers(world: World, strategy: Strategy, optimizer: Optimizer) -> None:
+    """Tells a strategy the kind of the first worker's optimizer, from which all must derive the same outer step.
+
+    Workers may step in their own ways, but one whose learning rate is far from the first one's is told.
+    """
+    if strategy.replicated or not strategy.lockstep or (world.size == 1 and not world.elastic):
+        return
+    kind, group = OptimizerKind.of(optimizer), optimizer.param_groups[0]
+    rate = float(group.get("max_lr") or group.get("initial_lr") or group.get("lr") or 0.0)
+    own = {"optimizer": type(optimizer).__name__, "rate": rate, "steps": kind.steps.name, "is_muon": kind.is_muon}
+    first = world.exchange_facts(own)[0]
+    strategy.context.soundness.optimizer = OptimizerKind(Steps[first["steps"]], first["is_muon"])
+    rates = sorted([rate, first["rate"]])
+    if first["optimizer"] != own["optimizer"]:
+        logger.info(f"{world.own_label} has {own['optimizer']} at a learning rate of {rate:g}, and {world.label(0)} "
+                    f"{first['optimizer']} at {first['rate']:g}; all make the outer step that suits the latter")  # fmt: skip
+    elif rates[1] >= FAR_RATE * rates[0] and rates[1]:
+        logger.warning(f"{world.own_label} has a learning rate of {rate:g}, and {world.label(0)} one of {first['rate']:g}: "
+                       "check that this is meant")  # fmt: skip
+
+
+def refuse_other_data(world: World, corpus: Corpus, order: Order) -> None:
+    """Raises a UserError on all workers unless they have the same samples, and divide them in the same way."""
+    samples = {"the data": f"hash {corpus.fingerprint[:16]}"}
+    cure = "Give every host the same files and tokenizer; if each is to have its own data, start with training.own_data=true"
+    refuse_differences(world, "data", samples, cure, about=corpus.description)
+    parts = {"how they divide the data": f"hash {getattr(order, 'fingerprint', '')[:16]}"}
+    refuse_differences(world, "order", parts, "Install the same version of numpy on every host")
+
+
+def refuse_other_length(world: World, num_samples: int | None) -> None:
+    """Raises a UserError on all workers unless a script's data sets are equally long; None is a stream or a DataLoader."""
+    length = {"the data": "a stream or a DataLoader" if num_samples is None else f"{num_samples:,} samples"}
+    cure = "Give run.shard() the whole data set on every worker; if each has data of its own, set training.own_data=true"
+    refuse_differences(world, "data", length, cure)
+
+
+def introduce(world: World, **facts: Any) -> list[dict[str, Any]]:
+    """Returns every worker's host and ``facts``. From now on, a worker that waits long says for whom."""
+    everybody = world.exchange_facts({"host": socket.gethostname()} | facts)
+    if isinstance(world, TorchWorld) and world.size > 1 and not world.elastic:
+        WaitWatch(world, [each["host"] for each in everybody])
+    return everybody
+
+
+def shared_settings(config: RunConfig, elastic: bool = False) -> dict[str, Any]:
+    """The settings that all hosts must share, by their keys."""
+    settings = {key: value for key, value in _by_key(config.model_dump(mode="json")).items() if not key.startswith(OF_THE_HOST)}
+    if config.training.own_data:
+        settings = {key: value for key, value in settings.items() if not key.startswith("data.") or key in OF_ALL_DATA}
+    if elastic:  # the workers of other runs choose together
+        del settings["launch.device"], settings["training.sharding"]
+    if elastic and not config.strategy.build().replicated:
+        settings = {key: value for key, value in settings.items() if not key.startswith("optimizer.")}
+    if config.training.initial_weights is not None:  # all workers start from worker 0's
+        settings["training.initial_weights"] = "a file"
+    if (path := settings.get("model.path")) and any(Path(path).expanduser().glob("*config.json")):
+        settings["model.path"] = "a folder"  # the models themselves are compared
+    return settings
+
+
+def _by_key(settings: dict[str, Any]) -> dict[str, Any]:
+    return {dotted(path): value for path, value in leaves(settings)}
+
+
+def _optimizer_settings(optimizer: Optimizer) -> dict[str, Any]:
+    """The class of an optimizer, and the numbers in its groups. Switches such as ``fused`` may depend on the host."""
+    settings: dict[str, Any] = {"the optimizer": type(optimizer).__name__}
+    for number, group in enumerate(optimizer.param_groups):
+        for key in sorted(group):
+            values = group[key] if isinstance(group[key], tuple) else (group[key],)
+            if all(type(value) in (int, float) for value in values):
+                settings[f"{key} of the optimizer's group {number}"] = ", ".join(f"{value:.6g}" for value in values)
+    return settings
+
+
+def _claim_together(world: TorchWorld, folder: RunFolder, token: str, resumes: bool, paths: list[str]) -> list[int]:
+    """Creates the run folder on every host, once. Returns the workers that share this worker's folder: those that see a file.
+
+    ``paths`` name each worker's folder together with its host.
+    """
+    sign = folder.path / f".start-{token}"
+    told_alike(world, lambda: folder.claim(resumes), acts=world.rank == 0)
+    if world.rank == 0:
+        sign.touch()
+    world.exchange_facts({})  # the file is there
+    sees = world.exchange_facts({"sees": sign.exists()})
+    places = ["worker 0's folder" if facts["sees"] else path for facts, path in zip(sees, paths, strict=True)]
+    members = [rank for rank, place in enumerate(places) if place == places[world.rank]]
+    told_alike(world, lambda: folder.claim(resumes), acts=members[0] == world.rank != 0)
+    sign.unlink(missing_ok=True)
+    return members
+
+
+def told_alike(world: World, act: Callable[[], Any], acts: bool) -> Any:
+    """Calls ``act`` on some workers, and returns worker 0's result. If one raises a UserError, every worker does."""
+    answer = {"result": None, "complaint": ""}
+    try:
+        answer["result"] = act() if acts else None
+    except UserError as error:
+        answer["complaint"] = str(error)
+    everybody = world.exchange_facts(answer)
+    for each in everybody:
+        if each["complaint"]:
+            raise UserError(each["complaint"])
+    return everybody[0]["result"]

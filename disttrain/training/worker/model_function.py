@@ -1,0 +1,110 @@
+"""Finds what decides a model's function and is no tensor. Workers that differ in it would average unlike weights."""
+
+import hashlib
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from torch import nn
+
+from disttrain.tasks.data import DataConfig
+from disttrain.tasks.data.chat import read_template
+from disttrain.tasks.data.tokenizer_files import BYTES, template_and_vocabulary
+from disttrain.worlds import World
+from disttrain.worlds.process.differences import refuse_differences
+
+OF_THE_HOST = ("dtype", "path", "version", "revision", "cache", "quantization", "implementation", "checkpointing")
+"""Parts of the names of settings that only say how or where a model is run."""
+NO_FUNCTION = ("architectures", "auto_map", "auto_mapping", "return_dict", "output_attentions", "output_hidden_states")
+OF_THE_FIRST_PASS = ("problem_type",)
+"""transformers fills it in when a model first sees labels."""
+OF_THE_START = ("inference_mode", "init_lora_weights", "target_modules", "exclude_modules", "runtime_config")
+"""An adapter's settings whose effect shows in its weights and their shapes."""
+
+
+def refuse_other_function(world: World, facts: Mapping[str, Any], subject: str = "function") -> None:
+    """Raises a UserError on all workers unless they agree in the facts that all of them know."""
+    cure = "That decides what the model computes: give every host the same"
+    refuse_differences(world, subject, facts, cure, only_common=True)
+
+
+def model_facts(module: nn.Module) -> dict[str, Any]:
+    return _adapter_facts(module) | _config_facts(module)
+
+
+def _adapter_facts(module: nn.Module) -> dict[str, Any]:
+    found = (getattr(each, "peft_config", None) for each in module.modules())
+    adapters: dict[str, Any] = next((each for each in found if isinstance(each, dict)), {})
+    facts: dict[str, Any] = {}
+    for name, config in adapters.items():
+        whose = "the adapter's" if len(adapters) == 1 else f"adapter {name}'s"
+        facts |= {f"{whose} {key}": value for key, value in _settings(config.to_dict()).items()}
+    return facts
+
+
+def _config_facts(module: nn.Module) -> dict[str, Any]:
+    """Returns the settings of the outermost model of transformers."""
+    configs = (getattr(each, "config", None) for each in module.modules())
+    config: Any = next((each for each in configs if hasattr(each, "model_type") and hasattr(each, "to_dict")), None)
+    return {} if config is None else {f"the model's {key}": value for key, value in _settings(config.to_dict()).items()}
+
+
+def tokenizer_facts(processor: Any) -> dict[str, str]:
+    """Returns the facts of a tokenizer of transformers, or of a processor that has one."""
+    tokenizer = getattr(processor, "tokenizer", processor)
+    if not hasattr(tokenizer, "get_vocab"):
+        return {}
+    return _facts(getattr(processor, "chat_template", None), tokenizer.get_vocab())
+
+
+def data_facts(data: DataConfig) -> dict[str, str]:
+    """Returns the same for a config's data, without anything of its samples."""
+    template = read_template(getattr(data, "chat_template", None))
+    if getattr(data, "tokenizer", None) == BYTES:
+        return _facts(template, {str(byte): byte for byte in range(256)})
+    with TemporaryDirectory() as folder, suppress(ValueError):  # there is no tokenizer
+        data.export_tokenizer(Path(folder))
+        own_template, vocabulary = template_and_vocabulary(Path(folder))
+        return _facts(template or own_template, vocabulary)
+    return {}
+
+
+def _facts(template: Any, vocabulary: Mapping[str, int]) -> dict[str, str]:
+    return {
+        "the tokenizer's vocabulary": f"{len(vocabulary):,} tokens, hash {_hash(vocabulary)}",
+        "the chat template": f"hash {_hash(template)}" if template else "none",
+    }
+
+
+def _settings(tree: Mapping[Any, Any]) -> dict[str, Any]:
+    """Flattens a config. Long values, such as a table of labels, become their hashes."""
+    settings: dict[str, Any] = {}
+    for key, value in ((str(key), value) for key, value in tree.items()):
+        if key.startswith("_") or key in NO_FUNCTION + OF_THE_FIRST_PASS + OF_THE_START or _is_of_the_host(key):
+            continue
+        if isinstance(value, dict) and key.endswith("config"):
+            settings |= {f"{key}.{inner}": each for inner, each in _settings(value).items()}
+        else:
+            text = _text(value)
+            settings[key] = json.loads(text) if len(text) <= 80 else f"hash {_hash(value)}"
+    return settings
+
+
+def _is_of_the_host(key: str) -> bool:
+    return any(part in key.split("_") for part in OF_THE_HOST) and "drop" not in key
+
+
+def _text(value: Any) -> str:
+    as_json = json.dumps(value, default=lambda each: sorted(each) if isinstance(each, set) else str(each))
+    return json.dumps(json.loads(as_json, parse_float=_number), sort_keys=True)
+
+
+def _number(text: str) -> float:
+    return int(value) if (value := float(text)).is_integer() else value  # lora_alpha=16 is lora_alpha=16.0
+
+
+def _hash(value: Any) -> str:
+    return hashlib.sha256(_text(value).encode()).hexdigest()[:8]

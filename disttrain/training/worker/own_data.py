@@ -1,0 +1,56 @@
+"""Hosts that train on data of their own, which the others never see: ``training.own_data``."""
+
+from torch import Tensor, tensor
+
+from disttrain.core import random
+from disttrain.core.errors import UserError
+from disttrain.driver.attachment import Attachment
+from disttrain.strategies.roles import rounds_of
+from disttrain.tasks.data import Dataset, Order, make_order
+from disttrain.tasks.data.order import DERIVED
+from disttrain.tasks.data.partitions import NoneConfig
+from disttrain.worlds import ElasticWorld, World
+
+
+class OwnOrder(Order):
+    """One worker's way through all of its host's samples, in a run that ``size`` workers have begun."""
+
+    report = ""
+
+    def __init__(self, dataset: Dataset, size: int, seed: int) -> None:
+        self._order, self._size = make_order(NoneConfig(), dataset, 1, seed), size
+
+    def batch(self, step: int, batch_size: int, workers: Tensor) -> Tensor:
+        return self._order.batch(step, batch_size // self._size, tensor([0]))
+
+
+def own_seed(seed: int, worker: int) -> int:
+    return random.key(seed, random.Stream.ORDER, DERIVED, worker)
+
+
+def count_by_samples(attached: Attachment, samples: int, identity: str) -> int:
+    """Lets every host count by its ``samples``, and returns the number of workers that have these. All workers must call it.
+
+    Those with the same ``identity`` have the same data.
+    """
+    balancer, strategy, world = attached.balancer, attached.strategy, attached.world
+    balancer.keep_own_batches()
+    if world.elastic:
+        sharing = world.once(_sites_of_this_host)
+        importance = {world.rank: samples / sharing}
+    else:
+        everybody = world.exchange_facts({"samples": samples, "identity": identity})
+        identities = [each["identity"] for each in everybody]
+        rounds = rounds_of(strategy)
+        if rounds.sharded and any(each != identities[at - at % rounds.group_size] for at, each in enumerate(identities)):
+            raise UserError("training.own_data=true: under strategy.inner=fsdp, the workers of a group need the same data. Keep "
+                            "each group on one host, or set strategy.inner=zero1")  # fmt: skip
+        importance = {worker: each["samples"] / identities.count(each["identity"]) for worker, each in enumerate(everybody)}
+        sharing = identities.count(identity)
+    balancer.count_by_data(importance, samples, balancer.table.slot * sharing)
+    return sharing
+
+
+def _sites_of_this_host(world: World) -> int:
+    assert isinstance(world, ElasticWorld)
+    return sum(seat.place == world.seat.place for seat in world.seats.values())

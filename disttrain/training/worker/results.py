@@ -1,0 +1,105 @@
+"""The screen and the run folder of a session: its records, its best and last weights, and its summary."""
+
+from typing import Any
+
+from disttrain.core.log import logger
+from disttrain.recording.display import Display
+from disttrain.recording.recorder import Recorder
+from disttrain.recording.run_folder import RunFolder
+from disttrain.recording.shares import write_shares
+from disttrain.training.checkpoint.state import Best
+from disttrain.training.config import RunConfig, dump
+from disttrain.training.worker.accounts import Account
+from disttrain.worlds import World
+
+
+class Results:
+    """Every worker has one, and only the leading worker of a folder writes.
+
+    Attributes:
+        recorder: None on the other workers.
+        metrics: further numbers for the next record.
+        own: names a script's own model and data; empty if the config has them.
+    """
+
+    def __init__(self, config: RunConfig, folder: RunFolder, world: World) -> None:
+        self.config, self.folder, self._world = config, folder, world
+        self.settings = config.model_dump(mode="json")
+        self.display = self._new_display()
+        self.recorder: Recorder | None = None
+        self.best = Best(config.checkpoint.best or "")
+        self.metrics: dict[str, float] = {}
+        self.own: dict[str, str] = {}
+        self.is_emulated = config.launch.emulated_step_time is not None
+        self._written_table: object = None
+
+    def _new_display(self) -> Display:
+        return Display(self.config.training.steps, self._world.leads, self.folder.logs / "console.log")
+
+    def say(self, text: str) -> None:
+        """Says something on the display of the moment, which is silent unless this worker leads."""
+        self.display.say(text)
+
+    def tell(self, text: str) -> None:
+        """Says something on this worker's own console, also if it does not lead."""
+        (self.display.say if self._world.leads else logger.info)(text)
+
+    def warn(self, text: str) -> None:
+        self.say(f"warning: {text}")
+
+    def open(self, account: Account, step: int) -> None:
+        """Begins to write the records after ``step``, if this worker leads."""
+        if not self._world.leads:
+            return
+        self.recorder = Recorder(self.folder, self.display, self.settings, step)
+        if self.recorder.last.get("step") == step:
+            account.attached.status.take_loss()  # the stopped run has logged it already
+        self.recorder.write_settings(dump(self.config))
+
+    def take_over(self, account: Account) -> None:
+        """Makes this worker write for its host if the one that did so is lost, or stop writing if it was that one itself."""
+        if self._world.leads == (self.recorder is not None):
+            return
+        self.display.close()
+        before, self.display = self.display, self._new_display()
+        self.display.unit = before.unit
+        self.recorder = None
+        self.open(account, account.step - 1)
+
+    def note_table(self, account: Account) -> None:
+        """Writes ``shares.json`` if the table of work has changed."""
+        table = account.attached.balancer.table
+        state = (len(table.shares), table.shares[-1:], len(table.pace), table.pace[-1:], self._world.leads)
+        if state != self._written_table and self._world.leads:
+            write_shares(self.folder, table.shares, table.pace)
+        self._written_table = state
+
+    def log(self, account: Account) -> None:
+        """Writes a record. Every worker takes the loss, so that all reset their means together."""
+        attached, step = account.attached, account.step
+        loss, metrics, self.metrics = attached.status.take_loss(), self.metrics, {}
+        self.take_over(account)
+        if self.recorder is None:
+            return
+        speed, step_seconds = account.clock.lap(step)
+        record = {
+            "step": step,
+            "loss": loss,
+            "learning_rate": attached.learning_rate,
+            "gradient_norm": attached.gradient_norm,
+            "tokens_per_second": speed,
+            # On a GPU, the host's clock sees the kernels' launch and not their work.
+            "optimizer_seconds": None if attached.strategy.x.is_cuda else attached.seconds,
+            "skipped_steps": attached.counts.steps - attached.counts.updates,  # those whose gradients were not finite
+            **account.numbers(),
+            **({"compute": "emulated"} if self.is_emulated else {}),
+        }
+        self.recorder.log(record, step_seconds * (self.config.training.steps - step), metrics)
+
+    def facts(self) -> dict[str, Any]:
+        """Returns the summary's entries that only a run with a config has."""
+        return {
+            "compute": "emulated" if self.is_emulated else "real",
+            "best": {"metric": self.best.metric} | self.best.found if self.best.metric else None,
+            **{f"own_{part}": name for part, name in self.own.items()},
+        }

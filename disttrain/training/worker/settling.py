@@ -1,0 +1,75 @@
+"""Settles what a config leaves open when a run starts, the same on all workers: a model's commit, and a needless ``auto``."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+from disttrain.core.errors import UserError
+from disttrain.recording.run_folder import RunFolder
+from disttrain.strategies import AutoConfig, DDPConfig
+from disttrain.training.config import RunConfig, load_config
+from disttrain.training.worker.handshake import Meeting, told_alike
+
+
+def check_files(config: RunConfig) -> None:
+    """Fetches the model's files and checks them and the data's, before workers start or wait for each other."""
+    folder = None if config.run.directory is None else RunFolder(Path(config.run.directory))
+    with_commit(config, folder).check_data()
+
+
+def with_commit(config: RunConfig, folder: RunFolder | None) -> RunConfig:
+    """Gives the model the commit of the run in ``folder``, if there is one, or else the newest."""
+    if folder is None or not folder.config.is_file() or getattr(config.model, "path", None) is None:
+        return config.pinned()
+    return config.pinned(load_config(folder.config).config)
+
+
+def settle_model(config: RunConfig, meeting: Meeting) -> RunConfig:
+    """Gives a pretrained model worker 0's commit. A resumed run keeps its own."""
+    if getattr(config.model, "path", None) is None:
+        return config
+    facts: dict[str, Any] = {"revisions": {}, "obstacle": ""}
+    try:
+        if meeting.world.rank == 0:
+            model = with_commit(config, meeting.folder if meeting.resumes else None).model
+            facts["revisions"] = model.model_dump(include={"revision", "base_revision"})
+    except UserError as error:
+        facts["obstacle"] = str(error)
+    first = meeting.world.exchange_facts(facts)[0]  # not by told_alike: an elastic run keeps one answer for each set of keys
+    if first["obstacle"]:
+        raise UserError(first["obstacle"])
+    return config.model_copy(update={"model": config.model.model_copy(update=first["revisions"])})
+
+
+def settle(config: RunConfig, meeting: Meeting) -> RunConfig:
+    """Returns the config that the run records."""
+    return settle_precision(settle_strategy(settle_model(config, meeting), meeting), meeting)
+
+
+def settle_precision(config: RunConfig, meeting: Meeting) -> RunConfig:
+    """Lets a resumed run keep fp32, which was the default of earlier releases, unless the config names a precision."""
+    if "precision" in config.training.model_fields_set or not (meeting.resumes and meeting.folder.config.is_file()):
+        return config
+    if load_config(meeting.folder.config).config.training.precision != "fp32":
+        return config
+    return config.model_copy(update={"training": config.training.model_copy(update={"precision": "fp32"})})
+
+
+def settle_strategy(config: RunConfig, meeting: Meeting) -> RunConfig:
+    """Replaces ``auto`` where it has nothing to choose: for one worker, and in a resumed run whose folder names a strategy.
+
+    Earlier releases have chosen before the first step, and written that choice into the folder.
+    """
+    auto, world = config.strategy, meeting.world
+    if not isinstance(auto, AutoConfig) or world.elastic:
+        return config
+    strategy = told_alike(world, lambda: strategy_of(meeting.folder), acts=meeting.resumes and world.rank == 0)
+    if strategy is None and world.size == 1:
+        strategy = DDPConfig(buffers=auto.buffers, find_unused_parameters=auto.find_unused_parameters).model_dump(mode="json")
+    if strategy is None or strategy["name"] == auto.name:
+        return config
+    return type(config).model_validate_json(json.dumps(config.model_dump(mode="json") | {"strategy": strategy}))
+
+
+def strategy_of(folder: RunFolder) -> dict[str, Any] | None:
+    return load_config(folder.config).config.strategy.model_dump(mode="json") if folder.config.exists() else None

@@ -1,0 +1,179 @@
+"""One of the processes of a sharded worker."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from disttrain.core.errors import UserError, users_mistakes
+from disttrain.core.log import logger
+from disttrain.core.parameters import is_sharded, sha256_of, sharded_parts
+from disttrain.core.random import Stream, key
+from disttrain.driver.attachment import Attachment
+from disttrain.driver.sharded.attachment import ShardedSite
+from disttrain.driver.sharded.base import Sharded
+from disttrain.driver.sharded.building import shard
+from disttrain.driver.sharded.counting import count_exchanges
+from disttrain.driver.sharded.model import start_from_one_model
+from disttrain.driver.sharded.part import ShardedPart
+from disttrain.recording.run_folder import RunFolder
+from disttrain.strategies import DDPConfig, Strategy
+from disttrain.training.builtin_loop.compute import Compute
+from disttrain.training.builtin_loop.sharded_compute import ShardedCompute
+from disttrain.training.checkpoint.shards import FollowersStore, ShardedState
+from disttrain.training.checkpoint.state import KeptObjects, TrainingState
+from disttrain.training.checkpoint.stopping import Stopping
+from disttrain.training.config import RunConfig
+from disttrain.training.config.precision import Precision
+from disttrain.training.worker.assembly import local_batch_norms, refuse_single_samples
+from disttrain.training.worker.handshake import Meeting, introduce, meet, meet_optimizers, refuse_other_settings
+from disttrain.training.worker.process import WorkerProcess
+from disttrain.worlds import TorchWorld, World
+from disttrain.worlds.process.differences import refuse_differences
+from disttrain.worlds.process.memory import has_room_for_heaps
+from disttrain.worlds.process.rank_info import RankInfo
+from disttrain.worlds.process.sharding import divide, new_mesh
+from disttrain.worlds.process.shutdown import StopRequest
+from disttrain.worlds.process.start import choose_device, keep_freed_memory, return_freed_memory, start_cpu, start_world
+from disttrain.worlds.site_group import WAIT_FOR_THE_LEADER, ShardGroup
+from disttrain.worlds.site_world import SiteWorld
+
+
+class ShardedProcess(WorkerProcess):
+    """Connects this process with the others of its worker.
+
+    Under ddp, and in a site of an elastic run, these are all that torch has connected. Otherwise they are those of a host.
+    """
+
+    def __init__(self, config: RunConfig, info: RankInfo, stop_request: StopRequest) -> None:
+        self._stop_request, launch, own = stop_request, config.launch, info.in_its_site()
+        start_cpu(launch.threads, max(info.local_world_size, own.local_world_size))
+        return_freed_memory()
+        everybody = start_world(own, launch.backend, launch.device != "cpu", launch.interface, launch.timeout)
+        hosts = [each["first"] for each in introduce(everybody, first=own.rank - own.local_rank)]
+        refuse_other_settings(everybody, config)
+        self._device = everybody.device = choose_device(launch.device, everybody, own)
+        are_one = bool(info.meeting_point) or isinstance(config.strategy, DDPConfig)
+        self._groups = divide(everybody, [0] * len(hosts) if are_one else hosts, WAIT_FOR_THE_LEADER)
+        self._site = ShardGroup(self._groups.site)
+        self._mesh = new_mesh(everybody, self._site.ranks)
+        self._spans_hosts = len({hosts[rank] for rank in self._site.ranks}) > 1
+        if not self._site.is_leader:
+            self.store = FollowersStore
+
+    def meet(self, config: RunConfig, info: RankInfo, connected: TorchWorld | None = None) -> Meeting:
+        meetings: list[Meeting] = []
+
+        def in_the_leader() -> tuple[str, str, bool]:
+            meetings.append(meeting := self._meet_the_other_workers(config, info))
+            return str(meeting.folder.path), meeting.token, meeting.resumes
+
+        folder, token, resumes = self._site.from_leader(in_the_leader)
+        if self._site.any(not Path(folder).is_dir()):
+            raise UserError(f"the processes of a sharded worker save into one folder, and not all hosts have {folder}: set "
+                            "run.directory to one that they share, or take strategy.name=auto")  # fmt: skip
+        world = SiteWorld(self._site, meetings[0].world if meetings else None, self._device)
+        if meetings:
+            return replace(meetings[0], world=world)
+        return Meeting(world, RunFolder(Path(folder)), lambda: [world.rank], token, resumes)
+
+    def _meet_the_other_workers(self, config: RunConfig, info: RankInfo) -> Meeting:
+        launch, groups = config.launch, self._groups
+        if info.meeting_point:
+            world = start_world(info, "gloo", False, launch.interface, launch.timeout)
+        else:
+            assert groups.leaders is not None
+            world, info = groups.leaders, replace(info, rank=groups.worker, world_size=groups.num_workers)
+        world.device = self._device
+        return meet(config, info, world)
+
+    def compute(self, device: torch.device) -> Compute:
+        return ShardedCompute(device, self._site, self._mesh)
+
+    def take(
+        self, config: RunConfig, module: nn.Module, optimizer: Optimizer | None, scaler: torch.amp.GradScaler | None
+    ) -> None:
+        """Shards the module block by block, unless the script has called ``fully_shard`` itself."""
+        if scaler is not None and scaler.is_enabled():
+            raise UserError("training.sharding=fsdp takes no GradScaler: compute in bfloat16 or float32")
+        if optimizer is not None and not all(is_sharded(p) for group in optimizer.param_groups for p in group["params"]):
+            raise UserError("training.sharding=fsdp replaces the module's parameters, and the optimizer holds the old ones: "
+                            "choose one by optimizer.name, or call fully_shard before you build it")  # fmt: skip
+        config.freeze(module)
+        start_from_one_model(module, self._site)
+        if not sharded_parts(module):
+            with users_mistakes():
+                shard(module, self._mesh)
+
+    def initialise(self, config: RunConfig, module: nn.Module) -> None:
+        config.load_initial_weights(module)
+
+    def assemble(
+        self,
+        config: RunConfig,
+        strategy: Strategy,
+        world: World,
+        module: nn.Module,
+        optimizer: Optimizer | None,
+        scaler: torch.amp.GradScaler | None,
+        passes: int,
+        precision: Precision,
+    ) -> Attachment:
+        assert isinstance(world, SiteWorld)
+        model_bytes = sum(each.numel() * each.element_size() for each in module.parameters())
+        if self._device.type == "cpu" and has_room_for_heaps(model_bytes, self._site.size):
+            keep_freed_memory()
+        strategy.context.may_average_gradients = False
+        with users_mistakes():
+            attached = self._attach(config, strategy, world, module)
+            optimizer = optimizer or config.optimizer.build(module)
+            if world.elastic:
+                meet_optimizers(world, strategy, optimizer)
+            attached.follow(optimizer, config.lr_multiplier, config.training.clip_norm)
+        if self._site.size > 1 and local_batch_norms(module):
+            refuse_single_samples(module, "a process")  # a pass need not divide evenly
+            logger.warning("the model is sharded, so batch normalisation sees only its process's part of a pass, and needs at "
+                           "least 2 samples there: raise training.batch_size, or take another norm")  # fmt: skip
+        if world.size > 1 and not world.elastic:  # no process could send a whole model to the others
+            digest = sha256_of({name: p.detach() for name, p in module.named_parameters()})
+            cure = "Give every host the same model and training.initial_weights"
+            refuse_differences(world, "weights", {"the first weights": f"hash {digest[:16]}"}, cure)
+        return attached
+
+    def _attach(self, config: RunConfig, strategy: Strategy, world: SiteWorld, module: nn.Module) -> Sharded:
+        if not isinstance(config.strategy, DDPConfig):
+            return ShardedSite(module, strategy, ShardedPart(module, config.strategy, self._site), world, config.training.seed)
+        attached = Sharded.alone(module, strategy, world)
+        if self._spans_hosts:
+            count_exchanges(module, self._mesh, world.traffic)
+        return attached
+
+    def state(self, attached: Attachment, kept: KeptObjects) -> TrainingState:
+        assert isinstance(attached, Sharded)
+        return ShardedState(attached, kept, self._site)
+
+    def seed(self, seed: int) -> int:
+        return seed if self._site.is_leader else key(seed, Stream.WORKER, self._site.rank)
+
+    @contextmanager
+    def exported(self, attached: Attachment) -> Iterator[None]:
+        with attached.exported():
+            yield
+        attached.reshard()
+
+    def pool_wishes(self, stopping: Stopping) -> None:
+        own = torch.tensor([bool(self._stop_request), bool(stopping.wish)], dtype=torch.int64, device="cpu")
+        is_asked, is_finished = self._site.max(own).tolist()
+        if is_asked:
+            self._stop_request.signal = self._stop_request.signal or "SIGTERM"
+        if is_finished and not stopping.wish:
+            stopping.call_finished("another process called run.stop()")
+
+    def pool(self, loss: Tensor | float | None, tokens: int = 0) -> tuple[Tensor | float | None, int]:
+        own = [0.0 if loss is None else loss.item() if isinstance(loss, Tensor) else loss, loss is not None, tokens]
+        total, num_losses, all_tokens = self._site.sum(torch.tensor(own, dtype=torch.float64, device="cpu")).tolist()
+        return total / num_losses if num_losses else None, int(all_tokens)

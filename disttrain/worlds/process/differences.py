@@ -1,0 +1,83 @@
+"""Compares what must be the same on all workers, and names the first thing that is not. All workers raise the same UserError."""
+
+import hashlib
+import json
+import socket
+from collections.abc import Mapping
+from contextlib import suppress
+from importlib.metadata import PackageNotFoundError, version
+from typing import Any
+
+import torch
+
+import disttrain
+from disttrain.core.errors import UserError
+from disttrain.core.versions import CHECKPOINT
+from disttrain.worlds import World
+
+MOST_NAMED = 3
+
+
+def refuse_differences(
+    world: World, subject: str, facts: Mapping[str, Any], cure: str, about: str = "", only_common: bool = False
+) -> None:
+    """Raises a UserError unless all workers have the same facts. All must call it.
+
+    Args:
+        subject: a word for these facts, used once in a run.
+        facts: plain values, each by the name that a user knows it by.
+        cure: what to do about a difference.
+        about: shown beside this worker's values, and not compared.
+        only_common: whether a fact that one worker lacks is no difference, as with two versions of a library.
+    """
+    plain = json.loads(json.dumps(facts, default=str))
+    world.once(lambda outer: _refuse(outer, subject, plain, cure, about, only_common))
+
+
+def _refuse(world: World, subject: str, plain: dict[str, Any], cure: str, about: str, only_common: bool) -> None:
+    if not world.elastic and _are_equal(
+        world, json.dumps(plain, sort_keys=True).encode()
+    ):  # a newcomer can hear only what was sent anyway
+        return
+    everybody = world.exchange_facts({subject: plain, "host": socket.gethostname(), "about": about})
+    for rank, other in enumerate(everybody):
+        if found := _differences(subject, everybody[0], other, only_common):
+            is_own = world.is_newcomer and rank == len(everybody) - 1
+            both = f"{world.label(0)} and {world.own_label if is_own else world.label(rank)}"
+            raise UserError(f"{both if world.elastic else f'workers 0 and {rank}'} differ in {found}. {cure}")
+
+
+def _are_equal(world: World, data: bytes) -> bool:
+    """Whether all workers have the same ``data``. Each sends a hash of 8 bytes."""
+    digest = torch.frombuffer(bytearray(hashlib.sha256(data).digest()[:8]), dtype=torch.uint8)
+    everybody = world.gather(digest[None])
+    return bool((everybody == everybody[:, :1]).all())
+
+
+def _differences(subject: str, one: dict[str, Any], other: dict[str, Any], only_common: bool) -> str:
+    ones, others = one[subject], other[subject]
+    keys = [key for key in ones | others if json.dumps(ones.get(key)) != json.dumps(others.get(key))]
+    keys = [key for key in keys if not only_common or (key in ones and key in others)]
+    names = [key for key in keys if key.endswith(".name")]  # the other settings of a section follow from its name
+    keys = [key for key in keys if not any(key != name and key.startswith(name.removesuffix("name")) for name in names)]
+    named = [f"{key}: {_shown(one, ones.get(key))}, {_shown(other, others.get(key))}" for key in keys[:MOST_NAMED]]
+    more = [f"{len(keys) - MOST_NAMED} more"] if len(keys) > MOST_NAMED else []
+    return "; and in ".join(named + more)
+
+
+def _shown(worker: dict[str, Any], value: Any) -> str:
+    text = "none" if value is None else value if isinstance(value, str) else json.dumps(value)
+    about = f" ({worker['about']})" if worker["about"] else ""
+    return f"{text}{about} on {worker['host']}"
+
+
+def refuse_other_versions(world: World) -> None:
+    """Compares disttrain and torch. Builds of one torch, such as those for CPUs and for CUDA, count as the same."""
+    installed = disttrain.__version__
+    with suppress(PackageNotFoundError):
+        installed = version("disttrain")
+    versions = {"disttrain": disttrain.__version__, "torch": torch.__version__.partition("+")[0]}
+    versions["the format of its state"] = str(CHECKPOINT.version)  # commits with one version number may compute differently
+    if installed != disttrain.__version__:
+        versions["disttrain"] += f" (installed as {installed})"
+    refuse_differences(world, "versions", versions, "Install the same version on every host")

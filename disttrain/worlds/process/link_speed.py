@@ -1,0 +1,136 @@
+"""Measures latency and bandwidth between every pair of workers, on the interfaces that a run uses and on others.
+
+Latency is half of the median round trip of one byte. Bandwidth comes from a large message, answered by one byte. Both go
+through gloo, one pair at a time, so the result is the speed that training gets, not the cable's nominal rate.
+"""
+
+import os
+import socket
+import statistics
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from itertools import combinations
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from disttrain.worlds import TorchWorld
+from disttrain.worlds.process.network import GLOO, gloo_address, gloo_on, interface_of, interfaces
+from disttrain.worlds.process.rank_info import RankInfo
+from disttrain.worlds.process.reachability import unreachable
+from disttrain.worlds.process.shutdown import leave_world
+from disttrain.worlds.process.start import start_world
+from disttrain.worlds.process_groups import new_group
+from disttrain.worlds.world import World
+
+MOST_PAIRS = 66
+"""All pairs of 12 workers. With more workers, each is measured with its neighbour only."""
+ROUND_TRIPS, MESSAGES = 50, 3
+FIRST_MESSAGE, LARGEST_MESSAGE, LONG_ENOUGH = 2**16, 2**22, 0.2
+"""Messages grow until one takes so many seconds, so that a thin link is measured in seconds, too."""
+TIMEOUT, MEETING = timedelta(seconds=15), timedelta(seconds=60)
+
+
+@dataclass(frozen=True)
+class MeasuredLink:
+    interface: str
+    first: int
+    second: int
+    latency_seconds: float
+    bytes_per_second: float
+
+
+def meet_and_measure(info: RankInfo) -> tuple[list[MeasuredLink], dict[str, str]]:
+    """Connects the ranks as a run would, and runs :func:`measure`. Raises a UserError if hosts cannot reach each other."""
+    try:
+        start_world(info, "gloo", may_use_gpus=False, interface=None, timeout_seconds=MEETING.total_seconds())
+        return measure()
+    finally:
+        leave_world()
+
+
+def _networks(world: World) -> tuple[dict[str, str | None], bool]:
+    """Returns this rank's interface in each network that may join all ranks, by a name for it; and whether all are on one host.
+
+    Between hosts, the first is the one that a run would use, whose interfaces may have different names.
+    """
+    used = interface_of(gloo_address(os.environ.get(GLOO)))
+    everybody = world.exchange_facts({"host": socket.gethostname(), "interfaces": interfaces(), "used": used})
+    one_host = len({each["host"] for each in everybody}) == 1
+    networks = {} if one_host else {"/".join(dict.fromkeys(str(each["used"]) for each in everybody)): os.environ.get(GLOO)}
+    for name, kind in everybody[0]["interfaces"].items():
+        if all(name in each["interfaces"] for each in everybody) and (one_host or kind != "loopback"):
+            networks.setdefault(name, name)
+    return networks, one_host
+
+
+def measure() -> tuple[list[MeasuredLink], dict[str, str]]:
+    """Measures every interface. Returns the links, the same on all ranks, and the reason for each interface that failed."""
+    world = TorchWorld()
+    links, failures = [], {}
+    networks, one_host = _networks(world)
+    for name, interface in networks.items():
+        if not one_host and (fault := unreachable(world.exchange_facts, interface)):
+            failures[name] = fault
+            continue
+        try:
+            found, why = _measure_on(interface, pairs(world.size)), ""
+        except RuntimeError as error:
+            found, why = [], str(error).splitlines()[0]
+        results = world.exchange_facts({"links": found, "why": why})
+        if reasons := [each["why"] for each in results if each["why"]]:
+            failures[name] = reasons[0]
+        else:
+            links += [MeasuredLink(name, *link) for each in results for link in each["links"]]
+    return links, failures
+
+
+def pairs(size: int) -> list[tuple[int, int]]:
+    every = list(combinations(range(size), 2))
+    return every if len(every) <= MOST_PAIRS else [(rank, (rank + 1) % size) for rank in range(size)]
+
+
+def _measure_on(interface: str | None, pairs: Sequence[tuple[int, int]]) -> list[tuple[int, int, float, float]]:
+    """Measures the pairs of which this rank is the first: first rank, second rank, latency, bytes per second."""
+    with gloo_on(interface):
+        group = new_group(None, TIMEOUT)
+    found, rank = [], dist.get_rank()
+    for first, second in pairs:
+        dist.barrier(group)  # one pair at a time
+        if rank in (first, second):
+            peer, asks = first + second - rank, rank == first
+            latency = statistics.median(_round_trips(ROUND_TRIPS, 1, peer, asks, group)) / 2
+            bytes_per_second = _bandwidth(latency, peer, asks, group)
+            found += [(first, second, latency, bytes_per_second)] if asks else []
+    dist.destroy_process_group(group)
+    return found
+
+
+def _bandwidth(latency: float, peer: int, asks: bool, group: Any) -> float:
+    """Returns bytes per second. The rank that ``asks`` decides which message is large enough."""
+    num_bytes, enough = FIRST_MESSAGE, torch.zeros(1, dtype=torch.uint8)
+    while True:
+        seconds = statistics.median(_round_trips(MESSAGES, num_bytes, peer, asks, group)) - latency
+        enough.fill_(seconds > LONG_ENOUGH or num_bytes == LARGEST_MESSAGE)
+        _ = dist.send(enough, peer, group) if asks else dist.recv(enough, peer, group)
+        if enough:
+            return num_bytes / max(seconds, 1e-9)
+        num_bytes *= 2
+
+
+def _round_trips(number: int, num_bytes: int, peer: int, asks: bool, group: Any) -> list[float]:
+    """The seconds of each round trip: a message from the rank that ``asks``, and one byte back."""
+    message, answer, seconds = torch.zeros(num_bytes, dtype=torch.uint8), torch.zeros(1, dtype=torch.uint8), []
+    for _ in range(number):
+        start = time.perf_counter()
+        if asks:
+            dist.send(message, peer, group)
+            dist.recv(answer, peer, group)
+        else:
+            dist.recv(message, peer, group)
+            dist.send(answer, peer, group)
+        seconds.append(time.perf_counter() - start)
+    return seconds

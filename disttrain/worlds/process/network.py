@@ -1,0 +1,123 @@
+"""This host's interfaces and routes, and the address on which gloo listens. Finding a route sends no packet.
+
+Left alone, gloo listens on whatever the host's name resolves to. On Debian and Ubuntu that is 127.0.1.1, which no other host can
+reach. Given the name of an interface, it listens on that one's first address.
+"""
+
+import os
+import socket
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from ipaddress import ip_address
+from typing import NamedTuple
+
+import psutil
+
+from disttrain.core.errors import UserError
+
+GLOO, NCCL = "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"
+ANY_PORT = 9
+
+
+class Route(NamedTuple):
+    """The address of this host from which packets go to a ``target`` address."""
+
+    source: str
+    target: str
+
+    @property
+    def is_local(self) -> bool:
+        return self.source == self.target or is_loopback(self.source)
+
+
+def route_to(host: str) -> Route | None:
+    """Asks the kernel for the route to a name or an address; None if there is none. IPv4 is preferred, as gloo prefers it."""
+    for target in sorted(_resolved(host), key=family_of):
+        with suppress(OSError), socket.socket(family_of(target), socket.SOCK_DGRAM) as unused:
+            unused.connect((target, ANY_PORT))  # a datagram socket only looks up the route
+            return Route(unused.getsockname()[0], target)
+    return None
+
+
+def _resolved(host: str) -> list[str]:
+    try:
+        return [str(found[4][0]) for found in socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)]
+    except (OSError, UnicodeError):
+        return []
+
+
+def family_of(address: str) -> socket.AddressFamily:
+    return socket.AF_INET6 if ":" in address else socket.AF_INET
+
+
+def is_loopback(address: str) -> bool:
+    return ip_address(address).is_loopback
+
+
+def addresses() -> dict[str, list[str]]:
+    """The IP addresses of each interface that has some, IPv4 first."""
+    families = (socket.AF_INET, socket.AF_INET6)
+    found = {name: [each.address for each in its if each.family in families] for name, its in psutil.net_if_addrs().items()}
+    return {name: its for name, its in found.items() if its}
+
+
+def interfaces() -> dict[str, str]:
+    """The interfaces that are connected and have an address, by name, as ``loopback`` or ``network``."""
+    connected = {name for name, state in psutil.net_if_stats().items() if state.isup}
+    firsts = {name: ip_address(its[0]) for name, its in addresses().items() if name in connected}
+    usable = {name: first for name, first in firsts.items() if first.version == 4 or not first.is_link_local}
+    return {name: "loopback" if first.is_loopback else "network" for name, first in usable.items()}
+
+
+def interface_of(address: str) -> str | None:
+    """The name of the interface that has ``address``; None if this host does not have it."""
+    if is_loopback(address):
+        return loopback()
+    return next((name for name, its in addresses().items() if address in its), None)
+
+
+def loopback() -> str | None:
+    """The name of the loopback interface, which no other host can reach: ``lo`` on Linux, ``lo0`` on macOS."""
+    return next((name for _, name in socket.if_nameindex() if name in ("lo", "lo0")), None)
+
+
+def gloo_address(interface: str | None) -> str:
+    """The address on which gloo listens, given an interface or none. Of several interfaces, the first counts."""
+    if not interface:
+        return next((address for address in _resolved(socket.gethostname()) if interface_of(address)), "127.0.0.1")
+    known = addresses()
+    name = interface.partition(",")[0]
+    if name not in known:
+        raise UserError(f"{socket.gethostname()} has no interface {name} with an address; there are: {', '.join(known)}")
+    return known[name][0]
+
+
+def let_gloo_use(address: str) -> None:
+    """Makes gloo listen on ``address``, or else on its interface, unless the user has named an interface."""
+    name = interface_of(address)
+    if name is not None and (gloo_address(name) == address or gloo_address(None) != address):
+        os.environ.setdefault(GLOO, name)
+
+
+def listen_on(interface: str | None, one_host: bool) -> None:
+    """Makes gloo and nccl listen on one network interface. Default: the loopback if all workers are on ``one_host``."""
+    names = [name for _, name in socket.if_nameindex()]
+    if interface is not None and interface not in names:
+        raise UserError(f"launch.interface={interface} does not exist on {socket.gethostname()}; there are: {', '.join(names)}")
+    for variable in (GLOO, NCCL):
+        if interface is not None:
+            os.environ[variable] = interface
+        elif one_host and (name := loopback()):
+            os.environ.setdefault(variable, name)
+
+
+@contextmanager
+def gloo_on(interface: str | None) -> Iterator[None]:
+    """Makes process groups that are created inside this context listen on ``interface``; None: gloo chooses one."""
+    before = os.environ.pop(GLOO, None)
+    os.environ |= {GLOO: interface} if interface else {}
+    try:
+        yield
+    finally:
+        os.environ.pop(GLOO, None)
+        os.environ |= {GLOO: before} if before is not None else {}

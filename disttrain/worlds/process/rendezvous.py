@@ -1,0 +1,185 @@
+"""Brings the workers together before gloo connects them: through the launcher's store, which all of them can reach.
+
+There they see who is missing, choose the interface that leads to the other hosts, and try whether they reach each other on it.
+"""
+
+import hashlib
+import json
+import os
+import secrets
+import socket
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+from typing import Any
+
+import torch.distributed as dist
+from torch.distributed import ProcessGroup
+
+from disttrain.core.errors import UserError
+from disttrain.core.log import logger
+from disttrain.worlds.process import waiting
+from disttrain.worlds.process.key_value_stores import PrefixStore, Store, TCPStore, default_store
+from disttrain.worlds.process.network import GLOO, NCCL, Route, interface_of, let_gloo_use, route_to
+from disttrain.worlds.process.rank_info import RankInfo
+from disttrain.worlds.process.reachability import unreachable
+from disttrain.worlds.torch_world import timeout_of
+
+FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.002, 0.25
+PARTING_SECONDS = 5.0
+MEETING = timedelta(minutes=30)
+"""How long workers wait for each other if nobody has said: torch's own default."""
+_meetings = Counter[tuple[int, ...]]()
+"""How often this process has met these ranks."""
+
+
+class Rendezvous:
+    """Lets the workers ``ranks`` exchange facts through a store. The constructor returns when all of them are there.
+
+    Attributes:
+        store: a part of the store that no earlier start has written to. torchrun keeps its store when it restarts workers.
+    """
+
+    def __init__(self, store: Store, rank: int, ranks: Sequence[int], timeout: timedelta) -> None:
+        self._rank = rank
+        self._ranks = tuple(ranks)
+        self._timeout_seconds = timeout.total_seconds()
+        self._gatherings = 0
+        self._token = b""
+        _meetings[self._ranks] += 1
+        self.store = PrefixStore(f"disttrain/{hash(self._ranks)}/{_meetings[self._ranks]}", store)
+        self.store.set(f"here/{rank}", secrets.token_hex(8))
+        self._wait(self._not_agreed)
+        self.store = PrefixStore(f"disttrain/{self._token.decode()}", store)
+
+    def gather(self, facts: dict[str, Any]) -> list[dict[str, Any]]:
+        """Returns every worker's facts, in the order of the ranks. They travel as JSON."""
+        self._gatherings += 1
+        topic = f"facts {self._gatherings}"
+        self.store.set(f"{topic}/{self._rank}", json.dumps(facts))
+        self._wait(partial(self._silent_on, topic))
+        return [json.loads(each) for each in self.store.multi_get(self._keys(topic))]
+
+    def refuse(self, reason: str) -> UserError:
+        """Returns the error for all workers to raise, once all know the reason: the store may end with the first one to leave."""
+        self._timeout_seconds = PARTING_SECONDS
+        with suppress(RuntimeError):
+            self.gather({})
+        return UserError(reason)
+
+    def _not_agreed(self) -> Iterable[int] | None:
+        """The workers that have not seen the random numbers of all present ones. What an earlier start has left never fits."""
+        if (absent := self._silent_on("here")) is not None:
+            return absent
+        self._token = hashlib.sha256(b"".join(self.store.multi_get(self._keys("here")))).hexdigest()[:16].encode()
+        self.store.set(f"seen/{self._rank}", self._token.decode())
+        if (absent := self._silent_on("seen")) is not None:
+            return absent
+        tokens = self.store.multi_get(self._keys("seen"))
+        return [rank for rank, token in zip(self._ranks, tokens, strict=True) if token != self._token] or None
+
+    def _silent_on(self, topic: str) -> Iterable[int] | None:
+        """The workers that have not written on a topic, or None. Each is looked up only when it is asked for."""
+        if self.store.check(self._keys(topic)):
+            return None
+        return (rank for rank in self._ranks if not self.store.check([f"{topic}/{rank}"]))
+
+    def _keys(self, topic: str) -> list[str]:
+        return [f"{topic}/{rank}" for rank in self._ranks]
+
+    def _wait(self, missing: Callable[[], Iterable[int] | None]) -> None:
+        """Asks again and again until nobody is missing. The store's own wait could not say for whom it waits."""
+        start, said = time.monotonic(), False
+        while (absent := missing()) is not None:
+            waited = time.monotonic() - start
+            if waited > self._timeout_seconds:
+                raise RuntimeError(f"Timed out waiting {waited:.0f} s for {waiting.names(absent)} to start")
+            if waited > waiting.PATIENCE_SECONDS and not said:
+                who, limit = waiting.names(absent), self._timeout_seconds
+                logger.warning(f"worker {self._rank} has waited {waited:.0f} s for {who} to start; it gives up after {limit:g} s")
+                said = True
+            time.sleep(min(LONGEST_PAUSE_SECONDS, max(FIRST_PAUSE_SECONDS, waited / 20)))
+
+
+def at_the_launcher(info: RankInfo, timeout: timedelta) -> Rendezvous:
+    """Meets all workers in the store that the environment names. Worker 0 serves it if the launcher does not."""
+    host, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+    serves = info.rank == 0 and not _launcher_serves()
+    advice = "is it running, and does its firewall let that port through?"
+    late = f"worker {info.rank} has waited {waiting.PATIENCE_SECONDS:g} s for the first host at {host}, port {port}: {advice}"
+    reminder = threading.Timer(waiting.PATIENCE_SECONDS, logger.warning, [late])
+    reminder.start()
+    try:
+        store = TCPStore(host, port, is_master=serves, timeout=timeout, wait_for_workers=False, multi_tenant=True)
+    finally:
+        reminder.cancel()
+    return Rendezvous(store, info.rank, range(info.world_size), timeout)
+
+
+def _launcher_serves() -> bool:
+    return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+
+
+def connect_hosts(rendezvous: Rendezvous) -> None:
+    """Makes gloo and nccl listen where the other hosts reach this one, unless the user has named an interface.
+
+    nccl would otherwise choose by the interfaces' names, whatever the route.
+
+    If a host cannot reach another one, all workers raise a UserError.
+    """
+    first_host = _host_of(rendezvous.store)
+    own = route_to(first_host) if first_host else None
+    everybody = rendezvous.gather({"host": socket.gethostname(), "route": own})
+    routes = [Route(*each["route"]) for each in everybody if each["route"]]
+    address = own_address(own, routes, one_host=len({each["host"] for each in everybody}) == 1)
+    if address is not None:
+        let_gloo_use(address)
+    if fault := unreachable(rendezvous.gather, os.environ.get(GLOO)):
+        raise rendezvous.refuse(fault)
+    if address is not None and (name := interface_of(address)):
+        os.environ.setdefault(NCCL, os.environ.get(GLOO, name))
+
+
+def own_address(own: Route | None, routes: Sequence[Route], one_host: bool) -> str | None:
+    """This host's address towards the others, from its ``own`` route to the first host and everybody's; None if they do not tell.
+
+    The first host learns nothing from its own route, because its name may resolve to the loopback or to a bridge. It takes the
+    address at which another host has reached it. If it does not have that one, as in a cloud, it takes its route back.
+    """
+    if own is None:
+        return None
+    if not own.is_local:
+        return own.source
+    remote = next((route for route in routes if not route.is_local), None)
+    if remote is None:
+        return "127.0.0.1" if one_host else None
+    if interface_of(remote.target):
+        return remote.target
+    back = route_to(remote.source)
+    return None if back is None else back.source
+
+
+def _host_of(store: Store) -> str | None:
+    while isinstance(store, PrefixStore):
+        store = store.underlying_store
+    return store.host if isinstance(store, TCPStore) else os.environ.get("MASTER_ADDR")
+
+
+def prepare_gloo(group: ProcessGroup | None = None) -> None:
+    """Does :func:`connect_hosts` in a script that makes its own process group. All workers of the group must call it.
+
+    If that group has connected them by gloo already, gloo's choice works, and stays. Before there is a group, the workers can
+    meet only in torchrun's store; under other launchers, nothing happens then.
+    """
+    if dist.is_initialized():
+        group = group or dist.group.WORLD
+        assert group is not None
+        if "cpu:gloo" not in dist.get_backend_config(group):
+            ranks = dist.get_process_group_ranks(group)
+            connect_hosts(Rendezvous(default_store(), dist.get_rank(), ranks, timeout_of(group) or MEETING))
+    elif _launcher_serves() and not (info := RankInfo.from_environment()).one_host:
+        connect_hosts(at_the_launcher(info, MEETING))

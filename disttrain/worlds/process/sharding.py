@@ -1,0 +1,58 @@
+"""Divides the processes of a run into workers, each of which shards one model."""
+
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+
+from disttrain.worlds import TorchWorld
+from disttrain.worlds.process.network import listen_on
+from disttrain.worlds.process.rank_info import RankInfo
+from disttrain.worlds.process.rendezvous import at_the_launcher
+from disttrain.worlds.process_groups import new_group
+from disttrain.worlds.world import CPU
+
+
+class Groups(NamedTuple):
+    """One process's place in its worker."""
+
+    site: Any
+    """The worker's processes, connected by gloo."""
+    leaders: TorchWorld | None
+    """The leaders of all workers; None in the others."""
+    worker: int
+    num_workers: int
+
+
+def divide(everybody: TorchWorld, workers: Sequence[Any], patience: timedelta) -> Groups:
+    """Makes one worker of the processes with equal entries in ``workers``. All must call it."""
+    members = [[rank for rank, each in enumerate(workers) if each == worker] for worker in dict.fromkeys(workers)]
+    number = next(number for number, ranks in enumerate(members) if everybody.rank in ranks)
+    site, leaders = new_group(members[number], patience), None
+    if members[number][0] == everybody.rank:
+        group = new_group([ranks[0] for ranks in members], everybody.timeout)
+        leaders = TorchWorld(group, everybody.timeout, device=everybody.device)
+        leaders.ids = leaders.positions  # a worker's pace, weight and random numbers go by its number, not by its process's
+    return Groups(site, leaders, number, len(members))
+
+
+def new_mesh(everybody: TorchWorld, ranks: Sequence[int]) -> Any:
+    """Returns the mesh over which FSDP shards a worker's model. The processes of ``ranks`` must call it."""
+    from torch.distributed.device_mesh import DeviceMesh  # takes time to import
+
+    group = new_group(ranks, everybody.timeout, everybody.device if everybody.has_nccl else CPU)
+    return DeviceMesh.from_group(group, everybody.device.type)
+
+
+def bound_mesh(device: torch.device, timeout: timedelta) -> Any:
+    """Connects the processes of a host as many scripts do, by nccl alone and with ``device_id``. Returns the mesh of all."""
+    from torch.distributed.device_mesh import init_device_mesh
+
+    info, gpu = RankInfo.from_environment(), device if device.type == "cuda" else None
+    listen_on(None, info.one_host)
+    store: Any = dist.HashStore() if info.launcher == "none" else at_the_launcher(info, timeout).store  # type: ignore[attr-defined]
+    backend = "nccl" if gpu else "gloo"
+    dist.init_process_group(backend, timeout=timeout, store=store, rank=info.rank, world_size=info.world_size, device_id=gpu)
+    return init_device_mesh(device.type, (info.world_size,))

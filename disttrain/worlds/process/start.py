@@ -1,0 +1,241 @@
+"""Starts a worker: sets its threads, device and network interface, and joins the process group."""
+
+import contextlib
+import ctypes
+import faulthandler
+import functools
+import os
+import socket
+import sys
+from collections import Counter
+from collections.abc import Callable
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from disttrain.core.errors import UserError
+from disttrain.worlds import ElasticWorld, TorchWorld
+from disttrain.worlds.process.network import gloo_on, listen_on, loopback
+from disttrain.worlds.process.rank_info import RankInfo
+from disttrain.worlds.process.rendezvous import at_the_launcher, connect_hosts, prepare_gloo
+from disttrain.worlds.process_groups import BOTH
+from disttrain.worlds.world import CPU, World
+
+
+def start_cpu(threads: int | None, local_world_size: int) -> int:
+    """Sets torch's number of CPU threads and returns it.
+
+    The default is the user's OMP_NUM_THREADS, else this worker's share of the cores.
+    """
+    keep_freed_memory()
+    round_alike_at_any_address()
+    avoid_broken_amx()
+    torch.set_num_threads(threads or threads_asked_for() or max(1, available_cores() // local_world_size))
+    return torch.get_num_threads()
+
+
+def num_gpus() -> int:
+    """Counts the GPUs that torch can use. ``device_count()`` alone also counts those whose driver is too old for it."""
+    return torch.cuda.device_count() if torch.cuda.is_available() else 0
+
+
+def own_gpu(info: RankInfo) -> torch.device | None:
+    """The GPU that this worker would take; None if it sees none. Some launchers show every process only its own."""
+    count = num_gpus()
+    return torch.device("cuda", info.local_rank % count) if count else None
+
+
+def _identity(gpu: torch.device | None) -> str | None:
+    return None if gpu is None else str(torch.cuda.get_device_properties(gpu).uuid)
+
+
+def _has_one_each(identities: list[Any]) -> bool:
+    """Whether every worker has a GPU to itself."""
+    return len({each for each in identities if isinstance(each, str)}) == len(identities)
+
+
+def choose_device(wanted: str, world: World, info: RankInfo) -> torch.device:
+    """The device of this worker: a GPU if every worker that starts the run has one to itself, else the CPU. These decide alike.
+
+    One that joins an elastic run takes its GPU, whatever the others have.
+    """
+    gpu = None if wanted == "cpu" else own_gpu(info)
+    own: dict[str, Any] = {"host": socket.gethostname(), "gpu": _identity(gpu)}
+    everybody = [own] if world.elastic and world.is_newcomer else world.exchange_facts(own)
+    gpus, hosts = [each["gpu"] for each in everybody], Counter(each["host"] for each in everybody)
+    if gpu is not None and _has_one_each(gpus):
+        torch.cuda.set_device(gpu)
+        return gpu
+    if wanted != "cpu" and (any(gpus) or wanted == "cuda"):
+        found = {host: len({each["gpu"] for each in everybody if each["host"] == host} - {None}) for host in hosts}
+        host = next(host for host in hosts if found[host] < hosts[host])
+        lack = f"{host} has {found[host]} GPU{'s' * (found[host] != 1)} for {hosts[host]} worker{'s' * (hosts[host] != 1)}"
+        if wanted == "cuda":
+            raise UserError(f"launch.device=cuda, but {lack}: start one worker for each GPU")
+        if info.rank == 0:
+            print(f"note: {lack}, so all workers train on CPUs; to use the GPUs, start one worker for each", flush=True)
+    return CPU
+
+
+def be_deterministic() -> None:
+    """Restricts torch to operations that always give the same result. Call it before anything runs on a GPU."""
+    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+    torch.use_deterministic_algorithms(True)  # type: ignore[no-untyped-call]
+
+
+def start_world(info: RankInfo, backend: str, may_use_gpus: bool, interface: str | None, timeout_seconds: float) -> TorchWorld:
+    """Connects to the other workers. A process group that exists already (Ray Train, a user's own script) is used as it is.
+
+    With the backend ``auto``, tensors on GPUs travel by nccl where every step needs them, and by gloo otherwise.
+    """
+    if info.meeting_point:
+        if backend == "nccl":
+            raise UserError("an elastic run exchanges through its store, not by launch.backend=nccl: remove that")
+        worker = None if info.launcher == "none" else info.rank
+        return enter_run(info.meeting_point, timeout_seconds, worker, info.site_name, info.attempt)
+    timeout = timedelta(seconds=timeout_seconds)
+    if dist.is_initialized():
+        if interface is not None:
+            listen_on(interface, info.one_host)
+        prepare_gloo()
+        return TorchWorld(timeout=timeout)
+    sees_gpus = may_use_gpus and has_nccl() and torch.cuda.is_available()
+    if backend == "nccl" and not sees_gpus:
+        raise UserError("launch.backend=nccl needs a GPU for every worker, and this one has none: use gloo or auto")
+    listen_on(interface, info.one_host)
+    gpu = own_gpu(info) if sees_gpus and backend != "gloo" else None
+    if info.launcher == "none":
+        store: Any = dist.HashStore()  # type: ignore[attr-defined]
+    else:
+        rendezvous = at_the_launcher(info, timeout)
+        store = rendezvous.store
+        if not info.one_host:
+            connect_hosts(rendezvous)
+        if not _has_one_each([each["nccl"] for each in rendezvous.gather({"nccl": _identity(gpu)})]):
+            gpu = None  # nccl would fail before choose_device() could say why
+    os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")  # several groups then never wait for each other's kernels
+    # From 2.15 on, torch connects nccl at once, on a GPU that it guesses unless it is told. Before, telling it would make a
+    # script's own gloo subgroups hang.
+    bound = gpu if torch.__version__ >= "2.15" else None
+    backends = BOTH if gpu else "gloo"
+    dist.init_process_group(backends, timeout=timeout, store=store, rank=info.rank, world_size=info.world_size, device_id=bound)
+    return TorchWorld(timeout=timeout)
+
+
+def enter_run(
+    line: str, timeout_seconds: float, worker: int | None = None, name: str | None = None, attempt: int | None = None
+) -> ElasticWorld:
+    """Enters the elastic run of a join line, as :meth:`ElasticWorld.enter` does."""
+    from disttrain.hub.store.joining import JoinLine, open_store  # its libraries take time to import
+
+    return ElasticWorld.enter(open_store(JoinLine.parse(line)), timeout_seconds, worker, name=name, attempt=attempt)
+
+
+_entered: dict[tuple[str, str | None], Callable[[], None]] = {}
+if hasattr(os, "fork"):
+    os.register_at_fork(after_in_child=_entered.clear)
+
+
+def end_earlier_entry(line: str, name: str | None, end: Callable[[], None]) -> None:
+    """Ends what this process has been in the run of ``line`` under ``name``, as when a notebook's cell is run again.
+
+    ``end`` does the same for the new entry.
+    """
+    from disttrain.hub.store.joining import JoinLine
+
+    key = JoinLine.parse(line).secret.run, name  # each invitation has a secret of its own
+    if earlier := _entered.pop(key, None):
+        earlier()
+    _entered[key] = end
+
+
+def has_nccl() -> bool:
+    return dist.is_available() and dist.is_nccl_available()
+
+
+def try_gloo() -> None:
+    """Creates a process group of one worker and destroys it again; a RuntimeError shows that gloo does not work on this host."""
+    if dist.is_initialized():
+        return
+    with gloo_on(loopback()):
+        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)  # type: ignore[attr-defined]
+    dist.all_reduce(torch.ones(1))
+    dist.destroy_process_group()
+
+
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # options of mallopt(3)
+
+
+def threads_asked_for() -> int | None:
+    """The value of OMP_NUM_THREADS, if the user has set it.
+
+    If the user has not, torchrun sets it to 1 for several workers. The environment with which torchrun itself was started, as the
+    kernel remembers it, tells the two cases apart.
+    """
+    first = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0]
+    if first == "1" and "TORCHELASTIC_RUN_ID" in os.environ:
+        with contextlib.suppress(OSError):
+            started_with = Path(f"/proc/{os.getppid()}/environ").read_bytes().split(b"\0")
+            return 1 if b"OMP_NUM_THREADS=1" in started_with else None
+        return None
+    return int(first) if first.isdecimal() and int(first) else None
+
+
+def available_cores() -> int:
+    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+
+
+def keep_freed_memory() -> None:
+    """Lets glibc keep the memory that a step frees, so that the next step need not map every page again. Linux only.
+
+    Tensors of up to 32 MiB then come from the heap, and the heap does not shrink. Both options are needed: either alone switches
+    off glibc's own adaptation. A threshold that the user has set in the environment stays.
+    """
+    if sys.platform == "linux" and hasattr(ctypes.CDLL(None), "mallopt") and "MALLOC_MMAP_THRESHOLD_" not in os.environ:
+        ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 32 << 20)
+        ctypes.CDLL(None).mallopt(M_TRIM_THRESHOLD, 2**31 - 1)
+
+
+def return_freed_memory() -> None:
+    """Lets glibc map each tensor from 128 KiB on by itself, and so give it back when it is freed. Linux only.
+
+    A sharded model passes through a process piece by piece. The heap hardly reuses the pieces' memory, and would grow by the
+    whole model.
+    """
+    if sys.platform == "linux" and hasattr(ctypes.CDLL(None), "mallopt") and "MALLOC_MMAP_THRESHOLD_" not in os.environ:
+        ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 128 << 10)
+
+
+def round_alike_at_any_address() -> None:
+    """Makes MKL's matrix products bitwise independent of memory addresses. Call it before the process's first product.
+
+    On AMD processors, some products otherwise depend on a matrix's address modulo 64: those of a few rows with a transposed
+    matrix (a linear layer on a small batch), and those with a vector. A resumed run or a simulated worker would then differ in
+    the last bit. AUTO still selects the processor's fastest path: on an EPYC 9004, products took as long as without it, to within
+    3 %.
+    """
+    os.environ.setdefault("MKL_CBWR", "AUTO")
+
+
+def avoid_broken_amx() -> None:
+    """Keeps oneDNN off AMX where AMX crashes. Call it before the process's first bf16 matrix product."""
+    if "ONEDNN_MAX_CPU_ISA" not in os.environ and amx_traps():
+        os.environ["ONEDNN_MAX_CPU_ISA"] = "AVX512_CORE_FP16"  # the best without AMX
+
+
+@functools.cache
+def amx_traps() -> bool:
+    """Whether this processor advertises AMX but kills a process that multiplies bf16 matrices."""
+    if sys.platform != "linux" or "amx_tile" not in Path("/proc/cpuinfo").read_text():
+        return False
+    child = os.fork()
+    if child == 0:
+        faulthandler.disable()  # the crash is expected: it is the answer
+        torch.set_num_threads(1)
+        torch.ones(64, 64, dtype=torch.bfloat16).mm(torch.ones(64, 64, dtype=torch.bfloat16))
+        os._exit(0)
+    _, status = os.waitpid(child, 0)
+    return os.WIFSIGNALED(status)

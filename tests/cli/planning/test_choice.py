@@ -1,0 +1,109 @@
+"""The choice for a link: ddp where it is fast, longer rounds where it is thin, and one machine alone where that is best."""
+
+import pytest
+import torch
+
+from disttrain.cli.planning.choice import Situation, Worker, forecast, forecast_of_auto, forecasts, not_worth_adding
+from disttrain.cli.planning.command import advice, better_row
+from disttrain.cli.planning.prediction import Link, rehearse
+from disttrain.compression import PowerSGD
+from disttrain.core.parameters import Layout, Unit
+from disttrain.strategies import CompressedConfig, DDPConfig, ThinLinkConfig
+
+STEP = 0.1
+
+
+def matrices(number, width):
+    return Layout(tuple(Unit(f"{each}.weight", (width, width), each * width**2) for each in range(number)), number * width**2)
+
+
+SMALL, HUGE = matrices(8, 64), matrices(480, 4096)
+
+
+def situation(budget, speeds=(1, 1), layout=SMALL, steps=2_000):
+    """``budget`` is in bits for each parameter and step of the fastest worker; one for all, or one for each."""
+    budgets = budget if isinstance(budget, tuple) else [budget] * len(speeds)
+    links = [Link(each * layout.numel / STEP) for each in budgets]
+    workers = (Worker(STEP * max(speeds) / speed, link) for speed, link in zip(speeds, links, strict=True))
+    return Situation(layout, tuple(workers), "muon", steps)
+
+
+def test_the_slower_the_link_the_less_is_sent_until_one_machine_is_better():
+    situations = [situation(budget) for budget in (5_000, 32, 0.13, 0.03, 0.002)]
+    names = [advice(each)["take"].removeprefix("strategy.name=").split()[0] for each in situations]
+    assert names == ["ddp", "thin_link", "thin_link", "thin_link", "one"]
+    sent = [forecast_of_auto(each).wire_bytes for each in situations]
+    assert sent == sorted(sent, reverse=True)
+
+
+@pytest.mark.parametrize("budget", [0.005, 0.03, 32])
+def test_rounds_hide_the_link_at_any_budget(budget):
+    alone, ddp, _, rounds = forecasts(situation(budget))
+    assert (alone.step_seconds, alone.speedup) == (2 * STEP, 1)
+    assert ddp.step_seconds == pytest.approx(STEP * (1 + 32 / budget))
+    assert rounds.waiting < 0.02
+    assert rounds.strategy.period == 8 or rounds.strategy.period * budget < 1.35
+
+
+def test_billions_of_parameters_need_no_memory():
+    """Their vector would take 32 GB."""
+    _, ddp, cast, rounds = forecasts(situation(0.13, layout=HUGE))
+    assert (ddp.wire_bytes, cast.wire_bytes) == pytest.approx((4 * HUGE.numel, 2 * HUGE.numel), rel=1e-3)
+    assert rounds.wire_bytes * rounds.strategy.period == pytest.approx(HUGE.numel / 8 * (1 + 32 / 1024), rel=0.01)
+
+
+@pytest.mark.parametrize("config", [DDPConfig(), ThinLinkConfig(period=2), CompressedConfig(compressor=PowerSGD())], ids=str)
+def test_a_stand_in_predicts_what_the_model_itself_would(config):
+    layout = matrices(5, 512)
+    where = situation(0.1, layout=layout)
+    whole = rehearse(config.build(), torch.zeros(1, layout.d), layout, 2)
+    assert forecast(config, where).step_seconds == pytest.approx(whole.step_seconds(STEP, where.link), rel=0.02)
+
+
+def test_what_hardly_beats_one_machine_is_not_advised():
+    """The second worker adds 4 % and 9 %."""
+    hardly, enough = (advice(situation(1e6, speeds=(100, slower))) for slower in (4, 9))
+    assert (hardly["take"], enough["take"]) == ("one machine alone", "strategy.name=ddp")
+    assert hardly["auto"] == enough["auto"] == "would take gradients in every step, as ddp does with less memory"
+
+
+def test_a_row_that_beats_autos_choice_is_named():
+    short, thin, alone = situation(100, steps=8), situation(0.1), situation(100, speeds=(1,))
+    assert "thin_link" in advice(short)["auto"]
+    assert better_row(short, forecasts(short)).startswith("ddp_cast, which may learn faster")
+    assert better_row(thin, forecasts(thin)) == better_row(alone, forecasts(alone)) == ""
+
+
+def test_a_run_that_is_shorter_than_a_round_is_left_to_one_machine():
+    short, long = (advice(situation(0.03, steps=steps)) for steps in (9, 2_000))
+    assert short["take"] == "one machine alone"
+    assert "a longer run" in short["because"]
+    assert long["take"].startswith("strategy.name=thin_link")
+    assert short["auto"] == long["auto"], "auto does not shorten its rounds for a short run"
+
+
+def test_the_choice_can_be_written_on_the_command_line():
+    rounds = forecasts(situation(0.03))[-1]
+    assert (
+        str(rounds) == f"thin_link period={rounds.strategy.period} fragments=8 delay={rounds.strategy.delay} refines_steps=true"
+    )
+
+
+@pytest.mark.parametrize(("steps", "refines"), [(255, False), (256, True), (None, True)])
+def test_steps_are_refined_in_the_runs_in_which_auto_refines_them(steps, refines):
+    rounds = forecasts(situation(1, steps=steps))[-1]
+    assert ("refines_steps=true" in str(rounds)) == refines
+    assert rounds.worth is not None
+
+
+def test_uneven_workers_step_at_the_sum_of_their_speeds():
+    alone, ddp, *_ = forecasts(situation(1e6, speeds=(3, 1)))
+    assert alone.step_seconds / ddp.step_seconds == pytest.approx(4 / 3, rel=1e-3) == ddp.speedup
+
+
+def test_a_machine_is_not_worth_adding_if_it_is_too_slow_or_its_link_is():
+    assert not_worth_adding(situation(1, speeds=(3, 1))) == {}
+    assert not_worth_adding(situation(1e6, speeds=(1, 40))) == {0: pytest.approx(1.025, abs=1e-3)}
+    ((worker, gain),) = not_worth_adding(situation((10, 0.01, 10), speeds=(1, 1, 1))).items()
+    assert worker == 1
+    assert gain < 1

@@ -1,0 +1,88 @@
+"""Plans for sharded workers, and the line about memory with which a run begins."""
+
+import re
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+
+from disttrain.cli.planning.choice import rehearsal_of
+from disttrain.cli.planning.command import load_subject, plan
+from disttrain.cli.planning.memory import of_an_outline, outline_of
+from disttrain.cli.planning.prediction import Link
+from disttrain.core.errors import UserError
+from disttrain.core.parameters import lay_out
+from disttrain.driver.footprint import gathered_bytes, memory_line
+from disttrain.strategies import DDPCastConfig
+from disttrain.strategies.base import Strategy
+from disttrain.tasks.data.base import TokenTask
+from disttrain.training.config import load_config
+
+CONFIG = Path(__file__).parents[3] / "configs" / "quickstart.yaml"
+LARGE = ("model.width=2048", "model.layers=16", "model.heads=16", "optimizer.name=adamw", "strategy.name=auto")
+
+
+def test_a_model_fits_on_as_many_devices_as_were_advised_and_not_on_fewer(capsys):
+    def said(*settings, workers=2, devices=None):
+        plan(load_subject(str(CONFIG), [*LARGE, *settings], "1s"), workers, None, None, "1s", None, "12GB", devices)
+        return " ".join(capsys.readouterr().out.split())
+
+    devices = int(re.search(r"training.sharding=fsdp, it fits on (\d+) such", said())[1])
+    assert "yes:" in said("training.sharding=fsdp", devices=devices)
+    assert "yes:" not in said("training.sharding=fsdp", devices=devices - 1)
+    assert "1 worker," in said("training.sharding=fsdp", workers=4)
+    with pytest.raises(UserError, match=r"add training\.sharding=fsdp"):
+        said(devices=2)
+
+
+def blocks():
+    return nn.Sequential(nn.Linear(100, 10, bias=False), nn.ModuleList(nn.Linear(100, 100, bias=False) for _ in range(5)))
+
+
+def test_two_blocks_and_the_rest_are_whole_with_their_gradients():
+    assert gathered_bytes(blocks()) == 2 * 4 * 21_000
+    assert gathered_bytes(blocks().requires_grad_(False)) == 4 * 21_000
+
+
+def lines(world):
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+
+    modules = blocks(), fully_shard(blocks(), mesh=init_device_mesh("cpu", (2,)))
+    return [memory_line(each, torch.optim.AdamW(each.parameters()), Strategy(), 2) for each in modules]
+
+
+def test_the_first_lines_divide_only_a_sharded_model(workers):
+    whole, sharded = workers(2, lines)[0]
+    assert "weights 204.0 kB, gradients 204.0 kB, optimizer 408.0 kB" in whole
+    assert "weights 102.0 kB, gradients 102.0 kB, optimizer 204.0 kB" in sharded
+
+
+def test_sharded_workers_are_advised_rounds_on_any_link(capsys):
+    settings = ["model.width=32", "strategy.name=auto", "training.sharding=fsdp"]
+    plan(load_subject(str(CONFIG), settings, "1s"), 2, "100gbit", None, "1s", None, None, 2)
+    said = " ".join(capsys.readouterr().out.split())
+    assert "take strategy.name=thin_link" in said
+    assert "ddp" not in said
+
+
+def test_copies_in_16_bits_are_counted_for_one_block_and_not_divided_with_the_samples():
+    def on_each_of_eight(layers, precision):
+        settings = ["model.name=gpt", "model.width=1024", f"model.layers={layers}", "data.sequence_length=4"]
+        config = load_config(CONFIG, [*settings, "training.batch_size=1", f"training.precision={precision}"]).config
+        task, gpu = TokenTask(256, 4), torch.device("cuda")
+        return of_an_outline(config, outline_of(config, lambda: task, gpu), lambda: task, 1, gpu).sharded(8).parts
+
+    for layers in (2, 32):
+        parts = on_each_of_eight(layers, "bf16")
+        assert parts["16-bit copies"].size == 2 * (12 * 1024**2 + 256 * 1024)
+        assert parts["activations"].size < 30e6  # the copies of 32 blocks would have 805 MB
+    assert "16-bit copies" not in on_each_of_eight(2, "fp32")
+
+
+def test_sharded_workers_hide_no_gradients_behind_backward():
+    layout, link = lay_out([(str(number), torch.empty(500, 500)) for number in range(64)]), Link(1e9)
+    whole, sharded = (rehearsal_of(DDPCastConfig(), layout, 2, is_sharded=each) for each in (False, True))
+    assert sharded.step_seconds(1.0, link) == pytest.approx(1.0 + sharded.link_seconds(link), rel=0.01)
+    assert whole.step_seconds(1.0, link) < sharded.step_seconds(1.0, link) - 0.1

@@ -1,0 +1,42 @@
+"""Every link between the pages leads to a file, and to a heading in it. What pages take from the code is current."""
+
+import re
+from pathlib import Path
+
+import disttrain
+from docs import write_commands, write_compatibility
+
+ROOT = Path(__file__).parents[2]
+
+
+def headings(page):
+    text = re.sub(r"^```.*?^```$", "", page.read_text(), flags=re.MULTILINE | re.DOTALL)
+    titles = re.findall(r"^#+ (.*)$", text, re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles}
+
+
+def test_links_lead_somewhere():
+    pages = [page for folder in ("docs", "simulations", "configs") for page in (ROOT / folder).rglob("*.md")]
+    for page in [*ROOT.glob("*.md"), *pages]:
+        for link in re.findall(r"\]\((?!http)(\S+?)\)", page.read_text()):
+            path, _, heading = link.partition("#")
+            target = page.parent / path if path else page
+            assert target.exists(), f"{page.name}: {link}"
+            assert not heading or heading in headings(target), f"{page.name}: {link}"
+
+
+def test_the_page_of_commands_is_current():
+    page = write_commands.commands()
+    assert "disttrain data prepare PATH ... --output OUTPUT [--tokenizer TOKENIZER]" in page
+    assert write_commands.PAGE.read_text() == page, "write it again: make reference"
+
+
+def test_the_table_of_what_works_with_what_is_current():
+    page = write_compatibility.compatibility()
+    assert "| `ddp` | yes | no | no | no | no | yes | yes |" in page
+    assert "| `thin_link` | yes | yes | yes | yes | yes | yes | no |" in page
+    assert write_compatibility.PAGE.read_text() == page, "write it again: make reference"
+
+
+def test_the_list_of_releases_has_this_version():
+    assert f"\n## {disttrain.__version__} " in (ROOT / "docs/releases.md").read_text()

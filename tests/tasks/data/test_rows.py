@@ -1,0 +1,251 @@
+"""Every format, compression and encoding gives the same rows; what cannot be read is refused with its place and cause."""
+
+import bz2
+import csv
+import gzip
+import io
+import json
+import lzma
+import tarfile
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings, strategies as st
+
+from disttrain.tasks.data import rows
+from disttrain.tasks.data.finding import ROW_SUFFIXES, documents_at
+from disttrain.tasks.data.notes import Notes
+from disttrain.tasks.data.rows import read_rows
+from disttrain.tasks.data.text import TextConfig
+
+ROWS = [
+    {"id": "a", "text": 'Café, "très" bien;\nsecond line'},
+    {"id": "b", "text": "漢字 🦊 \u2028 no new line"},
+    {"id": "c", "text": " spaces\tstay "},
+]
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def table(delimiter, values=ROWS, **options):
+    text = io.StringIO()
+    writer = csv.DictWriter(text, list(values[0]), delimiter=delimiter, lineterminator="\n", **options)
+    writer.writeheader()
+    writer.writerows(values)
+    return text.getvalue()
+
+
+LINES = "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in ROWS)
+FORMATS = {
+    "lines.jsonl": LINES,
+    "lines.JSON": LINES.replace("}\n", "}\n\n"),
+    "lines.unknown": LINES,
+    "array.json": json.dumps(ROWS, indent=1),
+    "array.jsonl": json.dumps(ROWS),
+    "objects.json": "\n".join(json.dumps(row, indent=2) for row in ROWS),
+    "commas.csv": table(","),
+    "semicolons.csv": table(";", quoting=csv.QUOTE_ALL),
+    "excel.csv": "sep=|\n" + table("|") + "|\n",
+    "tabs.tsv": table("\t"),
+    "joined.csv": table(",", ROWS[:1]) + table(",", ROWS[1:]),
+}
+
+
+def read(name, content):
+    Path(name).write_bytes(content if isinstance(content, bytes) else content.encode())
+    return [row.values for row in read_rows(Path(name))]
+
+
+@pytest.mark.parametrize("name", FORMATS)
+def test_encodings_and_line_ends_do_not_matter(name):
+    for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "utf-32-be"):
+        for end in ("\n", "\r\n", "\r"):
+            assert read(name, FORMATS[name].replace("\n", end).encode(encoding)) == ROWS, (encoding, end)
+
+
+def zstd(content):
+    return pytest.importorskip("pyarrow").compress(content, "zstd", asbytes=True)
+
+
+@pytest.mark.parametrize(
+    ("suffix", "pack"), {".gz": gzip.compress, ".BZ2": bz2.compress, ".xz": lzma.compress, ".zst": zstd}.items()
+)
+def test_compression_does_not_matter_whatever_the_name_says(suffix, pack):
+    for name, text in FORMATS.items():
+        assert read(name + suffix, pack(text.encode())) == read(name, pack(text.encode("utf-16"))) == ROWS
+    with pytest.raises(ValueError, match=r"cut\.jsonl is damaged, or cut short"):
+        read("cut.jsonl", pack(LINES.encode() * 50)[:-9])
+
+
+def test_parquet_and_saved_data_sets_give_the_same_rows():
+    data = pytest.importorskip("datasets").Dataset.from_list(ROWS)
+    data.to_parquet("rows.parquet")
+    data.save_to_disk("saved")
+    content = Path("rows.parquet").read_bytes()
+    assert read("rows.parquet", content) == read("rows.parquet.gz", gzip.compress(content)) == read("unnamed", content) == ROWS
+    assert [row.values for row in read_rows(Path("saved"))] == ROWS
+
+
+@pytest.mark.parametrize("name", FORMATS)
+def test_reading_goes_on_after_any_row(name):
+    Path(name).write_text(FORMATS[name], encoding="utf-8-sig")
+    whole = list(read_rows(Path(name)))
+    for number, row in enumerate(whole, 1):
+        assert list(read_rows(Path(name), row.next)) == whole[number:]
+
+
+VALUES = st.recursive(st.none() | st.booleans() | st.integers() | st.text(max_size=8), lambda inner: st.lists(inner, max_size=3))
+
+
+@settings(max_examples=25, derandomize=True)
+@given(
+    st.lists(st.dictionaries(st.text(max_size=3), VALUES, max_size=3), max_size=5), st.integers(1, 30), st.sampled_from([None, 1])
+)
+def test_an_array_is_read_as_by_json_wherever_its_chunks_end(tmp_path_factory, objects, chunk, indent):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(rows, "CHUNK", chunk)
+        assert read(tmp_path_factory.mktemp("array") / "rows.json", json.dumps(objects, indent=indent)) == objects
+
+
+def test_a_column_is_found_in_any_letter_case_and_the_exact_one_first():
+    Path("a.jsonl").write_text('{" Text ": 1}\n{"TEXT": 2, "text": 3}\n{"texts": 4}')
+    assert [row.get("text") for row in read_rows(Path("a.jsonl"))] == [1, 3, None]
+
+
+def tar():
+    content = io.BytesIO()
+    with tarfile.open(fileobj=content, mode="w:gz") as archive:
+        archive.addfile(tarfile.TarInfo("a.txt"))
+    return content.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "message"),
+    [
+        ("a.jsonl", '{"a": 1}\n\n{"a": "thr', r"a.jsonl, line 3 is not JSON: Unterminated string .* \(a row must be whole"),
+        ("a.jsonl", '```json\n{"a": 1}', "line 1 is not JSON: .*remove Markdown's fences"),
+        ("a.jsonl", "{'a': 1}", "line 1 is not JSON: .*double quotes, as json.dumps"),
+        ("a.jsonl", '{"a": 1},\n{"a": 2}', "line 1 is not JSON: .*remove the last comma"),
+        ("a.json", "id,text\n1,2", "name the file .csv"),
+        ("a.jsonl", '{"a": ' + "[" * 100_000, "line 1 is not JSON: maximum recursion"),
+        ("a.json", "[" * 100_000, "line 1 is not JSON: maximum recursion"),
+        ("a.json", '[\n{"a": 1},\n{"a": 2}\n', "line 4 is not JSON: the file ends inside its array"),
+        ("a.json", '[\n{"a": 1},\n{"a":\n tru}]', "line 4 is not JSON: Expecting value"),
+        ("a.json", '[\n{"a": 1}\n{"a": 2}]', "line 3 is not JSON: Expecting ','"),
+        ("a.jsonl", b'{"a": 1}\n{"a": "caf\xe9"}', "line 2 is not UTF-8 text .*0xe9.*save it as UTF-8"),
+        ("a.json", b'[{"a": 1},\n{"a": "caf\xe9"}]', "line 2 is not UTF-8 text"),
+        ("a.csv", b"a,b\n1,2\n3,caf\xe9", "line 3 is not UTF-8 text"),
+        ("a.csv", 'a,b\n"two\nlines",1\nOui, très bien,2', r"line 4 has 3 values, and the header in line 1 names 2 \(a, b\)"),
+        ("a.csv", "a,b\n1", "line 2 has 1 values"),
+        ("a.csv", "a,a\n1,2", "line 1 must name each column once, and has 'a' twice"),
+        ("a.tsv", 'a\tb\n"Hello" he said\t2', "line 2 is not CSV .*into quotes"),
+        ("a.csv", 'a,b\n1,"open\n2,3', r"line 2 is not CSV \(unexpected end of data"),
+        ("a.xlsx", b"PK\x03\x04" + bytes(30), "a.xlsx is a zip archive, or a file of Excel"),
+        ("a.tar.gz", tar(), "a.tar.gz is a tar archive: unpack it"),
+        ("a.jsonl", "version https://git-lfs.github.com/spec/v1\n", "a pointer of Git LFS"),
+    ],
+    ids=lambda value: value if isinstance(value, str) and value.startswith("a.") and len(value) < 10 else "",
+)  # fmt: skip
+def test_what_cannot_be_read_is_refused_with_its_place_and_cause(name, content, message):
+    with pytest.raises(ValueError, match=message):
+        read(name, content)
+
+
+@pytest.mark.parametrize(("name", "text"), [("a.jsonl", '{"a": "%s"}'), ("a.json", '[{"a": "%s"}]'), ("a.csv", "a\n%s")])
+def test_a_row_past_the_limit_is_refused(monkeypatch, name, text):
+    monkeypatch.setattr(rows, "LONGEST_ROW", 100)
+    monkeypatch.setattr(rows, "CHUNK", 16)
+    assert read(name, text % ("x" * 50)) == [{"a": "x" * 50}]
+    with pytest.raises(ValueError, match="100 characters"):
+        read(name, text % ("x" * 1000))
+
+
+# As text to train on
+
+
+def text_corpus(*paths, **settings):
+    return TextConfig(paths=list(paths), sequence_length=2, validation_ratio=0.2, **settings).build(seed=0)
+
+
+def written(corpus):
+    return (corpus.train.tokens.tobytes() + corpus.validation.tokens.tobytes()).decode()
+
+
+@pytest.mark.parametrize("name", ["lines.jsonl", "lines.JSON", "array.json", "commas.csv"])
+def test_the_text_of_rows_is_their_column_and_not_their_source(name):
+    Path(name).write_text(FORMATS[name])
+    assert written(text_corpus(name)) == "".join(row["text"] + "\0" for row in ROWS)
+    assert written(text_corpus(name, field="")) == FORMATS[name] + "\0"
+    with pytest.raises(ValueError, match=r"has no column 'body' \(data.field\); it has id, text"):
+        text_corpus(name, field="body")
+
+
+def test_plain_text_is_unpacked_and_decoded_and_what_is_kept_is_said():
+    text = "Café one is très bien.\nThe second line follows.\n"
+    for content in (text.encode("utf-8-sig"), text.replace("\n", "\r\n").encode("utf-16"), gzip.compress(text.encode())):
+        Path("a.txt").write_bytes(content)
+        corpus = text_corpus("a.txt")
+        assert (written(corpus), ";" in corpus.description) == (text + "\0", False)
+    Path("a.txt").write_bytes(text.replace("\n", "\r\n").encode("latin-1"))
+    assert "CRLF line ends, which are kept (a.txt); 1 file is not UTF-8" in text_corpus("a.txt").description
+
+
+def make(*names):
+    for name in names:
+        Path(name).parent.mkdir(exist_ok=True, parents=True)
+        content = LINES.encode() if ".jsonl" in name else f"the text of {Path(name).name.removesuffix('.gz')}".encode()
+        Path(name).write_bytes(gzip.compress(content) if name.endswith(".gz") else content)
+
+
+def test_compression_and_place_change_neither_split_nor_fingerprint():
+    make(*(f"plain/{number}.txt" for number in range(20)), *(f"packed/{number}.txt.gz" for number in range(20)))
+    assert text_corpus("plain").fingerprint == text_corpus("packed").fingerprint
+
+
+def found(*paths, suffixes=(".txt", ".md")):
+    notes = Notes()
+    return [str(each.path) for each in documents_at(paths, suffixes, ROW_SUFFIXES, notes)], str(notes)
+
+
+def test_a_folder_names_what_it_skips():
+    make("mixed/a.txt", "mixed/a.txt.gz", "mixed/b.txt.gz", "mixed/c.jsonl", "mixed/.hidden")
+    skipped = "; 2 files are skipped in folders, and read only if named: mixed/a.txt.gz, mixed/c.jsonl"
+    assert found("mixed") == (["mixed/a.txt", "mixed/b.txt.gz"], skipped)
+    assert skipped in text_corpus("mixed").description
+    assert "c.jsonl" not in found("mixed", "mixed/*.jsonl")[1]
+
+
+def test_a_data_sets_folder_gives_its_rows_and_says_that_its_test_split_is_among_them():
+    make("set/README.md", "set/data/train.jsonl", "set/data/test.jsonl")
+    paths, notes = found("set")
+    assert paths == ["set/data/test.jsonl", "set/data/train.jsonl"]
+    assert "1 file is named like held-out data, but read like all others (set/data/test.jsonl)" in notes
+    assert found("set/data/train*") == (["set/data/train.jsonl"], "")
+
+
+def test_a_name_on_the_hub_is_loaded_by_datasets(monkeypatch):
+    """``load_dataset`` is the real one, pointed at a folder that is laid out like a repository on the hub."""
+    datasets = pytest.importorskip("datasets")
+    make("repository/train.jsonl")
+    Path("repository/test.jsonl").write_text(json.dumps(ROWS[0]))
+    load = datasets.load_dataset
+    asked = []
+
+    def load_here(name, subset, **options):
+        asked.append((name, subset))
+        return load("repository", subset, cache_dir=str(Path("cache").absolute()), **options)
+
+    monkeypatch.setattr(datasets, "load_dataset", load_here)
+    monkeypatch.setattr(datasets.config, "HF_UPDATE_DOWNLOAD_COUNTS", False)
+    monkeypatch.setattr(datasets.config, "HF_HUB_OFFLINE", True)
+    for path, expected in {"owner/set": ROWS, "owner/set:default:test": ROWS[:1]}.items():
+        assert [row.values for each in documents_at([path], []) for row in read_rows(each.path)] == expected
+    with pytest.raises(ValueError, match=r"owner/set:trian is no file or folder in .*Unknown split.*owner/name:split"):
+        documents_at(["owner/set:trian"], [])
+    for mistyped in ("owner/rows.jsonl", "repository/trian"):
+        with pytest.raises(ValueError, match="no such file or folder"):
+            documents_at([mistyped], [])
+    assert asked == [("owner/set", None), ("owner/set", "default"), ("owner/set", None)]

@@ -1,0 +1,81 @@
+"""PLM's published files load into ``model.name=plm``, with any sizes that their ``config.json`` can name."""
+
+import json
+
+import pytest
+import torch
+from pydantic import ValidationError
+from safetensors.torch import save_file
+
+from disttrain.cli.exporting import export_run
+from disttrain.core.errors import UserError
+from disttrain.core.frozen_base import leave_out_frozen
+from disttrain.core.parameters import train_only
+from disttrain.tasks.data.base import TokenTask
+from disttrain.tasks.models import HuggingFaceConfig, PlmConfig
+from tests.tasks.models.test_lora import TOKENS, trained, write_run
+
+transformers = pytest.importorskip("transformers")
+
+TASK = TokenTask(200, 16)
+SETTINGS = {
+    "vocab_size": 200, "hidden_size": 18, "num_hidden_layers": 2, "num_attention_heads": 3, "num_key_value_heads": 3,
+    "intermediate_size": 20, "kv_lora_rank": 8, "qk_nope_head_dim": 10, "qk_rope_head_dim": 4, "v_head_dim": 9,
+    "q_lora_rank": None, "rope_theta": 50.0, "rms_norm_eps": 1e-6, "tie_word_embeddings": True,
+}  # fmt: skip
+OURS = {"width": 18, "layers": 2, "heads": 3, "feedforward": 20, "kv_rank": 8, "nope_head": 10, "rope_head": 4, "value_head": 9}
+
+
+@pytest.fixture
+@torch.no_grad()
+def published(tmp_path):
+    """A folder in PLM's layout, and its logits by DeepSeek-V2's code in transformers, with the gate tied to the up-projection."""
+    torch.manual_seed(0)
+    settings = transformers.DeepseekV2Config(**SETTINGS, hidden_act="relu", first_k_dense_replace=2, initializer_range=0.3)
+    theirs = transformers.DeepseekV2ForCausalLM(settings).eval()
+    for layer in theirs.model.layers:
+        layer.mlp.gate_proj.weight = layer.mlp.up_proj.weight
+    for parameter in theirs.parameters():
+        parameter.copy_((parameter + 0.1 * torch.randn_like(parameter)).bfloat16())
+    weights = {name: x.bfloat16() for name, x in theirs.state_dict().items() if "gate" not in name and "lm_head" not in name}
+    save_file(weights, tmp_path / "model.safetensors")
+    (tmp_path / "config.json").write_text(json.dumps(SETTINGS | {"model_type": "plm", "hidden_act": "relu2"}))
+    return str(tmp_path), theirs(TOKENS).logits
+
+
+def test_published_files_give_the_same_logits(published):
+    path, logits = published
+    module = PlmConfig(path=path).build(TASK)
+    torch.testing.assert_close(module(TOKENS), logits, atol=2e-5, rtol=1e-5)
+    by_settings = PlmConfig(**OURS, rope_base=50.0).build(TASK)
+    by_settings.load_state_dict(module.state_dict())
+    assert torch.equal(by_settings(TOKENS), module(TOKENS))
+
+
+def test_a_partly_trained_plm_is_exported_whole_and_loads_again(published, tmp_path):
+    config = PlmConfig(path=published[0])
+    module = config.build(TASK)
+    train_only(module, ["*norm*"])
+    leave_out_frozen(module)
+    folder = export_run(write_run(tmp_path / "run", config, trained(module)))
+    theirs = transformers.AutoModelForCausalLM.from_pretrained(folder)
+    torch.testing.assert_close(theirs(TOKENS).logits, module(TOKENS), atol=2e-5, rtol=1e-5)
+    assert torch.equal(PlmConfig(path=str(folder)).build(TASK)(TOKENS), module(TOKENS))
+
+
+def test_what_contradicts_the_files_is_refused(published, base):
+    with pytest.raises(UserError, match=r"model\.kv_rank is 6, and 8 in"):
+        PlmConfig(path=published[0], kv_rank=6).check()
+    with pytest.raises(UserError, match=r"has no kv_lora_rank: take model\.name=huggingface"):
+        PlmConfig(path=str(base)).check()
+    with pytest.raises(UserError, match=r"set model\.name=plm"):
+        HuggingFaceConfig(path=published[0]).check()
+
+
+@pytest.mark.parametrize(
+    ("sizes", "said"),
+    [({"rope_head": 3}, "must be an even number, not 3"), ({"width": 18, "nope_head": 4}, "so kv_rank has no default")],
+)
+def test_inner_sizes_that_do_not_fit_are_refused(sizes, said):
+    with pytest.raises(ValidationError, match=said):
+        PlmConfig(**sizes)

@@ -1,0 +1,162 @@
+"""A site's last word on files and code, and the readers of what others have written."""
+
+import re
+from contextlib import nullcontext
+
+import numpy as np
+import pytest
+import torch
+from hypothesis import given, strategies as st
+
+from disttrain.compression import BlockTopK, Identity, LowBit, RandK, ScaledSign, TopK
+from disttrain.core.errors import UserError
+from disttrain.federated import FederatedConfig
+from disttrain.tasks.data.base import ClassificationTask, PairTask, TokenTask, data_sources
+from disttrain.tasks.data.digits import DigitsConfig
+from disttrain.tasks.models.base import models
+from disttrain.tasks.objectives.base import objectives
+from disttrain.training.config import RunConfig, load_config
+from disttrain.training.consortium import terms
+from disttrain.training.consortium.messages import Offer
+from disttrain.training.consortium.replies import Answer, ReplyFormat
+from disttrain.training.consortium.states import States, Version
+from disttrain.training.simulation.federated import ModelProblem
+from disttrain.training.simulation.federated_sites import recorded_clients
+from disttrain.training.simulation.own_data import OwnDataProblem, first_model
+from tests.fake_cuda import FakeCuda
+from tests.fake_machine import machine
+from tests.federated.quadratics import Quadratics, work
+from tests.training.consortium.study import TINY, ended
+
+OURS = ["data.paths=[ours.jsonl]"]
+
+
+@pytest.fixture
+def here(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "patients").mkdir()
+    (tmp_path / "study.yaml").write_text(TINY)
+
+
+@pytest.mark.parametrize(
+    ("published", "key"),
+    [
+        ("data: {name: answers, chat_template: patients/list.txt}", "data.chat_template"),
+        ("data: {name: answers, tokenizer: patients}", "data.tokenizer"),
+        ("model: {name: huggingface, path: patients}", "model.path"),
+        ("model: {name: huggingface, path: ~/patients}", "model.path"),
+        ("model: {name: huggingface, config: {attn_implementation: some/kernel}}", "attn_implementation"),
+        ("model: {name: huggingface, path: some/model, revision: ../../patients}", "model.revision"),
+        ("training: {initial_weights: patients}", "training.initial_weights"),
+        ("federated: {participation: {name: trace, path: patients/list.csv}}", "participation.path"),
+    ],
+)
+def test_a_site_uses_no_file_that_only_the_owner_names(here, published, key):
+    with pytest.raises(UserError, match=f"{key}.*has not named itself"):
+        terms.at_a_site(published, OURS)
+
+
+def test_every_setting_with_free_text_is_known_to_name_a_file_or_not():
+    """A new one that names a file belongs into ``terms.FILES``."""
+    texts = set()
+    for section, registry in (("data", data_sources), ("model", models), ("objective", objectives)):
+        for kind in (registry[name] for name in registry.names() if registry[name].__module__.startswith("disttrain.")):
+            texts |= {
+                f"{section}.{key}"
+                for key, field in kind.model_fields.items()
+                if re.search(r"\bstr\b|Path", str(field.annotation))
+            }
+    code = {f"{section}.{key}" for section in ("data", "model", "objective") for key in ("target", "arguments")}
+    columns = {f"data.{key}" for key in ("field", "prompt", "answer", "chosen", "rejected", "label")}
+    assert texts - terms.FILES.keys() - code - columns == {
+        "model.config",
+        "model.revision",
+        "model.base_revision",
+        "data.tokenizer_revision",
+    }
+
+
+def test_the_owner_chooses_neither_a_sites_data_nor_its_folder_nor_a_tracker(here):
+    published = TINY.replace("report: false", "wandb: {project: theirs}") + "run: {directory: patients}"
+    with pytest.raises(UserError, match="name this site's data"):
+        terms.at_a_site(published, [])
+    config = terms.at_a_site(published, OURS)
+    assert (config.data.paths, config.run.directory, config.recording.wandb) == (["ours.jsonl"], None, None)
+    with pytest.raises(UserError, match="owner decides"):
+        terms.at_a_site(published, [*OURS, "federated.lr=1"])
+
+
+def test_a_site_runs_no_code_unasked(study):
+    for place in ("owner", "east"):
+        (study.folder / place / "theirs.py").write_text("open('has_run', 'w').close()")
+    study.own("imports=[theirs]")
+    assert "add --yes" in ended(study.join("east"), 2)
+    assert not (study.folder / "east/has_run").exists()
+
+
+@pytest.mark.parametrize(
+    "setting", ["dropout=0.1", "decentralized={}", "participation.name=weighted", "waiting.name=overcommit", "engine=ray"]
+)
+def test_what_is_only_simulated_is_refused(here, setting):
+    with pytest.raises(UserError, match=setting.partition("=")[0]):
+        terms.check(load_config("study.yaml", [f"federated.{setting}"]))
+
+
+@pytest.mark.parametrize("device", ["cpu", "cuda:0"])
+def test_a_sites_gradients_are_those_of_a_partitions_client(device):
+    config = RunConfig.model_validate_json('{"model": {"name": "mlp"}, "objective": {"name": "classification"}}')
+    corpus, client, draws = DigitsConfig().build(0), torch.tensor([0]), torch.tensor([[5, 2**40, 7]])
+    parts = [np.arange(len(corpus.train))]
+    reference = ModelProblem(first_model(config, corpus.task), config.objective, corpus.train, parts, 0, 2, "loop")
+    y = 2 * reference.start[None]
+    expected = [reference.gradients(y, client, each) for each in (draws, None)]
+    with nullcontext() if device == "cpu" else machine(FakeCuda()):
+        own = OwnDataProblem(first_model(config, corpus.task).to(device), config.objective, {0: corpus}, 0, 3)
+        got = [own.gradients(y, client, each) for each in (draws, None)]
+        assert own.validate(y[0], corpus).keys() == {"loss", "accuracy"}
+    torch.testing.assert_close(got, expected)
+
+
+@pytest.mark.parametrize("task", [TokenTask(9, 4), PairTask(9, 4), ClassificationTask((1, 8), 3)])
+def test_a_task_reaches_the_owner(task):
+    assert Offer.decode(Offer.of(task).encode()).as_task() == task
+
+
+@pytest.mark.parametrize(
+    "up", [Identity(), ScaledSign(), LowBit(), TopK(ratio=0.3), BlockTopK(ratio=0.3), RandK(ratio=0.3)], ids=str
+)
+@given(changes=st.dictionaries(st.integers(0, 999), st.integers(0, 255)), length=st.none() | st.integers(0, 99))
+def test_any_payload_is_an_answer_or_none(up, changes, length):
+    x, doing = torch.linspace(-1, 1, 20), work(Quadratics(1, 20), [0])
+    part, form = doing.send(x[None], None if up == Identity() else up), ReplyFormat(FederatedConfig(up=up), x)
+    payload = bytearray(form.encode(Answer({"delta": part}, doing.ledger)).numpy())
+    assert torch.equal(form.decode(payload).reply["delta"].values, part.values)
+    for place, byte in changes.items():
+        payload[place % len(payload)] = byte
+    if answer := form.decode(payload[:length]):
+        assert answer.reply["delta"].values.shape == (1, 20)
+        assert 0 <= float(answer.reply["delta"].weights) <= 2**40
+
+
+@pytest.mark.parametrize("damage", [lambda data: b"", lambda data: data[:-1], lambda data: data[:-1] + b"\x01"])
+def test_a_damaged_state_is_not_used(tmp_path, damage):
+    states = States(tmp_path)
+    states.save(Version(1, 0), {"control": torch.ones(4)}, {})
+    (path,) = tmp_path.iterdir()
+    path.write_bytes(damage(path.read_bytes()))
+    with pytest.raises(UserError, match="damaged"):
+        states.load(Version(1, 0))
+
+
+@pytest.mark.parametrize(("step", "clients"), [(2, "[0]"), (1, "[-1]"), (1, "[3]"), (1, "0"), (1, "[")])
+def test_damaged_records_are_not_repeated(tmp_path, step, clients):
+    (tmp_path / "rounds.jsonl").write_text(f'{{"step": {step}, "asked": [], "contributors": {clients}}}\n')
+    with pytest.raises(UserError, match="--repeat"):
+        recorded_clients(tmp_path, 3)
+
+
+def test_a_damaged_last_round_does_not_shorten_a_repetition(tmp_path):
+    (tmp_path / "rounds.jsonl").write_text('{"step": 1, "asked": [0], "contributors": [0]}\n{"step": 2,}\n')
+    (tmp_path / "summary.json").write_text('{"steps": 2}')
+    with pytest.raises(UserError, match=r"round 2 of .* is missing or damaged"):
+        recorded_clients(tmp_path, 3)

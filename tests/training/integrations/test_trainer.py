@@ -1,0 +1,209 @@
+"""Strategies inside the trainers of transformers and TRL."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+import disttrain
+from disttrain.optim import MuonConfig
+from tests.training.integrations.hosts import STRATEGIES, TEXT, counted_collectives, digest, llama, quiet, tokenizer, tokens
+
+CO2_ALONE = {"all_reduce": 6}
+"""What CO2 calls in 8 steps with period 3, besides swapping hashes and facts: three lanes begin, and three rounds."""
+COMMON = {"use_cpu": True, "bf16": False, "report_to": [], "disable_tqdm": True, "learning_rate": 1e-3}
+
+
+def trainer(folder, steps=8, save_steps=5, parts=None, **settings):
+    """A trainer; ``parts`` replace its model or data, and ``settings`` its arguments."""
+    from transformers import Trainer, TrainingArguments
+
+    rows = [{"input_ids": row, "labels": row} for row in tokens()]
+    usual = {"per_device_train_batch_size": 4, "logging_steps": 4, "ddp_find_unused_parameters": False, "ddp_timeout": 147}
+    arguments = TrainingArguments(str(folder), max_steps=steps, save_steps=save_steps, **COMMON | usual | settings)
+    return Trainer(args=arguments, **{"model": llama(), "train_dataset": rows, "eval_dataset": rows[:16]} | (parts or {}))
+
+
+def trained(each, checkpoint=None, strategy="thin_link"):
+    disttrain.attach(each, strategy=strategy, **{} if strategy == "ddp" else {"period": 3})
+    each.train(resume_from_checkpoint=checkpoint and str(checkpoint))
+    return digest(each.model)
+
+
+def saved_and_resumed(folder, names, optimizer):
+    """By strategy: the weights' digest of a run, of its resumption, the payload bytes, and the run's collectives."""
+    quiet()
+    found = {}
+    for name in names:
+        digests, collectives = [], []
+        for checkpoint in (None, f"{folder}/{name}/checkpoint-5"):
+            each = trainer(folder / name)
+            exchange = disttrain.attach(each, optimizer, name, **STRATEGIES[name])
+            counts = counted_collectives()
+            each.train(resume_from_checkpoint=checkpoint)
+            digests.append(digest(each.model))
+            sent = exchange.attached.strategy.world.traffic.payload_bytes
+            collectives.append(dict(counts))
+        found[name] = *digests, sent, collectives[0]
+    return found
+
+
+def check(launched, folder, names, optimizer=None):
+    one, other = launched(2, saved_and_resumed, folder, names, optimizer)
+    for name, (whole, resumed, sent, _) in one.items():
+        assert whole == resumed, name
+        assert (whole, resumed) == other[name][:2], name
+        assert sent > 0, name
+    return one
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("optimizer", [None, MuonConfig(lr=4e-3)])
+def test_every_strategy_and_optimizer(launched, tmp_path, optimizer):
+    check(launched, tmp_path, list(STRATEGIES), optimizer)
+
+
+def with_and_without_refining(folder):
+    """The digests of a run that refines its steps, of its resumption, and of a run that does not."""
+    quiet()
+    digests = []
+    for refines, checkpoint in (True, None), (True, f"{folder}/checkpoint-5"), (False, None):
+        each = trainer(folder, steps=14)
+        disttrain.attach(each, strategy="thin_link", period=6, refines_steps=refines)
+        each.train(resume_from_checkpoint=checkpoint)
+        digests.append(digest(each.model))
+    return digests
+
+
+@pytest.mark.slow
+def test_the_steps_of_its_adamw_are_refined_also_after_a_resume(launched, tmp_path):
+    one, other = launched(2, with_and_without_refining, tmp_path)
+    assert one == other
+    assert one[0] == one[1] != one[2]
+
+
+def stopped_early(folder):
+    """The losses of all evaluations, of which the highest counts as best, and the final model's loss and digest."""
+    from transformers import EarlyStoppingCallback
+
+    quiet()
+    each = trainer(
+        folder, 40, save_steps=2, eval_steps=2, eval_strategy="steps", load_best_model_at_end=True, greater_is_better=True
+    )  # fmt: skip
+    each.add_callback(EarlyStoppingCallback(early_stopping_patience=2))
+    disttrain.attach(each, strategy="co2", period=3)
+    each.train()
+    losses = [record["eval_loss"] for record in each.state.log_history if "eval_loss" in record]
+    return each.state.global_step, losses, each.evaluate()["eval_loss"], digest(each.model)
+
+
+@pytest.mark.slow
+def test_a_trainer_that_stops_early_keeps_the_best_model_everywhere(launched, tmp_path):
+    one, other = launched(2, stopped_early, tmp_path)
+    assert one == other
+    steps, losses, final, _ = one
+    assert steps == 2 * len(losses) < 40
+    assert losses[-1] < max(losses)
+    assert final == pytest.approx(max(losses), rel=1e-5)
+
+
+def trl(kind, folder, **settings):
+    from datasets import Dataset
+    from peft import LoraConfig
+    from trl import DPOConfig, DPOTrainer, GRPOConfig, GRPOTrainer, SFTConfig, SFTTrainer
+
+    common = COMMON | {"output_dir": str(folder), "per_device_train_batch_size": 4, "max_steps": 8, "logging_steps": 8,
+                       "save_strategy": "no"} | settings  # fmt: skip
+    pairs = Dataset.from_list([{"prompt": t[:20], "chosen": t[20:], "rejected": t[20:][::-1]} for t in TEXT])
+    if kind == "sft":
+        data = Dataset.from_list([{"text": t} for t in TEXT])
+        return SFTTrainer(llama(), SFTConfig(**common, max_length=64), train_dataset=data, processing_class=tokenizer())
+    if kind == "grpo":
+        settings = GRPOConfig(**common, num_generations=4, max_completion_length=6)
+        prompts = pairs.select_columns("prompt")
+        return GRPOTrainer(llama(), _brevity, args=settings, train_dataset=prompts, processing_class=tokenizer())
+    adapters = {"peft_config": LoraConfig(r=4, target_modules=["q_proj", "v_proj"])} if kind == "lora" else {"ref_model": llama()}
+    settings = DPOConfig(**common, max_length=64)
+    return DPOTrainer(llama(), args=settings, train_dataset=pairs, processing_class=tokenizer(), **adapters)
+
+
+def _brevity(completions, **_):
+    return [-float(len(each)) for each in completions]
+
+
+def aligned(folder, kinds, names):
+    """By trainer and strategy: the weights' digest, the parameters exchanged, and the collectives while it trained."""
+    quiet()
+    found = {}
+    for kind in kinds:
+        for name in names:
+            each = trl(kind, folder)
+            exchange = disttrain.attach(each, strategy=name, **STRATEGIES[name])
+            counts = counted_collectives()
+            each.train()
+            found[kind, name] = digest(each.model), exchange.attached.strategy.layout.numel, dict(counts)
+    return found
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["sft", "dpo", "lora", "grpo"])
+def test_every_trainer_of_trl(launched, tmp_path, kind):
+    one, other = launched(2, aligned, tmp_path, [kind], list(STRATEGIES))
+    assert {key: value[0] for key, value in one.items()} == {key: value[0] for key, value in other.items()}
+    if kind != "grpo":  # it needs the rewards of all
+        assert one[kind, "co2"][2].pop("batch_isend_irecv") < 40
+        assert one[kind, "co2"][2] == CO2_ALONE | {"all_gather": 2 + 1}
+
+
+def resumed(folder, kind):
+    """By strategy: the weights' digest of a run, and of its resumption."""
+    quiet()
+    found = {}
+    for name, settings in STRATEGIES.items():
+        digests = []
+        for checkpoint in (None, f"{folder}/{name}/checkpoint-5"):
+            each = trl(kind, folder / name, save_strategy="steps", save_steps=5)
+            disttrain.attach(each, strategy=name, **settings)
+            each.train(resume_from_checkpoint=checkpoint)
+            digests.append(digest(each.model))
+        found[name] = digests
+    return found
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["sft", "dpo", "lora", "grpo"])
+def test_every_trainer_of_trl_resumes_bitwise(launched, tmp_path, kind):
+    one, other = launched(2, resumed, tmp_path, kind)
+    assert one == other
+    for name, (whole, again) in one.items():
+        assert whole == again, name
+
+
+def test_one_process_simply_trains(tmp_path):
+    quiet()
+    each = trainer(tmp_path, steps=1, save_strategy="no")
+    exchange = disttrain.attach(each, strategy="co2")
+    each.train()
+    assert exchange.attached.counts.steps == 1
+    assert not list(Path(tmp_path).rglob("exchange_*.pt"))
+    assert os.environ.get("RANK") is None
+
+
+@pytest.mark.parametrize(
+    ("trainers", "configs", "expected"), [(2e-5, {}, 2e-5), (2e-5, {"adamw_lr": 2e-3}, 2e-3), (5e-5, {}, 2e-3)]
+)
+def test_the_trainers_rate_is_the_default_for_adamws_part_if_the_user_has_set_it(tmp_path, capsys, trainers, configs, expected):
+    quiet()
+    each = trainer(tmp_path, learning_rate=trainers)
+    disttrain.attach(each, MuonConfig(lr=1e-4, **configs), "thin_link")
+    assert {group["lr"] for group in each.optimizer.param_groups} == {1e-4, expected}
+    assert f"optimizer muon, lr=0.0001, adamw_lr={expected};" in capsys.readouterr().err
+
+
+def test_what_attach_returns_can_be_removed_like_a_callback(tmp_path):
+    quiet()
+    each = trainer(tmp_path)
+    before = list(each.callback_handler.callbacks)
+    exchange = disttrain.attach(each, strategy="thin_link")
+    each.remove_callback(exchange)
+    assert each.callback_handler.callbacks == before

@@ -1,0 +1,73 @@
+"""The recipe in configs/plm: what its script decides itself."""
+
+import sys
+from functools import partial
+
+import pytest
+import torch
+
+from disttrain.recording.run_folder import read_object
+from disttrain.training.config import load_config
+
+
+@pytest.fixture(scope="module")
+def recipe():
+    """The script. It imports transformers, which takes seconds."""
+    pytest.importorskip("transformers")
+    from configs.plm import run
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("line", "good"),
+    [
+        ("    if a is not None:\n", True),
+        ("    elif a is not None:\n", True),
+        ("    except (OSError, ValueError) as error:\n", True),
+        ("    return self.a + self.b\n", True),
+        ("    return self.a + self.b", False),  # the end is missing
+        ("    pass\n", False),  # too easy
+        ("    # if a is not None\n", False),
+        ("    if a not is None:\n", False),
+        ("    call(a, b, c, d,\n", False),
+        ("\n", False),
+    ],
+)
+def test_a_good_line_is_whole_and_says_something(recipe, line, good):
+    assert recipe.is_good(line) == good
+
+
+def test_pairs_held_out_from_dpo_are_held_out_from_all_stages(recipe):
+    stage = next(each for each in recipe.STAGES if each.stem == "4_prefer")
+    held_out = load_config(stage).config.data.build(0).validation
+    tokens = held_out.batch(torch.arange(100))[0][:, 0]
+    texts = [bytes(row.tolist()).partition(b"\0")[0] for row in tokens]
+    known = {prompt + line for prompt, line in recipe.lines(known=False)}
+    assert {text.decode() for text in texts if text.isascii()} <= known
+
+
+def test_a_pair_trains_either_the_answer_or_the_refinement(recipe, monkeypatch):
+    good, bad = "    if a is not None:\n", "    if a not is None:\n"
+    monkeypatch.setattr(recipe, "answer_and_refine", lambda run, asked: ([bad] * len(asked), [good, good, bad] * 2))
+    pairs = list(recipe.own_pairs(None, prompts=6))
+    assert [(pair["chosen"], pair["rejected"]) for pair in pairs] == [(good, bad)] * 4, "two bad answers say nothing"
+    assert len({pair["prompt"].removesuffix(bad + recipe.REFINE) for pair in pairs}) == 4
+    assert [pair["prompt"].endswith(bad + recipe.REFINE) for pair in pairs] == [False, True, True, False]
+
+
+@pytest.mark.slow
+def test_all_stages_run_once(recipe, tmp_path, monkeypatch, capfd):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(recipe, "is_good", lambda line: len(line.split()) % 2 == 0)  # after two steps, no model writes Python
+    for name in ("own_pairs", "report"):
+        monkeypatch.setattr(recipe, name, partial(getattr(recipe, name), prompts=30))
+    monkeypatch.setattr(sys, "argv", ["run.py", "strategy.name=ddp", "training.steps=2"])
+    recipe.main()
+    assert capfd.readouterr().out.count("finished  ") == len(recipe.STAGES)
+    runs = [tmp_path / "runs/plm/2_strategy.name=ddp_training.steps=2" / stage.stem for stage in recipe.STAGES]
+    assert len({read_object(run / "summary.json")["weights_sha256"] for run in runs}) == len(runs)
+    recipe.main()
+    printed = capfd.readouterr().out
+    assert "finished  " not in printed
+    assert all(run.name in printed for run in runs)
