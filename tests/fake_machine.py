@@ -105,11 +105,11 @@ def backward(loss, gradient=None):
             if following is not None:
                 seen += [following] * (following not in waiting)
                 waiting[following] = waiting.get(following, 0) + 1
-    heard = {loss.grad_fn: {loss.output_nr: torch.ones_like(loss) if gradient is None else gradient}}
+    received = {loss.grad_fn: {loss.output_nr: torch.ones_like(loss) if gradient is None else gradient}}
     ready = [loss.grad_fn]
     while ready:
         node = ready.pop()
-        given = heard.pop(node, {})
+        given = received.pop(node, {})
         inputs = [given.get(place) for place in range(len(node._input_metadata))]
         for place, hook in node.metadata.get("hooks", ()):
             if place in given and (changed := hook(inputs[place])) is not None:
@@ -122,7 +122,7 @@ def backward(loss, gradient=None):
             if following is None:
                 continue
             if result is not None:
-                wanted, sums = following._input_metadata[place], heard.setdefault(following, {})
+                wanted, sums = following._input_metadata[place], received.setdefault(following, {})
                 result = result.sum_to_size(wanted.shape).to(wanted.dtype)
                 sums[place] = sums[place] + result if place in sums else result
             waiting[following] -= 1

@@ -5,16 +5,16 @@ from functools import partial
 
 from pydantic import ValidationError
 
-from disttrain.compression.coordinator_mean import Averager, can_average
+from disttrain.compression.coordinator_mean import PayloadAverager, can_average
 from disttrain.compression.robust_means import MeanConfig, OwnersMean
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.hub.private.owner import admitting, declare_over
 from disttrain.hub.private.store import PrivateStore
-from disttrain.hub.protocol.connection import Cancelled, Connection, Patience, as_user_errors
+from disttrain.hub.protocol.connection import Cancelled, Connection, Timeouts, as_user_errors
 from disttrain.hub.protocol.coordinator import Coordinator
-from disttrain.hub.protocol.messages import Recipe, Record
-from disttrain.hub.protocol.polling import Looks
+from disttrain.hub.protocol.messages import CodecSpec, Record
+from disttrain.hub.protocol.polling import PollSchedule
 from disttrain.hub.protocol.private_coordinator import PrivateCoordinator
 from disttrain.hub.protocol.run_state import RunState, name_of_spec
 from disttrain.hub.store.base import Store
@@ -27,13 +27,13 @@ SECONDS_BETWEEN_LINES = 60.0
 BEGINS_AGAIN = "the run begins again"
 
 
-def coordinate(line: JoinLine, patience: Patience | None = None, mean: MeanConfig | None = None) -> None:
+def coordinate(line: JoinLine, timeouts: Timeouts | None = None, mean: MeanConfig | None = None) -> None:
     """Returns when the run is over. Raises a UserError if its store refuses the line, or cannot be reached for long."""
-    patience = patience or Patience()
+    timeouts = timeouts or Timeouts()
     start_cpu(None, 1)
     with open_store(line) as store, as_user_errors(), admitting(store) if store.is_private else nullcontext():
         try:
-            while not _serve_an_attempt(store, patience, mean):
+            while not _serve_an_attempt(store, timeouts, mean):
                 logger.info(BEGINS_AGAIN)
         except Cancelled as error:
             if isinstance(store, PrivateStore):
@@ -41,10 +41,10 @@ def coordinate(line: JoinLine, patience: Patience | None = None, mean: MeanConfi
             raise
 
 
-def _serve_an_attempt(store: Store, patience: Patience, given: MeanConfig | None) -> bool:
+def _serve_an_attempt(store: Store, timeouts: Timeouts, given: MeanConfig | None) -> bool:
     """Returns whether the run is over."""
-    _await_the_run(store, patience)
-    run_state = RunState.open(store, patience)
+    _await_the_run(store, timeouts)
+    run_state = RunState.open(store, timeouts)
     if run_state.is_private and run_state.spec.config:
         run_state.stop_following()
         raise UserError("this is a federated run, which `disttrain federated` coordinates: start that command again")
@@ -73,21 +73,21 @@ def _serve_an_attempt(store: Store, patience: Patience, given: MeanConfig | None
     return True
 
 
-def _await_the_run(store: Store, patience: Patience) -> None:
-    briefly = Connection(store, Patience(patience.silence, patience.stuck, unreachable=patience.silence))
+def _await_the_run(store: Store, timeouts: Timeouts) -> None:
+    briefly = Connection(store, Timeouts(timeouts.silence, timeouts.stuck, unreachable=timeouts.silence))
     briefly.speaks = False
     if briefly.get(name := name_of_spec(briefly.first_free("attempt/", 0))) is None:
         logger.info("waiting for the run's first site")
-        connection = Connection(store, patience)
-        looks = Looks(connection.clock.monotonic(), patience.silence, shortest=patience.beat)
+        connection = Connection(store, timeouts)
+        looks = PollSchedule(connection.clock.monotonic(), timeouts.silence, shortest=timeouts.heartbeat)
         while connection.look(name, looks) is None:
             if store.is_private:  # its owner may begin a new log meanwhile
                 name = name_of_spec(connection.first_free("attempt/", 0))
 
 
-def _averager_for(recipe: Recipe, mean: MeanConfig) -> Averager:
+def _averager_for(recipe: CodecSpec, mean: MeanConfig) -> PayloadAverager:
     try:
-        return Averager(recipe, mean)
+        return PayloadAverager(recipe, mean)
     except ValidationError:
         raise UserError("the sites use a compressor that this host does not know: install their version of disttrain") from None
 

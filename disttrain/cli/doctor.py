@@ -22,7 +22,7 @@ from disttrain.worlds.process.shutdown import DONE, FAILED, describe
 
 
 @dataclass(frozen=True)
-class Finding:
+class Diagnosis:
     name: str
     ok: bool
     detail: str
@@ -35,7 +35,7 @@ class Finding:
 def doctor(as_json: bool) -> int:
     """Check, and print the results as lines or as one JSON object; returns 0 if training can run, else 1."""
     info, store, launcher = _who(os.environ)
-    found: list[Finding] = []
+    found: list[Diagnosis] = []
     for finding in chain([launcher], findings()) if info.local_rank == 0 else ():  # one rank speaks for its host
         found.append(finding)
         if not as_json:
@@ -46,9 +46,9 @@ def doctor(as_json: bool) -> int:
 
         try:
             links, failures = meet_and_measure(info)
-            between = [Finding(f"interface {name}", False, why) for name, why in failures.items()]
+            between = [Diagnosis(f"interface {name}", False, why) for name, why in failures.items()]
         except (UserError, RuntimeError) as error:
-            between = [Finding("network", False, describe(error)[1], needed=True)]
+            between = [Diagnosis("network", False, describe(error)[1], needed=True)]
         found += between
         for finding in between if info.local_rank == 0 and not as_json else ():
             _say(finding)
@@ -59,7 +59,7 @@ def doctor(as_json: bool) -> int:
     return DONE if can_train else FAILED
 
 
-def _who(environment: Mapping[str, str]) -> tuple[RankInfo, Any, Finding]:
+def _who(environment: Mapping[str, str]) -> tuple[RankInfo, Any, Diagnosis]:
     """This process's rank, the store that introduced the ranks to each other if there is one, and the launcher's finding."""
     try:
         if any(name in others(environment) for name in ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE")):
@@ -71,26 +71,26 @@ def _who(environment: Mapping[str, str]) -> tuple[RankInfo, Any, Finding]:
             return info, mpi.introduce(world, info), _launcher(info)
         info = RankInfo.from_environment(environment)
     except UserError as error:
-        return RankInfo(), None, Finding("launcher", False, str(error), needed=True)
+        return RankInfo(), None, Diagnosis("launcher", False, str(error), needed=True)
     return info, None, _launcher(info)
 
 
-def _launcher(info: RankInfo) -> Finding:
+def _launcher(info: RankInfo) -> Diagnosis:
     if info.launcher == "none":
         speeds = "; for the speed between workers: torchrun --nproc-per-node 2 --master-port 29500 -m disttrain doctor"
-        return Finding("launcher", True, f"none, this process is alone{speeds}", needed=True)
+        return Diagnosis("launcher", True, f"none, this process is alone{speeds}", needed=True)
     here = f"{info.local_world_size} of {info.world_size} ranks on this host"
-    return Finding("launcher", True, f"{info.launcher}, {here}", needed=True)
+    return Diagnosis("launcher", True, f"{info.launcher}, {here}", needed=True)
 
 
-def _say(finding: Finding) -> None:
+def _say(finding: Diagnosis) -> None:
     sign = "ok" if finding.ok else "NO" if finding.needed else "--"
     print(f"{sign}  {finding.name:<14} {finding.detail}", flush=True)
     if finding.mend:
         print(f"{'':<19}{finding.mend}", flush=True)
 
 
-def _conclude(found: list[Finding], links: list[Any], can_train: bool, as_json: bool) -> None:
+def _conclude(found: list[Diagnosis], links: list[Any], can_train: bool, as_json: bool) -> None:
     if as_json:
         facts = {"findings": [asdict(each) for each in found], "links": [asdict(each) for each in links]}
         print(json.dumps({"can_train": can_train} | facts))
@@ -111,26 +111,26 @@ SHARED_BYTES, DISK_BYTES = 2**28, 2**30
 """Less free space is reported: nccl and loaders with several workers use shared memory, checkpoints need a disk."""
 
 
-def findings() -> Iterator[Finding]:
+def findings() -> Iterator[Diagnosis]:
     for check in (_python, _torch, _mpi, _packages, _emulation, _space):
         yield from (replace(each, mend="") if each.ok else each for each in check())
 
 
-def _python() -> Iterator[Finding]:
+def _python() -> Iterator[Diagnosis]:
     detail = f"{platform.python_version()} on {platform.platform()}"
-    yield Finding("python", sys.version_info >= (3, 11), detail, "uv python install 3.12", needed=True)
-    yield Finding("disttrain", True, __version__, needed=True)
+    yield Diagnosis("python", sys.version_info >= (3, 11), detail, "uv python install 3.12", needed=True)
+    yield Diagnosis("disttrain", True, __version__, needed=True)
 
 
-def _torch() -> Iterator[Finding]:
+def _torch() -> Iterator[Diagnosis]:
     try:
         import torch
     except Exception as error:  # a broken installation may raise anything
-        yield Finding("torch", False, f"cannot be imported: {error}", "pip install --force-reinstall torch", needed=True)
+        yield Diagnosis("torch", False, f"cannot be imported: {error}", "pip install --force-reinstall torch", needed=True)
         return
     ok = tuple(map(int, torch.__version__.split("+")[0].split(".")[:2])) >= (2, 9)
-    yield Finding("torch", ok, torch.__version__, "pip install --upgrade 'torch>=2.9'", needed=True)
-    yield Finding("threads", True, _threads(torch.get_num_threads()))
+    yield Diagnosis("torch", ok, torch.__version__, "pip install --upgrade 'torch>=2.9'", needed=True)
+    yield Diagnosis("threads", True, _threads(torch.get_num_threads()))
     yield from _backends()
     yield _gpu()
 
@@ -144,48 +144,50 @@ def _threads(num_threads: int) -> str:
     return f"{detail}; a run gives each worker launch.threads, or OMP_NUM_THREADS, or its share{amx if amx_traps() else ''}"
 
 
-def _backends() -> Iterator[Finding]:
+def _backends() -> Iterator[Diagnosis]:
     from disttrain.worlds.process import start as backends
 
     try:
         backends.try_gloo()
-        yield Finding("gloo", True, "a group of one was made and left", needed=True)
+        yield Diagnosis("gloo", True, "a group of one was made and left", needed=True)
     except RuntimeError as error:
         detail = f"no group can be made on the loopback: {str(error).splitlines()[0]}"
-        yield Finding("gloo", False, detail, "sudo ip link set lo up", needed=True)
+        yield Diagnosis("gloo", False, detail, "sudo ip link set lo up", needed=True)
     nccl = backends.has_nccl()
-    yield Finding("nccl", nccl, "available" if nccl else "this torch has none: GPUs would speak through gloo")
+    yield Diagnosis("nccl", nccl, "available" if nccl else "this torch has none: GPUs would speak through gloo")
 
 
-def _gpu() -> Finding:
+def _gpu() -> Diagnosis:
     import torch
 
     from disttrain.worlds.process.start import num_gpus
 
     if count := num_gpus():
         names = [torch.cuda.get_device_properties(index) for index in range(count)]
-        return Finding("gpu", True, ", ".join(f"{each.name} ({each.total_memory / 2**30:.0f} GiB)" for each in names) + SELF_TEST)
+        return Diagnosis(
+            "gpu", True, ", ".join(f"{each.name} ({each.total_memory / 2**30:.0f} GiB)" for each in names) + SELF_TEST
+        )
     if shutil.which("nvidia-smi") is None:
-        return Finding("gpu", False, "none: training runs on CPUs")
+        return Diagnosis("gpu", False, "none: training runs on CPUs")
     why = "this torch is a CPU build" if torch.version.cuda is None else "the driver does not answer to this torch's CUDA"
     cure = ("" if torch.version.cuda is None else "update the driver, or ") + "install the build of torch that pytorch.org names"
-    return Finding("gpu", False, f"nvidia-smi is here, but {why}", cure)
+    return Diagnosis("gpu", False, f"nvidia-smi is here, but {why}", cure)
 
 
-def _mpi() -> Iterator[Finding]:
+def _mpi() -> Iterator[Diagnosis]:
     try:
         from mpi4py import MPI  # also the library, which may be missing where mpi4py is not
     except (ImportError, RuntimeError) as error:
-        yield Finding("mpi", False, f"no training under mpiexec: {error}", install_hint("mpi") + " mpich")
+        yield Diagnosis("mpi", False, f"no training under mpiexec: {error}", install_hint("mpi") + " mpich")
         return
     library = " ".join(MPI.Get_library_version().split()[:3]).strip(",\0")
     beside = Path(sys.executable).with_name("mpiexec")
     mpiexec = str(beside) if beside.exists() else shutil.which("mpiexec")
     detail = f"mpi4py {version('mpi4py')}, {library}, {mpiexec or 'but no mpiexec'}"
-    yield Finding("mpi", mpiexec is not None, detail, "pip install mpich")
+    yield Diagnosis("mpi", mpiexec is not None, detail, "pip install mpich")
 
 
-def _packages() -> Iterator[Finding]:
+def _packages() -> Iterator[Diagnosis]:
     """Extras, by the packages that they install. Importing these would take seconds."""
     uses = {
         "ray": ("ray", "training on Ray"),
@@ -195,32 +197,32 @@ def _packages() -> Iterator[Finding]:
     }
     for extra, (package, use) in uses.items():
         try:
-            yield Finding(extra, True, f"{package} {version(package)}")
+            yield Diagnosis(extra, True, f"{package} {version(package)}")
         except PackageNotFoundError:
-            yield Finding(extra, False, f"{use}: no {package}", install_hint(extra))
+            yield Diagnosis(extra, False, f"{use}: no {package}", install_hint(extra))
 
 
-def _emulation() -> Iterator[Finding]:
+def _emulation() -> Iterator[Diagnosis]:
     from disttrain.cli.emulation.network import PACKAGES, check_machine
 
     missing = sorted({package for tool, package in PACKAGES.items() if shutil.which(tool) is None})
     try:
         check_machine()
-        yield Finding("emulation", True, "root, network namespaces, tc")
+        yield Diagnosis("emulation", True, "root, network namespaces, tc")
     except UserError as error:
         root = "" if getattr(os, "geteuid", lambda: 0)() == 0 else "sudo "
         mend = f"{root}apt-get install {' '.join(missing)}" if missing else "sudo -E disttrain emulate ..." if root else ""
-        yield Finding("emulation", False, str(error), mend if sys.platform == "linux" else "")
+        yield Diagnosis("emulation", False, str(error), mend if sys.platform == "linux" else "")
 
 
-def _space() -> Iterator[Finding]:
+def _space() -> Iterator[Diagnosis]:
     if SHARED_MEMORY.is_dir():
         free = shutil.disk_usage(SHARED_MEMORY).free
         mend = f"mount -o remount,size=1g {SHARED_MEMORY}  # or: docker run --shm-size=1g"
-        yield Finding("shared memory", free >= SHARED_BYTES, f"{free / 2**30:.1f} GiB free in {SHARED_MEMORY}", mend)
+        yield Diagnosis("shared memory", free >= SHARED_BYTES, f"{free / 2**30:.1f} GiB free in {SHARED_MEMORY}", mend)
     if not os.access(".", os.W_OK):
         detail = f"{Path.cwd()} cannot be written to, where runs/ would be"
-        yield Finding("disk", False, detail, "cd to a folder of yours, or set run.directory", needed=True)
+        yield Diagnosis("disk", False, detail, "cd to a folder of yours, or set run.directory", needed=True)
         return
     free = shutil.disk_usage(".").free
-    yield Finding("disk", free >= DISK_BYTES, f"{free / 2**30:.1f} GiB free in {Path.cwd()}", "df -h .")
+    yield Diagnosis("disk", free >= DISK_BYTES, f"{free / 2**30:.1f} GiB free in {Path.cwd()}", "df -h .")

@@ -23,7 +23,7 @@ OF_A_MODEL = (*huggingface_files.DESCRIPTION, *huggingface_files.WEIGHTS, *huggi
 """The files that are copied from a Trainer's folder. Its pickles and the state of its training stay behind."""
 
 
-class Result(NamedTuple):
+class TrainedModel(NamedTuple):
     """A trained model, ready to be written."""
 
     home: Path
@@ -63,13 +63,13 @@ def export_run(run: Path, output: Path | None = None, adapter: bool = False) -> 
     return folder
 
 
-def _of_a_run(run: Path, adapter: bool) -> Result:
+def _of_a_run(run: Path, adapter: bool) -> TrainedModel:
     source = RunFolder(run.parent if run.is_file() else run)
     if not source.config.is_file():
         raise UserError(f"{source.path} is not a run's folder: there is no {source.config}")
     config = load_config(source.config).config
     write = config.model.export(run, adapter)
-    return Result(source.path, config.model, write, lambda folder: config.data_for_model().export_tokenizer(folder))
+    return TrainedModel(source.path, config.model, write, lambda folder: config.data_for_model().export_tokenizer(folder))
 
 
 # --- a Trainer's folder ------------------------------------------------------------------------------------------------------
@@ -80,13 +80,13 @@ def _home(saved: Path) -> Path:
     return saved.parent if (saved / trainers_folder.STATE).is_file() and saved.name.startswith("checkpoint-") else saved
 
 
-def _of_an_adapter(saved: Path, home: Path, adapter: bool) -> Result:
+def _of_an_adapter(saved: Path, home: Path, adapter: bool) -> TrainedModel:
     if kind := trainers_folder.other_task(saved):
         raise UserError(f"{saved} holds an adapter for {kind}, and only those of causal language models can be exported. Load it "
                         "with peft's AutoPeftModel.from_pretrained(), whose merge_and_unload() gives a whole model")  # fmt: skip
     model = HuggingFaceConfig(path=str(saved.absolute()))
     write = partial(_copy_adapter, saved, model.sources[-1].name) if adapter else model.export_as_it_is()
-    return Result(home, model, write, partial(_copy_tokenizer, model))
+    return TrainedModel(home, model, write, partial(_copy_tokenizer, model))
 
 
 def _copy_adapter(saved: Path, base: str, folder: Path) -> None:

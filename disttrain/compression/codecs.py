@@ -8,9 +8,9 @@ import torch
 from torch import Tensor
 
 from disttrain.compression.base import Compressor
-from disttrain.compression.coordinator_mean import Runs, by_vectors, compressor_of_mean, recipe_for
+from disttrain.compression.coordinator_mean import Runs, by_vectors, codec_spec_for, compressor_of_mean
 from disttrain.core.parameters import Layout, Unit
-from disttrain.hub.protocol.messages import Recipe
+from disttrain.hub.protocol.messages import CodecSpec
 from disttrain.worlds.messages import Codec, Floats, packed
 
 
@@ -37,8 +37,8 @@ class Encoded(Codec):
         parts = zip(self.split(row[None]), self.runs, strict=True)
         return math.hypot(*(self.compressor.norm_of(part[:, 0], size) for part, (_, size) in parts))
 
-    def recipe(self, rows: Tensor) -> Recipe | None:
-        return recipe_for(self.compressor, [size for count, size in self.runs for _ in range(count)], self.dtype)
+    def recipe(self, rows: Tensor) -> CodecSpec | None:
+        return codec_spec_for(self.compressor, [size for count, size in self.runs for _ in range(count)], self.dtype)
 
     def places(self, layout: Layout) -> tuple[dict[str, slice], int]:
         return packed(_in_order(layout), self.compressor.payload_bytes)

@@ -23,7 +23,7 @@ from torch import Tensor
 from disttrain.compression.base import Compressor
 from disttrain.compression.codecs import by_shape
 from disttrain.compression.error_feedback import EF14, Exchanged, Feedback, NoFeedback
-from disttrain.compression.estimates import Estimates
+from disttrain.compression.estimates import EstimateTracker
 from disttrain.compression.power_sgd import PowerSGD
 from disttrain.compression.quantize import Int8
 from disttrain.compression.reducers import SERVER_ERROR, AllReduce, Exchange, Gather, Proposal, TwoPhase, cut, part_of
@@ -52,7 +52,7 @@ class Means(NamedTuple):
     attendance: Attendance
 
 
-class Memory:
+class FeedbackStates:
     """The states of error feedback, twice: as they are, and as they will be after the step.
 
     A step may prove non-finite after parts of it were exchanged. So all new states are written beside the old ones, and the two
@@ -152,8 +152,8 @@ class CompressedMean:
         sizes = [dict.fromkeys(own, unit.numel) | dict(self.exchange.sizes(unit, world.size)) for unit in layout.units]
         keeps_old = may_drop or self.copies_of_errors(world) > 1
         in_place = not keeps_old and isinstance(self.feedback, EF14)  # which reads an error before it writes the new one
-        self._estimates = Estimates(world.ids) if self.feedback.means and world.elastic else None
-        self.memory = Memory(layout, sizes, rows, like, in_place)
+        self._estimates = EstimateTracker(world.ids) if self.feedback.means and world.elastic else None
+        self.memory = FeedbackStates(layout, sizes, rows, like, in_place)
         self.exchanges = torch.zeros(1, 1, dtype=torch.int64, device="cpu")  # that were committed
         self._numbers = {unit.name: number for each in (layout, self._whole) for number, unit in enumerate(each.units)}
         for unit in layout.units:
@@ -207,7 +207,7 @@ class CompressedMean:
         scales = None
         if header.update is not None and self._estimates is not None:
             header = header._replace(update=header.update._replace(changed_rows=self._estimates.changed_rows(header.work)))
-        if not self._lets_work_ride:
+        if not self._piggybacks_work:
             scales, header = lane.weigh(header.work), header._replace(work=None)
             vectors = [scales.scaled(x, lane.positions) for x in vectors]
         groups = alike(units, vectors)
@@ -238,7 +238,7 @@ class CompressedMean:
         return Means([fresh_zeros(x[:1]) for x in vectors], torch.tensor(True, device="cpu"), attendance)
 
     @property
-    def _lets_work_ride(self) -> bool:
+    def _piggybacks_work(self) -> bool:
         """False for estimates, as EF21 has them, among fixed workers: their mean would be wrong after a change of weights."""
         is_gathered = self._is_relayed or isinstance(self.exchange, Gather)
         return self.world.elastic or (is_gathered and not self.feedback.shared)

@@ -20,7 +20,7 @@ from disttrain.compression.base import Cast, Compressor
 from disttrain.compression.quantize import Int8, LowBit
 from disttrain.compression.robust_means import PLAIN, MeanConfig, norms_of
 from disttrain.hub.protocol.guards import Payload
-from disttrain.hub.protocol.messages import Recipe
+from disttrain.hub.protocol.messages import CodecSpec
 from disttrain.worlds.messages import length_of
 from disttrain.worlds.weighing import Weights, norm_beside_work, without_work
 from disttrain.worlds.world import CPU
@@ -29,7 +29,7 @@ MEMORY_SHARE = 1 / 4
 """Neither a payload nor its decoded vectors may take more of this host's memory."""
 
 
-def can_average(recipe: Recipe, size: int) -> bool:
+def can_average(recipe: CodecSpec, size: int) -> bool:
     """Returns whether payloads of ``size`` bytes have this recipe, and fit into memory."""
     decoded = sum(count * max(1, entries) for count, entries in recipe.vectors) * getattr(torch, recipe.dtype).itemsize
     if not decoded or max(size, decoded) > MEMORY_SHARE * psutil.virtual_memory().total:
@@ -59,12 +59,12 @@ def compressor_of_mean(compressor: Compressor) -> Compressor:
     return next((each for each in OF_MEANS if each.payload_bytes(A_LARGE_VECTOR) >= least), OF_MEANS[-1])
 
 
-def recipe_for(compressor: Compressor, sizes: Sequence[int], dtype: torch.dtype) -> Recipe | None:
+def codec_spec_for(compressor: Compressor, sizes: Sequence[int], dtype: torch.dtype) -> CodecSpec | None:
     """Describes a message of vectors with these ``sizes``. None for a user's own compressor, which no coordinator knows."""
     if not type(compressor).__module__.startswith("disttrain.compression."):
         return None
     of_mean = compressor_of_mean(compressor)
-    return Recipe(
+    return CodecSpec(
         compressor=compressor.model_dump(mode="json"),
         mean_compressor=of_mean.model_dump(mode="json"),
         dtype=str(dtype).removeprefix("torch."),
@@ -79,10 +79,10 @@ def by_vectors(messages: Tensor, runs: Runs, compressor: Compressor) -> list[Ten
     return [place.unflatten(-1, (count, -1)).movedim(-2, 0) for place, (count, _) in zip(places, runs, strict=True)]
 
 
-class Averager:
+class PayloadAverager:
     """Makes the means of one fragment, on the CPU. Raises a ValueError if it does not know the recipe's compressors."""
 
-    def __init__(self, recipe: Recipe, config: MeanConfig = PLAIN) -> None:
+    def __init__(self, recipe: CodecSpec, config: MeanConfig = PLAIN) -> None:
         self._config, self.is_robust = config, not config.is_plain
         self._recipe, self._dtype = recipe, getattr(torch, recipe.dtype)
         configs = recipe.compressor, recipe.mean_compressor
@@ -123,9 +123,9 @@ class Averager:
     def _plain_means(self, rows: Tensor, weights: Sequence[float] | None) -> Iterator[Tensor]:
         assert self._compressors is not None
         compressor = self._compressors[0]
-        for heard, run in zip(by_vectors(rows, self._runs, compressor), self._runs, strict=True):
+        for received, run in zip(by_vectors(rows, self._runs, compressor), self._runs, strict=True):
             mean = torch.zeros(run, dtype=self._dtype, device=CPU)
-            compressor.add_decoded_mean_(mean, heard, weights)
+            compressor.add_decoded_mean_(mean, received, weights)
             yield mean
 
     def _robust_mean(self, rows: Tensor, work: Sequence[float]) -> Tensor:
@@ -144,8 +144,8 @@ class Averager:
         """Yields ``[n, c · size]`` for each run of c vectors."""
         assert self._compressors is not None
         compressor = self._compressors[0]
-        for heard, (_, size) in zip(by_vectors(rows, self._runs, compressor), self._runs, strict=True):
-            yield compressor.decode(heard, size).to(self._dtype).transpose(0, 1).flatten(1)
+        for received, (_, size) in zip(by_vectors(rows, self._runs, compressor), self._runs, strict=True):
+            yield compressor.decode(received, size).to(self._dtype).transpose(0, 1).flatten(1)
 
     def _compressed(self, means: Iterable[Tensor]) -> Tensor:
         assert self._compressors is not None

@@ -18,7 +18,7 @@ from torch import Tensor
 from disttrain.worlds.messages import Attendance
 
 
-class Estimates:
+class EstimateTracker:
     """Knows for the ``workers [L]`` of this process whether their estimates still add up to the shared one.
 
     Attributes:

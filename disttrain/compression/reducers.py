@@ -98,11 +98,11 @@ class Gather(Exchange):
         codec, shares = codec.of_the_mean if is_mean else codec, attendance.weights.shares
         weights = () if is_mean or shares is None else (shares,)  # a user's compressor may know nothing of them
         # ``own`` need not be among what is heard: a round of an elastic run may close without it.
-        for each, own, heard in zip(proposals, payloads, codec.split(rows), strict=True):
+        for each, own, received in zip(proposals, payloads, codec.split(rows), strict=True):
             mean = each.x.new_zeros(len(each.x), 1, each.unit.numel, dtype=each.sum_dtype) if each.into is None else each.into
             if attendance.contributors:
-                codec.compressor.add_decoded_mean_(mean[:, 0], heard, *weights)
-            yield Exchanged(mean, is_finite(heard).all(), partial(self.compressor.add_decoded_, payload=own), attendance)
+                codec.compressor.add_decoded_mean_(mean[:, 0], received, *weights)
+            yield Exchanged(mean, is_finite(received).all(), partial(self.compressor.add_decoded_, payload=own), attendance)
 
 
 @dataclass(frozen=True)
@@ -136,19 +136,19 @@ class TwoPhase(Exchange):
         parts = zip(proposals, taken_apart(world.transpose(as_message(firsts)), firsts), strict=True)
         means = [self._as_server(each, part, world) for each, part in parts]
         everybodys = taken_apart(world.gather(as_message(means))[0], means)
-        for each, own, heard in zip(proposals, firsts, everybodys, strict=True):  # heard: [c, size, bytes]
-            mean = self.mean_compressor.decode(heard, part_of(each.unit, world.size)).flatten(1)[:, None, : each.unit.numel]
-            yield Exchanged(mean.to(each.sum_dtype), is_finite(heard).all(), partial(self._add_own_, own))
+        for each, own, received in zip(proposals, firsts, everybodys, strict=True):  # heard: [c, size, bytes]
+            mean = self.mean_compressor.decode(received, part_of(each.unit, world.size)).flatten(1)[:, None, : each.unit.numel]
+            yield Exchanged(mean.to(each.sum_dtype), is_finite(received).all(), partial(self._add_own_, own))
 
     def _for_servers(self, each: Proposal, size: int) -> Tensor:
         parts = cut(each.to_send(), size, _filling(self.compressor))
         return self.compressor.encode(parts, None if each.keys is None else random.bits(each.keys, size))
 
-    def _as_server(self, each: Proposal, heard: Tensor, world: World) -> Tensor:
+    def _as_server(self, each: Proposal, received: Tensor, world: World) -> Tensor:
         """Compresses the mean of the payloads that a server received, ``[c, L, size, bytes]`` to ``[c, L, bytes]``."""
         part = part_of(each.unit, world.size)
         mean = each.x.new_zeros(*each.x.shape[:2], part, dtype=each.sum_dtype)
-        self.compressor.add_decoded_mean_(mean, heard)
+        self.compressor.add_decoded_mean_(mean, received)
         # Where no worker has sent anything, an old error waits: odd levels would move that entry to and fro for ever.
         resting = mean == 0 if self.remembers and isinstance(self.compressor, OddLevels) else None
         if self.remembers:

@@ -148,7 +148,7 @@ class OwnersMean:
 
     def __init__(self, run_state: RunState, given: MeanConfig | None) -> None:
         own = run_state.connection
-        self._connection = Connection(own.store, own.patience, own.clock)  # outside the folder of this attempt
+        self._connection = Connection(own.store, own.timeouts, own.clock)  # outside the folder of this attempt
         self._config, self._shortfall = PLAIN, ""
         if given is not None and given != self._stored():
             self._store(given)

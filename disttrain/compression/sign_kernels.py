@@ -88,5 +88,7 @@ def add_decoded_(out: Tensor, payloads: Tensor, weights: Sequence[float], block:
     assert loops is not None
     senders = payloads.expand(*out.shape[:-1], len(weights), -1)
     for index in np.ndindex(*out.shape[:-1]):
-        row, heard = out[index], senders[index]
-        loops.add_decoded(row.data_ptr(), len(row), block, heard.data_ptr(), heard.stride(0), factors.ctypes.data, len(factors))
+        row, received = out[index], senders[index]
+        loops.add_decoded(
+            row.data_ptr(), len(row), block, received.data_ptr(), received.stride(0), factors.ctypes.data, len(factors)
+        )

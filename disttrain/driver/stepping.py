@@ -25,11 +25,11 @@ from disttrain.core.wrapping import replaced
 from disttrain.driver.balance.balancer import Balancer
 from disttrain.driver.ddp.hook import GradientHook
 from disttrain.driver.ddp.switches import DDPSwitches, shares_buffers
-from disttrain.driver.elastic.status import RidingStatus
+from disttrain.driver.elastic.status import PiggybackedStatus
 from disttrain.driver.elastic.ticks import Ticks
 from disttrain.driver.model_state.buffer_broadcast import BufferWatch
 from disttrain.driver.model_state.buffers import RunningStatistics
-from disttrain.driver.model_state.weights import Weights
+from disttrain.driver.model_state.weights import TrainedWeights
 from disttrain.driver.optimizers.accumulation import Accumulation
 from disttrain.driver.optimizers.learning_rates import WARM_UP_STEPS, Rates
 from disttrain.driver.optimizers.loss_scaling import Scaling
@@ -109,7 +109,9 @@ class Stepping:
         self._gradients: StepGradients | None = None
         if vector is not None and strategy.gradients is not None and self.world.elastic:
             self._gradients = StepGradients(strategy, vector.parameters)
-        self._weights = None if vector is None else Weights(module, strategy, vector, ddp.parameters_to_ignore if ddp else ())
+        self._weights = (
+            None if vector is None else TrainedWeights(module, strategy, vector, ddp.parameters_to_ignore if ddp else ())
+        )
         self._clip_norm: float | None = None
         self._drift: Drift | None = None
         self._statistics = RunningStatistics(module)
@@ -138,7 +140,7 @@ class Stepping:
     @cached_property
     def status(self) -> StatusExchange:
         if self.world.elastic:
-            return RidingStatus(self.strategy, self.balancer, hub_of(self.world))
+            return PiggybackedStatus(self.strategy, self.balancer, hub_of(self.world))
         return StatusExchange(self.strategy, self.balancer)
 
     @property
@@ -339,7 +341,7 @@ class Stepping:
     def _take_the_mean(self, has_gradients: bool) -> list[Tensor]:
         """Exchanges the gradients, and clips their mean. Returns the parameters that have one."""
         assert self._gradients is not None
-        if isinstance(self.status, RidingStatus):
+        if isinstance(self.status, PiggybackedStatus):
             self.status.rates = self._rates.scheduled(self.counts.updates) if has_gradients else None
         with self.live() if self.world.elastic else nullcontext():  # there, every round compares some weights
             norm = self._gradients.reduce(has_gradients)
@@ -465,7 +467,7 @@ class Stepping:
             parameter.grad = None
 
     def _lend_common_rates(self) -> None:
-        if isinstance(self.status, RidingStatus) and (rates := self.status.common_rates()) is not None:
+        if isinstance(self.status, PiggybackedStatus) and (rates := self.status.common_rates()) is not None:
             self._rates.lend(rates)
 
     def _widen_if_needed(self, step: int) -> None:

@@ -24,7 +24,7 @@ import torch
 from torch import Tensor
 
 from disttrain.core.errors import UserError
-from disttrain.federated.member import HEADER, HEADER_BYTES, WATCHER, Kind, Member, Message
+from disttrain.federated.member import HEADER, HEADER_BYTES, WATCHER, Kind, Member, MemberMessage
 from disttrain.federated.rounds import Block, BlockEngine, BlockResult, Counts, EngineFailed, Federation, cost_of
 from disttrain.federated.work import Plan
 from disttrain.worlds.process.shutdown import stop_with_parent
@@ -33,7 +33,7 @@ from disttrain.worlds.process.start import start_cpu
 MESSAGE_SECONDS = 0.05
 """How long a virtual message takes. Transfers of models are part of the time that local steps take."""
 
-Event = Callable[[Member, float], Iterator[Message]]
+Event = Callable[[Member, float], Iterator[MemberMessage]]
 
 
 def train(engine: BlockEngine, plan: Plan, x: Tensor, members: list[int]) -> list[BlockResult | None]:
@@ -50,9 +50,9 @@ class Members(Federation):
     def __init__(self, *arguments: Any, **more: Any) -> None:
         super().__init__(*arguments, **more)
         self._initial, self._now, self._done, self._sent = self.x, 0.0, list[BlockResult](), Counter[Kind]()
-        self._begun = Message(WATCHER, Kind.MODEL, WATCHER, 0, torch.empty(0), self.x)
+        self._begun = MemberMessage(WATCHER, Kind.MODEL, WATCHER, 0, torch.empty(0), self.x)
         self.members, self._events, self._numbers = dict[int, Member](), list[tuple[float, int, int, Event]](), count()
-        self._jobs, self._results = dict[int, Message](), dict[int, BlockResult | None]()
+        self._jobs, self._results = dict[int, MemberMessage](), dict[int, BlockResult | None]()
         self._seconds = self.config.latency.draw(torch.arange(len(self.sizes)), self.config.local_steps, self.plan(0).seed)
 
     def step(self) -> Counts:
@@ -69,7 +69,7 @@ class Members(Federation):
         self._done, self._sent, self.round, self.totals = [], Counter(), self.round + 1, self.totals + counts
         return counts
 
-    def note(self, event: Message | BlockResult) -> None:
+    def note(self, event: MemberMessage | BlockResult) -> None:
         if isinstance(event, BlockResult):
             self._done.append(event)
         elif event.to == WATCHER:
@@ -119,7 +119,7 @@ class Members(Federation):
         if member.due not in (due, float("inf")):
             self._at(member.due, member.number, Member.tick)
 
-    def _finish(self, key: int, job: Message, member: Member, now: float) -> Iterator[Message]:
+    def _finish(self, key: int, job: MemberMessage, member: Member, now: float) -> Iterator[MemberMessage]:
         """Ends a member's local steps. All steps from the same model are computed at once, when the first of them end."""
         if key in self._jobs:
             together = [each for each, other in self._jobs.items() if other.x is job.x and other.round == job.round]
@@ -198,18 +198,18 @@ class MemberProcess:
                 self._do(self.member.tick(time.monotonic()))
                 await asyncio.sleep(0.02)
 
-    def _do(self, messages: Iterator[Message]) -> None:
+    def _do(self, messages: Iterator[MemberMessage]) -> None:
         for message in list(messages):
             self._tasks.create_task(self._train(message) if message.kind == Kind.TRAIN else self._send(message))
 
-    async def _train(self, job: Message) -> None:
+    async def _train(self, job: MemberMessage) -> None:
         plan = self.plans[min(job.round, len(self.plans) - 1)]
         result = (await asyncio.to_thread(train, self.engine, plan, job.x, [job.to]))[0]
         assert result is not None, "only Ray loses blocks"
         self._parent.send_bytes(pickle.dumps(result))
         self._do(self.member.trained(time.monotonic(), job, result.sums["delta"]))
 
-    async def _send(self, message: Message) -> None:
+    async def _send(self, message: MemberMessage) -> None:
         """Sends a message, or drops it if nobody is there: whoever waits for an answer will notice."""
         if message.to == message.sender:
             return self._do(self.member.hear(time.monotonic(), message))
@@ -229,7 +229,7 @@ class MemberProcess:
                 self._do(self.member.hear(time.monotonic(), await self._read(reader)))
         writer.close()
 
-    async def _read(self, reader: asyncio.StreamReader) -> Message:
+    async def _read(self, reader: asyncio.StreamReader) -> MemberMessage:
         signature, header = await reader.readexactly(32), await reader.readexactly(HEADER.size)
         kind, sender, round, weight = HEADER.unpack(header)
         members, d = len(self.member.heard), len(self.member.x) * (kind >= Kind.MODEL)
@@ -237,4 +237,4 @@ class MemberProcess:
         if not hmac.compare_digest(signature, hmac.digest(self.secret, header + body, "sha256")):
             raise ValueError("a message of another run, or of another size")
         heard, x = torch.frombuffer(bytearray(body), dtype=torch.int32).tensor_split([members])
-        return Message(self.member.number, Kind(kind), sender, round, heard, x.view(torch.float32), weight)
+        return MemberMessage(self.member.number, Kind(kind), sender, round, heard, x.view(torch.float32), weight)

@@ -61,7 +61,7 @@ HEADER = struct.Struct("<BIid")
 HEADER_BYTES = 32 + HEADER.size  # with the signature
 
 
-class Message(NamedTuple):
+class MemberMessage(NamedTuple):
     to: int
     kind: Kind
     sender: int
@@ -89,8 +89,8 @@ class Member:
         self.number, self.heard, self.x = number, heard, x
         self.x_round = self._trains = self.newest
         self._config, self._cohort, self._seed = config, cohort, seed
-        self._updates = dict[int, Message]()  # models of the newest round, by sender
-        self._search: Message | None = None  # for the first `_wanted` of `_order` who answer; the first `_asked` were asked
+        self._updates = dict[int, MemberMessage]()  # models of the newest round, by sender
+        self._search: MemberMessage | None = None  # for the first `_wanted` of `_order` who answer; the first `_asked` were asked
         self._wanted, self._order, self._asked, self._answered = 0, list[int](), 0, set[int]()
         self._wait(now)
         if is_new or self.order(self.newest + 1)[0] == number:
@@ -105,7 +105,7 @@ class Member:
         there = (self.heard >= round - self._config.forget_after).nonzero()[:, 0]
         return UniformConfig().cohort(there, there, len(there), self._seed, round).tolist()
 
-    def hear(self, now: float, message: Message) -> Iterator[Message]:
+    def hear(self, now: float, message: MemberMessage) -> Iterator[MemberMessage]:
         before, self.heard = self.newest, torch.maximum(self.heard, message.heard)
         self.heard[[self.number, message.sender]] = self.newest
         if self.newest > before:
@@ -129,7 +129,7 @@ class Member:
             elif len(self._updates) == 1 and not self._search:
                 self._wait(now)
 
-    def trained(self, now: float, job: Message, moved: Sum | None) -> Iterator[Message]:
+    def trained(self, now: float, job: MemberMessage, moved: Sum | None) -> Iterator[MemberMessage]:
         """Takes the result of local steps: how far they have moved the model. None, or a weight of 0: they are of no use."""
         if job.round == self.newest:
             self._wait(now)
@@ -137,7 +137,7 @@ class Member:
                 update = self._to(self.number, Kind.TRAINED)._replace(x=job.x + moved.mean, weight=moved.weight)
                 yield from self._find(now, update)
 
-    def tick(self, now: float) -> Iterator[Message]:
+    def tick(self, now: float) -> Iterator[MemberMessage]:
         """Goes on after a time without an answer, or without a new round."""
         if now < self.due:
             return
@@ -147,7 +147,7 @@ class Member:
         else:
             yield from self._aggregate(now) if self._updates else self._begin(now, self.newest + 1)
 
-    def _aggregate(self, now: float) -> Iterator[Message]:
+    def _aggregate(self, now: float) -> Iterator[MemberMessage]:
         updates = [self._updates[member] for member in sorted(self._updates)]
         total = sum(update.weight for update in updates)
         self.x = torch.stack([update.x * (update.weight / total) for update in updates]).sum(0)
@@ -158,22 +158,22 @@ class Member:
         yield from (self._to(other, Kind.ASK) for other in self.order(turn) if (other + turn) % every == 0)
         yield from self._begin(now, turn)
 
-    def _begin(self, now: float, round: int) -> Iterator[Message]:
+    def _begin(self, now: float, round: int) -> Iterator[MemberMessage]:
         return self._find(now, self._to(WATCHER, Kind.MODEL)._replace(round=round, x=self.x))
 
-    def _find(self, now: float, message: Message) -> Iterator[Message]:
+    def _find(self, now: float, message: MemberMessage) -> Iterator[MemberMessage]:
         """Asks members whether they are there, to send them the message."""
         self._search, self._asked, self._answered = message, 0, set()
         self._wanted = self._cohort if message.kind == Kind.MODEL else self._config.aggregators
         self._order = self.order(message.round + (message.kind == Kind.TRAINED))
         return self._ask(now)
 
-    def _ask(self, now: float) -> Iterator[Message]:
+    def _ask(self, now: float) -> Iterator[MemberMessage]:
         before, self.due = self._asked, now + self._config.answer_within
         self._asked = min(3 * before or self._wanted, len(self._order))
         yield from (self._to(member, Kind.ASK) for member in self._order[before : self._asked])
 
-    def _deliver(self, now: float, message: Message) -> Iterator[Message]:
+    def _deliver(self, now: float, message: MemberMessage) -> Iterator[MemberMessage]:
         to = [member for member in self._order if member in self._answered][: self._wanted]
         self._wait(now)
         if to and message.kind == Kind.MODEL:
@@ -192,5 +192,5 @@ class Member:
         patience = 0.5 if self._updates else 1 + min(self.newest - self.x_round, 9) + place
         self._search, self.due = None, now + self._config.patience * patience
 
-    def _to(self, member: int, kind: Kind) -> Message:
-        return Message(member, kind, self.number, self.x_round, self.heard, self.x[:0])
+    def _to(self, member: int, kind: Kind) -> MemberMessage:
+        return MemberMessage(member, kind, self.number, self.x_round, self.heard, self.x[:0])

@@ -27,7 +27,7 @@ JOINERS = {0x200C: None, 0x200D: None}
 _SITE_NAME = TypeAdapter(SiteName)
 
 
-class Claim:
+class NameLock:
     """A name that no other living process in this folder has. Raises BlockingIOError if one has.
 
     Attributes:
@@ -68,7 +68,7 @@ class Claim:
         return [self.name, *(f"{self.name}.{place}" for place in range(2, number + 1))]
 
 
-_held: WeakSet[Claim] = WeakSet()
+_held: WeakSet[NameLock] = WeakSet()
 
 
 def _release_all() -> None:
@@ -109,13 +109,13 @@ def _is_a_name(text: str) -> bool:
         return False
 
 
-def claims(given: str | None, known: Collection[str] = ()) -> Iterator[Claim]:
+def claims(given: str | None, known: Collection[str] = ()) -> Iterator[NameLock]:
     """Yields the names that this process could have: the ``given`` one alone, or else first those that the run has ``known``."""
     check_name(given)
     if given is not None:
         given = spelled_as_in(known, given)
         try:
-            yield Claim(given, Path(FOLDER, "given", given))
+            yield NameLock(given, Path(FOLDER, "given", given))
         except BlockingIOError:
             raise UserError(f"another process in this folder is site {given}: end it, or give this one another name") from None
         return
@@ -123,12 +123,12 @@ def claims(given: str | None, known: Collection[str] = ()) -> Iterator[Claim]:
     earlier = [name for name in known if name and os.path.isfile(folder / name)]
     for name in earlier:
         with suppress(BlockingIOError):
-            yield Claim(name, folder / name)
+            yield NameLock(name, folder / name)
     usual = f"{_plain(Path.cwd().name) or 'root'}@{_plain(socket.gethostname().partition('.')[0])}"
     for number in count(1):
         if (name := usual if number == 1 else f"{usual}-{number}") not in earlier:
             with suppress(BlockingIOError):
-                yield Claim(name, folder / name)
+                yield NameLock(name, folder / name)
 
 
 def _plain(text: str) -> str:

@@ -123,7 +123,7 @@ class _OwnLane(_WithJobs, Lane):
     def _await_founders(self) -> None:
         """Waits without limit. The first round would close without a founder that is slow to start."""
         if self.log.is_founder:
-            self.log.exchange_aside("founders", 0, b"\0", needs_all=True)
+            self.log.exchange_on_side_channel("founders", 0, b"\0", needs_all=True)
 
     def _before_round(self) -> Progress:
         """Frees the results of earlier rounds, which ``ElasticMember`` does after every step."""
@@ -319,7 +319,7 @@ def wait_for_the_summary(self: ElasticWorld) -> None:
         return
     connection = self.log.connection
     with suppress(Cancelled):
-        connection.wait_for(lambda: self.leads or self.log.run_state.is_over, connection.patience.stuck)
+        connection.wait_for(lambda: self.leads or self.log.run_state.is_over, connection.timeouts.stuck)
 
 
 class _NoConnections:

@@ -113,8 +113,8 @@ def edge_colouring(n: int, edges: Ints) -> list[Ints]:
     """Divides edges into few matchings: a round robin for a complete graph, else by swapping colours along paths."""
     pairs = sorted((min(edge), max(edge)) for edge in edges.tolist())
     if len(pairs) == n * (n - 1) // 2:
-        seats = n - 1 + n % 2
-        colours = [(2 * i if j == seats else i + j) % seats for i, j in pairs]
+        site_slots = n - 1 + n % 2
+        colours = [(2 * i if j == site_slots else i + j) % site_slots for i, j in pairs]
     else:
         peers: list[dict[int, int]] = [{} for _ in range(n)]  # each worker's peer by colour
         most = int(np.bincount(edges.ravel()).max(initial=0))

@@ -67,6 +67,11 @@ def guard(self: Any, update: Any) -> None:
     return None
 
 
+@_of("World", "call exchange_metadata()")
+def exchange_facts(self: Any, facts: dict[str, Any]) -> Any:
+    return self.exchange_metadata(facts)
+
+
 def _of_the_context(name: str) -> None:
     def write(self: Any, value: Any) -> None:
         setattr(self.context, name, logger.info if name == "tell" and value is None else value)

@@ -286,7 +286,7 @@ NAMES = [
     ("strategies.topology", "legacy.api_topology", "one_peer_exponential one_peer_hypercube random_matching random_push"),
     ("strategies.topology", "legacy.api_topology", "OnePeerHypercubeConfig Push damped restrict edge_colouring matchings"),
     ("strategies.topology", "legacy.api_topology", "plot_topology"),
-    ("cli.launch.elastic", "cli.launch.worker_pool", "Crew"),
+    ("cli.launch.elastic", "cli.launch.worker_pool", "Crew>WorkerPool"),
     ("cli.launch.elastic", "cli.launch.joining", "join"),
     ("worlds", "worlds.lane_rules", "LaneError"),
     ("worlds.torch_world", "worlds.process_groups", "BOTH"),
@@ -346,6 +346,14 @@ NAMES = [
     ("cli", "cli.commands.options", "Config Overrides Workers Restarts Step Gradients Buffers Run"),
     ("cli", "cli.commands", "app"),
     ("worlds.world", "worlds.traffic", "EXPOSED timed_event"),
+    ("cli.doctor", "cli.doctor", "Finding>Diagnosis"),
+    ("cli.emulation.command", "cli.emulation.command", "Timeline>EventSchedule"),
+    ("cli.planning.prediction", "cli.planning.prediction", "Compute>ComputeEvent"),
+    ("compression.compressed_mean", "compression.compressed_mean", "Memory>FeedbackStates"),
+    ("training.checkpoint.store", "training.checkpoint.store", "Patience>KeepsWaiting"),
+    ("training.worker.handshake", "training.worker.handshake", "Meeting>Handshake"),
+    ("federated.member", "federated.member", "Message>MemberMessage"),
+    ("optim.torch_optimizers", "optim.torch_optimizers", "ImportedConfig>ImportedOptimizerConfig"),
 ]
 """The modules that names have left, the module that has them now, and the names; ``Old>New`` for one that was renamed.
 

@@ -6,7 +6,9 @@ from disttrain.optim.matrix_optimizer import MatrixOptimizer
 from disttrain.optim.muon import Muon, MuonConfig
 from disttrain.optim.schedules import ConstantConfig, CosineConfig, ScheduleConfig, WSDConfig, schedules
 from disttrain.optim.soap import SOAP, SOAPConfig
-from disttrain.optim.torch_optimizers import AdamWConfig, ImportedConfig, SGDConfig
+from disttrain.optim.torch_optimizers import AdamWConfig, ImportedOptimizerConfig, SGDConfig
+
+ImportedConfig = ImportedOptimizerConfig
 
 __all__ = [
     "COSMOS",

@@ -30,7 +30,7 @@ class ChosenDtype:
 
     def agreed(self, world: World) -> "ChosenDtype":
         """Returns the choice of all workers: bfloat16 only if each has made it. A newcomer follows those that began the run."""
-        dtypes = [facts["ns_dtype"] for facts in world.exchange_facts({"ns_dtype": self.dtype})][: world.size]
+        dtypes = [facts["ns_dtype"] for facts in world.exchange_metadata({"ns_dtype": self.dtype})][: world.size]
         if set(dtypes) == {self.dtype}:
             return self
         if "float32" in dtypes:

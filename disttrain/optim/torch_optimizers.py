@@ -59,7 +59,7 @@ class SGDConfig(OptimizerConfig):
 
 
 @optimizers.register
-class ImportedConfig(Imported, OptimizerConfig):
+class ImportedOptimizerConfig(Imported, OptimizerConfig):
     """The optimizer class at ``target``, called with the parameters, ``lr`` and ``arguments``. A weight_decay spares embeddings,
     norms and biases.
 

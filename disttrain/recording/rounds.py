@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from disttrain.hub.protocol.messages import Record
-from disttrain.hub.protocol.sites import Seat
+from disttrain.hub.protocol.sites import SiteSlot
 from disttrain.recording.run_folder import RunFolder
 
 
@@ -19,8 +19,8 @@ class RoundsFile:
         self._named: set[int] = set()
         self._names: Mapping[int, str] = {}
 
-    def note(self, record: Record, seats: Sequence[Seat]) -> None:
-        sites = [seats[worker] for worker in record.contributors]
+    def note(self, record: Record, site_slots: Sequence[SiteSlot]) -> None:
+        sites = [site_slots[worker] for worker in record.contributors]
         line: dict[str, object] = {"round": record.number, "step": record.step, "contributors": [each.number for each in sites]}
         if sites and (fragment := record.contributions[0].progress.fragment) is not None:
             line |= {"tick": record.tick, "fragment": fragment, "workers": record.contributors}

@@ -32,9 +32,9 @@ def write_part(directory: Path, rank: int, trace: Trace) -> None:
     write_atomically(_part(directory, rank), json.dumps({"dropped": trace.dropped, "epoch": trace.epoch, "rows": rows}))
 
 
-def join_parts(directory: Path, ranks: Sequence[int], folder: RunFolder, patience: float = PATIENCE_SECONDS) -> list[int]:
+def join_parts(directory: Path, ranks: Sequence[int], folder: RunFolder, timeouts: float = PATIENCE_SECONDS) -> list[int]:
     """Joins the parts that arrive in time into ``trace.json``, and removes them. Returns the ranks whose parts are missing."""
-    deadline = time.monotonic() + patience
+    deadline = time.monotonic() + timeouts
     while (missing := [rank for rank in ranks if not _part(directory, rank).exists()]) and time.monotonic() < deadline:
         time.sleep(POLL_SECONDS)
     parts = {rank: json.loads(_part(directory, rank).read_text()) for rank in ranks if rank not in missing}

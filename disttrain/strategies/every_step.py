@@ -54,8 +54,8 @@ class DDPCast(Strategy):
     def _part_of_mean(self, lane: World, x: Tensor) -> Tensor:
         """Returns the rounded mean of the part ``[L, ⌈d/n⌉]`` that each worker computes for all."""
         dtype = DTYPES[self.config.dtype]
-        heard = lane.transpose(cut(x.to(dtype), lane.size)).transpose(0, 1)
-        parts = heard.split(WIDENED_ENTRIES, dim=-1)
+        received = lane.transpose(cut(x.to(dtype), lane.size)).transpose(0, 1)
+        parts = received.split(WIDENED_ENTRIES, dim=-1)
         return torch.cat([rank_ordered_mean(part.float()).to(dtype) for part in parts], dim=-1)
 
 

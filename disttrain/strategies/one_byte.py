@@ -81,11 +81,11 @@ class OneByte(ForwardOnly, Strategy):
         is_finite = bool(self._own.view(BYTE).float().isfinite().all())
         header = self.world.header(0, self.work, lambda: (None, float(is_finite)))  # one site must not stop all others
         rows, _, attendance = self._slopes.exchange_update(Message(self._own, Vectors(count=0, tail=1), header))
-        heard = rows.view(BYTE).double().flatten().tolist()
+        received = rows.view(BYTE).double().flatten().tolist()
         if (shares := attendance.weights.shares) is None:
-            self.slope = sum(heard) / len(heard)
+            self.slope = sum(received) / len(received)
         else:
-            self.slope = sum(weight * slope for weight, slope in zip(shares, heard, strict=True) if weight)
+            self.slope = sum(weight * slope for weight, slope in zip(shares, received, strict=True) if weight)
         return abs(self.slope) < float("inf")
 
     def after_step(self) -> None:

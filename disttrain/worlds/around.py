@@ -47,8 +47,8 @@ class WorldAround(World):
     def give_up(self, reason: str) -> None:
         self.inner.give_up(reason)
 
-    def exchange_facts(self, facts: dict[str, Any]) -> list[dict[str, Any]]:
-        return self.once(lambda world: world.exchange_facts(facts))
+    def exchange_metadata(self, facts: dict[str, Any]) -> list[dict[str, Any]]:
+        return self.once(lambda world: world.exchange_metadata(facts))
 
     def exchange(self, x: Tensor, round: MixingRound) -> Tensor:
         return self.once(lambda world: world.exchange(x, round)).to(x.device)

@@ -39,7 +39,7 @@ def has_the_first_ones_base(frozen: Mapping[str, Tensor], world: World) -> bool:
     found = [(str(each.dtype), sample_of(each, size).nan_to_num().tolist()) for each in frozen.values()]
     sample = [entry for _, entries in found for entry in entries]
     own = {"frozen_dtypes": sorted({dtype for dtype, _ in found}), "frozen_sample": [f"{each:.4g}" for each in sample]}
-    first = world.exchange_facts(own)[0]
+    first = world.exchange_metadata(own)[0]
     if first["frozen_dtypes"] == own["frozen_dtypes"] or len(first["frozen_sample"]) != len(sample):
         return False
     theirs = [float(each) for each in first["frozen_sample"]]

@@ -21,9 +21,9 @@ from torch import Tensor
 from disttrain.core.forwarding import legacy
 from disttrain.core.log import logger
 from disttrain.hub.protocol import entering, sites
-from disttrain.hub.protocol.connection import Patience, as_user_errors
+from disttrain.hub.protocol.connection import Timeouts, as_user_errors
 from disttrain.hub.protocol.log import Log, Outcome
-from disttrain.hub.protocol.messages import Facts, Meeting, Record, printable
+from disttrain.hub.protocol.messages import Meeting, Record, SharedMetadata, printable
 from disttrain.hub.protocol.rules import LEFT as LEFT
 from disttrain.hub.protocol.run_state import RunState
 from disttrain.hub.store.base import Store
@@ -63,7 +63,7 @@ class ElasticWorld(GatheringWorld):
         self._facts_folder = log.run_state.folder_of("start", 0)
         self.timeout = timeout
         if timeout is not None:
-            log.run_state.set_patience(Patience.from_timeout(timeout.total_seconds()))
+            log.run_state.set_timeouts(Timeouts.from_timeout(timeout.total_seconds()))
         self.rounds: RoundLane | None = None
         self._first_step: int | None = None
         self._has_waited = self._has_waited_in_vain = False
@@ -88,10 +88,10 @@ class ElasticWorld(GatheringWorld):
 
         A worker's number holds only in the ``attempt`` in which it was enrolled. Another host may have begun the next by now.
         """
-        patience = Patience.from_timeout(timeout_seconds)
+        timeouts = Timeouts.from_timeout(timeout_seconds)
         if worker is None:
-            return cls(Log(*entering.enter(medium, patience, name)), debug=debug)
-        return cls(Log(RunState.open(medium, patience, attempt=attempt), worker), debug=debug)
+            return cls(Log(*entering.enter(medium, timeouts, name)), debug=debug)
+        return cls(Log(RunState.open(medium, timeouts, attempt=attempt), worker), debug=debug)
 
     def lane(self, name: str, ranks: Sequence[int] | None = None, in_step: bool = False) -> Lane:
         if ranks is not None:
@@ -110,28 +110,28 @@ class ElasticWorld(GatheringWorld):
         self.participant.note_record(record)
 
     @property
-    def seat(self) -> sites.Seat:
-        return self.log.run_state.seats[self.log.worker]
+    def site_slot(self) -> sites.SiteSlot:
+        return self.log.run_state.site_slots[self.log.worker]
 
     @property
-    def seats(self) -> dict[int, sites.Seat]:
+    def site_slots(self) -> dict[int, sites.SiteSlot]:
         """Every site that the run has had, by its number."""
-        return {seat.number: seat for seat in self.log.run_state.seats}
+        return {site_slot.number: site_slot for site_slot in self.log.run_state.site_slots}
 
     @property
     def num_parts(self) -> int:
-        return max(len(self.seats), self.log.run_state.spec.least)
+        return max(len(self.site_slots), self.log.run_state.spec.least)
 
     def site_of(self, worker: int) -> int:
         """Returns the number of the site of one of the log's workers."""
-        return self.log.run_state.seats[worker].number
+        return self.log.run_state.site_slots[worker].number
 
     def label(self, worker: int) -> str:
-        return self.seats[worker].label if worker in self.seats else super().label(worker)
+        return self.site_slots[worker].label if worker in self.site_slots else super().label(worker)
 
     @property
     def own_label(self) -> str:
-        return self.seat.own_label
+        return self.site_slot.own_label
 
     def give_up(self, reason: str) -> None:
         self.participant.fail(reason)
@@ -151,7 +151,7 @@ class ElasticWorld(GatheringWorld):
     def _dead(self) -> set[int]:
         run_state = self.log.run_state
         failed = {worker for worker, notice in run_state.ended.items() if notice.kind == "gone" and notice.text != LEFT}
-        replaced = set(range(len(run_state.seats))) - set(sites.holders(run_state.seats).values())
+        replaced = set(range(len(run_state.site_slots))) - set(sites.holders(run_state.site_slots).values())
         return (failed | replaced) - {self.log.worker}
 
     def neighbours(self) -> list[int]:
@@ -161,8 +161,12 @@ class ElasticWorld(GatheringWorld):
     def _neighbours(self) -> list[int]:
         if self.is_private:  # another site could claim this one's folder
             return [self.log.worker]
-        dead, seats = self._dead, self.log.run_state.seats
-        alive = [worker for worker, seat in enumerate(seats) if seat.place == seats[self.log.worker].place and worker not in dead]
+        dead, site_slots = self._dead, self.log.run_state.site_slots
+        alive = [
+            worker
+            for worker, site_slot in enumerate(site_slots)
+            if site_slot.place == site_slots[self.log.worker].place and worker not in dead
+        ]
         here = [worker for worker in self._last_members if worker in alive] or alive[:1]
         return here[:1] if self.log.is_cut_off else here  # the others may be at other steps
 
@@ -181,7 +185,7 @@ class ElasticWorld(GatheringWorld):
         run_state = self.log.run_state
         gone = {worker: notice.text for worker, notice in run_state.ended.items() if notice.kind == "gone"}
         reasons = {worker: printable(reason) for worker, reason in run_state.lost_by(self.log.last).items()} | gone
-        latest = sites.holders(run_state.seats).items()
+        latest = sites.holders(run_state.site_slots).items()
         return {site: reasons[worker] for site, worker in latest if worker in reasons and site != self.site_of(self.log.worker)}
 
     # --- exchanges that do not enter the model -----------------------------------------------------------------------
@@ -220,24 +224,24 @@ class ElasticWorld(GatheringWorld):
         name, may_miss = f"{moment}-{self._calls_in_moment}", not starts and self.participant.may_miss_meetings
         if not starts:
             self.log.next_meeting = Meeting(step=step, is_after=step == self._ended_step, call=self._calls_in_moment)
-        outcome = self.log.exchange_aside(name, 0 if starts else step, payload, needs_all=starts, may_miss=may_miss)
+        outcome = self.log.exchange_on_side_channel(name, 0 if starts else step, payload, needs_all=starts, may_miss=may_miss)
         self.count_sent_bytes()
         if self._first_step is None and (outcome is None or len(outcome.contributors) < self.size):
             raise RuntimeError(self.log.connection.given_up or "a worker was lost before all had begun to train")
         return outcome
 
-    def exchange_facts(self, facts: dict[str, Any]) -> list[dict[str, Any]]:
+    def exchange_metadata(self, facts: dict[str, Any]) -> list[dict[str, Any]]:
         """Before training, a newcomer hears what the founders have said with the same keys, followed by its own facts."""
         if not self.is_starting:
-            return super().exchange_facts(facts)
+            return super().exchange_metadata(facts)
         name = f"{self._facts_folder}{hashlib.sha256(' '.join(facts).encode()).hexdigest()[:16]}"
         with as_user_errors():
             if not self.log.is_founder:
                 return [*self._founders_facts(name), facts]
-            everybody = super().exchange_facts(facts)
+            everybody = super().exchange_metadata(facts)
             if self.log.worker == 0:
-                hidden = {key: self.seat.name for key in OF_THE_HOST if key in facts and self.is_private}
-                self.log.connection.create(name, Facts(everybody=[each | hidden for each in everybody]).encode())
+                hidden = {key: self.site_slot.name for key in OF_THE_HOST if key in facts and self.is_private}
+                self.log.connection.create(name, SharedMetadata(everybody=[each | hidden for each in everybody]).encode())
         return everybody
 
     def _founders_facts(self, name: str) -> list[dict[str, Any]]:
@@ -260,7 +264,7 @@ class ElasticWorld(GatheringWorld):
             )
             data = connection.get(name)
             self._has_waited_in_vain = data is None and not found
-        return [] if data is None else Facts.decode(data).everybody
+        return [] if data is None else SharedMetadata.decode(data).everybody
 
 
 def hub_of(world: World) -> ElasticWorld | None:

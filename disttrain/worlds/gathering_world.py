@@ -89,7 +89,7 @@ class GatheringWorld(TorchWorld):
     def __init__(self, log: Log, traffic: Traffic, device: torch.device, debug: bool) -> None:
         self.log, self.traffic, self.device, self.debug = log, traffic, device, debug
         self.size = log.run_state.spec.founders
-        self.rank = log.run_state.seats[log.worker].number
+        self.rank = log.run_state.site_slots[log.worker].number
         self.is_newcomer = not log.is_founder
         self.ids = self.positions = torch.tensor([self.rank], device="cpu")
         self.bills_requests = log.connection.store.bills_requests

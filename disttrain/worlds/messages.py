@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from disttrain.core.parameters import Layout, Unit
-from disttrain.hub.protocol.messages import Recipe
+from disttrain.hub.protocol.messages import CodecSpec
 from disttrain.worlds.weighing import Weights, norm_beside_work, with_work, without_work
 
 NO_FRAGMENT = -1
@@ -36,7 +36,7 @@ class Codec:
         """Returns the length of the update in one worker's row ``[b]``, which is in the host's memory."""
         return length_of(row)
 
-    def recipe(self, rows: Tensor) -> Recipe | None:
+    def recipe(self, rows: Tensor) -> CodecSpec | None:
         """Describes ``rows [L, b]`` to a coordinator, which may then answer with their mean; None if it cannot."""
         return None
 
@@ -63,9 +63,9 @@ class Floats(Codec):
 
     is_averaged = True
 
-    def recipe(self, rows: Tensor) -> Recipe:
+    def recipe(self, rows: Tensor) -> CodecSpec:
         dtype, entries = str(rows.dtype).removeprefix("torch."), rows.shape[1]
-        return Recipe(dtype=dtype, vectors=((1, entries),), mean_bytes=entries * rows.element_size())
+        return CodecSpec(dtype=dtype, vectors=((1, entries),), mean_bytes=entries * rows.element_size())
 
     def places(self, layout: Layout) -> tuple[dict[str, slice], int]:
         return {unit.name: slice(unit.offset, unit.offset + unit.numel) for unit in layout.units}, layout.d
@@ -197,7 +197,7 @@ class Message(NamedTuple):
     def norm_of(self, payload: Tensor) -> float:
         return self.codec.norm_of(payload) if self.header.work is None else norm_beside_work(self.codec.norm_of, payload)
 
-    def recipe(self) -> Recipe | None:
+    def recipe(self) -> CodecSpec | None:
         recipe = self.codec.recipe(self.rows)
         return recipe if recipe is None or self.header.work is None else recipe.model_copy(update={"has_work": True})
 

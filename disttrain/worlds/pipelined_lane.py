@@ -11,7 +11,7 @@ from disttrain.worlds.world import InFlight, LaneThread, name_of
 
 
 class PipelinedJob(InFlight):
-    is_beside: bool
+    is_pipelined: bool
     has_sent: threading.Event
     """Is set once the next job may begin beside this one."""
     earlier_have_run: threading.Event
@@ -28,20 +28,20 @@ class PipelinedLane(TorchLane):
         super()._open(name)
         self._baton = threading.Lock()
         self._computing: PipelinedJob | None = None  # the job that holds the baton
-        self._all_have_run, self._last_is_beside = threading.Event(), False
+        self._all_have_run, self._last_is_pipelined = threading.Event(), False
         self._all_have_run.set()
 
     def start(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
-        return self._submit(job, arguments, is_beside=False)
+        return self._submit(job, arguments, is_pipelined=False)
 
-    def start_beside(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
-        return self._submit(job, arguments, is_beside=True)
+    def start_pipelined(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
+        return self._submit(job, arguments, is_pipelined=True)
 
-    def _submit(self, job: Callable[..., Any], arguments: tuple[Any, ...], is_beside: bool) -> InFlight:
+    def _submit(self, job: Callable[..., Any], arguments: tuple[Any, ...], is_pipelined: bool) -> InFlight:
         if self.is_inside:
             raise LaneError(f"{name_of(job)} was started by a job of a lane, and would wait for it for ever")
         flight = self._new_job(job, arguments)
-        flight.is_beside, flight.has_sent = is_beside, threading.Event()
+        flight.is_pipelined, flight.has_sent = is_pipelined, threading.Event()
         self._enqueue(flight)
         return flight
 
@@ -55,10 +55,10 @@ class PipelinedLane(TorchLane):
     def _run(self, in_flight: InFlight) -> None:
         assert isinstance(in_flight, PipelinedJob)
         in_flight.earlier_have_run, self._all_have_run = self._all_have_run, threading.Event()
-        if not (in_flight.is_beside and self._last_is_beside):
+        if not (in_flight.is_pipelined and self._last_is_pipelined):
             in_flight.earlier_have_run.wait()
-        self._last_is_beside = in_flight.is_beside
-        if in_flight.is_beside:
+        self._last_is_pipelined = in_flight.is_pipelined
+        if in_flight.is_pipelined:
             LaneThread(target=self._run_job, args=(in_flight, self._all_have_run), name=self.name, daemon=True).start()
             in_flight.has_sent.wait()
         else:
@@ -90,7 +90,7 @@ class PipelinedLane(TorchLane):
         """Context in which a job waits for its answer, while other jobs go on. So they do during a ``send`` that may block."""
         flight = self._computing
         assert flight is not None, "primitives run in jobs"
-        if not flight.is_beside:
+        if not flight.is_pipelined:
             send()
             yield
             return

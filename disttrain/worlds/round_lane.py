@@ -23,7 +23,7 @@ from disttrain.worlds.torch_world import raw
 from disttrain.worlds.world import CPU, InFlight, name_of
 
 
-class Round(PipelinedJob):
+class RoundJob(PipelinedJob):
     """A job of the lane, with the step and the tick at which it was started, and what rides with it."""
 
     step: int
@@ -54,18 +54,18 @@ class Round(PipelinedJob):
 
 
 class RoundLane(GatheringWorld, PipelinedLane):
-    """The lane of an elastic run. Each of its jobs is a :class:`Round`."""
+    """The lane of an elastic run. Each of its jobs is a :class:`RoundJob`."""
 
     def __init__(self, world: GatheringWorld) -> None:
         super().__init__(world.log, world.traffic, world.device, world.debug)
         self._world = world
-        self._started: deque[Round] = deque()
+        self._started: deque[RoundJob] = deque()
         self._open("rounds")
 
-    def _new_job(self, job: Callable[..., Any], arguments: tuple[Any, ...]) -> Round:
+    def _new_job(self, job: Callable[..., Any], arguments: tuple[Any, ...]) -> RoundJob:
         participant = self._world.participant
         tick, sample = participant.tick, participant.sample_of_the_anchor()  # on a GPU, before the point that the job waits for
-        round = Round(self.traffic, job, arguments, self._stream, self.debug)
+        round = RoundJob(self.traffic, job, arguments, self._stream, self.debug)
         round.step, round.tick, round.started_at = participant.step, tick, time.monotonic()
         round.progress, round.sample = participant.take_progress(), sample
         round.due_tick = tick + round.progress.lag
@@ -82,13 +82,13 @@ class RoundLane(GatheringWorld, PipelinedLane):
         if (last := self.last_needed(tick)) is not None:
             self.wait_for_rounds(last.tick)
 
-    def last_needed(self, tick: int, flights: Collection[InFlight] = ()) -> Round | None:
+    def last_needed(self, tick: int, flights: Collection[InFlight] = ()) -> RoundJob | None:
         """Returns the round after which those that are due by ``tick`` have run, and the ``flights`` too."""
         needed = max((round.tick for round in self._started if round.due_tick <= tick or round in flights), default=-1)
         return next((round for round in reversed(self._started) if round.tick <= needed), None)
 
     @property
-    def last_open(self) -> Round | None:
+    def last_open(self) -> RoundJob | None:
         return next((round for round in reversed(self._started) if not round.has_run), None)
 
     @property
@@ -98,7 +98,7 @@ class RoundLane(GatheringWorld, PipelinedLane):
 
     def _meet(self, payload: memoryview, message: Message | None = None) -> Outcome | None:
         round = self._computing
-        assert isinstance(round, Round), "primitives run in jobs"
+        assert isinstance(round, RoundJob), "primitives run in jobs"
         if round.has_sent.is_set():
             raise LaneError(f"{name_of(round.job)} was started beside other jobs, and so may call only one primitive")
         progress, guard, recipe = round.progress, None, None

@@ -152,7 +152,7 @@ def _with_other_dtypes(tensors: Mapping[str, Tensor], world: World) -> dict[str,
     """
     exact = [_kind(name, each) for name, each in tensors.items()]
     loose = [_kind(name, each, with_dtype=each.requires_grad or each.dtype not in DTYPES) for name, each in tensors.items()]
-    everybody = world.exchange_facts({"exact": exact, "loose": loose})
+    everybody = world.exchange_metadata({"exact": exact, "loose": loose})
     exacts = [facts["exact"] for facts in everybody]
     for place, kinds in enumerate(zip_longest(*(facts["loose"] for facts in everybody))):
         if len(set(kinds)) > 1:

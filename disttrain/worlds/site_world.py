@@ -131,8 +131,8 @@ class SiteLane(WorldAround, Lane):
     def start(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
         return self._started(self.inner.start, job, arguments)
 
-    def start_beside(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
-        return self._started(self.inner.start_beside, job, arguments)
+    def start_pipelined(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
+        return self._started(self.inner.start_pipelined, job, arguments)
 
     def _started(self, start: Callable[..., InFlight], job: Callable[..., Any], arguments: tuple[Any, ...]) -> InFlight:
         self.site.check_in_step()

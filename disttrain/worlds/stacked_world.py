@@ -12,7 +12,7 @@ from disttrain.worlds.traffic import Traffic
 from disttrain.worlds.weighing import rank_ordered_mean
 from disttrain.worlds.world import InFlight, Lane, MixingRound, World, members_of, name_of, row_bytes
 
-HEARD_BYTES = 512 << 10
+RECEIVED_BYTES = 512 << 10
 """Size of a slice in :meth:`StackedWorld.exchange_by_rows`: slice and intermediate results fit into a core's cache."""
 
 
@@ -24,14 +24,14 @@ class StackedWorld(World):
         self.ids = self.positions = torch.arange(size, device="cpu")
 
     def exchange_by_rows(self, x: Tensor, round: MixingRound, codec: Codec = ONE_VECTOR) -> Iterator[tuple[slice, Tensor]]:
-        """Yields slices of :data:`HEARD_BYTES`, or of one row if a row is larger."""
+        """Yields slices of :data:`RECEIVED_BYTES`, or of one row if a row is larger."""
         round.check(self.size)
         self.traffic.add(row_bytes(x), row_bytes(x) * len(round.receivers(self.rank)))
-        num_rows = max(1, HEARD_BYTES // max(1, row_bytes(x) * round.senders.shape[1]))
+        num_rows = max(1, RECEIVED_BYTES // max(1, row_bytes(x) * round.senders.shape[1]))
         for start in range(0, len(x), num_rows):
             rows, peers = slice(start, start + num_rows), round.senders[start : start + num_rows]
-            heard = x.index_select(0, peers.flatten().to(x.device))  # rows as a whole: x[peers] takes twice as long
-            yield rows, heard.view(*peers.shape, *x.shape[1:])
+            received = x.index_select(0, peers.flatten().to(x.device))  # rows as a whole: x[peers] takes twice as long
+            yield rows, received.view(*peers.shape, *x.shape[1:])
 
     def lane(self, name: str, ranks: Sequence[int] | None = None, in_step: bool = False) -> Lane:
         """Returns a lane of all rows, or of the rows ``ranks``. It needs no thread: every job is done when it is started."""

@@ -146,13 +146,13 @@ class TorchWorld(World):
 
     def _exchange(self, x: Tensor, senders: Tensor, receivers: list[int]) -> Tensor:
         row, peers = x[0].contiguous(), senders[0].tolist()
-        heard = x.new_empty(*senders.shape, *x.shape[1:])
-        rows = {peer: heard[0, peers.index(peer)] for peer in peers if peer != self.rank}
+        received = x.new_empty(*senders.shape, *x.shape[1:])
+        rows = {peer: received[0, peers.index(peer)] for peer in peers if peer != self.rank}
         self._swap(dict.fromkeys(receivers, row), rows, self._group(x))
         for place, peer in enumerate(peers):
             if peer == self.rank or place > peers.index(peer):  # nothing was received there
-                heard[0, place] = rows.get(peer, row)
-        return heard
+                received[0, place] = rows.get(peer, row)
+        return received
 
     def _swap(self, sent: Mapping[int, Tensor], received: Mapping[int, Tensor], group: ProcessGroup | None) -> None:
         """Sends tensors to some workers and fills others with what comes from theirs; ready to receive before it sends."""

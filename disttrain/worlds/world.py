@@ -280,7 +280,7 @@ class World(ABC):
 
     def founders(self, **facts: Any) -> dict[str, Any]:
         """Returns the ``facts`` of the worker that has begun the run. Only the workers of an elastic run may have others."""
-        return self.exchange_facts(facts)[0] if self.elastic else facts
+        return self.exchange_metadata(facts)[0] if self.elastic else facts
 
     def weigh(self, work: Tensor | None, group_size: int = 1) -> Weights:
         """Gathers the ``work [L]`` of fixed workers, ahead of a mean that cannot carry it. See :meth:`Weights.of`."""
@@ -347,7 +347,7 @@ class World(ABC):
                 which all workers start them. Others may be late without blocking a GPU: gloo sends them from the hosts' memory.
         """
 
-    def exchange_facts(self, facts: dict[str, Any]) -> list[dict[str, Any]]:
+    def exchange_metadata(self, facts: dict[str, Any]) -> list[dict[str, Any]]:
         """Returns every worker's facts, in worker order. They travel as JSON; nothing is pickled."""
         text = json.dumps(facts).encode()
         longest = int(self.gather(torch.tensor([[len(text)]], device="cpu")).max())
@@ -393,7 +393,7 @@ class Lane(World):
     def start(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
         """Runs ``job(*arguments)`` on this lane, whose primitives it may call. It must not start another job here."""
 
-    def start_beside(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
+    def start_pipelined(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
         """Like :meth:`start`, for a job that calls one primitive once, and needs nothing of the jobs that are still in flight.
 
         A lane may then send its message while earlier jobs of this kind wait for their answers. Results keep their order.

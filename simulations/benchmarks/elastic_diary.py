@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from disttrain.core.parameters import sha256_of
-from disttrain.driver.elastic.status import RidingStatus
+from disttrain.driver.elastic.status import PiggybackedStatus
 from disttrain.strategies.local_updates.engine import LocalUpdates
 
 VARIABLE = "DISTTRAIN_DIARIES"
@@ -30,7 +30,7 @@ launch: {{threads: 1}}
 """
 """A run that needs almost no processor, and goes on until it is enough."""
 
-count, after_step = RidingStatus.count, LocalUpdates.after_step
+count, after_step = PiggybackedStatus.count, LocalUpdates.after_step
 _computed_seconds: float | None = None
 
 
@@ -67,7 +67,7 @@ def stretch_step() -> float:
     return ended_at
 
 
-def _count_slowly(status: RidingStatus, *arguments: Any, **named: Any) -> None:
+def _count_slowly(status: PiggybackedStatus, *arguments: Any, **named: Any) -> None:
     ended_at = stretch_step()
     count(status, *arguments, **named)
     note(status._log.worker, trained=ended_at, step=status._balancer.step)
@@ -82,5 +82,5 @@ def _after_step_with_diary(strategy: LocalUpdates) -> None:
 
 
 if VARIABLE in os.environ:
-    RidingStatus.count = _count_slowly
+    PiggybackedStatus.count = _count_slowly
     LocalUpdates.after_step = _after_step_with_diary

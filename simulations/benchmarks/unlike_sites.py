@@ -34,7 +34,7 @@ import torch
 import torch._dynamo  # optimizers import it: once here, and not in every site
 
 import disttrain
-from disttrain.driver.elastic.member import Diverged
+from disttrain.driver.elastic.member import SiteDiverged
 from disttrain.hub.protocol import guards, rules
 from disttrain.hub.protocol.messages import Contribution, Progress
 from disttrain.hub.protocol.notices import Notices
@@ -133,7 +133,7 @@ def train(site: Site, seed: int, line: str | None = None, number: int = 0, num_s
     order = torch.cat(
         [rows[torch.randperm(len(rows), generator=generator)] for _ in range(STEPS * site.batch_size // len(rows) + 1)]
     )
-    with contextlib.suppress(Diverged):
+    with contextlib.suppress(SiteDiverged):
         while exchange.step < STEPS and not exchange.should_stop:
             objective(model, *corpus().train.batch(order[exchange.step * site.batch_size :][: site.batch_size])).backward()
             torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)

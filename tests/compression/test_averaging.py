@@ -7,8 +7,8 @@ import torch
 from hypothesis import given, settings, strategies as st
 
 from disttrain.compression import QSGD, Cast, Int8, LowBit, ScaledSign, TopK, coordinator_mean
-from disttrain.compression.coordinator_mean import Averager, compressor_of_mean, recipe_for
-from disttrain.hub.protocol.messages import Recipe
+from disttrain.compression.coordinator_mean import PayloadAverager, codec_spec_for, compressor_of_mean
+from disttrain.hub.protocol.messages import CodecSpec
 from disttrain.worlds.weighing import Weights
 
 SIZES = [700, 700, 1, 3000, 700]
@@ -31,8 +31,8 @@ def decoded(compressor, payload):
 
 
 def averager_for(compressor, has_work=False):
-    recipe = recipe_for(compressor, SIZES, torch.float32).model_copy(update={"has_work": has_work})
-    return Averager(Recipe.decode(recipe.encode())), recipe
+    recipe = codec_spec_for(compressor, SIZES, torch.float32).model_copy(update={"has_work": has_work})
+    return PayloadAverager(CodecSpec.decode(recipe.encode())), recipe
 
 
 @pytest.mark.parametrize("compressor", COMPRESSORS, ids=str)
@@ -72,8 +72,8 @@ def test_a_mean_that_does_not_stand_leaves_no_error_and_an_entry_at_rest_stays()
 def test_plain_floats_get_the_bits_that_sites_would_compute(work, dtype):
     x = torch.randn(len(work), 33, dtype=getattr(torch, dtype), generator=torch.Generator().manual_seed(0))
     messages = torch.cat([x, torch.tensor(work, dtype=torch.float64)[:, None].view(x.dtype)], dim=1)
-    recipe = Recipe(dtype=dtype, vectors=((1, 33),), has_work=True, mean_bytes=x[0].nbytes)
-    mean, heard_work = Averager(recipe).mean([as_bytes(each) for each in messages])
+    recipe = CodecSpec(dtype=dtype, vectors=((1, 33),), has_work=True, mean_bytes=x[0].nbytes)
+    mean, heard_work = PayloadAverager(recipe).mean([as_bytes(each) for each in messages])
     assert (bytes(mean), heard_work) == (as_bytes(Weights.of(work).mean_of(x)), work)
 
 
@@ -90,4 +90,4 @@ def test_a_mean_has_four_bits_or_as_many_as_the_payloads_and_a_users_compressor_
         pass
 
     assert [compressor_of_mean(each).name for each in COMPRESSORS] == ["low_bit", "low_bit", "int8", "int8", "low_bit", "cast"]
-    assert recipe_for(Own(), SIZES, torch.float32) is None
+    assert codec_spec_for(Own(), SIZES, torch.float32) is None

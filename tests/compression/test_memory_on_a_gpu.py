@@ -16,10 +16,10 @@ class Listening(StackedWorld):
 
     def __init__(self, size):
         super().__init__(size)
-        self.heard = []
+        self.received = []
 
     def _call(self, name, x, wire_bytes, primitive):
-        self.heard.append(x.cpu())
+        self.received.append(x.cpu())
         return primitive(x)
 
 
@@ -62,7 +62,7 @@ def test_payloads_means_and_errors_do_not_depend_on_what_is_stacked(monkeypatch,
         with FakeCuda():
             world = Listening(2)
             mean, exchange = begun([(16, 32), (8, 8), (16, 32), (8, 8), (16, 32)], world, reducer)
-            return [exchange().cpu(), *world.heard, *(each.cpu() for each in mean.local.values())]
+            return [exchange().cpu(), *world.received, *(each.cpu() for each in mean.local.values())]
 
     with_one_alone = exchanged(2 * (2 * 8 * 8 + 2 * 16 * 32))
     assert all(torch.equal(one, other) for one, other in zip(exchanged(2**25), with_one_alone, strict=True))

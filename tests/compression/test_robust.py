@@ -8,9 +8,9 @@ from hypothesis import given, settings, strategies as st
 from scipy.stats import trim_mean
 
 from disttrain.compression import coordinator_mean, robust_means
-from disttrain.compression.coordinator_mean import Averager, compressor_of_mean
+from disttrain.compression.coordinator_mean import PayloadAverager, compressor_of_mean
 from disttrain.compression.robust_means import MeanConfig
-from disttrain.hub.protocol.messages import Recipe
+from disttrain.hub.protocol.messages import CodecSpec
 from tests.compression.test_averaging import COMPRESSORS, SIZES, as_bytes, averager_for, decoded, encoded
 
 CLIPPED, TRIMMED, LIMITED = MeanConfig(rule="clipped"), MeanConfig(rule="trimmed"), MeanConfig(max_weight=2.0)
@@ -71,7 +71,7 @@ def test_a_coordinator_takes_that_mean_of_the_whole_decoded_payloads(config, com
     rows, work = drawn(6, sum(SIZES)), [1.0, 2.0, 0.0, 1.0, 1.0, 1e9]
     rows[-1, :700] *= 50
     payloads = [encoded(compressor, *each) for each in zip(rows, work, strict=True)]
-    mean, counted = Averager(averager_for(compressor, has_work=True)[1], config).mean(payloads)
+    mean, counted = PayloadAverager(averager_for(compressor, has_work=True)[1], config).mean(payloads)
     exact, of_mean = (
         config.mean(torch.stack([decoded(compressor, each) for each in payloads]), work),
         compressor_of_mean(compressor),
@@ -83,6 +83,6 @@ def test_a_coordinator_takes_that_mean_of_the_whole_decoded_payloads(config, com
 @each_config
 def test_a_coordinator_takes_it_of_plain_floats_too(config):
     rows = drawn(5).bfloat16()
-    averager = Averager(Recipe(dtype="bfloat16", vectors=((1, 40),), mean_bytes=80), config)
+    averager = PayloadAverager(CodecSpec(dtype="bfloat16", vectors=((1, 40),), mean_bytes=80), config)
     mean, work = averager.mean([as_bytes(row) for row in rows])
     assert (bytes(mean), work) == (as_bytes(config.mean(rows, [1.0] * 5)), None)

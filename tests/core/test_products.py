@@ -103,19 +103,19 @@ def test_more_adapters_of_one_shape_launch_no_more_kernels(gpu):
 def test_a_gpu_and_a_cpu_put_parameters_into_a_message_in_the_same_order(gpu, compressor, monkeypatch):
     monkeypatch.setitem(ALONE, "cpu", 100)
     layout = lay_out([(str(number), torch.empty(shape)) for number, shape in enumerate([(32, 16), (8,), (16, 32), (32, 16)])])
-    x, heard = gaussian(1, layout.d).float(), []
+    x, received = gaussian(1, layout.d).float(), []
 
     class Listening(StackedWorld):
         def _call(self, name, x, wire_bytes, primitive):
-            heard.append(x.cpu())
+            received.append(x.cpu())
             return primitive(x)
 
     for each in (x, x.cuda()):
         mean, world = CompressedMean(CompressedMeanConfig(compressor=compressor)), Listening(1)
         mean.begin(layout, world, x.dtype, each.device, seed=0)
         mean.compress(world, layout.units, [unit.flat(each) for unit in layout.units])
-    assert heard
-    torch.testing.assert_close(heard[: len(heard) // 2], heard[len(heard) // 2 :], rtol=0.01, atol=0.05)
+    assert received
+    torch.testing.assert_close(received[: len(received) // 2], received[len(received) // 2 :], rtol=0.01, atol=0.05)
 
 
 def test_the_length_of_a_long_vector_is_that_in_float64():

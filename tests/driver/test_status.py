@@ -124,32 +124,32 @@ def late_run(strategy, losses, stop_from=10**6, last_step=100):
     """A status after each of some steps of a second; its mean loss and its stop flag after each."""
     seconds = [0]
     strategy.context.step_timer = StepTimer(Traffic(), lambda: seconds[0])
-    status, heard = Recorded(strategy, 1000, last_step), []
+    status, received = Recorded(strategy, 1000, last_step), []
     for step, loss in enumerate(losses, 1):
         seconds[0] += 1
         status.step(step, loss, stop_requested=step >= stop_from)
-        heard.append((status.metrics.get("mean_loss"), status.stop))
-    return status, heard
+        received.append((status.metrics.get("mean_loss"), status.stop))
+    return status, received
 
 
 def test_late_facts_make_nobody_wait_and_are_the_mean_of_what_was_sent_together():
     strategy = Late()
-    status, heard = late_run(strategy, range(1, 13), stop_from=4, last_step=12)
+    status, received = late_run(strategy, range(1, 13), stop_from=4, last_step=12)
     assert not strategy.asked
-    assert heard[0] == (None, False)
-    assert heard[1] == (1.0, False)  # what step 1 sent; then every few seconds
+    assert received[0] == (None, False)
+    assert received[1] == (1.0, False)  # what step 1 sent; then every few seconds
     sent = [each[0].tolist()[:3] for each in strategy.sent]
     assert sum(total for total, *_ in sent) + status.own.total == sum(range(1, 13))  # every loss is sent once
     asked = next(number for number, (_, _, stop) in enumerate(sent) if stop)
     assert len(sent) == asked + 1  # where it is heard all stop, and nothing is sent any more
-    assert heard[-1][1]
+    assert received[-1][1]
     assert status.loss.take() == 6.5  # this worker's own, of all steps
 
 
 def test_late_facts_that_are_not_finite_are_forgotten():
-    _, heard = late_run(Late(), [float("nan"), *[1.0] * 11])
-    assert math.isnan(heard[1][0])
-    assert heard[-1][0] == 1.0
+    _, received = late_run(Late(), [float("nan"), *[1.0] * 11])
+    assert math.isnan(received[1][0])
+    assert received[-1][0] == 1.0
 
 
 def test_a_lost_worker_is_noticed_in_the_next_step():

@@ -11,7 +11,7 @@ from hypothesis import given, settings, strategies as st
 
 from disttrain.federated import BatchedEngine, FederatedConfig, Federation
 from disttrain.federated.decentralized import MemberProcess, Members
-from disttrain.federated.member import HEADER_BYTES, WATCHER, DecentralizedConfig, Kind, Member, Message
+from disttrain.federated.member import HEADER_BYTES, WATCHER, DecentralizedConfig, Kind, Member, MemberMessage
 from disttrain.federated.participation import LatencyConfig, TraceConfig
 from disttrain.federated.work import Sum
 from tests.federated.quadratics import Quadratics
@@ -45,9 +45,9 @@ class Watched(Members):
 
     def note(self, event):
         super().note(event)
-        if isinstance(event, Message) and event.kind == Kind.ASK:
+        if isinstance(event, MemberMessage) and event.kind == Kind.ASK:
             self.asked.append((self.round, event.to))
-        if isinstance(event, Message) and event.kind == Kind.TRAINED:
+        if isinstance(event, MemberMessage) and event.kind == Kind.TRAINED:
             self.trained[event.sender] += 1
 
 
@@ -135,7 +135,9 @@ knowledge = st.lists(st.integers(-1, 9), min_size=12, max_size=12)
 
 @given(st.lists(st.tuples(st.integers(1, 11), knowledge), min_size=1, max_size=5), st.randoms())
 def test_members_learn_all_that_they_are_told_in_any_order(told, shuffler):
-    messages = [Message(0, Kind.HERE, who, 0, torch.tensor(heard, dtype=torch.int32), torch.zeros(0)) for who, heard in told]
+    messages = [
+        MemberMessage(0, Kind.HERE, who, 0, torch.tensor(heard, dtype=torch.int32), torch.zeros(0)) for who, heard in told
+    ]
     one, other, before = member(), member(), torch.full((12,), -1)
     for message in messages:
         list(one.hear(0.0, message))
@@ -217,7 +219,7 @@ def read(data, secret=b"s"):
 @given(st.sampled_from([Kind.ASK, Kind.HERE, Kind.MODEL, Kind.TRAINED]), st.integers(0, 11), st.integers(-1, 2**31 - 1))
 def test_messages_arrive_as_they_were_sent(kind, sender, round):
     x = torch.randn(2 if kind >= Kind.MODEL else 0)
-    message = Message(7, kind, sender, round, torch.arange(12, dtype=torch.int32), x, 0.3)
+    message = MemberMessage(7, kind, sender, round, torch.arange(12, dtype=torch.int32), x, 0.3)
     data = message.signed(b"s")
     arrived = read(data)
     assert len(data) == HEADER_BYTES + message.heard.nbytes + message.x.nbytes
@@ -228,7 +230,7 @@ def test_messages_arrive_as_they_were_sent(kind, sender, round):
 
 
 def test_messages_of_another_run_are_refused():
-    message = Message(7, Kind.MODEL, 1, 3, torch.zeros(12, dtype=torch.int32), torch.zeros(2))
+    message = MemberMessage(7, Kind.MODEL, 1, 3, torch.zeros(12, dtype=torch.int32), torch.zeros(2))
     with pytest.raises(ValueError, match="another run"):
         read(message.signed(b"other"))
     with pytest.raises(ValueError, match="another run"):

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from disttrain.optim import ImportedConfig, table
+from disttrain.optim import ImportedOptimizerConfig, table
 from tests.optim.small_modules import same_parameters, split, tiny, train, twins
 
 
@@ -32,7 +32,7 @@ class NotOne:
 
 def test_an_imported_optimizer_is_the_class_itself_with_our_decay():
     ours, theirs = twins()
-    config = ImportedConfig(target="torch.optim:Adafactor", lr=0.02, arguments={"weight_decay": 0.2, "d": 2.0})
+    config = ImportedOptimizerConfig(target="torch.optim:Adafactor", lr=0.02, arguments={"weight_decay": 0.2, "d": 2.0})
     decaying, spared = split(theirs, "matrix", "conv")
     groups = [{"params": decaying}, {"params": spared, "weight_decay": 0.0}]
     by_hand = torch.optim.Adafactor(groups, lr=0.02, weight_decay=0.2, d=2.0)
@@ -41,13 +41,13 @@ def test_an_imported_optimizer_is_the_class_itself_with_our_decay():
 
 def test_a_class_without_weight_decay_gets_all_parameters_in_one_group():
     module = tiny()
-    (row,) = table(ImportedConfig(target="torch.optim:LBFGS", lr=0.5).build(module))
+    (row,) = table(ImportedOptimizerConfig(target="torch.optim:LBFGS", lr=0.5).build(module))
     assert (row.group, row.optimizer, row.tensors, row.lr) == ("all", "LBFGS", 12, 0.5)
 
 
 def test_arguments_of_a_class_with_kwargs_are_passed_on():
     ours, theirs = twins()
-    config = ImportedConfig(target=f"{__name__}:Sign", lr=0.02, arguments={"weight_decay": 0.1})
+    config = ImportedOptimizerConfig(target=f"{__name__}:Sign", lr=0.02, arguments={"weight_decay": 0.1})
     decaying, spared = split(theirs, "matrix", "conv")
     by_hand = Sign([{"params": decaying, "weight_decay": 0.1}, {"params": spared}], lr=0.02)
     assert same_parameters(train(ours, config.build(ours)), train(theirs, by_hand))
@@ -55,7 +55,7 @@ def test_arguments_of_a_class_with_kwargs_are_passed_on():
 
 def test_a_config_file_says_where_the_class_is():
     text = '{"name": "import", "target": "torch.optim:RAdam", "arguments": {"betas": [0.5, 0.6]}}'
-    optimizer = ImportedConfig.model_validate_json(text).build(tiny())
+    optimizer = ImportedOptimizerConfig.model_validate_json(text).build(tiny())
     assert isinstance(optimizer, torch.optim.RAdam)
     assert tuple(optimizer.defaults["betas"]) == (0.5, 0.6)
 
@@ -77,4 +77,4 @@ def test_a_config_file_says_where_the_class_is():
 )
 def test_mistakes_are_refused_with_the_reason(settings, reason):
     with pytest.raises(ValueError, match=reason):
-        ImportedConfig(**settings)
+        ImportedOptimizerConfig(**settings)

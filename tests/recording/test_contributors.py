@@ -3,7 +3,7 @@
 import json
 
 from disttrain.recording.report import read_run, render
-from disttrain.recording.report.contributors import Contributor, Rounds, read_rounds
+from disttrain.recording.report.contributors import Contributor, RecordedRounds, read_rounds
 
 
 def write(folder, *rounds):
@@ -14,7 +14,7 @@ def write(folder, *rounds):
 
 def test_an_absence_is_a_gap_and_skipped_rounds_are_nobodys(tmp_path):
     write(tmp_path, (1, 8, [0, 1], {0: "a", 1: "b"}), (2, 16, [0], {}), (3, 24, [0, 1], {}), (7, 56, [1], {}))
-    assert read_rounds(tmp_path) == Rounds(
+    assert read_rounds(tmp_path) == RecordedRounds(
         count=4,
         contributors=[Contributor(0, "a", 3, [(0, 24)]), Contributor(1, "b", 3, [(0, 8), (16, 24), (48, 56)])],
         unseen=[(24, 48)],
@@ -25,7 +25,7 @@ def test_a_resume_replaces_the_rounds_after_its_checkpoint_and_numbers_workers_a
     write(tmp_path, (1, 8, [0, 1], {0: "a", 1: "b"}), (2, 16, [0, 1], {}), (3, 24, [0, 1], {}))
     write(tmp_path, (1, 16, [0], {0: "b"}), (2, 24, [0], {}))
     expected = [Contributor(0, "a", 1, [(0, 8)]), Contributor(1, "b", 1, [(0, 8)]), Contributor(0, "b", 2, [(8, 24)])]
-    assert read_rounds(tmp_path) == Rounds(3, expected)
+    assert read_rounds(tmp_path) == RecordedRounds(3, expected)
 
 
 def test_the_picture_names_hosts_as_text_and_skips_damaged_lines(tmp_path):

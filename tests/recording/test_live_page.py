@@ -51,8 +51,8 @@ class Counted(MemoryStore):
 
 
 @contextmanager
-def watched(store, patience=QUICK):
-    with closing(Watch(store, patience)) as watch:
+def watched(store, timeouts=QUICK):
+    with closing(Watch(store, timeouts)) as watch:
         watch.start()
         yield watch
 
@@ -117,13 +117,13 @@ def test_no_record_is_read_twice_and_a_long_past_is_sampled(monkeypatch, bills_r
 
 
 def test_a_history_is_bounded_and_the_same_in_any_order():
-    seats = sites.seats(RunSpec(protocol=PROTOCOL, founders=3, place="p", host="h"), [])
+    site_slots = sites.site_slots(RunSpec(protocol=PROTOCOL, founders=3, place="p", host="h"), [])
     records = [record_of(number) for number in range(1, 1025)]
     records += [record_of(number, [0], late={1: (0,)}) for number in range(1025, 2049)]
     for order in (records, random.Random(0).sample(records, len(records))):
         history = History()
         for record in order:
-            history.add(record, seats)
+            history.add(record, site_slots)
         assert sorted(history.recent) == list(range(2049 - RECENT_ROUNDS, 2049))
         assert history.curve("loss") == [(128 * point, 3 if point <= 64 else 2) for point in range(1, 129)]
         assert len(history.curve("loss")) <= MOST_STRETCHES

@@ -92,8 +92,8 @@ def test_jobs_have_all_primitives_but_start_no_job(old_worlds):
             with pytest.raises(LaneError, match="was started by a job"):
                 world.start(len, ())
             parts = world.transpose(x[:, None, :1] * torch.tensor([[1.0], [2.0]]))
-            heard = world.exchange(x, MixingRound(torch.tensor([[1], [0]])))
-            return parts.flatten().tolist(), float(heard[0, 0, 0]), float(world.start_mean_(x.clone()).wait()[0, 0])
+            received = world.exchange(x, MixingRound(torch.tensor([[1], [0]])))
+            return parts.flatten().tolist(), float(received[0, 0, 0]), float(world.start_mean_(x.clone()).wait()[0, 0])
 
         return world.start(job, value(world)).take()
 

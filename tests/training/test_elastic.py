@@ -12,7 +12,7 @@ import pytest
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from disttrain.core.parameters import sha256_of
-from disttrain.driver.elastic.status import RidingStatus
+from disttrain.driver.elastic.status import PiggybackedStatus
 from disttrain.recording.run_folder import RunFolder
 from disttrain.training.builtin_loop.loop import fit
 from disttrain.training.builtin_loop.validation import validate
@@ -176,7 +176,7 @@ def test_eight_workers_train_in_fragments_through_one_hub(elastic, config, tmp_p
 
 
 def test_a_worker_that_has_only_followed_the_others_logs_their_loss():
-    status = RidingStatus(Mock(), Mock(), Mock(**{"log.last.loss": 2.5, "log.last.number": 0}))
+    status = PiggybackedStatus(Mock(), Mock(), Mock(**{"log.last.loss": 2.5, "log.last.number": 0}))
     assert status.take_loss() == 2.5
     status.count(1.0)
     assert status.take_loss() == 1.0

@@ -17,7 +17,7 @@ from disttrain.optim import optimizers
 from disttrain.strategies import LocalConfig, strategies
 from disttrain.tasks.objectives.base import Classification
 from disttrain.training.builtin_loop import loop
-from disttrain.training.builtin_loop.reading import Reader
+from disttrain.training.builtin_loop.reading import BatchReader
 from disttrain.training.checkpoint.state import OptimizerState
 from disttrain.training.config import load_config
 from disttrain.training.config.schema import TrainingConfig
@@ -74,7 +74,7 @@ def test_the_next_samples_are_read_while_the_gpu_computes(gpu):
     order = SimpleNamespace(batch=lambda step, size, ids: torch.arange(size)[None] + 100 * step)
     attached = SimpleNamespace(balancer=SimpleNamespace(table=Allocation(4), row=Row(4), rules=BatchRules()))
     session = SimpleNamespace(device=torch.device("cuda:0"), world=world, config=config, attached=attached)
-    reader = Reader(session, SimpleNamespace(batch=batch), order, Classification())
+    reader = BatchReader(session, SimpleNamespace(batch=batch), order, Classification())
     for session.step, number in ((0, 0), (0, 1), (1, 0), (5, 0)):  # after step 1, some were skipped
         passes = reader.passes()
         inputs, targets = reader.take(passes[number].indices)

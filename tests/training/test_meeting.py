@@ -150,10 +150,10 @@ def test_a_worker_that_does_not_start_is_named(monkeypatch, capsys):
 
 
 def test_restarted_workers_hear_nothing_of_their_earlier_start():
-    store, heard = dist.HashStore(), {}
+    store, received = dist.HashStore(), {}
 
     def start(rank, number):
-        heard[rank] = Rendezvous(store, rank, range(2), timedelta(seconds=30)).gather({"start": number})
+        received[rank] = Rendezvous(store, rank, range(2), timedelta(seconds=30)).gather({"start": number})
 
     for number in range(2):
         threads = [Thread(target=start, args=(rank, number)) for rank in range(2)]
@@ -164,7 +164,7 @@ def test_restarted_workers_hear_nothing_of_their_earlier_start():
             time.sleep(0.05)
         for thread in threads:
             thread.join()
-        assert heard == dict.fromkeys(range(2), [{"start": number}] * 2)
+        assert received == dict.fromkeys(range(2), [{"start": number}] * 2)
 
 
 def test_the_first_host_takes_the_address_at_which_it_was_reached_or_else_its_route_back(monkeypatch):

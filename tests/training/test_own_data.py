@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from disttrain.core.errors import UserError
-from disttrain.driver.elastic.member import Diverged
+from disttrain.driver.elastic.member import SiteDiverged
 from disttrain.recording.summary import summary_lines
 from disttrain.training.checkpoint.store import CheckpointStore, seal
 from disttrain.training.config import ConfigError, load_config
@@ -144,7 +144,7 @@ def test_an_elastic_run_that_diverges_saves_its_last_common_model(elastic, tmp_p
     (tmp_path / "run").mkdir()
     run = elastic(1, blows_up, write_config(tmp_path), tmp_path / "run", "strategy.name=local_sgd", "strategy.period=4")
     kind, message = run.results()[0]
-    assert kind is Diverged
+    assert kind is SiteDiverged
     assert "the run has diverged" in message
     store = CheckpointStore(tmp_path / "run" / "checkpoints", 0, lambda: [0], token="t")
     assert store.steps()[0] == 16

@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import disttrain
 from disttrain.core.errors import UserError
 from disttrain.recording.run_folder import RunFolder, read_metrics, read_object
-from disttrain.training.builtin_loop.reading import Reader
+from disttrain.training.builtin_loop.reading import BatchReader
 from disttrain.training.config import load_config
 from disttrain.training.simulation.run import Simulation
 from disttrain.worlds.process.shutdown import StopRequest
@@ -84,8 +84,8 @@ def test_answers_of_different_lengths_count_by_their_tokens(launched, config, tm
     ids=["ddp", "compressed", "thin_link", "passing", "step counts", "one_byte"],
 )
 def test_with_recorded_shares_simulated_equals_real_equals_resumed(launched, config, tmp_path, options):
-    patient = lambda *arguments: launched(*arguments, timeout=TIMEOUT)  # noqa: E731
-    straight, resumed = interrupted(patient, 2, config, tmp_path, *options, stop=10)
+    keeps_waiting = lambda *arguments: launched(*arguments, timeout=TIMEOUT)  # noqa: E731
+    straight, resumed = interrupted(keeps_waiting, 2, config, tmp_path, *options, stop=10)
     assert [digest for digest, _ in straight] == [digest for digest, _ in resumed]
     others = [each for each in options if not each.startswith(("training.shares", "training.pace"))]
     summary = simulated(config, tmp_path / "simulated", 2, *others, f"training.shares={tmp_path / 'halves'}")
@@ -241,7 +241,7 @@ def test_a_worker_that_becomes_ten_times_slower_soon_gets_less_and_is_told(launc
 def site(config, directory, *overrides):
     """Trains until the test has made the file `enough`; returns the result's hash, the shares, and the samples of each step."""
     RunFolder(directory).claim(resume=True)  # as the launcher does
-    seen, take, sessions = {}, Reader.take, []
+    seen, take, sessions = {}, BatchReader.take, []
 
     def noting(reader, indices):
         (session,) = sessions
@@ -250,7 +250,7 @@ def site(config, directory, *overrides):
             session.stopping.call_finished("it is enough")
         return take(reader, indices)
 
-    with patch.object(Reader, "take", noting):
+    with patch.object(BatchReader, "take", noting):
         digest, _ = train(config, directory, *overrides, before_fit=sessions.append)
     return digest, sessions[0].attached.balancer.table.shares, seen
 

@@ -8,7 +8,7 @@ from torch import nn
 
 from disttrain.compression import EF14, Identity, ScaledSign
 from disttrain.core.parameters import ParameterVector
-from disttrain.hub.protocol.connection import Patience
+from disttrain.hub.protocol.connection import Timeouts
 from disttrain.hub.protocol.run_state import new_spec
 from disttrain.strategies import ThinLinkConfig
 from disttrain.worlds import ElasticWorld
@@ -109,7 +109,7 @@ def in_fragments(world):
 
 def test_fragments_are_uploaded_while_earlier_ones_wait_and_each_counts_once(worlds):
     for world in worlds:
-        world.log.connection.patience = Patience()
+        world.log.connection.timeouts = Timeouts()
     first, second = strategies = on_all(in_fragments, worlds)
     store = worlds[0].log.connection.store
     train(first, 3, 1.0)
@@ -134,7 +134,7 @@ def test_a_worker_that_misses_fragments_in_flight_replays_them_and_sends_its_wor
     first.settle()
     train(second, 1, 0.0)
     for world in worlds:
-        world.log.connection.patience = Patience()
+        world.log.connection.timeouts = Timeouts()
     on_all(lambda strategy: train(strategy, 12, 0.0), strategies)
     assert torch.equal(first.anchor, second.anchor)
     sent_alone = [4, 5, 6, 6]  # by the first worker, in the fragments' last rounds without the second
@@ -145,7 +145,7 @@ def test_a_job_beside_others_may_not_gather_twice(worlds):
     lane = worlds[0].lane("deltas")
     worlds[0].log.connection.give_up("it needs nobody")
     with pytest.raises(LaneError, match="only one primitive"):
-        lane.start_beside(lambda: lane.mean(lane.mean(torch.ones(1, 1)))).take()
+        lane.start_pipelined(lambda: lane.mean(lane.mean(torch.ones(1, 1)))).take()
 
 
 @pytest.mark.parametrize(("error", "is_noticed"), [(1e-6, False), (0.05, True)])

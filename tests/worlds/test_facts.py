@@ -2,7 +2,7 @@
 
 
 def long_facts(world):
-    return world.exchange_facts({"directory": "目录" * 1000 * world.rank})
+    return world.exchange_metadata({"directory": "目录" * 1000 * world.rank})
 
 
 def test_facts_may_be_of_any_length(workers):

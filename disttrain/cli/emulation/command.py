@@ -123,7 +123,7 @@ def load_events(path: str, workers: int) -> tuple[Event, ...]:
     return tuple(sorted(script.events, key=lambda event: event.at))
 
 
-class Timeline:
+class EventSchedule:
     """The events of a run, sorted by time. Those that happened are noted in ``events.jsonl`` in the run ``folder``.
 
     The clock starts when ``has_begun`` is true for the first time.
@@ -220,7 +220,7 @@ class Emulation:
 
     def _train(self, network: Network, stop: StopRequest) -> dict[str, Any]:
         folder, last = self.folder.path, 0
-        timeline = Timeline(self.events, network, folder, self._beginning(network))
+        timeline = EventSchedule(self.events, network, folder, self._beginning(network))
         ports = [InterfaceCounter(f"w{worker}") for worker in range(len(self.links))]
         os.environ["GLOO_SOCKET_IFNAME"] = INTERFACE  # inherited by scripts, which start process groups of their own
 

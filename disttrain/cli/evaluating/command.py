@@ -6,7 +6,7 @@ import torch
 from torch import Tensor, nn
 
 from disttrain.cli.evaluating.samples import corpus_for
-from disttrain.cli.evaluating.subjects import Subject, subject_of
+from disttrain.cli.evaluating.subjects import EvaluatedModel, subject_of
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.frozen_base import leave_out_frozen
 from disttrain.core.parameters import training_mode
@@ -25,12 +25,12 @@ UNITS_AT_ONCE = 8192
 """The most tokens in a pass, unless one sample has more. A run's batch is that of all its workers."""
 PASSES_AT_ONCE = 16
 """The objective gets so many passes at a time, which it may sort by length."""
-Figures = dict[str, float]
+Metrics = dict[str, float]
 
 
 def evaluate(
     run: str, file: str | None = None, overrides: Sequence[str] = (), samples: int | None = None, as_json: bool = False
-) -> dict[str, Figures]:
+) -> dict[str, Metrics]:
     """Prints the objective's figures for each stage of a model, such as "base" and "trained", and returns them."""
     subject, display = subject_of(run, file, overrides), Display(0, speaks=not as_json)
     config = subject.config
@@ -66,9 +66,11 @@ def _as_in_the_run(config: RunConfig, available: int) -> Tensor:
     return torch.arange(min(config.training.validation_batches, available // size) * size)
 
 
-def _of_all_stages(subject: Subject, corpus: Corpus, indices: Tensor, device: torch.device, speaks: bool) -> dict[str, Figures]:
+def _of_all_stages(
+    subject: EvaluatedModel, corpus: Corpus, indices: Tensor, device: torch.device, speaks: bool
+) -> dict[str, Metrics]:
     """The first stage is the model as its training began, so it is the reference of a preference loss."""
-    config, figures, objective = subject.config, dict[str, Figures](), None
+    config, figures, objective = subject.config, dict[str, Metrics](), None
     with users_mistakes():
         seed_model(config.training.seed)
         module = config.model.build_for(corpus.task, device).to(device)
@@ -89,7 +91,7 @@ def _of_all_stages(subject: Subject, corpus: Corpus, indices: Tensor, device: to
 @torch.no_grad()
 def _measured(
     config: RunConfig, objective: Objective, module: nn.Module, corpus: Corpus, indices: Tensor, bar: Display
-) -> Figures:
+) -> Metrics:
     """Returns the means in which each token, or whatever the loss is the mean over, counts alike."""
     device = next(module.parameters()).device
     size = max(1, min(config.training.batch_size, UNITS_AT_ONCE // corpus.task.units_per_sample))
@@ -108,7 +110,7 @@ def _measured(
     return {name: each / total for name, each in sums.items()}
 
 
-def _say(figures: dict[str, Figures], unit: str | None, objective: Objective, display: Display) -> None:
+def _say(figures: dict[str, Metrics], unit: str | None, objective: Objective, display: Display) -> None:
     names = list(next(iter(figures.values())))
     rows = [
         (stage, *(f"{own[name]:{'.1%' if name == 'accuracy' else '.4f'}}" for name in names)) for stage, own in figures.items()

@@ -35,7 +35,7 @@ OBJECTIVES = {"text": "next_token", "answers": "next_token", "preferences": "pre
 Change = Callable[[nn.Module], None]
 
 
-class Subject(NamedTuple):
+class EvaluatedModel(NamedTuple):
     """A config that builds a model, and the changes that make its stages of that model, in order, by their names."""
 
     config: RunConfig
@@ -43,7 +43,7 @@ class Subject(NamedTuple):
     lines: dict[str, str]
 
 
-def subject_of(run: str, file: str | None, overrides: Sequence[str]) -> Subject:
+def subject_of(run: str, file: str | None, overrides: Sequence[str]) -> EvaluatedModel:
     path = Path(run).expanduser()
     if path.is_file() and file is not None and Path(file).is_dir() and path.suffix != ".safetensors":
         raise UserError(f"{run} holds no weights: give the run's folder first, and then the data")
@@ -59,7 +59,7 @@ def subject_of(run: str, file: str | None, overrides: Sequence[str]) -> Subject:
     raise UserError(f"{run} does not exist: give a run's folder, or a model's folder or owner/name together with a file")
 
 
-def _of_a_run(path: Path, file: str | None, overrides: Sequence[str]) -> Subject:
+def _of_a_run(path: Path, file: str | None, overrides: Sequence[str]) -> EvaluatedModel:
     folder = RunFolder(path.parent if path.is_file() else path)
     if not folder.config.is_file():
         raise UserError(f"{folder.path} is not a run's folder: there is no {folder.config}")
@@ -74,7 +74,7 @@ def _of_a_run(path: Path, file: str | None, overrides: Sequence[str]) -> Subject
     has_base = initial is not None or model.is_pretrained
     stages: dict[str, Change] = {"base" if has_base else "untrained": config.initialise, "trained": partial(_load, path)}
     lines = {"trained": str(path if path.is_file() else folder.weights), "base": (initial or model.description) * has_base}
-    return Subject(config, stages, lines)
+    return EvaluatedModel(config, stages, lines)
 
 
 def _for_another_kind(stored: Path, file: str | None, overrides: Sequence[str]) -> list[str]:
@@ -97,7 +97,7 @@ def _load(path: Path, module: nn.Module) -> None:
         raise UserError(f"the weights in {path} do not fit the model that its config.yaml describes: {error}") from None
 
 
-def _in_transformers(path: str, file: str | None, overrides: Sequence[str]) -> Subject:
+def _in_transformers(path: str, file: str | None, overrides: Sequence[str]) -> EvaluatedModel:
     """Such a model does not know its data. They are text or answers, by the file's name, unless ``overrides`` say otherwise."""
     if file is None:
         raise UserError(f"{path} does not say which data it was trained on: give a file to evaluate it on")
@@ -121,12 +121,12 @@ def _in_transformers(path: str, file: str | None, overrides: Sequence[str]) -> S
         stages: dict[str, Change] = {"base": partial(switch_adapters, on=False), "trained": partial(switch_adapters, on=True)}
         qlora = f"model.lora.base_bits=4 model.lora.rank={adapter_settings(described_in(sources[0]), None).get('r')}"
         bits = ", in 4 bits" if model.has_4_bits else f"; if the adapter was trained by QLoRA, add {qlora}"
-        return Subject(config, stages, {"trained": named(sources[0]), "base": named(sources[1]) + bits})
+        return EvaluatedModel(config, stages, {"trained": named(sources[0]), "base": named(sources[1]) + bits})
     if isinstance(config.objective, Preference):
         raise UserError(f"a preference loss compares a model with its base, which {path} does not name: measure its chosen "
                         "answers instead, with data.name=answers data.answer=chosen")  # fmt: skip
     base = "a whole model names none: to compare, give this command the base's name or folder"
-    return Subject(config, {"model": config.initialise}, {"model": named(sources[0]), "base": base})
+    return EvaluatedModel(config, {"model": config.initialise}, {"model": named(sources[0]), "base": base})
 
 
 def _sequence_length(source: huggingface_files.Source) -> int:

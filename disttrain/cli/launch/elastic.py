@@ -18,16 +18,16 @@ from disttrain.cli.launch.restarts import clear_away, may_begin_again, resuming
 from disttrain.cli.launch.supervision import Ending, forget_reports, say_ending, supervise
 from disttrain.core.errors import UserError
 from disttrain.hub.protocol import rules
-from disttrain.hub.protocol.connection import Cancelled, Patience, as_user_errors
+from disttrain.hub.protocol.connection import Cancelled, Timeouts, as_user_errors
 from disttrain.hub.protocol.messages import RunSpec, RunTerms
 from disttrain.hub.protocol.run_state import RunState, new_spec
-from disttrain.hub.site_names import Claim, claims
+from disttrain.hub.site_names import NameLock, claims
 from disttrain.hub.store.places import is_loopback
 from disttrain.training.config import RunConfig, dump
 from disttrain.worlds.process.shutdown import DONE, FAILED, STOPPED, StopRequest
 
 if TYPE_CHECKING:
-    from disttrain.cli.launch.worker_pool import Crew
+    from disttrain.cli.launch.worker_pool import WorkerPool
     from disttrain.hub.store.joining import JoinLine
 
 SILENCES_TO_LINGER = 3
@@ -56,7 +56,7 @@ def open_run_state(line: JoinLine, timeout_seconds: float, spec: RunSpec | None 
     """Opens a launcher's view of a run. It leaves it to the workers to speak of outages."""
     from disttrain.hub.store.joining import open_store
 
-    run_state = RunState.open(open_store(line), Patience.from_timeout(timeout_seconds), spec, only_reads=only_reads)
+    run_state = RunState.open(open_store(line), Timeouts.from_timeout(timeout_seconds), spec, only_reads=only_reads)
     run_state.connection.speaks = False
     return run_state
 
@@ -107,7 +107,7 @@ def lead(
 
     If the line has had an attempt that has ``failed``, this is the next. Further ones follow while ``restarts`` are left.
     """
-    from disttrain.cli.launch.worker_pool import Crew
+    from disttrain.cli.launch.worker_pool import WorkerPool
 
     processes, workers = workers * config.is_sharded, config.workers_of(workers)
     with ExitStack() as stack:
@@ -121,10 +121,10 @@ def lead(
         _say_how_to_join(line, folder, serves=options.hub is None)
         while True:
             forget_reports(folder)
-            crew = Crew(command, folder, run_state, line, range(workers), restarts, processes=processes)
-            ending = supervise(crew.processes, stop, folder, partial(_watch, crew, run_state))
-            crew.report_the_rest()
-            if ending.final or stop or not crew.restarts or not may_begin_again(ending, run_state, folder, is_first_host=True):
+            pool = WorkerPool(command, folder, run_state, line, range(workers), restarts, processes=processes)
+            ending = supervise(pool.processes, stop, folder, partial(_watch, pool, run_state))
+            pool.report_the_rest()
+            if ending.final or stop or not pool.restarts or not may_begin_again(ending, run_state, folder, is_first_host=True):
                 return _end(run_state, stop, ending, folder)
             try:
                 run_state = begin(run_state)
@@ -132,12 +132,12 @@ def lead(
                 return Ending(FAILED, "another host has been quicker to begin the run again: take part by `disttrain join LINE`")
             except UserError as error:
                 return Ending(FAILED, f"the run cannot begin again: {error}")
-            command, restarts = resuming(command), crew.restarts - 1
+            command, restarts = resuming(command), pool.restarts - 1
             say(f"the line for joining stays the same ({restarts} restarts left)", folder)
 
 
 def _begin(
-    line: JoinLine, config: RunConfig, workers: int, options: ElasticOptions, claim: Claim, failed: RunState | None
+    line: JoinLine, config: RunConfig, workers: int, options: ElasticOptions, claim: NameLock, failed: RunState | None
 ) -> RunState:
     spec = new_spec(
         workers,
@@ -169,9 +169,9 @@ def _say_how_to_join(line: JoinLine, folder: Path, serves: bool) -> None:
         print("disttrain: only this host can join; for others, use --hub, or --listen with this host's address", file=sys.stderr)
 
 
-def _watch(crew: Crew, run_state: RunState, codes: dict[int, int]) -> Ending | None:
+def _watch(pool: WorkerPool, run_state: RunState, codes: dict[int, int]) -> Ending | None:
     failed = any(codes.values()) and not run_state.is_over
-    return crew.end() if failed and run_state.newest.number == 0 else crew.watch(codes)
+    return pool.end() if failed and run_state.newest.number == 0 else pool.watch(codes)
 
 
 def _end(run_state: RunState, stop: StopRequest, ending: Ending, folder: Path) -> Ending:
@@ -194,4 +194,4 @@ def _serve_the_others(run_state: RunState, stop: StopRequest, ending: Ending, fo
         run_state.wait_while_anybody_lives(lambda: not run_state.present or (goes_on and stop), SILENCES_TO_LINGER)
         if run_state.present and stop:
             run_state.post_briefly("halt", 0)
-            run_state.connection.wait_for(lambda: not run_state.present, run_state.connection.patience.beat)
+            run_state.connection.wait_for(lambda: not run_state.present, run_state.connection.timeouts.heartbeat)

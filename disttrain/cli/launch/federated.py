@@ -18,7 +18,7 @@ from disttrain.hub.private.continuing import begin_a_new_log, words_for_sites
 from disttrain.hub.private.owner import admitting, declare_over, new_run, open_as_owner
 from disttrain.hub.private.store import PrivateStore
 from disttrain.hub.protocol import entering, rules
-from disttrain.hub.protocol.connection import Cancelled, Forgotten, Patience, as_user_errors
+from disttrain.hub.protocol.connection import Cancelled, Forgotten, Timeouts, as_user_errors
 from disttrain.hub.protocol.messages import PROTOCOL
 from disttrain.hub.protocol.run_state import RunState, new_spec
 from disttrain.hub.store.hub_requests import HAS_REVOKED
@@ -28,7 +28,7 @@ from disttrain.recording.run_folder import RunFolder
 from disttrain.training.config import LoadedConfig, RunConfig, dump, load_config
 from disttrain.training.consortium import continuation, terms
 from disttrain.training.consortium.owner import Owner
-from disttrain.training.consortium.site import Site
+from disttrain.training.consortium.site import FederatedSite
 from disttrain.training.consortium.states import States
 from disttrain.training.simulation.in_process import Diverged
 from disttrain.worlds.process.shutdown import DONE, FAILED, STOPPED, StopRequest
@@ -104,12 +104,12 @@ def _find_a_log(config: RunConfig, folder: RunFolder, before: OwnerLine, address
 
 
 def _own_a_log(config: RunConfig, folder: RunFolder, line: OwnerLine, stop: StopRequest) -> int:
-    patience, spec = Patience.from_timeout(config.launch.timeout), new_spec(0, config=terms.for_sites(config))
+    timeouts, spec = Timeouts.from_timeout(config.launch.timeout), new_spec(0, config=terms.for_sites(config))
     with (
         open_as_owner(line) as store,
         _heeding_losses(store),
         admitting(store),
-        closing(RunState.open(store, patience, spec)) as run_state,
+        closing(RunState.open(store, timeouts, spec)) as run_state,
     ):
         code = _until_the_end(run_state, Owner(config, folder, run_state).run, stop, FOR_THE_OWNER)
         if run_state.is_over and not run_state.connection.given_up:
@@ -131,27 +131,27 @@ def take_part(line: JoinLine, run_state: RunState, overrides: Sequence[str], als
                         "this version")  # fmt: skip
     config = terms.at_a_site(run_state.spec.config, overrides)
     config.check_data()
-    device, patience = _start_device(config), Patience.from_timeout(config.launch.timeout)
+    device, timeouts = _start_device(config), Timeouts.from_timeout(config.launch.timeout)
     identity = {"run": line.run, "site": name}
     stem = f"{config.run.name}-{name}".encode()[:LONGEST_STEM_BYTES].decode(errors="ignore")
     folder = folders.earlier(config, stem, identity) or folders.new(config, stem, identity)
     with folders.locked(folder):
-        site = Site(config, folder, name, device, run_state.newest.number)
+        site = FederatedSite(config, folder, name, device, run_state.newest.number)
         write_atomically(folder.config, dump(config))
         stop = StopRequest("leaving the run; the others go on").listen()
         entered: RunState | None = run_state
         while entered is not None:
             try:
                 with closing(entered):
-                    entered.set_patience(patience)
+                    entered.set_timeouts(timeouts)
                     return _be_in_a_log(entered, site, name, stop, also_alone)
             except _EnterAgain as error:
                 logger.warning(f"{error}; this site enters the run again")
-                entered = _await_the_run(line, patience, stop)
+                entered = _await_the_run(line, timeouts, stop)
     return STOPPED
 
 
-def _be_in_a_log(run_state: RunState, site: Site, name: str, stop: StopRequest, also_alone: bool) -> int:
+def _be_in_a_log(run_state: RunState, site: FederatedSite, name: str, stop: StopRequest, also_alone: bool) -> int:
     connection = run_state.connection
     connection.speaks = True
 
@@ -174,13 +174,13 @@ def _be_in_a_log(run_state: RunState, site: Site, name: str, stop: StopRequest, 
             raise
 
 
-def _await_the_run(line: JoinLine, patience: Patience, stop: StopRequest) -> RunState | None:
+def _await_the_run(line: JoinLine, timeouts: Timeouts, stop: StopRequest) -> RunState | None:
     """Waits until the hub knows this site again, for as long as it would wait for the hub. Returns None if it does not."""
-    deadline, has_told = time.monotonic() + patience.unreachable, False
+    deadline, has_told = time.monotonic() + timeouts.unreachable, False
     while not stop and time.monotonic() < deadline:
         try:
             with ExitStack() as stack:
-                run_state = RunState.open(stack.enter_context(open_store(line, redeems=False)), patience)
+                run_state = RunState.open(stack.enter_context(open_store(line, redeems=False)), timeouts)
                 stack.pop_all()
                 return run_state
         except UserError as error:
@@ -189,7 +189,7 @@ def _await_the_run(line: JoinLine, patience: Patience, stop: StopRequest) -> Run
         if not has_told:
             has_told = True
             logger.info("this site waits until the owner has given the hub the run again")
-        time.sleep(patience.beat / 2)
+        time.sleep(timeouts.heartbeat / 2)
     print(f"disttrain: the hub does not have the run, or not this site. {FOR_A_SITE}", file=sys.stderr)
     return None
 

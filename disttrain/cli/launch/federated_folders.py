@@ -9,7 +9,7 @@ from typing import Any
 from disttrain.core.disk import write_atomically
 from disttrain.core.errors import UserError
 from disttrain.core.versions import FEDERATED_STATE
-from disttrain.hub.site_names import FOLDER, Claim
+from disttrain.hub.site_names import FOLDER, NameLock
 from disttrain.hub.store.join_lines import OwnerLine, parse_owner
 from disttrain.recording.run_folder import RunFolder, read_object, unused_directory
 from disttrain.training.config import RunConfig
@@ -52,7 +52,7 @@ def _note(folder: RunFolder, identity: Mapping[str, Any]) -> None:
 @contextmanager
 def locked(folder: RunFolder) -> Iterator[None]:
     try:
-        claim = Claim("", folder.checkpoints / "lock")
+        claim = NameLock("", folder.checkpoints / "lock")
     except BlockingIOError:
         raise UserError(f"another process has the run in {folder.path}: end it first, or name another run.directory") from None
     try:

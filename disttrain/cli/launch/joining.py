@@ -21,14 +21,14 @@ from disttrain.cli.launch.federated import take_part
 from disttrain.cli.launch.log_relay import say
 from disttrain.cli.launch.restarts import has_begun_again, may_begin_again, resuming
 from disttrain.cli.launch.supervision import WORKER, Ending, forget_reports, say_ending, supervise
-from disttrain.cli.launch.worker_pool import Crew
+from disttrain.cli.launch.worker_pool import WorkerPool
 from disttrain.core.errors import UserError
 from disttrain.hub.protocol import entering, rules
-from disttrain.hub.protocol.connection import Cancelled, Patience, as_user_errors
+from disttrain.hub.protocol.connection import Cancelled, Timeouts, as_user_errors
 from disttrain.hub.protocol.entering import TOO_LATE
 from disttrain.hub.protocol.run_state import RunState, check_protocol
 from disttrain.hub.protocol.snapshots import DESERTED
-from disttrain.hub.site_names import Claim
+from disttrain.hub.site_names import NameLock
 from disttrain.hub.store.base import StoreError
 from disttrain.hub.store.joining import JoinLine, open_store
 from disttrain.hub.store.places import is_loopback, join_host
@@ -58,7 +58,7 @@ def join(
 ) -> int:
     """Runs this host's part of the run of a join line to its end; returns the exit code."""
     line = JoinLine.parse(text)
-    with TemporaryDirectory() as place, closing(open_run_state(line, Patience.stuck, only_reads=True)) as run_state:
+    with TemporaryDirectory() as place, closing(open_run_state(line, Timeouts.stuck, only_reads=True)) as run_state:
         if not is_federated(run_state.spec.config):  # a federated run outlives the protocol with which it began
             check_protocol(run_state.spec)
         if not run_state.spec.config:
@@ -143,7 +143,7 @@ class Guest:
         if (
             not self._stop
             and _may_be_superseded(ending, run_state)
-            and has_begun_again(run_state, run_state.connection.patience.beat)
+            and has_begun_again(run_state, run_state.connection.timeouts.heartbeat)
         ):
             return self._join_again(line, run_state)
         if self._stop and ending.code == STOPPED:
@@ -164,7 +164,7 @@ class Guest:
         finally:
             claim.release()
 
-    def _work_as(self, claim: Claim, line: JoinLine, run_state: RunState) -> Ending:
+    def _work_as(self, claim: NameLock, line: JoinLine, run_state: RunState) -> Ending:
         place = secrets.token_hex(8)
         with as_user_errors():
             numbers = [entering.enrol(run_state, claim, name, place) for name in claim.of_workers(self._workers)]
@@ -173,11 +173,11 @@ class Guest:
         others_here = run_state.spec.founders if is_loopback(line.host) else 0
         command = [*WORKER, str(self._path), *self._overrides]
         processes = self._processes * self._is_sharded
-        crew = Crew(command, self._folder.path, run_state, line, numbers, self._restarts, others_here, processes)
-        ending = supervise(crew.processes, self._stop, self._folder.path, crew.watch)
-        self._restarts = crew.restarts
+        pool = WorkerPool(command, self._folder.path, run_state, line, numbers, self._restarts, others_here, processes)
+        ending = supervise(pool.processes, self._stop, self._folder.path, pool.watch)
+        self._restarts = pool.restarts
         self._successor = self._agree_on_a_successor(run_state) if ending.code == STOPPED and not self._stop else None
-        crew.report_the_rest()  # only now, for the first host's failover ends once all have reported
+        pool.report_the_rest()  # only now, for the first host's failover ends once all have reported
         return ending
 
     # --- when no worker has the run's state -----------------------------------------------------------------------
@@ -185,7 +185,7 @@ class Guest:
     def _restart(self, ending: Ending, line: JoinLine, run_state: RunState) -> Ending:
         """Begins the run again from this host's checkpoint. The first host may have failed too, and has the first turn."""
         self._restarts -= 1
-        if has_begun_again(run_state, run_state.connection.patience.silence):
+        if has_begun_again(run_state, run_state.connection.timeouts.silence):
             return self._join_again(line, run_state)
         if self._stop or not may_begin_again(ending, run_state, self._folder.path, is_first_host=False):
             return ending
@@ -222,7 +222,7 @@ class Guest:
         if not run_state.spec.serves_hub or run_state.spec.stops:
             return None
         with suppress(Cancelled):  # the workers may have heard of the end sooner than their launcher
-            connection.wait_for(lambda: run_state.is_over or run_state.is_abandoned, connection.patience.silence)
+            connection.wait_for(lambda: run_state.is_over or run_state.is_abandoned, connection.timeouts.silence)
             if not run_state.is_abandoned:
                 return None
             heirs, own = _heirs(run_state), self._own_line and self._own_line.text()
@@ -250,7 +250,7 @@ class Guest:
 
     def _follow(self, line: JoinLine, run_state: RunState) -> Ending:
         """Joins the run that another host has begun in the place of the one of ``run_state``."""
-        with closing(open_run_state(line, Patience.stuck)) as next_run_state:
+        with closing(open_run_state(line, Timeouts.stuck)) as next_run_state:
             if named_code(next_run_state.spec.config) != named_code(run_state.spec.config):
                 ask_about_code(next_run_state.spec.config)
             self._path.write_text(next_run_state.spec.config)

@@ -33,7 +33,7 @@ def may_begin_again(ending: Ending, run_state: RunState, folder: Path, is_first_
 
 def _hindrance(run_state: RunState, has_checkpoint: bool, is_first_host: bool) -> str:
     spec = run_state.spec
-    others_have_trained = run_state.newest.number > 0 and any(seat.place != spec.place for seat in run_state.seats)
+    others_have_trained = run_state.newest.number > 0 and any(site_slot.place != spec.place for site_slot in run_state.site_slots)
     if run_state.is_over or rules.stopper(run_state.notices) is not None:
         return "the run has ended, or was asked to stop"
     if reason := run_state.connection.given_up:
@@ -61,9 +61,9 @@ def has_begun_again(run_state: RunState, seconds: float) -> bool:
     def look() -> None:
         while not found and time.monotonic() < deadline:
             with suppress(UserError):
-                if read_spec(connection.store, connection.patience, None, None)[0].place != run_state.spec.place:
+                if read_spec(connection.store, connection.timeouts, None, None)[0].place != run_state.spec.place:
                     found.append(True)
-            connection.wait_for(lambda: found, connection.patience.beat / 4)
+            connection.wait_for(lambda: found, connection.timeouts.heartbeat / 4)
 
     connection.spawn(look)
     with suppress(Cancelled):

@@ -33,7 +33,7 @@ from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.shutdown import DONE, FAILED, STOPPED, USERS_MISTAKE
 
 
-class Gang:
+class ShardedWorkerProcesses:
     """Starts ``info.processes`` of them. When one fails, or the first has ended, the others cannot go on."""
 
     def __init__(self, python: Sequence[str], folder: Path, info: RankInfo, stem: Path) -> None:
@@ -71,7 +71,7 @@ class Gang:
         return code
 
 
-class Crew:
+class WorkerPool:
     """Starts the workers ``numbers``. When one is lost, it is started again as the same site, up to ``restarts`` times.
 
     ``others_here`` workers of other launchers share this machine's cores. All write to the terminal, where one of them speaks.
@@ -109,7 +109,7 @@ class Crew:
         stem = log_stems(self._folder / "logs", [number])[number]
         python = [sys.executable, "-u", *self._command]
         if self._each:
-            return Gang(python, self._folder, replace(info, processes=self._each), stem)
+            return ShardedWorkerProcesses(python, self._folder, replace(info, processes=self._each), stem)
         return start_worker(python, self._folder, info.variables("", 0), stem, on_terminal=True, hears_ctrl_c=False)
 
     def watch(self, codes: dict[int, int]) -> Ending | None:
@@ -151,11 +151,13 @@ class Crew:
         run_state, number = self._run_state, self.numbers[place]
         run_state.post_briefly("gone", number, public_reason_of(number, code, self._folder))
         self._lost.add(place)
-        seat = run_state.seats[number]
-        what = f"{seat.label} has ended: {reason_of(number, code, self._folder)}"
+        site_slot = run_state.site_slots[number]
+        what = f"{site_slot.label} has ended: {reason_of(number, code, self._folder)}"
         with suppress(Cancelled):
             if self.restarts and self._may_get_the_state():
-                self.numbers[place] = run_state.enrol(seat.place, name=seat.name, claim=seat.claim, replaces=number)
+                self.numbers[place] = run_state.enrol(
+                    site_slot.place, name=site_slot.name, claim=site_slot.claim, replaces=number
+                )
                 self.restarts -= 1
                 self._has_restarted = True
                 self._lost.remove(place)

@@ -22,7 +22,7 @@ from disttrain.cli.planning.choice import (
     not_worth_adding,
     rounds_that_gain,
 )
-from disttrain.cli.planning.memory import Memory, of_a_trial, of_an_outline, outline_of
+from disttrain.cli.planning.memory import MemoryEstimate, of_a_trial, of_an_outline, outline_of
 from disttrain.cli.planning.prediction import Link
 from disttrain.cli.planning.sharding import advice_on_sharding, is_plain_fsdp, to_be_sharded, workers_and_devices
 from disttrain.cli.planning.trial import Trial
@@ -53,14 +53,14 @@ GPU = torch.device("cuda")
 T = TypeVar("T")
 
 
-class Subject(NamedTuple):
+class PlannedModel(NamedTuple):
     """The model that a plan is for, and its step."""
 
     layout: Layout
     entry_bytes: int
     step_seconds: float
     lines: dict[str, str]
-    memory: Memory
+    memory: MemoryEstimate
     """The needs of a worker without a strategy."""
     is_here: bool = False
 
@@ -139,7 +139,7 @@ def _show_memory(
     display: Display,
     loaded: LoadedConfig,
     situation: Situation,
-    memory: Memory,
+    memory: MemoryEstimate,
     taken: Forecast,
     devices: int,
     capacity: int | None,
@@ -251,7 +251,7 @@ def _capacity(text: str) -> int:
 # --- the model ---------------------------------------------------------------------------------------------------------------
 
 
-def measured(config: RunConfig, num_workers: int, planned_for: torch.device | None = None) -> Subject:
+def measured(config: RunConfig, num_workers: int, planned_for: torch.device | None = None) -> PlannedModel:
     """Times a step here. The memory is for the device that it ran on, unless the plan is for another one."""
     config.check_world(num_workers)
     check_files(config)
@@ -268,10 +268,10 @@ def measured(config: RunConfig, num_workers: int, planned_for: torch.device | No
         "compute": f"{seconds * 1e3:,.1f} ms a step, measured here on {device.type}; threads: {threads}",
     }
     memory = of_a_trial(trial, planned_for or device)
-    return Subject(layout, trial.attached.strategy.x.element_size(), seconds, lines, memory, is_here=device == CPU)
+    return PlannedModel(layout, trial.attached.strategy.x.element_size(), seconds, lines, memory, is_here=device == CPU)
 
 
-def outlined(config: RunConfig, num_workers: int, step_seconds: float, device: torch.device = GPU) -> Subject:
+def outlined(config: RunConfig, num_workers: int, step_seconds: float, device: torch.device = GPU) -> PlannedModel:
     """Counts the model's parameters without making or fetching them."""
     with users_mistakes("strategy: "):
         config.strategy.check_world(num_workers)
@@ -290,7 +290,7 @@ def outlined(config: RunConfig, num_workers: int, step_seconds: float, device: t
     }
     with users_mistakes():
         memory = of_an_outline(config, module, task, num_workers, device)
-    return Subject(lay_out(trained, CACHE_LINE_BYTES // entry_bytes), entry_bytes, step_seconds, lines, memory)
+    return PlannedModel(lay_out(trained, CACHE_LINE_BYTES // entry_bytes), entry_bytes, step_seconds, lines, memory)
 
 
 # --- the table ---------------------------------------------------------------------------------------------------------------

@@ -24,16 +24,16 @@ MOST_DEVICES = 64
 """The most that are advised for one worker."""
 
 
-class Part(NamedTuple):
+class MemoryItem(NamedTuple):
     size: int | None
     """Bytes; None if they are not known."""
     origin: str
 
 
-class Memory(NamedTuple):
+class MemoryEstimate(NamedTuple):
     """The needs of one worker on a ``device``, and the settings that would lower them, the most harmless first."""
 
-    parts: dict[str, Part]
+    parts: dict[str, MemoryItem]
     device: torch.device
     cures: list[str]
     rows: int = 1
@@ -55,19 +55,21 @@ class Memory(NamedTuple):
     def with_reserve(self) -> int:
         return round(self.total * (1 + RESERVE_SHARE)) + RESERVE_BYTES
 
-    def sharded(self, devices: int) -> "Memory":
+    def sharded(self, devices: int) -> "MemoryEstimate":
         """Returns the needs of each of the ``devices`` that share this worker's model and samples."""
         parts = {
-            name: Part(size and divided(size, devices), f"{origin}; 1/{devices} of it")
+            name: MemoryItem(size and divided(size, devices), f"{origin}; 1/{devices} of it")
             for name, (size, origin) in self.parts.items()
             if name != "activations"
         }
-        parts["gathered"] = Part(self.gathered, "counted: two blocks and all outside the blocks, with gradients")
+        parts["gathered"] = MemoryItem(self.gathered, "counted: two blocks and all outside the blocks, with gradients")
         (size, origin), rows = self.parts["activations"], divided(self.rows, devices)
         if self.sharded_copies:
-            parts["16-bit copies"] = Part(self.sharded_copies, "counted: autocast's, of one block and all outside the blocks")
+            parts["16-bit copies"] = MemoryItem(
+                self.sharded_copies, "counted: autocast's, of one block and all outside the blocks"
+            )
         size = size and max(0, size - self.copies) * rows // self.rows
-        parts["activations"] = Part(size, origin + f"; {rows} of them here" * (rows < self.rows))
+        parts["activations"] = MemoryItem(size, origin + f"; {rows} of them here" * (rows < self.rows))
         cures = [cure for cure in self.cures if rows > 1 or "gradient_accumulation" not in cure]
         return self._replace(parts=parts, cures=cures, rows=rows)
 
@@ -75,10 +77,10 @@ class Memory(NamedTuple):
         """Returns the fewest devices among which a sharded model fits with its reserve; None if no number is enough."""
         return next((each for each in range(2, MOST_DEVICES + 1) if self.sharded(each).with_reserve <= capacity), None)
 
-    def with_strategy(self, name: str, size: int) -> "Memory":
+    def with_strategy(self, name: str, size: int) -> "MemoryEstimate":
         parts = dict(self.parts)
         last = {"activations": parts.pop("activations")}
-        return self._replace(parts=parts | {"strategy": Part(size, f"estimated for {name}")} | last)
+        return self._replace(parts=parts | {"strategy": MemoryItem(size, f"estimated for {name}")} | last)
 
     def verdict(self, capacity: int) -> str:
         """Says whether all fits into ``capacity`` bytes, with a reserve."""
@@ -116,18 +118,20 @@ def outline_of(config: RunConfig, task: Callable[[], Task], device: torch.device
     return module
 
 
-def of_a_trial(trial: Trial, device: torch.device) -> Memory:
+def of_a_trial(trial: Trial, device: torch.device) -> MemoryEstimate:
     """Returns the memory after some steps. On another ``device`` than the trial's, a pretrained model has other defaults."""
     config, module = trial.config, trial.attached.module
     is_alike = device.type == trial.batch[0].device.type or not isinstance(config.model, HuggingFaceConfig)
-    optimizer = Part(state_bytes(trial.attached.optimizer), "measured")
+    optimizer = MemoryItem(state_bytes(trial.attached.optimizer), "measured")
     if not is_alike:
         return _memory(config, outline_of(config, lambda: trial.task, device), trial.task, trial.rows, device, optimizer)
     kept = activation_bytes(module, trial.objective, trial.batch, trial.autocast)
     return _memory(config, module, trial.task, trial.rows, device, optimizer, kept)
 
 
-def of_an_outline(config: RunConfig, module: nn.Module, task: Callable[[], Task], workers: int, device: torch.device) -> Memory:
+def of_an_outline(
+    config: RunConfig, module: nn.Module, task: Callable[[], Task], workers: int, device: torch.device
+) -> MemoryEstimate:
     """Returns the memory of a ``module`` without values. It calls ``task`` only if the config does not tell a sample's length."""
     rows = -(-config.training.batch_size // (workers * config.training.gradient_accumulation))
     length = getattr(config.data, "sequence_length", None)
@@ -136,23 +140,29 @@ def of_an_outline(config: RunConfig, module: nn.Module, task: Callable[[], Task]
 
 
 def _memory(
-    config: RunConfig, module: nn.Module, task: Task, rows: int, device: torch.device, optimizer: Part, kept: int | None = None
-) -> Memory:
+    config: RunConfig,
+    module: nn.Module,
+    task: Task,
+    rows: int,
+    device: torch.device,
+    optimizer: MemoryItem,
+    kept: int | None = None,
+) -> MemoryEstimate:
     """``kept`` are the bytes that a forward pass has kept for backward, if that was measured."""
     trained = sum(each.nbytes for each in module.parameters() if each.requires_grad)
     frozen = sum(each.nbytes for each in module.parameters() if not each.requires_grad)
     references = config.objective.num_references
     shares_base = getattr(config.model, "path", None) is not None
     parts = {
-        "base": Part(frozen, f"counted: frozen, in {four_bits.formats_of(module)}"),
-        "weights": Part(trained + sum(each.nbytes for each in module.buffers()), "counted: trained"),
-        "reference": Part(references * (trained + frozen * (not shares_base)), "counted: what the objective compares with"),
-        "gradients": Part(trained, "counted"),
+        "base": MemoryItem(frozen, f"counted: frozen, in {four_bits.formats_of(module)}"),
+        "weights": MemoryItem(trained + sum(each.nbytes for each in module.buffers()), "counted: trained"),
+        "reference": MemoryItem(references * (trained + frozen * (not shares_base)), "counted: what the objective compares with"),
+        "gradients": MemoryItem(trained, "counted"),
         "optimizer": optimizer,
         "activations": _activations_of(config, module, task, rows, device, kept),
     }
     parts = {name: part for name, part in parts.items() if part.size or name not in ("base", "reference")}
-    memory = Memory(parts, device, _cures(config, module, rows, frozen), rows, gathered_bytes(module), kept_bytes(module))
+    memory = MemoryEstimate(parts, device, _cures(config, module, rows, frozen), rows, gathered_bytes(module), kept_bytes(module))
     if not _has_autocast(config, device):
         return memory
     copies = activations.copied_bytes(module, filter(recomputation.is_recomputed, module.modules()))
@@ -163,21 +173,23 @@ def _has_autocast(config: RunConfig, device: torch.device) -> bool:
     return config.training.precision not in (("fp32",) if device.type == "cuda" else ("fp32", "auto"))
 
 
-def _activations_of(config: RunConfig, module: nn.Module, task: Task, rows: int, device: torch.device, kept: int | None) -> Part:
+def _activations_of(
+    config: RunConfig, module: nn.Module, task: Task, rows: int, device: torch.device, kept: int | None
+) -> MemoryItem:
     """Takes the estimate for full rows, unless the first batch has kept more already."""
-    measured = Part(kept, f"measured: what a pass over {rows:,} sample{'s' * (rows > 1)} keeps for backward")
+    measured = MemoryItem(kept, f"measured: what a pass over {rows:,} sample{'s' * (rows > 1)} keeps for backward")
     if not isinstance(task, TokenTask) or not activations.is_language_model(module):
-        return Part(None, "not known for this model: leave out --step-time to measure them") if kept is None else measured
+        return MemoryItem(None, "not known for this model: leave out --step-time to measure them") if kept is None else measured
     by_token = getattr(getattr(config.objective, "loss", None), "by_token", False)
     autocast = _has_autocast(config, device)
     size = activations.estimate(module, rows * task.units_per_sample, autocast, device, logit_copies=1 + by_token)
     kind = ("pair" if isinstance(task, PairTask) else "row") + "s" * (rows > 1)
     again = ", with gradient checkpointing" * any(map(recomputation.is_recomputed, module.modules()))
-    estimated = Part(size, f"estimated: {rows:,} full {kind} of {task.sequence_length:,} tokens{again}")
+    estimated = MemoryItem(size, f"estimated: {rows:,} full {kind} of {task.sequence_length:,} tokens{again}")
     return estimated if size >= (kept or 0) else measured
 
 
-def _optimizer_of(config: RunConfig, module: nn.Module) -> Part:
+def _optimizer_of(config: RunConfig, module: nn.Module) -> MemoryItem:
     """Counts the state's shapes. An optimizer that makes its state in its first step gets a step without values."""
     trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
     try:
@@ -189,8 +201,8 @@ def _optimizer_of(config: RunConfig, module: nn.Module) -> Part:
     except UserError:
         raise
     except Exception:  # a user's optimizer may raise anything on tensors without values
-        return Part(2 * sum(each.nbytes for each in trained), "assumed to be AdamW's, for this one needs values")
-    return Part(state_bytes(optimizer), "counted")
+        return MemoryItem(2 * sum(each.nbytes for each in trained), "assumed to be AdamW's, for this one needs values")
+    return MemoryItem(state_bytes(optimizer), "counted")
 
 
 def _cures(config: RunConfig, module: nn.Module, rows: int, frozen: int) -> list[str]:

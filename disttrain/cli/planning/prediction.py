@@ -61,7 +61,7 @@ class Link(NamedTuple):
         return link_text(self.bits_per_second, self.latency_seconds)
 
 
-class Compute(NamedTuple):
+class ComputeEvent(NamedTuple):
     """A worker computes for a share of a step's time."""
 
     share: float
@@ -81,7 +81,7 @@ class Wait(NamedTuple):
     number: int
 
 
-Event: TypeAlias = Compute | Send | Wait
+Event: TypeAlias = ComputeEvent | Send | Wait
 
 
 def replay(events: Sequence[Event], step_seconds: float, link: Link) -> float:
@@ -89,7 +89,7 @@ def replay(events: Sequence[Event], step_seconds: float, link: Link) -> float:
     now = free = 0.0
     arrivals = {}
     for event in events:
-        if isinstance(event, Compute):
+        if isinstance(event, ComputeEvent):
             now += event.share * step_seconds
         elif isinstance(event, Send):
             arrivals[event.number] = free = max(now, free) + link.seconds(event)
@@ -169,7 +169,7 @@ def rehearse(
         if strategy.gradients_due:
             _reduce(strategy, gradients, stage, size, 0.0 if is_sharded else BACKWARD_SHARE)
         else:
-            stage.events.append(Compute(1.0))
+            stage.events.append(ComputeEvent(1.0))
         if strategy.before_step():
             if strategy.exchange_due:  # rounds may have hundreds of steps
                 x.sub_(gradients)
@@ -184,12 +184,12 @@ def rehearse(
 
 def _reduce(strategy: Strategy, gradients: Tensor, stage: Stage, size: float, overlap: float) -> None:
     """Exchanges gradients as DDP does: each bucket is sent while backward computes the next one, in ``overlap`` of a step."""
-    stage.events.append(Compute(1 - overlap))
+    stage.events.append(ComputeEvent(1 - overlap))
     lane = next((each for each in rounds_of(strategy).gradient_lanes if len(each.rows)), stage)
     flights = []
     for units in buckets(strategy.layout.units, size):
         parts = [unit.flat(gradients) for unit in units]
-        stage.events.append(Compute(overlap * sum(unit.numel for unit in units) / strategy.layout.numel))
+        stage.events.append(ComputeEvent(overlap * sum(unit.numel for unit in units) / strategy.layout.numel))
         if strategy.gradients is None:
             flights.append(lane.start(lane.mean, torch.cat(parts, dim=1)))
         else:

@@ -1,7 +1,7 @@
 """The changes that ``training.sharding=fsdp`` makes to a plan, and the advice to set it."""
 
 from disttrain.cli.planning.choice import Forecast, Situation
-from disttrain.cli.planning.memory import MOST_DEVICES, Memory
+from disttrain.cli.planning.memory import MOST_DEVICES, MemoryEstimate
 from disttrain.core.errors import UserError
 from disttrain.recording.display import readable_bytes
 from disttrain.strategies import DDPConfig
@@ -27,7 +27,7 @@ def is_plain_fsdp(loaded: LoadedConfig, num_workers: int) -> bool:
     return isinstance(loaded.config.strategy, DDPConfig) and (is_named or num_workers == 1)
 
 
-def to_be_sharded(memory: Memory, loaded: LoadedConfig, situation: Situation, taken: Forecast) -> Memory:
+def to_be_sharded(memory: MemoryEstimate, loaded: LoadedConfig, situation: Situation, taken: Forecast) -> MemoryEstimate:
     """Returns all that a sharded worker divides among its devices. Unless it names a strategy, it makes rounds on any link."""
     if is_plain_fsdp(loaded, len(situation.workers)):
         return memory
@@ -37,7 +37,7 @@ def to_be_sharded(memory: Memory, loaded: LoadedConfig, situation: Situation, ta
     return memory.with_strategy("rounds", state_bytes(True, False, situation.has_adam) * situation.layout.numel + memory.kept)
 
 
-def advice_on_sharding(memory: Memory, capacity: int) -> str:
+def advice_on_sharding(memory: MemoryEstimate, capacity: int) -> str:
     """Says how many devices a worker needs whose model does not fit."""
     if (devices := memory.devices_for(capacity)) is None:
         least = readable_bytes(memory.sharded(MOST_DEVICES).total)

@@ -30,7 +30,7 @@ LAST_LINES = 12
 PACKAGES = ("transformers", "accelerate", "peft", "trl", "bitsandbytes")
 
 
-class Result(NamedTuple):
+class CheckResult(NamedTuple):
     name: str
     verdict: Literal["ok", "FAILED", "left out"]
     seconds: float
@@ -76,14 +76,14 @@ def _machine(device: str) -> Iterator[tuple[str, str]]:
     yield "packages", ", ".join(installed) or "none of Hugging Face"
 
 
-def _result(name: str, check: Check, device: str) -> Result:
+def _result(name: str, check: Check, device: str) -> CheckResult:
     if missing := [package for package in check.packages if find_spec(package) is None]:
-        return Result(name, "left out", 0.0, f"it needs {missing[0]}: {install_hint('hf')}")
+        return CheckResult(name, "left out", 0.0, f"it needs {missing[0]}: {install_hint('hf')}")
     if check.needs_nccl and (device != "cuda" or num_gpus() < check.workers or not has_nccl()):
-        return Result(name, "left out", 0.0, f"it needs {check.workers} GPUs, and nccl")
+        return CheckResult(name, "left out", 0.0, f"it needs {check.workers} GPUs, and nccl")
     if check.shards and device == "cuda":
         if not has_nccl():
-            return Result(name, "left out", 0.0, "it needs nccl")
+            return CheckResult(name, "left out", 0.0, "it needs nccl")
         check = check._replace(workers=min(check.workers, num_gpus()))
     start = time.perf_counter()
     with tempfile.TemporaryDirectory(prefix="disttrain-") as temporary:
@@ -91,10 +91,10 @@ def _result(name: str, check: Check, device: str) -> Result:
         codes = _run_workers(name, check.workers, device, folder)
         failed = [rank for rank, code in enumerate(codes) if code]
         if all(code == 0 for code in codes):
-            return Result(name, "ok", time.perf_counter() - start, _last_lines(folder / "0.out", 1))
+            return CheckResult(name, "ok", time.perf_counter() - start, _last_lines(folder / "0.out", 1))
         how = f"worker {failed[0]} ended with code {codes[failed[0]]}" if failed else f"no end within {TIMEOUT_SECONDS:.0f} s"
         said = _last_lines(folder / f"{failed[0] if failed else 0}.err", LAST_LINES)
-        return Result(name, "FAILED", time.perf_counter() - start, f"{how}\n{said}".strip())
+        return CheckResult(name, "FAILED", time.perf_counter() - start, f"{how}\n{said}".strip())
 
 
 def _run_workers(name: str, workers: int, device: str, folder: Path) -> list[int | None]:

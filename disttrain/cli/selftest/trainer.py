@@ -18,7 +18,7 @@ MOST_ADDED_BYTES = 1.0
 """The GPU's memory that a checkpoint may add for each trained parameter."""
 
 
-class Model(nn.Module):
+class TinyModel(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.network = problem.network(CPU)
@@ -57,7 +57,7 @@ def _train(device: torch.device, folder: str, checkpoint: str | None = None) -> 
     )
     arguments._n_gpu = min(1, arguments.n_gpu)  # with more, the batch would differ from that on the CPU
     rows = [{"inputs": each} for each in problem.samples(0, 32 * STEPS)]
-    model, watch = Model(), MemoryWatch()
+    model, watch = TinyModel(), MemoryWatch()
     trainer = Trainer(model, arguments, train_dataset=rows, callbacks=[watch])
     with problem.line_of_a_run(Path(f"hub-of-{folder}")) as line:
         attach(trainer, strategy="thin_link", period=4, fragments=2, delay=0, join=line)

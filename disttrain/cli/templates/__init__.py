@@ -13,7 +13,7 @@ from disttrain.core.errors import UserError, did_you_mean
 FILES = Path(__file__).with_name("files")
 
 
-class Template(NamedTuple):
+class StarterTemplate(NamedTuple):
     source: str
     """The file or folder below :data:`FILES`; the copy has its last name."""
     next_command: str
@@ -22,13 +22,13 @@ class Template(NamedTuple):
 
 OF_SITES = ("east.jsonl", "north.jsonl", "south.jsonl")
 TEMPLATES = {
-    "quickstart": Template("configs/quickstart.yaml", "disttrain train quickstart.yaml --workers 2"),
-    "finetune": Template("finetune.yaml", "disttrain train finetune.yaml --workers 2", ("conversations.jsonl.gz",)),
-    "preference": Template("preference.yaml", "disttrain train preference.yaml --workers 2", ("pairs.jsonl.gz",)),
-    "trainer": Template("trainer.py", "torchrun --nproc-per-node 2 trainer.py", ("conversations.jsonl.gz",)),
-    "federated": Template("study.yaml", "disttrain federated study.yaml", OF_SITES),
-    "configs": Template("configs", "disttrain train configs/quickstart.yaml --workers 2 strategy.name=auto"),
-    "launchers": Template("launchers", "edit the file for your cluster; its first lines say how to start it"),
+    "quickstart": StarterTemplate("configs/quickstart.yaml", "disttrain train quickstart.yaml --workers 2"),
+    "finetune": StarterTemplate("finetune.yaml", "disttrain train finetune.yaml --workers 2", ("conversations.jsonl.gz",)),
+    "preference": StarterTemplate("preference.yaml", "disttrain train preference.yaml --workers 2", ("pairs.jsonl.gz",)),
+    "trainer": StarterTemplate("trainer.py", "torchrun --nproc-per-node 2 trainer.py", ("conversations.jsonl.gz",)),
+    "federated": StarterTemplate("study.yaml", "disttrain federated study.yaml", OF_SITES),
+    "configs": StarterTemplate("configs", "disttrain train configs/quickstart.yaml --workers 2 strategy.name=auto"),
+    "launchers": StarterTemplate("launchers", "edit the file for your cluster; its first lines say how to start it"),
 }
 DATA: dict[str, Callable[[], bytes]] = {"conversations.jsonl.gz": conversations, "pairs.jsonl.gz": pairs}
 DATA |= {name: partial(conversations_of, site, len(OF_SITES)) for site, name in enumerate(OF_SITES)}

@@ -20,7 +20,7 @@ from disttrain.driver.attachment import Attachment
 from disttrain.driver.elastic.bucket_bill import BucketBill
 from disttrain.driver.elastic.lineage import CommonRound, Lineage
 from disttrain.driver.elastic.recovery import Recovery
-from disttrain.driver.elastic.status import RidingStatus
+from disttrain.driver.elastic.status import PiggybackedStatus
 from disttrain.driver.optimizers.learning_rates import WARM_UP_STEPS
 from disttrain.hub.protocol import rules, snapshots
 from disttrain.hub.protocol.connection import Cancelled
@@ -44,7 +44,7 @@ class TooLate(UserError):
     """The run has ended before this worker could join it."""
 
 
-class Diverged(RuntimeError):
+class SiteDiverged(RuntimeError):
     """The guards have left out this site's deltas again and again, so it has left the run. It holds the last common model."""
 
 
@@ -52,7 +52,7 @@ class ElasticMember(Participant):
     """The worker that ``attached`` trains, as a member of the run in ``world``."""
 
     def __init__(self, attached: Attachment, world: ElasticWorld, recovery: Recovery) -> None:
-        assert isinstance(attached.status, RidingStatus)
+        assert isinstance(attached.status, PiggybackedStatus)
         self.attached, self.world, self.log = attached, world, world.log
         self.status = attached.status
         self.recovery = recovery
@@ -109,7 +109,7 @@ class ElasticMember(Participant):
         self.status.note_record(record)
         self._bill.note_record(record)
         if self._rounds_file is not None and self.world.leads:
-            self._rounds_file.note(record, self.log.run_state.seats)
+            self._rounds_file.note(record, self.log.run_state.site_slots)
         for each in record.contributions:
             if each.progress.validation is not None and each.progress.validation.samples:
                 self.figures[self.world.site_of(each.worker)] = each.progress.validation
@@ -137,7 +137,7 @@ class ElasticMember(Participant):
         """
         log, run_state = self.log, self.log.run_state
         log.total_steps, log.state_bytes = self._strategy.context.total_steps or 0, state_bytes
-        starts = self.world.exchange_facts({"origin": origin, "common": list(self.lineage.start or (self.tick, self.step))})
+        starts = self.world.exchange_metadata({"origin": origin, "common": list(self.lineage.start or (self.tick, self.step))})
         has_heard_the_first = log.is_founder or len(starts) > 1
         if has_heard_the_first:
             self.lineage.begin(CommonRound(*starts[0]["common"]))
@@ -213,8 +213,8 @@ class ElasticMember(Participant):
         if self.ticks is not None:
             return self.ticks.may_write_a_snapshot()
         self._steps_with_order += 1
-        patience = rounds_of(self._strategy).cadence.gap  # fragments may always be in flight
-        is_good = self.world.rounds is None or self.world.rounds.is_idle or self._steps_with_order >= patience
+        timeouts = rounds_of(self._strategy).cadence.gap  # fragments may always be in flight
+        is_good = self.world.rounds is None or self.world.rounds.is_idle or self._steps_with_order >= timeouts
         return is_good and self.step != self._strategy.context.total_steps
 
     def write_snapshot(self, data: bytes) -> None:
@@ -259,7 +259,7 @@ class ElasticMember(Participant):
                 self.leave("gone", LEFT)
             elif self._is_asked():
                 self.status.wish = self.status.wish or "stop"
-                deadline = min(deadline, time.monotonic() + SILENCES_TO_AGREE * connection.patience.silence)
+                deadline = min(deadline, time.monotonic() + SILENCES_TO_AGREE * connection.timeouts.silence)
                 if time.monotonic() > deadline and not self.status.stop:
                     self.leave("halt")
 
@@ -276,11 +276,11 @@ class ElasticMember(Participant):
 
     def facts(self, completed: bool) -> dict[str, Any]:
         """Returns the summary's entries on the sites, and on why this one has ended apart from the others, if it has."""
-        run_state, seats = self.log.run_state, self.world.seats
-        lost = {site: f"on {seats[site].host}, {reason}" for site, reason in self.world.lost.items()}
+        run_state, site_slots = self.log.run_state, self.world.site_slots
+        lost = {site: f"on {site_slots[site].host}, {reason}" for site, reason in self.world.lost.items()}
         cut_off = {"reason": self.cut_off, "others_may_go_on": not (run_state.is_abandoned or run_state.is_over)}
         return {
-            "sites": {site: seat.name for site, seat in seats.items() if seat.name},
+            "sites": {site: site_slot.name for site, site_slot in site_slots.items() if site_slot.name},
             "lost_workers": lost,
             "cut_off": None if completed or not self.cut_off else cut_off,
             "recoveries": self.recovery.count,
@@ -312,4 +312,4 @@ def wait_for_the_summary(world: ElasticWorld) -> None:
     """Waits until this host's leading worker has written it. If that one dies, another one leads, perhaps this one."""
     log = world.log
     with suppress(Cancelled):
-        log.connection.wait_for(lambda: world.leads or world.leader_has_ended, log.connection.patience.stuck)
+        log.connection.wait_for(lambda: world.leads or world.leader_has_ended, log.connection.timeouts.stuck)

@@ -18,7 +18,7 @@ from disttrain.worlds.timer import Effort
 FIRST_WINDOW = 2
 
 
-class RidingStatus(StatusExchange):
+class PiggybackedStatus(StatusExchange):
     """The loss is this worker's own, and ``mean_loss`` the last round's.
 
     A follower of a sharded worker has no ``world``. It only learns the efforts, and asks its leader for the rest.
@@ -40,7 +40,7 @@ class RidingStatus(StatusExchange):
         self.wish: Literal["stop", "finish"] | None = None
         self.efforts: deque[tuple[int, dict[int, Effort]]] = deque()
         self.validation: Validation | None = None
-        self.sends_figures = True
+        self.sends_metrics = True
         self._steps = self._tokens = 0  # since the last round
         self._own_tokens = 0
         self._tokens_under_way: dict[int, int] = {}  # by the tick of their round
@@ -158,7 +158,7 @@ class RidingStatus(StatusExchange):
             self._tokens_under_way[tick] = self._tokens
         self._steps = self._tokens = 0
         without_figures = Progress(steps=progress.steps, wish=progress.wish, lag=progress.lag, rates=progress.rates)
-        return progress if self.sends_figures else without_figures
+        return progress if self.sends_metrics else without_figures
 
     def _take_effort(self, step: int) -> Effort | None:
         """The first goes with the first round that waits for this worker, so that a slow newcomer holds nobody up for long."""
@@ -169,7 +169,7 @@ class RidingStatus(StatusExchange):
         return self._balancer.take_effort() if self._has_reported else None
 
     def restore_efforts(self, saved: Sequence[tuple[int, Mapping[int, Sequence[int]]]]) -> None:
-        self.efforts = deque((step, {worker: Effort(*each) for worker, each in heard.items()}) for step, heard in saved)
+        self.efforts = deque((step, {worker: Effort(*each) for worker, each in received.items()}) for step, received in saved)
 
     def note_record(self, record: Record) -> None:
         """Runs on the lane, for every record that this worker goes through."""

@@ -18,13 +18,13 @@ import torch
 from disttrain.core.log import logger
 from disttrain.driver.balance.balancer import Balancer
 from disttrain.driver.balance.speeds import SHORTEST_STEP
-from disttrain.driver.elastic.status import RidingStatus
+from disttrain.driver.elastic.status import PiggybackedStatus
 from disttrain.hub.waits import Cause
 from disttrain.recording.timeline import TimelineFile
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import TrainsOn, rounds_of
 from disttrain.worlds.elastic_world import hub_of
-from disttrain.worlds.round_lane import Round
+from disttrain.worlds.round_lane import RoundJob
 from disttrain.worlds.world import CPU, World
 
 MOST_STEPS_ALONE = 1000
@@ -48,7 +48,7 @@ class Ticks:
         timeline: where the ticks are written down, if anywhere.
     """
 
-    def __init__(self, strategy: Strategy, balancer: Balancer, status: RidingStatus, world: World) -> None:
+    def __init__(self, strategy: Strategy, balancer: Balancer, status: PiggybackedStatus, world: World) -> None:
         assert isinstance(strategy, TrainsOn)
         assert strategy.backlog is not None
         self._strategy, self._backlog, self._balancer, self._status = strategy, strategy.backlog, balancer, status
@@ -155,24 +155,24 @@ class Ticks:
 
     # --- the waits that remain ---------------------------------------------------------------------------------------
 
-    def _arrives(self, round: Round | None, awaits_the_end: bool = False) -> bool:
+    def _arrives(self, round: RoundJob | None, awaits_the_end: bool = False) -> bool:
         while round is not None and not round.has_run:
-            cause, seconds = self._patience(round, awaits_the_end)
+            cause, seconds = self._timeouts(round, awaits_the_end)
             if (left := round.started_at + seconds - time.monotonic()) <= 0:
                 return False
             with self._traffic.because_of(cause):
                 round.wait(min(left, POLL_SECONDS))
         return True
 
-    def _patience(self, round: Round, awaits_the_end: bool) -> tuple[Cause | None, float]:
+    def _timeouts(self, round: RoundJob, awaits_the_end: bool) -> tuple[Cause | None, float]:
         """Returns why this worker would wait for a round, and for how many seconds after its start."""
-        patience, balancer = self._log.connection.patience, self._balancer
+        timeouts, balancer = self._log.connection.timeouts, self._balancer
         if self._log.lacks_workers:
             return Cause.TOO_FEW, math.inf
         if self._is_at_the_end:
             return Cause.END, math.inf if awaits_the_end else 0.0
-        if self._is_replaying and time.monotonic() < round.started_at + patience.silence:
-            return Cause.CATCHING_UP, patience.silence
+        if self._is_replaying and time.monotonic() < round.started_at + timeouts.silence:
+            return Cause.CATCHING_UP, timeouts.silence
         if self._is_at_the_limit():
             return Cause.LIMIT, math.inf
         if balancer.has_missed:
@@ -180,14 +180,14 @@ class Ticks:
         until_due = self._step_due_at - round.started_at if balancer.has_skipped else 0.0
         return None, max(self._time_given_to(round), until_due)
 
-    def _time_given_to(self, round: Round) -> float:
+    def _time_given_to(self, round: RoundJob) -> float:
         """Returns the seconds after a round's start from which this worker trains on without it."""
-        patience, balancer = self._log.connection.patience, self._balancer
+        timeouts, balancer = self._log.connection.timeouts, self._balancer
         if balancer.keeps_pace or self._lane.is_private:  # so it never outruns the slowest worker, which would miss steps
             slowest = balancer.slowest_step_seconds
-            return self._margin(slowest) + self._stalled * slowest if slowest else patience.silence
+            return self._margin(slowest) + self._stalled * slowest if slowest else timeouts.silence
         is_tiny = 1e9 * self._log.step_seconds < SHORTEST_STEP  # any hiccup would take hundreds of such steps
-        return max(patience.beat * is_tiny, (round.due_tick - round.tick) * self._strategy.given_step_seconds)
+        return max(timeouts.heartbeat * is_tiny, (round.due_tick - round.tick) * self._strategy.given_step_seconds)
 
     def _margin(self, step_seconds: float) -> float:
         cadence = rounds_of(self._strategy).cadence

@@ -20,7 +20,7 @@ from disttrain.driver.attachment import Attachment
 from disttrain.driver.elastic.member import ElasticMember
 from disttrain.driver.elastic.optimizer_state import load_whole_state, whole_state
 from disttrain.driver.elastic.recovery import Recovery
-from disttrain.driver.elastic.status import RidingStatus
+from disttrain.driver.elastic.status import PiggybackedStatus
 from disttrain.driver.elastic.ticks import Ticks
 from disttrain.strategies.base import Strategy, StrategyConfig
 from disttrain.strategies.needs import ONLY_MEANS, Facility, Need, refuse_unmet
@@ -49,7 +49,7 @@ class ElasticWorker:
     """
 
     def __init__(self, attached: Attachment) -> None:
-        assert isinstance(attached.status, RidingStatus)
+        assert isinstance(attached.status, PiggybackedStatus)
         self.attached, self.status = attached, attached.status
         self.recovery = Recovery(attached)
         self._strategy, self._world = attached.strategy, attached.world
@@ -122,7 +122,7 @@ class ElasticWorker:
         layout, world = self.attached.whole_layout, self._world
         shapes = hashlib.sha256(" ".join(f"{unit.name} {list(unit.shape)}" for unit in layout.units).encode()).hexdigest()
         frozen = sha256_of_values(self.attached.frozen())
-        first = world.exchange_facts({"frozen": frozen})[0]["frozen"]
+        first = world.exchange_metadata({"frozen": frozen})[0]["frozen"]
         frozen = first if has_the_first_ones_base(self.attached.frozen(), world) else frozen
         return {
             "the trained parameters": f"{len(layout.units)} with {layout.numel:,} entries, hash {shapes[:8]}",

@@ -138,10 +138,12 @@ class BufferBroadcast:
         has_news = self._kinds != {name: present[name] for name in self._watch.changed}
         if not self._world.gather(torch.tensor([[has_news]], dtype=torch.uint8, device="cpu")).any():
             return
-        changed = {name for each in self._world.exchange_facts({"names": sorted(self._watch.changed)}) for name in each["names"]}
+        changed = {
+            name for each in self._world.exchange_metadata({"names": sorted(self._watch.changed)}) for name in each["names"]
+        }
         self._watch.changed |= changed & present.keys()
         self._kinds = {name: present[name] for name in sorted(self._watch.changed)}
-        everybody = self._world.exchange_facts(self._kinds)
+        everybody = self._world.exchange_metadata(self._kinds)
         sendable = {name: kind for name, kind in self._kinds.items() if kind != kind_of(None)}
         self._sent = [name for name, kind in sendable.items() if all(each.get(name) == kind for each in everybody)]
 

@@ -119,7 +119,7 @@ def states_of(optimizer: Optimizer) -> list[dict[Any, Any]]:
 
 def merge_common(tensors: Mapping[str, Tensor], world: World, what: str, average: bool = True) -> None:
     """Merges those of ``tensors`` that all workers have. An optimizer has no state for what its worker has never used."""
-    common = set.intersection(*(set(facts["names"]) for facts in world.exchange_facts({"names": list(tensors)})))
+    common = set.intersection(*(set(facts["names"]) for facts in world.exchange_metadata({"names": list(tensors)})))
     make_equal({name: tensor for name, tensor in tensors.items() if name in common}, world, average, what)
 
 
@@ -137,7 +137,7 @@ def differing_average(module: nn.Module, world: World) -> nn.Module | None:
     if averages_of(module):
         gc.collect()  # or some workers would find one that the script has dropped
     mine = {sha256_of(dict(each.named_parameters()))[:16]: each for each in averages_of(module)}
-    everybodys = [set(facts["averages"]) for facts in world.exchange_facts({"averages": list(mine)})]
+    everybodys = [set(facts["averages"]) for facts in world.exchange_metadata({"averages": list(mine)})]
     common = set.intersection(*everybodys)
     differing = [hashes - common for hashes in (*everybodys, set(mine))]  # an elastic run may not have heard this worker
     if all(len(hashes) == 1 for hashes in differing):

@@ -102,7 +102,7 @@ LOADED_IN_THE_MIDDLE = (
 NO_MORE_PARAMETERS = "an elastic run cannot train more parameters later: let all of them require gradients from the start"
 
 
-class Weights:
+class TrainedWeights:
     """The trained parameters of ``module``, in the ``vector`` with which ``strategy`` has begun.
 
     Attributes:

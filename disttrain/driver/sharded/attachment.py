@@ -162,7 +162,7 @@ class ShardedSite(Sharded):
         self.catch_up()
         self.take(self.strategy.finish)
         world = self.world
-        everybody = world.exchange_facts({"written": int(written), "hash": digest})
+        everybody = world.exchange_metadata({"written": int(written), "hash": digest})
         agree = len({each["hash"] for each in everybody}) == 1
         self._writes.take_back(agree or written == Written.LOADED)
         if any(each["written"] == Written.LOADED for each in everybody):
@@ -176,7 +176,7 @@ class ShardedSite(Sharded):
         """Fixed sites that make the same steps end with the first one's weights, if unlike processors have rounded otherwise."""
         if not self.strategy.replicated or self.world.elastic or self.world.size == 1:
             return
-        if len({each["hash"] for each in self.world.exchange_facts({"hash": self._hash()})}) > 1:
+        if len({each["hash"] for each in self.world.exchange_metadata({"hash": self._hash()})}) > 1:
             logger.warning("the sites' models differ, as happens on unlike processors: all get the first one's")
             for name, whole in self._model.one_by_one(self._model.trained).items():
                 self._model.overwrite(name, self.world.broadcast(whole.reshape(1, -1)))
@@ -195,7 +195,7 @@ class ShardedSite(Sharded):
         frozen = self._model.one_by_one([name for name, p in self._model.frozen.items() if p.is_floating_point()])
         if differing := make_equal(frozen, world, average, what="frozen parameters"):
             logger.warning(f"the sites' frozen parameters differ by now, first {differing[0]}: a sharded site keeps its own")
-        if any(each["averages"] for each in world.exchange_facts({"averages": []})) or averages_of(self.module):
+        if any(each["averages"] for each in world.exchange_metadata({"averages": []})) or averages_of(self.module):
             logger.warning("this site is sharded, so the sites' averages of the weights are not merged: each keeps its own")
 
     # --- the whole model, as the run knows it ------------------------------------------------------------------------

@@ -21,7 +21,7 @@ class Piece(NamedTuple):
     rows: tuple[int, int]
     in_model: Unit
     in_fragment: Unit
-    at_keeper: Unit
+    at_owner: Unit
 
 
 class Division:

@@ -79,7 +79,7 @@ class ShardedModel:
                 [self._cuts[name].of_rows(*its) for name, its in rows],
                 [piece.keeper for piece in batch],
                 [shard_of(shards[name])[self._cuts[name].rows_at(rank, *its)] for name, its in rows],
-                [piece.at_keeper.of(x[0]) for piece in batch if piece.keeper == rank],
+                [piece.at_owner.of(x[0]) for piece in batch if piece.keeper == rank],
             )
 
     # --- this process's shards ---------------------------------------------------------------------------------------

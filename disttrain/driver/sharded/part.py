@@ -111,7 +111,7 @@ class ShardedPart(ModelPart):
 
     def entries(self, vector: Tensor, places: slice) -> Tensor:
         """Returns some entries of the whole model's vector, of which this process has its part ``[1, d]``."""
-        kept = ((each.in_model, each.at_keeper.flat(vector[0])) for each in self.division.pieces_of(keeper=self.site.rank))
+        kept = ((each.in_model, each.at_owner.flat(vector[0])) for each in self.division.pieces_of(keeper=self.site.rank))
         return self._sample(kept, range(self.division.layout.d)[places], vector.dtype)
 
     def _sample(self, kept: Iterable[tuple[Unit, Tensor]], places: range, dtype: torch.dtype) -> Tensor:

@@ -14,7 +14,7 @@ from disttrain.hub.private.keys import identity_of
 from disttrain.hub.private.owner import BRIEF
 from disttrain.hub.private.roster import Roster
 from disttrain.hub.private.store import PrivateStore
-from disttrain.hub.protocol.connection import Cancelled, Connection, Patience, as_user_errors
+from disttrain.hub.protocol.connection import Cancelled, Connection, Timeouts, as_user_errors
 from disttrain.hub.site_names import FOLDER
 from disttrain.hub.store.hub_client import HubStore
 from disttrain.hub.store.hub_requests import NO_SUCH_RUN, USED
@@ -93,19 +93,19 @@ def _redeem(line: SiteLine, path: Path) -> None:
         if not connection.create(name, claim) and connection.get(name) != claim:
             return
         logger.info(f"site {sites[number].name} keeps its key in {path}, and waits until the owner's process admits it")
-        connection.patience = Patience()
+        connection.timeouts = Timeouts()
         _await_admission(connection, roster, number)
 
 
 def _await_admission(connection: Connection, roster: Roster, number: int) -> None:
-    began_at, limit = connection.clock.monotonic(), connection.patience.unreachable
+    began_at, limit = connection.clock.monotonic(), connection.timeouts.unreachable
     while (members := roster.known.members).sites[number].identity is None:
         if members.is_over:
             raise UserError(TOO_LATE)
         if connection.clock.monotonic() - began_at > limit:
             raise UserError(f"nobody has admitted this site in {limit / 60:.0f} minutes: start it again while the owner runs "
                             "`disttrain federated` or `disttrain coordinate`")  # fmt: skip
-        connection.repeat(lambda: roster.refresh(connection.patience.poll))
+        connection.repeat(lambda: roster.refresh(connection.timeouts.poll))
 
 
 def _kept_key(path: Path) -> Secret:

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hpke import AEAD, KDF, KEM, Suite
 
 from disttrain.hub.store.base import Refused
-from disttrain.hub.store.members import OWNER, Identity, Member, Members
+from disttrain.hub.store.members import OWNER, MemberList, SiteIdentity, SiteMember
 from disttrain.hub.store.secret import Secret, run_of
 from disttrain.hub.store.signing import Signer, context
 
@@ -25,7 +25,7 @@ _NONCE_BYTES = 12
 class Keyring:
     """The keys that the author ``number`` has under one list of ``members``."""
 
-    members: Members
+    members: MemberList
     number: int
     pair_keys: dict[int, bytes] = field(repr=False)
     run_keys: list[bytes] = field(repr=False)
@@ -34,7 +34,7 @@ class Keyring:
         return self.run_keys[epoch] if reader is None else self.pair_keys.get(reader)
 
 
-def owners_keyring(secret: Secret, members: Members) -> Keyring:
+def owners_keyring(secret: Secret, members: MemberList) -> Keyring:
     """Derives a pair key from its site's own keys, and a run key from the invitations of those who were revoked before.
 
     A hub can show an old list, after which the owner gives out a number again. It cannot make two sites have the same keys.
@@ -49,7 +49,7 @@ def owners_keyring(secret: Secret, members: Members) -> Keyring:
     return Keyring(members, OWNER, pair_keys, run_keys)
 
 
-def sites_keyring(secret: Secret, run: str, members: Members) -> Keyring:
+def sites_keyring(secret: Secret, run: str, members: MemberList) -> Keyring:
     identity = identity_of(secret, run)
     for number, site in members.current.items():
         if site.identity == identity:
@@ -59,11 +59,11 @@ def sites_keyring(secret: Secret, run: str, members: Members) -> Keyring:
     raise Refused("this site is not on the run's list of members: ask the owner for a new invitation")
 
 
-def with_keys(secret: Secret, members: Members) -> Members:
+def with_keys(secret: Secret, members: MemberList) -> MemberList:
     """Seals each admitted site's keys into the list. Raises ``ValueError`` if a site's public key is unusable."""
     keyring = owners_keyring(secret, members)
 
-    def sealed(number: int, site: Member) -> str:
+    def sealed(number: int, site: SiteMember) -> str:
         if site.identity is None or number in members.revoked:
             return ""
         public_key = X25519PublicKey.from_public_bytes(bytes.fromhex(site.identity.sealing_key))
@@ -74,9 +74,9 @@ def with_keys(secret: Secret, members: Members) -> Members:
     return members.model_copy(update={"sites": sites})
 
 
-def identity_of(secret: Secret, run: str) -> Identity:
+def identity_of(secret: Secret, run: str) -> SiteIdentity:
     sealing_key = _sealing_key(secret).public_key().public_bytes_raw().hex()
-    return Identity(signing_key=Signer(secret, run).public_key, sealing_key=sealing_key, token_hash=run_of(secret.token))
+    return SiteIdentity(signing_key=Signer(secret, run).public_key, sealing_key=sealing_key, token_hash=run_of(secret.token))
 
 
 def _sealing_key(secret: Secret) -> X25519PrivateKey:

@@ -9,10 +9,10 @@ from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.hub.private.keys import with_keys
 from disttrain.hub.private.owners_copy import OwnersCopy, joined
-from disttrain.hub.private.roster import Version
+from disttrain.hub.private.roster import RosterVersion
 from disttrain.hub.private.store import PrivateStore
 from disttrain.hub.protocol import rules
-from disttrain.hub.protocol.connection import Cancelled, Connection, Patience, as_user_errors
+from disttrain.hub.protocol.connection import Cancelled, Connection, Timeouts, as_user_errors
 from disttrain.hub.protocol.messages import RunTerms
 from disttrain.hub.protocol.run_state import RunState, name_of_spec
 from disttrain.hub.site_names import check_name, normal_name, spelled_as_in
@@ -20,12 +20,12 @@ from disttrain.hub.store.base import Store
 from disttrain.hub.store.hub_client import HubStore
 from disttrain.hub.store.hub_requests import OF_THE_REVOKED
 from disttrain.hub.store.join_lines import HubAddress, OwnerLine, SiteLine
-from disttrain.hub.store.members import Identity, Member, Members
+from disttrain.hub.store.members import MemberList, SiteIdentity, SiteMember
 from disttrain.hub.store.secret import Secret, run_of
 from disttrain.hub.store.signing import Signer, body_of, is_signed_by
 
-BRIEF = Patience(unreachable=Patience.silence)
-Change = Callable[[Members], Members]
+BRIEF = Timeouts(unreachable=Timeouts.silence)
+Change = Callable[[MemberList], MemberList]
 
 
 def open_as_owner(line: OwnerLine) -> PrivateStore:
@@ -47,9 +47,9 @@ def invite(line: OwnerLine, name: str) -> SiteLine:
     check_name(name)
     name = normal_name(name)
     secret = Secret.new()
-    invited = Member(name=name, invitation_key=Signer(secret, line.run).public_key, invitation_hash=run_of(secret.token))
+    invited = SiteMember(name=name, invitation_key=Signer(secret, line.run).public_key, invitation_hash=run_of(secret.token))
 
-    def add(members: Members) -> Members:
+    def add(members: MemberList) -> MemberList:
         if any(site.invitation_key == invited.invitation_key for site in members.sites.values()):
             return members
         if members.is_over:
@@ -66,7 +66,7 @@ def invite(line: OwnerLine, name: str) -> SiteLine:
 def revoke(line: OwnerLine, name: str) -> None:
     """Voids a site's token and invitation, gives the others a new key, and deletes its uploads. It can be repeated."""
 
-    def remove(members: Members) -> Members:
+    def remove(members: MemberList) -> MemberList:
         spelled = spelled_as_in([site.name for site in reversed(members.sites.values())], name)
         if all(site.name != spelled for site in members.sites.values()):
             known = ", ".join(site.name for site in members.current.values()) or "none"
@@ -108,7 +108,7 @@ class ListKeeper:
             self._least = kept.least if kept else RunTerms.decode(self._store.get("terms") or b"{}").least
         return self._least
 
-    def change(self, change: Change = lambda members: members) -> Version:
+    def change(self, change: Change = lambda members: members) -> RosterVersion:
         """Publishes lists until the hub's has all that is kept, and ``change`` has nothing left to do. Returns the last one.
 
         So it may race with the owner's other processes.
@@ -128,7 +128,7 @@ class ListKeeper:
 def admitting(store: Store) -> Iterator[None]:
     """Admits the sites that redeem their invitations meanwhile, and keeps the owner's ``store`` aware of revocations."""
     assert isinstance(store, PrivateStore)
-    connection = Connection(store.hub, Patience(unreachable=math.inf))
+    connection = Connection(store.hub, Timeouts(unreachable=math.inf))
     connection.speaks = False
     keeper = ListKeeper(store)
     with as_user_errors():
@@ -161,14 +161,14 @@ def _admit(store: PrivateStore, keeper: ListKeeper, connection: Connection, numb
         logger.info(f"site {name} has redeemed its invitation")
 
 
-def with_claim(run: str, number: int, claim: bytes, members: Members) -> Members:
+def with_claim(run: str, number: int, claim: bytes, members: MemberList) -> MemberList:
     """Returns the list in which a site has the identity that it claims. Raises ``ValueError`` if the claim is not valid."""
     site = members.current.get(number)
     if site is None or site.identity is not None:
         return members
     if not is_signed_by(site.invitation_key, run, f"claim/{number}", claim):
         raise ValueError("the claim lacks its invitation's signature")
-    identity = Identity.model_validate_json(body_of(claim))
+    identity = SiteIdentity.model_validate_json(body_of(claim))
     taken = {run, *(each.invitation_hash for each in members.sites.values())}
     taken |= {value for each in members.sites.values() for _, value in each.identity or ()}
     if any(value in taken for _, value in identity):

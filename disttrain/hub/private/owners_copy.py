@@ -16,11 +16,11 @@ from disttrain.core.log import logger
 from disttrain.core.versions import OWNERS_COPY, NewerRelease
 from disttrain.hub.site_names import FOLDER
 from disttrain.hub.store.base import Refused
-from disttrain.hub.store.members import Member, Members
+from disttrain.hub.store.members import MemberList, SiteMember
 
 
 class Kept(NamedTuple):
-    members: Members
+    members: MemberList
     least: int
 
 
@@ -32,7 +32,7 @@ class OwnersCopy:
     def read(self) -> Kept | None:
         try:
             stored = OWNERS_COPY.upgraded(dict(json.loads(self.path.read_bytes())), self.path)
-            return Kept(Members.decode(json.dumps(stored["members"]).encode()), max(1, int(stored["least"])))
+            return Kept(MemberList.decode(json.dumps(stored["members"]).encode()), max(1, int(stored["least"])))
         except (FileNotFoundError, NotADirectoryError):
             return None
         except NewerRelease:
@@ -42,7 +42,7 @@ class OwnersCopy:
         except (ValueError, TypeError, KeyError, OverflowError, RecursionError, Refused):
             raise UserError(f"{self.path} is damaged: restore it, or delete it if the hub has the run's newest members") from None
 
-    def keep(self, members: Members, least: int) -> None:
+    def keep(self, members: MemberList, least: int) -> None:
         """Adds a list to the copy. If that cannot be written, it warns once."""
         import fcntl  # Windows has none
 
@@ -65,7 +65,7 @@ class OwnersCopy:
                                "them, all sites need new invitations")  # fmt: skip
 
 
-def joined(shown: Members, kept: Members) -> Members:
+def joined(shown: MemberList, kept: MemberList) -> MemberList:
     """Returns the list that a hub shows, with every invitation, admission and revocation that only ``kept`` has.
 
     The hub's numbers and epochs stay, so its objects stay readable. An invitation is revoked if its name has been invited anew
@@ -89,6 +89,6 @@ def joined(shown: Members, kept: Members) -> Members:
     return members.model_copy(update={"revoked": (*shown.revoked, *more)})
 
 
-def _under(site: Member, keeps_its_number: bool) -> Member:
+def _under(site: SiteMember, keeps_its_number: bool) -> SiteMember:
     """Another site may have had the keys that follow from a number."""
     return site if keeps_its_number else site.model_copy(update={"has_keys_by_number": False})

@@ -5,13 +5,13 @@ from bisect import bisect_left
 from typing import NamedTuple
 
 from disttrain.hub.store.base import Damaged, Store
-from disttrain.hub.store.members import Members
+from disttrain.hub.store.members import MemberList
 from disttrain.hub.store.signing import body_of, is_signed_by
 
 
-class Version(NamedTuple):
+class RosterVersion(NamedTuple):
     number: int
-    members: Members
+    members: MemberList
 
 
 class Roster:
@@ -22,9 +22,9 @@ class Roster:
         self._run = run
         self._owners_key = owners_key
         self._lock = threading.Lock()
-        self.known = Version(-1, Members())
+        self.known = RosterVersion(-1, MemberList())
 
-    def refresh(self, wait: float = 0.0) -> Version:
+    def refresh(self, wait: float = 0.0) -> RosterVersion:
         """Finds the newest list in few requests. Waits so long for one that is newer than the known one."""
         taken, stride = self.known.number, 1
         while not self._is_missing(taken + stride, wait if stride == 1 else 0.0):
@@ -41,5 +41,5 @@ class Roster:
             raise Damaged(f"{name} is not the list of members that the run's owner has signed")
         with self._lock:
             if number > self.known.number:
-                self.known = Version(number, Members.decode(body_of(data)))
+                self.known = RosterVersion(number, MemberList.decode(body_of(data)))
         return False

@@ -10,9 +10,9 @@ from typing import NamedTuple
 from disttrain.hub.private import keys
 from disttrain.hub.private.keys import Keyring
 from disttrain.hub.private.roster import Roster
-from disttrain.hub.private.vetting import VOID, Author, Ledger, is_head_of, vetted_spec
+from disttrain.hub.private.vetting import VOID, Author, WorkerAuthors, is_head_of, vetted_spec
 from disttrain.hub.protocol.messages import RunSpec, RunTerms, Summary
-from disttrain.hub.store.access import HEADER_BYTES, OF_A_WORKER, OF_ANY_MEMBER, Header, access_to, is_from_a_site
+from disttrain.hub.store.access import HEADER_BYTES, OF_A_WORKER, OF_ANY_MEMBER, ObjectHeader, access_to, is_from_a_site
 from disttrain.hub.store.base import Damaged, Gone, KeyChanged, Refused, Store, Unreachable, check_name
 from disttrain.hub.store.hub_requests import Room
 from disttrain.hub.store.join_lines import OwnerLine, SiteLine
@@ -48,7 +48,7 @@ class PrivateStore(Store):
         self._signer = Signer(secret, self._run)
         self.roster = Roster(hub, self._run, self._owners_key)
         self._keyring: Keyring | None = None
-        self._ledgers: dict[str, Ledger] = {}  # by the folder of their attempt
+        self._ledgers: dict[str, WorkerAuthors] = {}  # by the folder of their attempt
         self._lock = threading.Lock()
 
     # --- who is who --------------------------------------------------------------------------------------------------
@@ -78,7 +78,7 @@ class PrivateStore(Store):
     def _author(self, number: int) -> Author:
         return Author(number, "" if number == OWNER else self.keyring().members.sites[number].name)
 
-    def _ledger(self, folder: str, num_notices: int = 0, num_workers: int = 0) -> Ledger:
+    def _ledger(self, folder: str, num_notices: int = 0, num_workers: int = 0) -> WorkerAuthors:
         """Returns an attempt's ledger, after reading on until it has so many notices and workers."""
         if folder not in self._ledgers and self.get(f"{folder}run") is None:
             raise Unreachable("the run has not begun")
@@ -93,7 +93,7 @@ class PrivateStore(Store):
                 raise Damaged(f"{name} is missing at {self.line.place}")
         return ledger
 
-    def _note(self, ledger: Ledger, number: int, author: Author, data: bytes) -> None:
+    def _note(self, ledger: WorkerAuthors, number: int, author: Author, data: bytes) -> None:
         with self._lock:
             if ledger.count == number:
                 ledger.add(author, data)
@@ -137,7 +137,7 @@ class PrivateStore(Store):
     def wrap(self, name: str, data: bytes) -> bytes:
         """Returns the object as the hub keeps it under ``name``."""
         keyring = self.keyring()
-        header = Header(keyring.number, keyring.members.epoch)
+        header = ObjectHeader(keyring.number, keyring.members.epoch)
         sealed = keys.seal(self._key(name, header.epoch), data, context("object", self._run, name, header.encode()))
         return self._signer.signed(name, header.encode() + sealed)
 
@@ -166,14 +166,14 @@ class PrivateStore(Store):
         return opened.data
 
     def _open(self, name: str, stored: bytes) -> _Opened:
-        header = Header.of(stored)
+        header = ObjectHeader.of(stored)
         if header is None or not (self._is_valid(name, header, stored) or self._is_valid(name, header, stored, refresh=True)):
             raise Damaged(f"{name} at {self.line.place} is not what its rightful author wrote: it was changed, cut or replaced")
         sealed = memoryview(stored)[HEADER_BYTES:-SIGNATURE_BYTES]
         data = keys.unseal(self._key(name, header.epoch), sealed, context("object", self._run, name, header.encode()))
         return _Opened(self._author(header.author), data)
 
-    def _is_valid(self, name: str, header: Header, stored: bytes, refresh: bool = False) -> bool:
+    def _is_valid(self, name: str, header: ObjectHeader, stored: bytes, refresh: bool = False) -> bool:
         if refresh:
             self.roster.refresh()
         members = self.keyring().members
@@ -194,7 +194,7 @@ class PrivateStore(Store):
             if (terms := self.get("terms")) is None:
                 raise Damaged("the run's terms are missing")
             data = vetted_spec(data, author.name, RunTerms.decode(terms).least).encode()
-        self._ledgers.setdefault(name["folder"], Ledger([author] * RunSpec.decode(data).founders))
+        self._ledgers.setdefault(name["folder"], WorkerAuthors([author] * RunSpec.decode(data).founders))
         return data
 
     def _summed_up(self, folder: str, data: bytes) -> bytes:

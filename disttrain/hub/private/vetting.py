@@ -31,7 +31,7 @@ def is_head_of(worker: int, data: bytes) -> bool:
         return False
 
 
-class Ledger:
+class WorkerAuthors:
     """The author behind each of an attempt's ``workers``, after so many notices (``count``)."""
 
     def __init__(self, founders: list[Author]) -> None:

@@ -13,7 +13,7 @@ FEWEST_TO_HIDE = 3
 """From a mean of fewer updates, a member can work out another site's."""
 
 
-class Teller:
+class RoundAnnouncer:
     """Every worker tells what concerns itself. Of those that share a terminal, one tells of the others. So does a coordinator."""
 
     def __init__(self, run_state: RunState, worker: int | None) -> None:
@@ -31,7 +31,7 @@ class Teller:
         if is_in != self.was_in:
             why = "has paused" if self._worker in record.paused else "was left out of a round"
             what = "takes part" if is_in else f"{why}, and catches up"
-            logger.info(f"step {record.step}: {self._run_state.seats[self._worker].own_label} {what}")
+            logger.info(f"step {record.step}: {self._run_state.site_slots[self._worker].own_label} {what}")
         self.was_in = is_in
         if is_in and self._worker == self._speaker(record):
             self._tell_of_the_coordinator(previous, record)
@@ -86,25 +86,25 @@ class Teller:
             logger.info(f"step {record.step}: somebody on the host {host!r} has asked all sites to stop, by `disttrain stop`")
 
     def _speaker(self, record: Record) -> int | None:
-        seats = self._run_state.seats
-        place = None if self._worker is None else seats[self._worker].place
-        return next((worker for worker in record.members if worker < len(seats) and seats[worker].place == place), None)
+        site_slots = self._run_state.site_slots
+        place = None if self._worker is None else site_slots[self._worker].place
+        return next((worker for worker in record.members if worker < len(site_slots) and site_slots[worker].place == place), None)
 
     def _tell_changes(self, previous: Record, record: Record) -> None:
-        seats = self._run_state.seats
+        site_slots = self._run_state.site_slots
         count = "1 takes part" if len(record.members) == 1 else f"{len(record.members)} take part"
         for worker in (*previous.members, *previous.paused):
             if worker in record.lost:
-                logger.info(f"step {record.step}: {seats[worker].label} is lost: {printable(record.lost[worker])}; {count}")
+                logger.info(f"step {record.step}: {site_slots[worker].label} is lost: {printable(record.lost[worker])}; {count}")
             elif worker in record.paused.keys() - previous.paused.keys():
-                logger.info(f"step {record.step}: {seats[worker].label} pauses, to evaluate or save perhaps; {count}")
+                logger.info(f"step {record.step}: {site_slots[worker].label} pauses, to evaluate or save perhaps; {count}")
         for worker in record.members:
             if worker not in previous.members and worker != self._worker:
                 absent = (*record.lost, *self._run_state.lost_by(previous), *previous.paused)
-                what = "is back" if any(seats[other].number == seats[worker].number for other in absent) else "joins"
+                what = "is back" if any(site_slots[other].number == site_slots[worker].number for other in absent) else "joins"
                 if worker in previous.paused and previous.is_near_the_end:
                     what = "is awaited for the last exchanges"
-                logger.info(f"step {record.step}: {seats[worker].label} {what}; {count}")
+                logger.info(f"step {record.step}: {site_slots[worker].label} {what}; {count}")
 
     def _tell_faults(self, record: Record) -> None:
         label = self._run_state.label

@@ -11,12 +11,12 @@ from functools import partial
 
 from disttrain.core.log import logger
 from disttrain.hub.protocol import rules
-from disttrain.hub.protocol.connection import LOOKS
+from disttrain.hub.protocol.connection import POLLS_PER_SILENCE
 from disttrain.hub.protocol.guards import Payload
 from disttrain.hub.protocol.messages import INLINE_BYTES, Contribution, Record
 from disttrain.hub.protocol.pieces import Transfer
-from disttrain.hub.protocol.polling import Looks
-from disttrain.hub.protocol.round_keys import Terms, Venue
+from disttrain.hub.protocol.polling import PollSchedule
+from disttrain.hub.protocol.round_keys import RoundKeys, Terms
 from disttrain.hub.protocol.run_state import RunState
 from disttrain.hub.store.base import Damaged
 from disttrain.hub.waits import Cause
@@ -30,7 +30,7 @@ Signs = tuple[int, int, int, int]
 """What changes while a member lives, or while this process cannot tell."""
 
 
-class Parcel:
+class Upload:
     """One worker's contribution and payload, while they arrive."""
 
     def __init__(self) -> None:
@@ -40,7 +40,7 @@ class Parcel:
         self.transfer: Transfer | None = None
         self.will_not_come = False
         self.quiet_looks = 0
-        self.looks: dict[int, Looks] = {}  # by piece
+        self.looks: dict[int, PollSchedule] = {}  # by piece
 
     @property
     def has_all_pieces(self) -> bool:
@@ -53,7 +53,7 @@ class Parcel:
         return self.transfer is not None and self.transfer.failed
 
 
-class Arrivals:
+class RoundArrivals:
     """An open round. All calls to the store are made by other threads, so giving up the connection ends it at once.
 
     Attributes:
@@ -64,16 +64,16 @@ class Arrivals:
     held_up_by: Cause | None = None
     """Why the round has been open for long, unless for the network."""
 
-    def __init__(self, run_state: RunState, venue: Venue, size: int | None, on_progress: Callable[[], None]) -> None:
+    def __init__(self, run_state: RunState, round_keys: RoundKeys, size: int | None, on_progress: Callable[[], None]) -> None:
         """Without the payloads' ``size``, only their heads are fetched."""
-        self._run_state, self._connection, self.venue = run_state, run_state.connection, venue
+        self._run_state, self._connection, self.round_keys = run_state, run_state.connection, round_keys
         self._size, self._on_progress = size, on_progress
-        self._parcels: dict[int, Parcel] = {}
+        self._uploads: dict[int, Upload] = {}
         self._listened_to: set[int] = set()
         self._record: Record | None = None
         self._is_over = self._is_overdue = False
         self.late: list[int] = []
-        self._habits = venue.routes.habits_for_next(size or 0)
+        self._habits = round_keys.routes.habits_for_next(size or 0)
         self._opened_at = self._moved_at = self._connection.clock.monotonic()  # the second: when a piece has last moved
 
     @property
@@ -112,40 +112,40 @@ class Arrivals:
 
     # --- who is waited for -------------------------------------------------------------------------------------------
 
-    def _signs(self, member: int | str, round: int = 0, beats: int = 0) -> Signs:
-        parcel = self._parcels.get(member) if isinstance(member, int) else None
-        moved = parcel.transfer.moved if parcel and parcel.transfer else 0
-        return round if beats else 0, beats, moved, self._connection.lasting_failures
+    def _signs(self, member: int | str, round: int = 0, heartbeats: int = 0) -> Signs:
+        upload = self._uploads.get(member) if isinstance(member, int) else None
+        moved = upload.transfer.moved if upload and upload.transfer else 0
+        return round if heartbeats else 0, heartbeats, moved, self._connection.lasting_failures
 
     def _look_for_signs(self, member: int | str, seen: Signs) -> Signs:
         round = self._run_state.newest.number + 1
-        return self._signs(member, round, self._run_state.count_beats(round, member, seen[1] if seen[0] == round else 0))
+        return self._signs(member, round, self._run_state.count_heartbeats(round, member, seen[1] if seen[0] == round else 0))
 
     def _listen_to(self, seen: dict[int, Signs]) -> None:
         for worker in seen.keys() - self._listened_to:
             self._listened_to.add(worker)
             if not self._is_whole(worker):
-                self._connection.spawn(self._listen_for_beats, worker, seen[worker])
+                self._connection.spawn(self._listen_for_heartbeats, worker, seen[worker])
 
-    def _listen_for_beats(self, worker: int, seen: Signs) -> None:
+    def _listen_for_heartbeats(self, worker: int, seen: Signs) -> None:
         """Counts the looks in a row that find nothing new. A clock would also count the time in which this worker slept."""
-        connection, parcel = self._connection, self._parcels[worker]
+        connection, upload = self._connection, self._uploads[worker]
         pause, is_to_tell = 0.0, not self._terms.waits_for_silent
         while not connection.wait_for(lambda: self._is_closed() or self._is_whole(worker), pause):
             was_heard, now = self._is_heard, self._look_for_signs(worker, seen)
-            parcel.quiet_looks = parcel.quiet_looks + 1 if now == seen else 0
-            seen, pause = now, connection.patience.beat
-            if is_to_tell and parcel.quiet_looks == LOOKS_BEFORE_TELLING and worker in self._missing():
+            upload.quiet_looks = upload.quiet_looks + 1 if now == seen else 0
+            seen, pause = now, connection.timeouts.heartbeat
+            if is_to_tell and upload.quiet_looks == LOOKS_BEFORE_TELLING and worker in self._missing():
                 is_to_tell = False
                 self._tell_of_silence(self._run_state.label(worker))
-            if was_heard and parcel.head is None and worker in self._missing():  # and the store has just answered
+            if was_heard and upload.head is None and worker in self._missing():  # and the store has just answered
                 self.held_up_by = Cause.OTHER_SITE
-            if parcel.head is None and self._terms.has_moved_on(worker):
-                parcel.will_not_come = True
+            if upload.head is None and self._terms.has_moved_on(worker):
+                upload.will_not_come = True
             connection.wake()
 
     def _tell_of_silence(self, label: str) -> None:
-        what = "training goes on without" if self._connection.trains_on and self.venue.number else "waiting for"
+        what = "training goes on without" if self._connection.trains_on and self.round_keys.number else "waiting for"
         if self._pattern is not None:
             logger.info(f"step {self._pattern.step}: {what} {label}, of which nothing is heard")
 
@@ -154,25 +154,27 @@ class Arrivals:
         return pattern is not None and (part.tick, part.size) == (pattern.tick, pattern.size)
 
     def _is_whole(self, worker: int) -> bool:
-        parcel = self._parcels[worker]
-        return parcel.head is not None and parcel.has_all_pieces and self._fits(parcel.head)
+        upload = self._uploads[worker]
+        return upload.head is not None and upload.has_all_pieces and self._fits(upload.head)
 
     def _whole(self) -> dict[int, Contribution]:
         """Returns the others' contributions whose payloads have arrived."""
-        heads = {worker: parcel.head for worker, parcel in list(self._parcels.items()) if self._is_whole(worker)}
+        heads = {worker: upload.head for worker, upload in list(self._uploads.items()) if self._is_whole(worker)}
         return {worker: head for worker, head in heads.items() if head is not None}
 
     def _missing(self) -> list[int]:
         """Returns the members that may still come."""
-        awaited = rules.awaited(self._terms.previous, self._run_state.notices, also_paused=not self.venue.number)
-        return [worker for worker in awaited if worker in self._parcels and not self._is_whole(worker) and self._may_come(worker)]
+        awaited = rules.awaited(self._terms.previous, self._run_state.notices, also_paused=not self.round_keys.number)
+        return [worker for worker in awaited if worker in self._uploads and not self._is_whole(worker) and self._may_come(worker)]
 
     def _is_of_no_use(self, worker: int) -> bool:
-        parcel = self._parcels[worker]
-        return parcel.failed or parcel.will_not_come or (parcel.head is not None and not self._fits(parcel.head))
+        upload = self._uploads[worker]
+        return upload.failed or upload.will_not_come or (upload.head is not None and not self._fits(upload.head))
 
     def _may_come(self, worker: int) -> bool:
-        return not self._is_of_no_use(worker) and (self._terms.waits_for_silent or self._parcels[worker].quiet_looks < LOOKS)
+        return not self._is_of_no_use(worker) and (
+            self._terms.waits_for_silent or self._uploads[worker].quiet_looks < POLLS_PER_SILENCE
+        )
 
     def _headcount(self) -> int:
         """Also counts a newcomer whose payload is of no use. Only a record can tell it so."""
@@ -181,20 +183,20 @@ class Arrivals:
         taken = {order for head in heads for order in head.snapshots}
         loading = rules.needing_a_round(self._run_state.spec, previous, notices, taken)
         ready = rules.having_posted("ready", previous, notices)
-        misfits = [worker for worker in ready if worker in self._parcels and self._is_of_no_use(worker)]
+        misfits = [worker for worker in ready if worker in self._uploads and self._is_of_no_use(worker)]
         return rules.headcount(previous, notices, [*self._own_workers, *whole, *loading, *misfits])
 
     def _needed_newcomers(self) -> list[int]:
         """Returns the workers that have caught up and are not expected yet, if the round lacks workers."""
         ready = rules.having_posted("ready", self._terms.previous, self._run_state.notices)
-        unexpected = [worker for worker in ready if worker not in self._parcels and worker not in self._own_workers]
+        unexpected = [worker for worker in ready if worker not in self._uploads and worker not in self._own_workers]
         is_short = unexpected and (len(self._run_state.present) < self._terms.least or self._lacks_workers())
         return unexpected if is_short else []
 
-    def _wait_a_beat_for(self, condition: Callable[[], bool]) -> bool:
+    def _wait_a_heartbeat_for(self, condition: Callable[[], bool]) -> bool:
         """Returns whether ``condition`` has come true. Meanwhile it begins to fetch from newcomers that the round needs."""
         connection = self._connection
-        deadline = connection.clock.monotonic() + connection.patience.beat
+        deadline = connection.clock.monotonic() + connection.timeouts.heartbeat
         while connection.wait_for(lambda: condition() or self._needed_newcomers(), deadline - connection.clock.monotonic()):
             if condition():
                 return True
@@ -204,7 +206,7 @@ class Arrivals:
     @property
     def silent(self) -> list[int]:
         """The members that this process has waited for in vain."""
-        quiet = (worker for worker, parcel in list(self._parcels.items()) if parcel.quiet_looks >= LOOKS)
+        quiet = (worker for worker, upload in list(self._uploads.items()) if upload.quiet_looks >= POLLS_PER_SILENCE)
         return [worker for worker in quiet if not self._is_whole(worker)]
 
     def _lacks_workers(self) -> bool:
@@ -221,7 +223,7 @@ class Arrivals:
         with self._connection.changed:
             missing, whole = self._missing(), self._whole()
         self.late = [worker for worker in missing if self._is_overdue and worker not in whole]
-        return list(whole.values()), {worker: self._parcels[worker].payload or head.inline for worker, head in whole.items()}
+        return list(whole.values()), {worker: self._uploads[worker].payload or head.inline for worker, head in whole.items()}
 
     def _set_deadline(self) -> None:
         if len(self._terms.previous.members) >= rules.MANY and self._pattern and self._pattern.progress.may_be_late:
@@ -231,7 +233,7 @@ class Arrivals:
         connection, quorum = self._connection, rules.quorum(len(self._terms.previous.members))
         began_at = connection.clock.monotonic()
         connection.wait_for(lambda: self._is_closed() or len(self._own_workers) + len(self._whole()) >= quorum)
-        grace = max(GRACE * (connection.clock.monotonic() - began_at), LEAST_GRACE * connection.patience.beat)
+        grace = max(GRACE * (connection.clock.monotonic() - began_at), LEAST_GRACE * connection.timeouts.heartbeat)
         self._is_overdue = not connection.wait_for(self._is_closed, grace)
 
     # --- payloads ----------------------------------------------------------------------------------------------------
@@ -240,54 +242,56 @@ class Arrivals:
         """Begins to fetch what these workers send, unless it has begun already."""
         others = [worker for worker in workers if worker not in self._own_workers]
         with self._connection.changed:
-            for worker in (each for each in others if each not in self._parcels):
-                self._parcels[worker] = Parcel()
+            for worker in (each for each in others if each not in self._uploads):
+                self._uploads[worker] = Upload()
                 if self._size is not None and self._size > INLINE_BYTES:
                     self._fetch_payload(worker, self._size, len(others))
                 elif not self._is_closed():
                     self._connection.spawn(self._fetch_head, worker)
 
     def _fetch_head(self, worker: int) -> None:
-        parcel, name = self._parcels[worker], self.venue.piece(worker, 0)
+        upload, name = self._uploads[worker], self.round_keys.piece(worker, 0)
         try:
             data = self._connection.await_object(name, self._is_closed, may_be_damaged=True, looks=self._looks(worker, 0))
             self._note_move()
-            head, parcel.first_piece = Contribution.from_head(data)
+            head, upload.first_piece = Contribution.from_head(data)
             self._take_head(worker, head)
         except Damaged as error:
             logger.warning(f"{error}; the round goes on without {self._run_state.label(worker)}")
-            parcel.will_not_come = True
+            upload.will_not_come = True
 
     def _take_head(self, worker: int, head: Contribution) -> None:
-        self._parcels[worker].head = head
+        self._uploads[worker].head = head
 
     def _fetch_payload(self, worker: int, size: int, senders: int) -> None:
-        parcel = self._parcels[worker]
-        parcel.payload = bytearray(size)
-        streams, fetch = self.venue.routes.down(worker, senders), partial(self._fetch_piece, worker, parcel)
-        parcel.transfer = Transfer(streams, size, fetch, self.venue.number)
+        upload = self._uploads[worker]
+        upload.payload = bytearray(size)
+        streams, fetch = self.round_keys.routes.down(worker, senders), partial(self._fetch_piece, worker, upload)
+        upload.transfer = Transfer(streams, size, fetch, self.round_keys.number)
 
-    def _looks(self, worker: int, piece: int) -> Looks:
-        looks = self._parcels[worker].looks
+    def _looks(self, worker: int, piece: int) -> PollSchedule:
+        looks = self._uploads[worker].looks
         if piece not in looks:
-            looks[piece] = Looks(self._opened_at, self._connection.patience.beat, None if piece else self._habits[worker])
+            looks[piece] = PollSchedule(
+                self._opened_at, self._connection.timeouts.heartbeat, None if piece else self._habits[worker]
+            )
         return looks[piece]
 
-    def _fetch_piece(self, worker: int, parcel: Parcel, number: int, place: slice) -> bool | None:
+    def _fetch_piece(self, worker: int, upload: Upload, number: int, place: slice) -> bool | None:
         def is_needless() -> bool:
             return self._is_over or (self._record is not None and worker not in self._record.senders)
 
         def await_head() -> bool:
-            return connection.wait_for(lambda: parcel.head or parcel.failed or self._is_closed(), connection.patience.poll)
+            return connection.wait_for(lambda: upload.head or upload.failed or self._is_closed(), connection.timeouts.poll)
 
-        connection, name = self._connection, self.venue.piece(worker, number)
+        connection, name = self._connection, self.round_keys.piece(worker, number)
         if number and connection.store.bills_requests and not await_head():  # one look stands for all, until the upload shows
             return None
         is_last_look = self._record is not None  # a piece that a record names is there, or has been deleted
-        is_head = number == 0 and parcel.head is None
+        is_head = number == 0 and upload.head is None
         try:
             if number == 0 and not is_head:
-                data: bytes | None = parcel.first_piece
+                data: bytes | None = upload.first_piece
             elif is_last_look:
                 data = connection.get(name, 0.0, is_needless, may_be_damaged=True)
             else:
@@ -298,11 +302,11 @@ class Arrivals:
         if data is None and not is_last_look:
             return None
         if data is not None and is_head:
-            parcel.head, data = Contribution.from_head(data)
+            upload.head, data = Contribution.from_head(data)
             connection.wake()
         if data is None or len(data) != place.stop - place.start:
             await_head()  # which may show that the two workers do not fit together
             return False
-        parcel.payload[place] = data
+        upload.payload[place] = data
         self._note_move()
         return True

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from disttrain.hub.protocol.connection import Patience
+from disttrain.hub.protocol.connection import Timeouts
 from disttrain.hub.protocol.pieces import LARGEST_PIECE_BYTES
 
 DAY = 86_400
@@ -28,12 +28,12 @@ class DailyUse(NamedTuple):
         With a coordinator, they download ``means`` of these sizes. Sites that wait long for each other look more often
         than this assumes.
         """
-        patience, exchanges = Patience(), len(sizes)
+        timeouts, exchanges = Timeouts(), len(sizes)
         pieces, of_means = (sum(max(1, -(-size // LARGEST_PIECE_BYTES)) for size in each) for each in (sizes, means))
-        beats = exchanges * (seconds / exchanges // patience.beat)
-        writes = sites * (pieces + beats) + of_means + exchanges  # one record closes each exchange
+        heartbeats = exchanges * (seconds / exchanges // timeouts.heartbeat)
+        writes = sites * (pieces + heartbeats) + of_means + exchanges  # one record closes each exchange
         finds = sites * (pieces + of_means + exchanges) if means else (sites - 1) * (sites * pieces + exchanges)
-        looks_for_news = sites * (seconds / patience.poll + beats * patience.beat / patience.silence)
+        looks_for_news = sites * (seconds / timeouts.poll + heartbeats * timeouts.heartbeat / timeouts.silence)
         downloaded = sites * (sum(sizes) + sum(means) if means else (sites - 1) * sum(sizes))
         return cls(sites, *(DAY / seconds * each for each in (writes, (1 + MISSES) * finds + looks_for_news, downloaded)))
 

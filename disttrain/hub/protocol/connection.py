@@ -11,7 +11,7 @@ from typing import Any, Self, TypeVar
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.hub.protocol.clock import Clock
-from disttrain.hub.protocol.polling import Looks
+from disttrain.hub.protocol.polling import PollSchedule
 from disttrain.hub.store.base import SERIES, Damaged, Gone, NobodyListens, Refused, Store, StoreError, Unreachable
 
 T = TypeVar("T")
@@ -19,12 +19,12 @@ Condition = Callable[[], Any]
 READS_OF_DAMAGED = 3
 QUIET_ATTEMPTS = 4
 """A call that fails while others succeed, as on a full disk, is reported after so many attempts."""
-LOOKS = 4
+POLLS_PER_SILENCE = 4
 """A member counts as silent after so many looks in a row that found nothing new."""
 
 
 @dataclass(frozen=True)
-class Patience:
+class Timeouts:
     """How long a worker waits, in seconds. None of these decides whether workers agree."""
 
     silence: float = 10.0
@@ -42,9 +42,9 @@ class Patience:
         return cls(min(cls.silence, seconds / 3), seconds, 6 * seconds)
 
     @property
-    def beat(self) -> float:
+    def heartbeat(self) -> float:
         """The time between two beats, between two looks for them, and at most between two attempts of a call."""
-        return self.silence / LOOKS
+        return self.silence / POLLS_PER_SILENCE
 
     @property
     def poll(self) -> float:
@@ -85,9 +85,9 @@ class Connection:
         folder: stands before every name.
     """
 
-    def __init__(self, store: Store, patience: Patience | None = None, clock: Clock | None = None) -> None:
+    def __init__(self, store: Store, timeouts: Timeouts | None = None, clock: Clock | None = None) -> None:
         self.store = store
-        self.patience = patience or Patience()
+        self.timeouts = timeouts or Timeouts()
         self.clock = clock or Clock()
         self.changed = self.clock.condition()
         self.given_up = ""
@@ -123,11 +123,11 @@ class Connection:
         return self.repeat(lambda: self.store.get(self.folder + name, wait), unless, may_be_damaged)
 
     def look(
-        self, name: str, looks: Looks, unless: Condition = never, may_be_damaged: bool = False, is_there: Condition = never
+        self, name: str, looks: PollSchedule, unless: Condition = never, may_be_damaged: bool = False, is_there: Condition = never
     ) -> bytes | None:
         """Waits a while for an object. A bucket is asked once: when ``looks`` has that due, or on word that it ``is_there``."""
         if not self.store.bills_requests:
-            return self.get(name, self.patience.poll, unless, may_be_damaged)
+            return self.get(name, self.timeouts.poll, unless, may_be_damaged)
         self.wait_for(lambda: unless() or (is_there() and not looks.was_hurried), max(0.0, looks.due - self.clock.monotonic()))
         looks.was_hurried |= bool(is_there())
         asked_at = self.clock.monotonic()
@@ -143,10 +143,10 @@ class Connection:
         name: str,
         unless: Condition = never,
         may_be_damaged: bool = False,
-        looks: Looks | None = None,
+        looks: PollSchedule | None = None,
         is_there: Condition = never,
     ) -> bytes:
-        looks = looks or Looks(self.clock.monotonic(), self.patience.beat)
+        looks = looks or PollSchedule(self.clock.monotonic(), self.timeouts.heartbeat)
         while (data := self.look(name, looks, unless, may_be_damaged, is_there)) is None:
             pass
         return data
@@ -219,7 +219,7 @@ class Connection:
 
     def repeat(self, call: Callable[[], T], unless: Condition = never, may_be_damaged: bool = False) -> T:
         """Makes a call to the store until it succeeds. Raises ``Cancelled`` if it is needless, or the connection given up."""
-        pause = self.patience.beat / 32
+        pause = self.timeouts.heartbeat / 32
         lone_failures = damages = 0  # the first counts the attempts that fail although other calls get answers
         failing_since: float | None = None
         answers_before = self._answers
@@ -248,7 +248,7 @@ class Connection:
                             self._tell_stuck_call(error, 1)
                     self.lasting_failures += not self.is_in_touch or lone_failures >= QUIET_ATTEMPTS
                     self.wait_for(unless, _jittered(pause))
-                    pause = min(2 * pause, self.patience.beat)
+                    pause = min(2 * pause, self.timeouts.heartbeat)
                 else:
                     self._note_answer()
                     return result
@@ -260,14 +260,14 @@ class Connection:
     def _give_up_in_time(self, error: Unreachable, seconds: float) -> None:
         now = self.clock.monotonic()
         self._refused_at = (self._refused_at or now) if isinstance(error, NobodyListens) else None
-        if (refused_seconds := now - (self._refused_at or now)) > self.patience.refused:
+        if (refused_seconds := now - (self._refused_at or now)) > self.timeouts.refused:
             self.give_up(f"the first host has refused connections for {refused_seconds:.0f} s: the run may have ended there")
-        if seconds > self.patience.unreachable:
+        if seconds > self.timeouts.unreachable:
             self.give_up(f"{error}, for {seconds:.0f} s")
 
     @property
     def is_in_touch(self) -> bool:
-        return self.clock.wall() - self._answered_at < self.patience.poll + self.patience.beat
+        return self.clock.wall() - self._answered_at < self.timeouts.poll + self.timeouts.heartbeat
 
     def _note_answer(self) -> None:
         self._answered_at, self._refused_at = self.clock.wall(), None

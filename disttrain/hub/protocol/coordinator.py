@@ -17,17 +17,17 @@ from typing import Protocol
 
 from disttrain.core.log import logger
 from disttrain.hub.protocol import guards, rules
-from disttrain.hub.protocol.announcements import Teller
-from disttrain.hub.protocol.arrivals import LOOKS_BEFORE_TELLING, Arrivals
+from disttrain.hub.protocol.announcements import RoundAnnouncer
+from disttrain.hub.protocol.arrivals import LOOKS_BEFORE_TELLING, RoundArrivals
 from disttrain.hub.protocol.cleanup import clean_up
 from disttrain.hub.protocol.connection import Cancelled, Forgotten
 from disttrain.hub.protocol.guards import Guard, Payload
 from disttrain.hub.protocol.heartbeats import send_heartbeats
-from disttrain.hub.protocol.messages import INLINE_BYTES, Contribution, Mean, Order, Recipe, Record
+from disttrain.hub.protocol.messages import INLINE_BYTES, AveragingRequest, CodecSpec, Contribution, Mean, Record
 from disttrain.hub.protocol.pieces import SMALLEST_PIECE_OF_A_MEAN, Transfer
 from disttrain.hub.protocol.polling import Habit
-from disttrain.hub.protocol.round_keys import Routes, Terms, Venue
-from disttrain.hub.protocol.run_state import RunState, beats_of
+from disttrain.hub.protocol.round_keys import RoundKeys, Routes, Terms
+from disttrain.hub.protocol.run_state import RunState, heartbeat_name_of
 from disttrain.hub.store.base import Damaged
 
 
@@ -55,7 +55,7 @@ class Coordinator:
         on_record: is called with each of their records.
     """
 
-    def __init__(self, run_state: RunState, averager_for: Callable[[Recipe], Averager]) -> None:
+    def __init__(self, run_state: RunState, averager_for: Callable[[CodecSpec], Averager]) -> None:
         self.run_state, self.connection = run_state, run_state.connection
         self.number: int | None = None
         self.rounds = 0
@@ -63,7 +63,7 @@ class Coordinator:
         self._averager_for = averager_for
         self._averagers: dict[tuple[int | None, str], Averager] = {}
         self._routes = Routes(self.connection)
-        self._teller = Teller(run_state, None)
+        self._announcer = RoundAnnouncer(run_state, None)
         run_state.is_far_behind, run_state.coordinates = lambda: False, True
 
     @property
@@ -107,12 +107,12 @@ class Coordinator:
         """Waits for as long as another coordinator acts. Returns whether that one has left sites waiting without a beat."""
         run_state, connection = self.run_state, self.connection
         seen, quiet_looks = (0, 0, 0), 0
-        while not connection.wait_for(lambda: run_state.coordinator != acting or self.is_needless, connection.patience.beat):
+        while not connection.wait_for(lambda: run_state.coordinator != acting or self.is_needless, connection.timeouts.heartbeat):
             round = run_state.newest.number + 1
             if not any(self._has_ordered(round, worker) for worker in run_state.present or run_state.living):
                 continue
-            beats = run_state.count_beats(round, beats_of(acting), seen[1] if seen[0] == round else 0)
-            now = round, beats, connection.lasting_failures
+            heartbeats = run_state.count_heartbeats(round, heartbeat_name_of(acting), seen[1] if seen[0] == round else 0)
+            now = round, heartbeats, connection.lasting_failures
             seen, quiet_looks = now, quiet_looks + 1 if now == seen else 0
             if quiet_looks >= LOOKS_BEFORE_TELLING:
                 return True
@@ -120,7 +120,7 @@ class Coordinator:
 
     def _has_ordered(self, round: int, worker: int) -> bool:
         with suppress(Damaged):
-            head = self.connection.get(Venue.of_round(round, self._routes).piece(worker, 0), may_be_damaged=True)
+            head = self.connection.get(RoundKeys.of_round(round, self._routes).piece(worker, 0), may_be_damaged=True)
             return head is not None and Contribution.from_head(head)[0].order is not None
         return False
 
@@ -129,7 +129,7 @@ class Coordinator:
     def _close_the_round_after(self, previous: Record) -> None:
         run_state, number = self.run_state, self.number
         assert number is not None
-        round = self._open(Venue.of_round(previous.number + 1, self._routes), number)
+        round = self._open(RoundKeys.of_round(previous.number + 1, self._routes), number)
 
         def end_if_dismissed() -> None:
             if not self.is_acting or self.is_needless:
@@ -141,9 +141,9 @@ class Coordinator:
         newest = run_state.newest
         if newest.number == previous.number:
             return
-        record = newest if newest.number == round.venue.number else run_state.record(round.venue.number)
+        record = newest if newest.number == round.round_keys.number else run_state.record(round.round_keys.number)
         is_own = record == proposal
-        record = self._with_figures(record)
+        record = self._with_metrics(record)
         if is_own:
             if round.averager is not None and record.mean is not None and not record.is_withheld:
                 round.averager.commit()
@@ -151,16 +151,16 @@ class Coordinator:
             self.connection.spawn(clean_up, run_state, previous, record)
             self.on_record(record)
         self.connection.wait_for(lambda: len(run_state.notices) >= record.notices)
-        self._teller.tell_of_others(previous, record)
+        self._announcer.tell_of_others(previous, record)
 
-    def _open(self, venue: Venue, number: int) -> "Round":
-        return Round(self.run_state, venue, number)
+    def _open(self, round_keys: RoundKeys, number: int) -> "CoordinatorRound":
+        return CoordinatorRound(self.run_state, round_keys, number)
 
-    def _with_figures(self, record: Record) -> Record:
+    def _with_metrics(self, record: Record) -> Record:
         return record
 
     def _propose(
-        self, round: "Round", previous: Record, parts: Sequence[Contribution], payloads: Mapping[int, Payload]
+        self, round: "CoordinatorRound", previous: Record, parts: Sequence[Contribution], payloads: Mapping[int, Payload]
     ) -> Record:
         assert round.order is not None
         verdict, mean = self._average(round, previous, parts, payloads)
@@ -169,7 +169,7 @@ class Coordinator:
         return record.model_copy(update={"steps": round.order.steps, "time": self.connection.clock.wall()})
 
     def _average(
-        self, round: "Round", previous: Record, parts: Sequence[Contribution], payloads: Mapping[int, Payload]
+        self, round: "CoordinatorRound", previous: Record, parts: Sequence[Contribution], payloads: Mapping[int, Payload]
     ) -> tuple[guards.Verdict, Mean | None]:
         """Lets the guards judge the payloads, and uploads the mean of the sound ones."""
         order, fragment = round.order, parts[0].progress.fragment
@@ -181,23 +181,23 @@ class Coordinator:
         sound = sorted(payloads.keys() - {each.worker for each in verdict.refused})
         return verdict, self._mean(round, averager, [payloads[worker] for worker in sound]) if sound else None
 
-    def _mean(self, round: "Round", averager: Averager, payloads: Sequence[Payload]) -> Mean:
+    def _mean(self, round: "CoordinatorRound", averager: Averager, payloads: Sequence[Payload]) -> Mean:
         data, work = averager.mean(payloads)
         round.publish(data)
         return Mean(
             by=round.coordinator, size=len(data), work=None if work is None else tuple(work), is_robust=averager.is_robust
         )
 
-    def _recipe(self, digest: str) -> Recipe:
-        return Recipe.decode(self.connection.await_object(f"recipe/{digest}"))
+    def _recipe(self, digest: str) -> CodecSpec:
+        return CodecSpec.decode(self.connection.await_object(f"recipe/{digest}"))
 
-    def _averager(self, fragment: int | None, order: Order) -> Averager:
+    def _averager(self, fragment: int | None, order: AveragingRequest) -> Averager:
         if (fragment, order.recipe) not in self._averagers:
             self._averagers[fragment, order.recipe] = self._averager_for(self._recipe(order.recipe))
         return self._averagers[fragment, order.recipe]
 
 
-class Round(Arrivals):
+class CoordinatorRound(RoundArrivals):
     """A round as its coordinator sees it. It fetches only heads, until one of them has an order.
 
     Attributes:
@@ -205,14 +205,14 @@ class Round(Arrivals):
         averager: the one that has judged its payloads.
     """
 
-    def __init__(self, run_state: RunState, venue: Venue, coordinator: int) -> None:
-        super().__init__(run_state, venue, None, lambda: None)
+    def __init__(self, run_state: RunState, round_keys: RoundKeys, coordinator: int) -> None:
+        super().__init__(run_state, round_keys, None, lambda: None)
         self.coordinator = coordinator
         self.averager: Averager | None = None
         self._habits = defaultdict(Habit)  # sites look into a bucket by habit, and two habits would lengthen each other
         self._senior: Contribution | None = None
         self._stock: tuple[list[Contribution], dict[int, Payload]] | None = None
-        self.order: Order | None = None
+        self.order: AveragingRequest | None = None
 
     @property
     def _pattern(self) -> Contribution | None:
@@ -220,7 +220,7 @@ class Round(Arrivals):
         return self._senior
 
     def _is_closed(self) -> bool:
-        return self._is_over or self._run_state.newest.number >= self.venue.number
+        return self._is_over or self._run_state.newest.number >= self.round_keys.number
 
     def run(self, terms: Terms) -> Record | None:
         """Returns when the round has closed or was ended, with this coordinator's proposal if it has come to one."""
@@ -228,20 +228,20 @@ class Round(Arrivals):
         try:
             if connection.store.bills_requests:  # one look stands for all, until the first upload shows
                 self._expect(terms.previous.members[:1])
-                connection.wait_for(lambda: self._is_closed() or self._senior is not None, connection.patience.beat)
+                connection.wait_for(lambda: self._is_closed() or self._senior is not None, connection.timeouts.heartbeat)
             self._expect([*terms.previous.members, *self._run_state.present])
             self._wait_for(lambda: self.order is not None)
             if not self._is_closed():
-                connection.spawn(self._beat)
+                connection.spawn(self._send_heartbeats)
                 self._set_deadline()
                 seen = {worker: self._signs(worker) for worker in terms.previous.members}
                 self._wait_for(self._has_stock, lambda: self._listen_to(seen))
             if self._stock is not None:
                 proposal = terms.propose(*self._stock)
-                if connection.create(self.venue.record_name, proposal.encode(), self._is_closed):
+                if connection.create(self.round_keys.record_name, proposal.encode(), self._is_closed):
                     self._run_state.note(proposal)
                 else:
-                    self._run_state.record(self.venue.number)
+                    self._run_state.record(self.round_keys.number)
         except Cancelled:
             if connection.given_up:
                 raise
@@ -251,10 +251,12 @@ class Round(Arrivals):
 
     def publish(self, mean: Payload, tag: str = "") -> None:
         def send(number: int, place: slice) -> bool:
-            self._connection.create(self.venue.piece_of_mean(self.coordinator, number, tag), bytes(mean[place]), self._is_closed)
+            self._connection.create(
+                self.round_keys.piece_of_mean(self.coordinator, number, tag), bytes(mean[place]), self._is_closed
+            )
             return True
 
-        upload = Transfer(self.venue.routes.up, len(mean), send, self.venue.number, SMALLEST_PIECE_OF_A_MEAN)
+        upload = Transfer(self.round_keys.routes.up, len(mean), send, self.round_keys.number, SMALLEST_PIECE_OF_A_MEAN)
         self._connection.wait_for(lambda: upload.complete or upload.failed)
         if upload.failed:
             raise Cancelled
@@ -265,10 +267,10 @@ class Round(Arrivals):
             self._stock = self._take_stock()
         return self._stock is not None
 
-    def _wait_for(self, condition: Callable[[], bool], after_a_beat: Callable[[], None] = lambda: None) -> None:
+    def _wait_for(self, condition: Callable[[], bool], after_a_heartbeat: Callable[[], None] = lambda: None) -> None:
         """Also looks for workers that are no members, if the round is open for long. One of them may be all that is left."""
-        while not self._wait_a_beat_for(lambda: self._is_closed() or condition()):
-            after_a_beat()
+        while not self._wait_a_heartbeat_for(lambda: self._is_closed() or condition()):
+            after_a_heartbeat()
             self._expect(self._run_state.living)
 
     def _take_head(self, worker: int, head: Contribution) -> None:
@@ -276,27 +278,27 @@ class Round(Arrivals):
             super()._take_head(worker, head)
             if self._stock is not None:
                 return
-            by_seniority = [each for each in (*self._terms.previous.members, *self._parcels) if each in self._parcels]
-            heads = {each: said for each in by_seniority if (said := self._parcels[each].head) is not None}
+            by_seniority = [each for each in (*self._terms.previous.members, *self._uploads) if each in self._uploads]
+            heads = {each: said for each in by_seniority if (said := self._uploads[each].head) is not None}
             self._senior = self._pattern_among(list(heads.values()))
             fitting = {sender: head for sender, head in heads.items() if self._fits(head)}
             orders = [each.order for each in fitting.values() if each.order is not None]
             self.order = self._order_among(orders) if orders else None
             for sender, part in fitting.items() if self.order else ():
-                if self._parcels[sender].transfer is None and part.size > INLINE_BYTES:
-                    self._fetch_payload(sender, part.size, len(self._parcels))
+                if self._uploads[sender].transfer is None and part.size > INLINE_BYTES:
+                    self._fetch_payload(sender, part.size, len(self._uploads))
 
     def _pattern_among(self, heads: Sequence[Contribution]) -> Contribution:
         return heads[0]
 
-    def _order_among(self, orders: Sequence[Order]) -> Order:
+    def _order_among(self, orders: Sequence[AveragingRequest]) -> AveragingRequest:
         return orders[0]
 
-    def _beat(self) -> None:
+    def _send_heartbeats(self) -> None:
         """Is silent if it cannot read the payloads of those who wait for it. They then close the round themselves."""
 
         def content() -> bytes | None:
-            parcels = [each for each in list(self._parcels.values()) if each.transfer or each.has_all_pieces]
-            return b"" if any(each.head and each.head.order and not each.failed for each in parcels) else None
+            uploads = [each for each in list(self._uploads.values()) if each.transfer or each.has_all_pieces]
+            return b"" if any(each.head and each.head.order and not each.failed for each in uploads) else None
 
-        send_heartbeats(self._connection, self.venue.folder, beats_of(self.coordinator), self._is_closed, content)
+        send_heartbeats(self._connection, self.round_keys.folder, heartbeat_name_of(self.coordinator), self._is_closed, content)

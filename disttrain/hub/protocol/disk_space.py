@@ -11,7 +11,7 @@ from rich.filesize import decimal
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.hub.protocol import cleanup, rules
-from disttrain.hub.protocol.connection import LOOKS, Condition, Connection
+from disttrain.hub.protocol.connection import POLLS_PER_SILENCE, Condition, Connection
 from disttrain.hub.protocol.pieces import cut
 from disttrain.hub.protocol.run_state import RunState
 from disttrain.hub.server.quota import BLOCK_BYTES, on_disk
@@ -44,14 +44,14 @@ def watching(run_state: RunState) -> Iterator[Condition]:
     def watch_the_hub() -> None:
         nonlocal looks
         number = run_state.newest.number
-        while looks < LOOKS and not connection.wait_for(lambda: is_needless, connection.patience.beat):
+        while looks < POLLS_PER_SILENCE and not connection.wait_for(lambda: is_needless, connection.timeouts.heartbeat):
             looks = looks + 1 if run_state.newest.number == number and is_full(connection) else 0
             number = run_state.newest.number
 
     if connection.store.has_series:
         connection.spawn(watch_the_hub)
     try:
-        yield lambda: looks >= LOOKS
+        yield lambda: looks >= POLLS_PER_SILENCE
     finally:
         is_needless = True
         connection.wake()
@@ -112,9 +112,9 @@ class Needs:
     @property
     def _speaks(self) -> bool:
         """Whether this worker warns. Of those that share a terminal, the first one does."""
-        seats = self._run_state.seats
+        site_slots = self._run_state.site_slots
         earlier = (worker for worker in self._run_state.present if worker < self._worker)
-        return all(seats[worker].place != seats[self._worker].place for worker in earlier)
+        return all(site_slots[worker].place != site_slots[self._worker].place for worker in earlier)
 
     def _warn(self, size: int, what: str) -> None:
         if (room := room_of(self._run_state.connection)) is not None:

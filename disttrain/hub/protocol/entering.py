@@ -6,22 +6,22 @@ from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.hub import site_names
 from disttrain.hub.protocol import rules, sites
-from disttrain.hub.protocol.connection import Patience, as_user_errors
+from disttrain.hub.protocol.connection import Timeouts, as_user_errors
 from disttrain.hub.protocol.run_state import RunState, new_spec
-from disttrain.hub.site_names import Claim
+from disttrain.hub.site_names import NameLock
 from disttrain.hub.store.base import Store
 
 TOO_LATE = "the run has ended before this worker could join it, so nothing was trained here; its sites have the result"
 
 
-def enter(store: Store, patience: Patience, name: str | None) -> tuple[RunState, int]:
+def enter(store: Store, timeouts: Timeouts, name: str | None) -> tuple[RunState, int]:
     """Enters a run as one site, and returns the worker. It starts the run if nobody has, or if that attempt has failed early."""
     if store.is_private:
         name = _invited_name(store, name)
     claim = next(site_names.claims(name, _invited(store)))
     proposal = new_spec(1, names=(claim.name,), claim=claim.token)
     try:
-        run_state = RunState.open(store, patience, proposal)
+        run_state = RunState.open(store, timeouts, proposal)
     except BaseException:
         claim.release()
         raise
@@ -46,7 +46,7 @@ def enter(store: Store, patience: Patience, name: str | None) -> tuple[RunState,
         raise
     run_state.stop_following()
     logger.info("the run's sites have all ended before step %d, so it begins again", run_state.newest.step + 1)
-    return enter(store, patience, name)
+    return enter(store, timeouts, name)
 
 
 def _invited(store: Store) -> list[str]:
@@ -61,13 +61,13 @@ def _invited_name(store: Store, given: str | None) -> str:
     return store.site_name
 
 
-def take_name(run_state: RunState, given: str | None, num_workers: int = 1) -> Claim:
+def take_name(run_state: RunState, given: str | None, num_workers: int = 1) -> NameLock:
     """Returns a name that no living site has, and ends the workers that have had it. Raises a UserError if ``given`` is taken."""
-    known = [*_invited(run_state.connection.store), *dict.fromkeys(seat.name for seat in run_state.seats)]
+    known = [*_invited(run_state.connection.store), *dict.fromkeys(site_slot.name for site_slot in run_state.site_slots)]
     for claim in site_names.claims(given, known):
         held = _holders_of(run_state, claim.of_workers(num_workers))
         living = [worker for worker in held if worker not in run_state.ended and not run_state.is_over]
-        elsewhere = [worker for worker in living if run_state.seats[worker].claim != claim.token]
+        elsewhere = [worker for worker in living if run_state.site_slots[worker].claim != claim.token]
         if elsewhere:
             logger.info(f"the run knows a site {claim.name}: this one takes its place, unless it still answers")
         if not (elsewhere and run_state.is_answered_by(elsewhere)):
@@ -78,11 +78,11 @@ def take_name(run_state: RunState, given: str | None, num_workers: int = 1) -> C
     raise UserError(f"the run has a living site {given} already: end it, or give this one another name")
 
 
-def enrol(run_state: RunState, claim: Claim, name: str, place: str) -> int:
+def enrol(run_state: RunState, claim: NameLock, name: str, place: str) -> int:
     """Returns the number of a new worker for the site ``name``."""
     before = _holders_of(run_state, [name])
     return run_state.enrol(place, name=name, claim=claim.token, replaces=before[0] if before else None)
 
 
 def _holders_of(run_state: RunState, wanted: Sequence[str]) -> list[int]:
-    return [worker for worker in sites.holders(run_state.seats).values() if run_state.seats[worker].name in wanted]
+    return [worker for worker in sites.holders(run_state.site_slots).values() if run_state.site_slots[worker].name in wanted]

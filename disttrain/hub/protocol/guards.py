@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from statistics import median_high
 from typing import NamedTuple
 
-from disttrain.hub.protocol.messages import Contribution, Record, Refusal, Usual
+from disttrain.hub.protocol.messages import Contribution, Record, RefusedPayload, Usual
 from disttrain.hub.protocol.rules import SILENT
 
 Payload = bytes | bytearray | memoryview
@@ -56,7 +56,7 @@ class Guard:
 
 
 class Verdict(NamedTuple):
-    refused: tuple[Refusal, ...]
+    refused: tuple[RefusedPayload, ...]
     usual: dict[int, Usual]
 
 
@@ -78,7 +78,7 @@ def judge(guard: Guard, previous: Record, parts: Sequence[Contribution], payload
     expected = {*deltas, *previous.members, *previous.loading, *previous.paused, *silent}
     reasons, usual = judge_lengths(guard, deltas, previous.usual, is_alone=len(expected) == 1)
     step, late = parts[0].step, parts[0].late
-    refused = tuple(Refusal(worker=worker, step=step, late=late, reason=reasons[worker]) for worker in sorted(reasons))
+    refused = tuple(RefusedPayload(worker=worker, step=step, late=late, reason=reasons[worker]) for worker in sorted(reasons))
     return Verdict(refused, usual)
 
 

@@ -19,7 +19,7 @@ def send_heartbeats(
     ``content`` returns the next one, or None if the sender is stuck. The others then take it for lost.
     """
     sent = 0
-    while not connection.wait_for(is_closed, connection.patience.beat):
+    while not connection.wait_for(is_closed, connection.timeouts.heartbeat):
         if (data := content()) is not None:
             with suppress(Cancelled):
                 connection.create(f"{folder}alive/{sender}/{sent}", data, is_closed)

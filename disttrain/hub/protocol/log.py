@@ -9,15 +9,24 @@ from functools import partial
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.hub.protocol import cleanup, disk_space, guards, rules
-from disttrain.hub.protocol.announcements import Teller
+from disttrain.hub.protocol.announcements import RoundAnnouncer
 from disttrain.hub.protocol.cleanup import clean_up, forget_meeting
-from disttrain.hub.protocol.connection import LOOKS, Cancelled
+from disttrain.hub.protocol.connection import POLLS_PER_SILENCE, Cancelled
 from disttrain.hub.protocol.guards import Guard, Payload
 from disttrain.hub.protocol.heartbeats import send_heartbeats
-from disttrain.hub.protocol.messages import INLINE_BYTES, Contribution, Mean, Meeting, Order, Progress, Recipe, Record
-from disttrain.hub.protocol.round_keys import Routes, Terms, Venue
-from disttrain.hub.protocol.run_state import RunState, beats_of
-from disttrain.hub.protocol.worker_round import Gathering, OutOfStep
+from disttrain.hub.protocol.messages import (
+    INLINE_BYTES,
+    AveragingRequest,
+    CodecSpec,
+    Contribution,
+    Mean,
+    Meeting,
+    Progress,
+    Record,
+)
+from disttrain.hub.protocol.round_keys import RoundKeys, Routes, Terms
+from disttrain.hub.protocol.run_state import RunState, heartbeat_name_of
+from disttrain.hub.protocol.worker_round import OutOfStep, WorkerRound
 from disttrain.hub.store.base import Damaged
 from disttrain.hub.waits import Cause
 
@@ -51,7 +60,7 @@ class Log:
     """One worker's place in a run.
 
     Rounds are opened in order by :meth:`send`, and closed in that order by :meth:`receive`. One thread at a time may be in each
-    of these, and another in :meth:`exchange_aside`.
+    of these, and another in :meth:`exchange_on_side_channel`.
 
     Attributes:
         last: the record of the last round that this worker has been through.
@@ -75,7 +84,7 @@ class Log:
         self.has_strayed = False
         self.last_sent = 0
         self._last_opened = 0
-        self._ahead: dict[int, Gathering] = {}
+        self._ahead: dict[int, WorkerRound] = {}
         self._routes = Routes(self.connection)
         self.orders: deque[int] = deque()
         self.snapshots_taken: tuple[int, ...] = ()
@@ -90,14 +99,14 @@ class Log:
         self._long_open = 0  # the last round in which every living worker has had the time to beat
         self._lags: deque[int] = deque(maxlen=ROUNDS_TO_GAIN)
         self._agreed: deque[tuple[int, str]] = deque()  # its own records of exchanges aside, with the round of their time
-        self._teller = Teller(run_state, worker)
+        self._announcer = RoundAnnouncer(run_state, worker)
         self._needs = disk_space.Needs(run_state, worker)
         run_state.is_far_behind = lambda: run_state.newest.number > self.last.number + 1
         run_state.answers_for = run_state.answers_for | {worker}
         run_state.worker = worker
         run_state.on_notice = self._stop_if_ended
         self._stop_if_ended()
-        self.connection.spawn(self._beat)
+        self.connection.spawn(self._send_heartbeats)
 
     @property
     def is_founder(self) -> bool:
@@ -140,8 +149,8 @@ class Log:
         progress: Progress | None = None,
         late: int = 0,
         guard: Guard | None = None,
-        recipe: Recipe | None = None,
-    ) -> Gathering | None:
+        recipe: CodecSpec | None = None,
+    ) -> WorkerRound | None:
         """Opens the next round, without waiting. ``payload`` must stay as it is until the round has been received.
 
         With the ``guard`` and the ``recipe`` of a delta, a coordinator may close the round with a mean.
@@ -157,13 +166,13 @@ class Log:
             self.last_sent = number
             own = own.model_copy(update={"order": self._order(len(payload), guard, recipe), "snapshots": self._on_offer()})
             self._needs.note_round(len(payload), recipe.mean_bytes if own.order and recipe else None, self.state_bytes)
-            return Gathering(self.run_state, Venue.of_round(number, self._routes), own, payload, self.note_progress, recipe)
+            return WorkerRound(self.run_state, RoundKeys.of_round(number, self._routes), own, payload, self.note_progress, recipe)
         round_bytes = len(payload) * len(newest.members) if newest.mean is None else newest.mean.size
         rounds = min(ROUNDS_AHEAD, BYTES_AHEAD // max(1, round_bytes))
         for later in range(number, min(number + rounds, newest.number) + 1):
             if later not in self._ahead:
-                venue = Venue.of_round(later, self._routes, is_closed=True)
-                self._ahead[later] = Gathering(self.run_state, venue, own, b"", self.note_progress)
+                round_keys = RoundKeys.of_round(later, self._routes, is_closed=True)
+                self._ahead[later] = WorkerRound(self.run_state, round_keys, own, b"", self.note_progress)
         round = self._ahead.pop(number)
         round.own = own
         return round
@@ -179,18 +188,18 @@ class Log:
     def note_snapshot(self, order: int) -> None:
         self.snapshots_taken = (*self._on_offer(), order)
 
-    def _order(self, size: int, guard: Guard | None, recipe: Recipe | None) -> Order | None:
+    def _order(self, size: int, guard: Guard | None, recipe: CodecSpec | None) -> AveragingRequest | None:
         is_private = self.run_state.is_private
         if guard is None or recipe is None:
             if is_private and (guard or recipe or size > INLINE_BYTES):
                 raise UserError(NEEDS_ALL_UPDATES)
-            return Order(recipe="", state_bytes=self.state_bytes, steps=self.total_steps) if is_private else None
+            return AveragingRequest(recipe="", state_bytes=self.state_bytes, steps=self.total_steps) if is_private else None
         if size <= INLINE_BYTES and not is_private:
             return None
         if self.run_state.coordinator is None and not is_private:
-            self._teller.advise(size, recipe.mean_bytes)
+            self._announcer.advise(size, recipe.mean_bytes)
             return None
-        return Order(
+        return AveragingRequest(
             recipe=recipe.digest,
             scale=guard.scale if math.isfinite(guard.scale) else None,
             leeway=guard.leeway,
@@ -199,14 +208,14 @@ class Log:
             steps=self.total_steps,
         )
 
-    def receive(self, round: Gathering | None, guard: Guard | None = None) -> Outcome | None:
+    def receive(self, round: WorkerRound | None, guard: Guard | None = None) -> Outcome | None:
         """Waits for the outcome of the oldest open round; None if this worker is cut off. Deltas need a ``guard``."""
         previous, run_state = self.last, self.run_state
         number = previous.number + 1
         if round is None or self.is_cut_off:
             self._drop(round)
             return None
-        assert round.venue.number == number
+        assert round.round_keys.number == number
 
         def propose(parts: Sequence[Contribution], payloads: Mapping[int, Payload]) -> Record:
             verdict = guards.Verdict((), previous.usual) if guard is None else guards.judge(guard, previous, parts, payloads)
@@ -240,7 +249,7 @@ class Log:
             )
             self.has_lost_track = self.has_strayed = True
         has_long_delta = any(each.progress.is_long for each in record.contributions)
-        held_up_by = Cause.CATCHING_UP if round.venue.is_closed else round.held_up_by
+        held_up_by = Cause.CATCHING_UP if round.round_keys.is_closed else round.held_up_by
         if record.is_withheld:
             return Outcome([], [], record.refusal_of(self.worker), held_up_by=held_up_by)
         refusal, has_changed = record.refusal_of(self.worker), any(each.progress.has_changed for each in record.contributions)
@@ -250,7 +259,7 @@ class Log:
         """Waits for the notices that say who a record's workers are."""
         self.connection.wait_for(lambda: len(self.run_state.notices) >= record.notices)
 
-    def exchange_aside(
+    def exchange_on_side_channel(
         self, name: str, step: int, payload: Payload, needs_all: bool = False, may_miss: bool = False
     ) -> Outcome | None:
         """Exchanges what does not enter the model, such as a validation loss. Workers that skip ``step`` may skip this.
@@ -263,13 +272,13 @@ class Log:
         def propose(parts: Sequence[Contribution], _: Mapping[int, Payload]) -> Record:
             return Record(number=0, author=self.worker, contributions=tuple(sorted(parts, key=lambda each: each.worker)))
 
-        venue = Venue(f"aside/{name}/", f"agreed/{name}", Routes(self.connection))
+        round_keys = RoundKeys(f"aside/{name}/", f"agreed/{name}", Routes(self.connection))
         newest = self.run_state.newest
         terms = Terms(_with_the_paused(newest), propose, waits_for_silent=needs_all)
         if not needs_all:
             terms = replace(terms, has_moved_on=partial(self._is_beyond, step))
         own = self._contribution(step, payload, Progress())
-        meeting = Gathering(self.run_state, venue, own, payload, self.note_progress)
+        meeting = WorkerRound(self.run_state, round_keys, own, payload, self.note_progress)
         if may_miss:
             self.connection.spawn(meeting.end_in_an_outage)
         record, payloads = self._gather(meeting, terms)
@@ -278,7 +287,7 @@ class Log:
             for worker in () if needs_all else meeting.silent:
                 self.connection.spawn(self._report_silence, worker)
             if len(payload) <= INLINE_BYTES:
-                self.connection.spawn(self.connection.delete, venue.folder)
+                self.connection.spawn(self.connection.delete, round_keys.folder)
         return None if record is None or payloads is None else Outcome(record.contributors, payloads)
 
     def _report_silence(self, worker: int) -> None:
@@ -293,9 +302,11 @@ class Log:
         round = newest.number + 1
         if newest.step > step or self._step_in(round, worker) > step:
             return True
-        beats = self.run_state.count_beats(round, worker) if self.connection.trains_on else 0  # it may have opened no round
-        beat = self.connection.get(f"round/{round}/alive/{worker}/{beats - 1}") if beats else None
-        return bool(beat and Meeting.decode(beat).follows(self.next_meeting))
+        heartbeats = (
+            self.run_state.count_heartbeats(round, worker) if self.connection.trains_on else 0
+        )  # it may have opened no round
+        heartbeat = self.connection.get(f"round/{round}/alive/{worker}/{heartbeats - 1}") if heartbeats else None
+        return bool(heartbeat and Meeting.decode(heartbeat).follows(self.next_meeting))
 
     def _step_in(self, round: int, worker: int) -> int:
         """Returns the step at which a worker has come to a round; 0 if it has not."""
@@ -309,26 +320,26 @@ class Log:
         inline = bytes(payload) if len(payload) <= INLINE_BYTES else b""
         return Contribution(worker=self.worker, step=step, late=late, size=len(payload), inline=inline, progress=progress)
 
-    def _gather(self, round: Gathering, terms: Terms) -> tuple[Record | None, list[Payload] | None]:
+    def _gather(self, round: WorkerRound, terms: Terms) -> tuple[Record | None, list[Payload] | None]:
         try:
             record, payloads = round.run(terms)
         except Cancelled:
             return None, None
         self.note_progress()
         if self.worker not in record.contributors:
-            self._take_back(round.venue)
+            self._take_back(round.round_keys)
         return record, payloads
 
-    def _drop(self, round: Gathering | None) -> None:
+    def _drop(self, round: WorkerRound | None) -> None:
         if round is not None:
             round.end()
-            if round.venue.number < self.run_state.newest.kept_from:
-                self._take_back(round.venue)
+            if round.round_keys.number < self.run_state.newest.kept_from:
+                self._take_back(round.round_keys)
 
-    def _take_back(self, venue: Venue) -> None:
+    def _take_back(self, round_keys: RoundKeys) -> None:
         """Deletes an upload that nobody needs, because the round's cleanup may be over."""
-        if not venue.is_closed and not self.run_state.is_private:
-            self.connection.spawn(self.connection.delete, f"{venue.folder}from/{self.worker}/")
+        if not round_keys.is_closed and not self.run_state.is_private:
+            self.connection.spawn(self.connection.delete, f"{round_keys.folder}from/{self.worker}/")
 
     def _pass(self, previous: Record, record: Record) -> None:
         self.last = record
@@ -340,7 +351,7 @@ class Log:
             self.connection.spawn(clean_up, self.run_state, previous, record)
         while self._agreed and self._agreed[0][0] < cleanup.past_of(record, 0):
             self.connection.spawn(forget_meeting, self.connection, self._agreed.popleft()[1])
-        self._teller.tell(previous, record)
+        self._announcer.tell(previous, record)
         self.on_record(record)
         self._ask_to_be_awaited()
 
@@ -354,7 +365,7 @@ class Log:
         """Continues after a round that this worker has not been through, because it has the state after it."""
         self._await_notices(record)
         self.last = record
-        self.has_lost_track = self.has_strayed = self._teller.was_in = False
+        self.has_lost_track = self.has_strayed = self._announcer.was_in = False
         self._last_opened = record.number
         while self._ahead:
             self._ahead.popitem()[1].end()
@@ -383,7 +394,9 @@ class Log:
 
     def hold_the_run(self) -> None:
         """Lets rounds wait for this worker while it loads a snapshot that has been taken, and replays what follows."""
-        logger.info(f"{self.run_state.seats[self.worker].own_label} is too slow to catch up, so the others' rounds wait for it")
+        logger.info(
+            f"{self.run_state.site_slots[self.worker].own_label} is too slow to catch up, so the others' rounds wait for it"
+        )
         self._is_too_slow = True
         self.note_progress()
         self._post_ready()
@@ -391,12 +404,12 @@ class Log:
     def _post_ready(self) -> None:
         self._ready_notice = self.run_state.post("ready", self.worker)
 
-    def _beat(self) -> None:
+    def _send_heartbeats(self) -> None:
         """Shows life while a round is open for long, so that the others wait for a worker that is only slow."""
         while True:
-            self._beat_in(self.run_state.newest.number + 1)
+            self._send_heartbeats_in(self.run_state.newest.number + 1)
 
-    def _beat_in(self, round: int) -> None:
+    def _send_heartbeats_in(self, round: int) -> None:
         looks = 0
 
         def is_closed() -> bool:
@@ -404,7 +417,7 @@ class Log:
 
         def after_each(sent: int) -> None:
             nonlocal looks
-            if sent == LOOKS - 1:
+            if sent == POLLS_PER_SILENCE - 1:
                 self._long_open = round
             if self._is_taken_for_silent(round):
                 self._post_ready()
@@ -417,7 +430,7 @@ class Log:
 
     def _heartbeat(self) -> bytes | None:
         connection, is_coming = self.connection, self._is_too_slow or not self.has_lost_track
-        if not is_coming or connection.clock.monotonic() - self._progress_at >= connection.patience.stuck:
+        if not is_coming or connection.clock.monotonic() - self._progress_at >= connection.timeouts.stuck:
             return None
         return self.next_meeting.encode() if connection.trains_on else b""
 
@@ -442,7 +455,7 @@ class Log:
             return False
         if self.run_state.is_private:  # it cannot read the others' heads, but the coordinator beats once it has one
             acting = self.run_state.coordinator
-            return acting is not None and self.run_state.count_beats(round, beats_of(acting)) > 0
+            return acting is not None and self.run_state.count_heartbeats(round, heartbeat_name_of(acting)) > 0
         steps = (self._step_in(round, worker) for worker in present if worker != self.worker)
         return any(0 < step != self.total_steps for step in steps)
 

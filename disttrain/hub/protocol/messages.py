@@ -99,7 +99,7 @@ class RunSpec(WireMessage):
     """The rounds that a federated run has made in earlier logs. This log's first record has the next number."""
 
 
-class Facts(WireMessage):
+class SharedMetadata(WireMessage):
     everybody: list[dict[str, Any]]
 
 
@@ -204,7 +204,7 @@ class Progress(WireMessage):
     validation: Validation | None = None
 
 
-class Recipe(WireMessage):
+class CodecSpec(WireMessage):
     """The form of a payload, for a coordinator: see `compression/coordinator_mean.py`."""
 
     compressor: dict[str, Any] | None = None
@@ -220,7 +220,7 @@ class Recipe(WireMessage):
     mean_bytes: NonNegativeInt
 
 
-class Order(WireMessage):
+class AveragingRequest(WireMessage):
     """Leaves a round to the coordinator, and tells it what only sites know."""
 
     recipe: Annotated[str, Field(pattern="^([0-9a-f]{32})?$")]
@@ -259,7 +259,7 @@ class Contribution(WireMessage):
     size: NonNegativeInt
     inline: bytes = b""
     progress: Progress = Progress()
-    order: Order | None = None
+    order: AveragingRequest | None = None
     """Only in a head, never in a record."""
     snapshots: tuple[NonNegativeInt, ...] = ()
     """Only in a head: the orders for which this worker has taken a snapshot before this round, which may so wait for them."""
@@ -280,7 +280,7 @@ class Contribution(WireMessage):
         return cls.decode(text), first_piece
 
 
-class Refusal(WireMessage):
+class RefusedPayload(WireMessage):
     """A payload that has arrived and does not count. ``reason`` completes "its update is …"."""
 
     worker: NonNegativeInt
@@ -319,7 +319,7 @@ class Record(WireMessage):
     mean: Mean | None = None
     coordinator: NonNegativeInt | None = None
     """The one to which sites leave the next round."""
-    refused: tuple[Refusal, ...] = ()
+    refused: tuple[RefusedPayload, ...] = ()
     """The payloads that a guard has left out. Their workers stay members."""
     usual: dict[int, Usual] = {}
     """The guards' history, by fragment."""
@@ -396,7 +396,7 @@ class Record(WireMessage):
         return sum(loss * weight for loss, weight in parts) / sum(weight for _, weight in parts) if parts else None
 
 
-class Figures(WireMessage):
+class PrivateMetrics(WireMessage):
     """Sealed records: the ``whole`` one for the owner, and each worker's part for its site."""
 
     whole: bytes

@@ -30,7 +30,7 @@ class Habit:
         self.seconds = min(found_after, max(2 * self.seconds, longest / 8), longest)
 
 
-class Looks:
+class PollSchedule:
     """The looks for one object, which may have come ``since`` some time. No pause is longer than ``longest``.
 
     Attributes:

@@ -12,10 +12,10 @@ from typing import Any
 
 from disttrain.core.log import logger
 from disttrain.hub.protocol import guards, private_coordinator, private_metrics, rules
-from disttrain.hub.protocol.coordinator import Averager, Coordinator, Round
+from disttrain.hub.protocol.coordinator import Averager, Coordinator, CoordinatorRound
 from disttrain.hub.protocol.guards import Payload
-from disttrain.hub.protocol.messages import INLINE_BYTES, Contribution, Mean, Order, Recipe, Record
-from disttrain.hub.protocol.round_keys import Venue
+from disttrain.hub.protocol.messages import INLINE_BYTES, AveragingRequest, CodecSpec, Contribution, Mean, Record
+from disttrain.hub.protocol.round_keys import RoundKeys
 from disttrain.hub.protocol.run_state import RunState
 from disttrain.hub.store.base import Damaged, Refused
 
@@ -77,11 +77,11 @@ class PrivateCoordinator(Coordinator):
     """``can_average`` says whether a recipe describes payloads of a size, and whether this host can hold them."""
 
     def __init__(
-        self, run_state: RunState, averager_for: Callable[[Recipe], Averager], can_average: Callable[[Recipe, int], bool]
+        self, run_state: RunState, averager_for: Callable[[CodecSpec], Averager], can_average: Callable[[CodecSpec, int], bool]
     ) -> None:
         super().__init__(run_state, averager_for)
         self._can_average = can_average
-        self._recipes: dict[str, Recipe] = {}
+        self._recipes: dict[str, CodecSpec] = {}
         self._checked: set[tuple[str, int]] = set()
         first = rules.first_record(run_state.spec)
         self._latest = first, first  # a public record, and the same with its figures
@@ -110,8 +110,8 @@ class PrivateCoordinator(Coordinator):
 
     # --- a round -----------------------------------------------------------------------------------------------------
 
-    def _open(self, venue: Venue, number: int) -> Round:
-        return _PrivateRound(self.run_state, venue, number, self._accepts)
+    def _open(self, round_keys: RoundKeys, number: int) -> CoordinatorRound:
+        return _PrivateRound(self.run_state, round_keys, number, self._accepts)
 
     def _accepts(self, head: Contribution) -> bool:
         if head.order is None or not private_coordinator.is_well_formed(head):
@@ -120,30 +120,32 @@ class PrivateCoordinator(Coordinator):
             return True
         with suppress(Refused):
             data = self.connection.get(self.run_state.folder_of("recipe", head.worker) + digest, may_be_damaged=True)
-            recipe = Recipe.decode(data or b"")
+            recipe = CodecSpec.decode(data or b"")
             if recipe.digest == digest and self._can_average(recipe, head.size):
                 self._recipes[digest] = recipe
                 self._checked.add((digest, head.size))
         return (digest, head.size) in self._checked
 
-    def _recipe(self, digest: str) -> Recipe:
+    def _recipe(self, digest: str) -> CodecSpec:
         return self._recipes[digest]
 
-    def _propose(self, round: Round, previous: Record, parts: Sequence[Contribution], payloads: Mapping[int, Payload]) -> Record:
+    def _propose(
+        self, round: CoordinatorRound, previous: Record, parts: Sequence[Contribution], payloads: Mapping[int, Payload]
+    ) -> Record:
         assert round.order is not None
         parts = private_coordinator.believed(parts, len(self.run_state.living))
-        whole = super()._propose(round, self._with_figures(previous), parts, payloads)
+        whole = super()._propose(round, self._with_metrics(previous), parts, payloads)
         whole = whole.model_copy(update={"previous": previous.digest, "steps": previous.steps or whole.steps})
         self._latest = private_metrics.set_apart(self.connection, whole, keeps_inline=not round.order.recipe), whole
         return self._latest[0]
 
-    def _with_figures(self, record: Record) -> Record:
+    def _with_metrics(self, record: Record) -> Record:
         if record != self._latest[0]:
             self._latest = record, private_metrics.restored(self.connection, record)
         return self._latest[1]
 
     def _average(
-        self, round: Round, previous: Record, parts: Sequence[Contribution], payloads: Mapping[int, Payload]
+        self, round: CoordinatorRound, previous: Record, parts: Sequence[Contribution], payloads: Mapping[int, Payload]
     ) -> tuple[guards.Verdict, Mean | None]:
         assert round.order is not None
         if not round.order.recipe:
@@ -154,7 +156,7 @@ class PrivateCoordinator(Coordinator):
             logger.warning(f"step {parts[0].step}: the updates cannot be averaged, so this round has no mean: {error!r:.200}")
             return guards.Verdict((), previous.usual), Mean(by=round.coordinator, size=0)
 
-    def _mean(self, round: Round, averager: Averager, payloads: Sequence[Payload]) -> Mean:
+    def _mean(self, round: CoordinatorRound, averager: Averager, payloads: Sequence[Payload]) -> Mean:
         """Withholds a mean of fewer updates than the run's least. Such a round has refused some, or a snapshot needs it."""
         data, work = averager.mean(payloads)
         if (sum(map(bool, work or ())) or len(payloads)) < self.run_state.spec.least:
@@ -169,11 +171,13 @@ def _effective_number(work: Sequence[float]) -> float:
     return round(math.fsum(relative) ** 2 / math.fsum(each * each for each in relative), 1) if relative else 0.0
 
 
-class _PrivateRound(Round):
+class _PrivateRound(CoordinatorRound):
     """Follows the form that most heads have, and their median measures. Seniority only breaks a tie."""
 
-    def __init__(self, run_state: RunState, venue: Venue, coordinator: int, accepts: Callable[[Contribution], bool]) -> None:
-        super().__init__(run_state, venue, coordinator)
+    def __init__(
+        self, run_state: RunState, round_keys: RoundKeys, coordinator: int, accepts: Callable[[Contribution], bool]
+    ) -> None:
+        super().__init__(run_state, round_keys, coordinator)
         self._accepts = accepts
 
     def _take_head(self, worker: int, head: Contribution) -> None:
@@ -191,7 +195,7 @@ class _PrivateRound(Round):
         counts = Counter(map(private_coordinator.form_of, heads))
         return max(heads, key=lambda head: counts[private_coordinator.form_of(head)])
 
-    def _order_among(self, orders: Sequence[Order]) -> Order:
+    def _order_among(self, orders: Sequence[AveragingRequest]) -> AveragingRequest:
         return sorted(orders, key=lambda each: (each.scale or math.inf, each.leeway))[len(orders) // 2]
 
     def _fits(self, part: Contribution) -> bool:

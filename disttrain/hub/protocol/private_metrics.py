@@ -5,7 +5,7 @@ object's name has the digest of the public record alone, since a loss could be g
 """
 
 from disttrain.hub.protocol.connection import Connection
-from disttrain.hub.protocol.messages import Contribution, Figures, Progress, Record
+from disttrain.hub.protocol.messages import Contribution, PrivateMetrics, Progress, Record
 
 PUBLIC = {"lag", "anchor", "fragment", "is_long", "has_changed"}
 """The fields of a site's progress that all need. They describe the timetable and the common model."""
@@ -45,7 +45,7 @@ def set_apart(connection: Connection, record: Record, keeps_inline: bool = False
     own |= {each.worker: Record(number=record.number, refused=(each,)) for each in record.refused}
     whole = box("owner", record.model_copy(update={"contributions": parts}))
     sites = {worker: box(f"site/to/{worker}", part) for worker, part in own.items()}
-    connection.create(name, Figures(whole=whole, sites=sites).encode())
+    connection.create(name, PrivateMetrics(whole=whole, sites=sites).encode())
     return shown
 
 
@@ -53,7 +53,7 @@ def restored(connection: Connection, record: Record) -> Record:
     """Returns a record with the figures that this member can read. The next record follows the public one, not this."""
     if (boxes := connection.store.boxes) is None or (data := connection.get(name := name_of(record))) is None:
         return record
-    figures = Figures.decode(data)
+    figures = PrivateMetrics.decode(data)
 
     def unbox(reader: str, box: bytes) -> Record | None:
         content = connection.repeat(lambda: boxes.unbox(f"{connection.folder}{reader}/{name}", box))

@@ -44,7 +44,7 @@ class Routes:
 
 
 @dataclass(frozen=True)
-class Venue:
+class RoundKeys:
     """Where a round takes place."""
 
     folder: str
@@ -55,7 +55,7 @@ class Venue:
     """Whether the record is known to exist, so that there is no use in an upload."""
 
     @classmethod
-    def of_round(cls, number: int, routes: Routes, is_closed: bool = False) -> "Venue":
+    def of_round(cls, number: int, routes: Routes, is_closed: bool = False) -> "RoundKeys":
         return cls(f"round/{number}/", f"record/{number}", routes, number, is_closed)
 
     def piece(self, worker: int, number: int) -> str:

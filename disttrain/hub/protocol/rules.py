@@ -8,7 +8,17 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from disttrain.hub.protocol import sites
-from disttrain.hub.protocol.messages import Contribution, Discarded, Mean, Notice, Record, Refusal, RunSpec, Usual, Validation
+from disttrain.hub.protocol.messages import (
+    Contribution,
+    Discarded,
+    Mean,
+    Notice,
+    Record,
+    RefusedPayload,
+    RunSpec,
+    Usual,
+    Validation,
+)
 from disttrain.hub.protocol.notices import Notices
 
 FEWEST_KEPT, MOST_KEPT = 8, 512
@@ -165,7 +175,7 @@ def next_record(
     parts: Sequence[Contribution],
     author: int | None,
     state_bytes: int,
-    refused: tuple[Refusal, ...] = (),
+    refused: tuple[RefusedPayload, ...] = (),
     usual: dict[int, Usual] | None = None,
     late: Sequence[int] = (),
     mean: Mean | None = None,
@@ -305,8 +315,8 @@ def _ending(
 def _figures(spec: RunSpec, notices: Notices, parts: Sequence[Contribution]) -> dict[int, Validation]:
     """Returns the contributors' validations, by their sites' numbers."""
     by_worker = {each.worker: each.progress.validation for each in parts if each.progress.validation is not None}
-    seats = sites.seats(spec, notices) if by_worker else []
-    return {seats[worker].number: figure for worker, figure in by_worker.items()}
+    site_slots = sites.site_slots(spec, notices) if by_worker else []
+    return {site_slots[worker].number: figure for worker, figure in by_worker.items()}
 
 
 def _has_learned_enough(figures: Mapping[int, Validation], held_out: Mapping[int, int]) -> bool:

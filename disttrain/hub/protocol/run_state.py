@@ -10,10 +10,18 @@ from typing import Any, Self
 from disttrain.core.errors import UserError
 from disttrain.hub.protocol import rules, sites
 from disttrain.hub.protocol.clock import Clock
-from disttrain.hub.protocol.connection import LOOKS, Cancelled, Condition, Connection, Forgotten, Patience, as_user_errors
+from disttrain.hub.protocol.connection import (
+    POLLS_PER_SILENCE,
+    Cancelled,
+    Condition,
+    Connection,
+    Forgotten,
+    Timeouts,
+    as_user_errors,
+)
 from disttrain.hub.protocol.messages import PROTOCOL, READABLE, Notice, Record, RunSpec, RunTerms, Summary
 from disttrain.hub.protocol.notices import Notices
-from disttrain.hub.protocol.polling import Looks, pause_after
+from disttrain.hub.protocol.polling import PollSchedule, pause_after
 from disttrain.hub.store.base import MAX_OBJECT_BYTES, Store
 
 EARLY_STEPS = 32
@@ -34,7 +42,7 @@ def new_spec(founders: int, **terms: Any) -> RunSpec:
 
 def read_spec(
     store: Store,
-    patience: Patience,
+    timeouts: Timeouts,
     proposal: RunSpec | None,
     clock: Clock | None,
     only_reads: bool = False,
@@ -44,7 +52,7 @@ def read_spec(
 
     It is that of the newest attempt, unless the number of an ``attempt`` is given. Raises a UserError soon if that fails.
     """
-    connection = Connection(store, Patience(patience.silence, patience.stuck, unreachable=patience.silence), clock)
+    connection = Connection(store, Timeouts(timeouts.silence, timeouts.stuck, unreachable=timeouts.silence), clock)
     with as_user_errors():
         failed = connection.first_free("attempt/", 0) if attempt is None else attempt
         name = name_of_spec(failed)
@@ -83,7 +91,7 @@ def name_of_spec(failed_attempts: int) -> str:
     return f"{_folder_after(failed_attempts)}run"
 
 
-def beats_of(coordinator: int) -> str:
+def heartbeat_name_of(coordinator: int) -> str:
     """Returns the name under which a coordinator beats, as a worker does under its number."""
     return f"c{coordinator}"
 
@@ -112,7 +120,7 @@ class RunState:
         self.answers_for: set[int] = set()
         self.worker: int | None = None
         self.coordinates = False
-        self._seats = (0, sites.seats(spec, []))  # after so many notices
+        self._site_slots = (0, sites.site_slots(spec, []))  # after so many notices
         self.notices = Notices()
         self.newest = rules.first_record(spec)
         self.is_far_behind: Callable[[], bool] = lambda: True
@@ -122,16 +130,16 @@ class RunState:
     def open(
         cls,
         store: Store,
-        patience: Patience | None = None,
+        timeouts: Timeouts | None = None,
         proposal: RunSpec | None = None,
         clock: Clock | None = None,
         only_reads: bool = False,
         attempt: int | None = None,
     ) -> Self:
         """Reads all that there is, and goes on reading. With a ``proposal``, starts the run unless somebody else has."""
-        connection = Connection(store, patience, clock)
-        run_state = cls(connection, *read_spec(store, connection.patience, proposal, clock, only_reads, attempt))
-        run_state.set_patience(connection.patience)
+        connection = Connection(store, timeouts, clock)
+        run_state = cls(connection, *read_spec(store, connection.timeouts, proposal, clock, only_reads, attempt))
+        run_state.set_timeouts(connection.timeouts)
         with as_user_errors():
             run_state._skip_to_newest()
             summed_up = run_state.follow_notices()
@@ -160,9 +168,9 @@ class RunState:
         """Returns the folder into which a worker writes. In a private run, each has its own."""
         return f"{topic}/from/{worker}/" if self.is_private else f"{topic}/"
 
-    def set_patience(self, patience: Patience) -> None:
+    def set_timeouts(self, timeouts: Timeouts) -> None:
         """Sets the connection's patience. A hub that the first host serves cannot come back, so refusals get a limit."""
-        self.connection.patience = replace(patience, refused=patience.stuck) if self.spec.serves_hub else patience
+        self.connection.timeouts = replace(timeouts, refused=timeouts.stuck) if self.spec.serves_hub else timeouts
 
     def close(self) -> None:
         self.stop_following()
@@ -200,12 +208,12 @@ class RunState:
     def await_next_attempt(self) -> None:
         """Waits until the run begins again. Raises ``Cancelled`` if this view of it ends before."""
         connection = self.connection
-        looks = Looks(connection.clock.monotonic(), connection.patience.silence, shortest=connection.patience.beat)
+        looks = PollSchedule(connection.clock.monotonic(), connection.timeouts.silence, shortest=connection.timeouts.heartbeat)
         with suppress(Forgotten):  # a continued run leaves out numbers
             self._at_the_root().await_object(f"attempt/{self.failed_attempts}", lambda: connection.given_up, looks=looks)
 
     def _at_the_root(self) -> Connection:
-        at_the_root = Connection(self.connection.store, self.connection.patience, self.connection.clock)
+        at_the_root = Connection(self.connection.store, self.connection.timeouts, self.connection.clock)
         at_the_root.speaks = False
         return at_the_root
 
@@ -222,7 +230,7 @@ class RunState:
                 self._add(number, notice)
                 return number
             while len(self.notices) <= number:
-                self._read_notice(number, self.connection.patience.poll)
+                self._read_notice(number, self.connection.timeouts.poll)
             if self.notices.get(number) == notice:
                 return number
 
@@ -231,7 +239,7 @@ class RunState:
         posted: list[int] = []
         self.connection.spawn(lambda: posted.append(self.post(kind, worker, text)))
         with self.connection.changed:
-            self.connection.changed.wait_for(lambda: posted or self.connection.given_up, self.connection.patience.poll)
+            self.connection.changed.wait_for(lambda: posted or self.connection.given_up, self.connection.timeouts.poll)
 
     def enrol(self, place: str, **site: Any) -> int:
         """Returns the number of a new worker, which nobody else has had. ``site`` has further fields of its hello."""
@@ -241,17 +249,17 @@ class RunState:
         return worker
 
     @property
-    def seats(self) -> list[sites.Seat]:
+    def site_slots(self) -> list[sites.SiteSlot]:
         """The site of every worker so far."""
         notices = self.notices
-        if self._seats[0] != len(notices):
-            self._seats = (len(notices), sites.seats(self.spec, notices))
-        return self._seats[1]
+        if self._site_slots[0] != len(notices):
+            self._site_slots = (len(notices), sites.site_slots(self.spec, notices))
+        return self._site_slots[1]
 
     def label(self, worker: int) -> str:
         """Names a worker in a message. A record may be read before the hello of one of its workers."""
-        seats = self.seats
-        return seats[worker].label if worker < len(seats) else "a new site"
+        site_slots = self.site_slots
+        return site_slots[worker].label if worker < len(site_slots) else "a new site"
 
     @property
     def ended(self) -> dict[int, Notice]:
@@ -265,7 +273,7 @@ class RunState:
     @property
     def living(self) -> list[int]:
         """Each site's latest worker, unless it is known to have ended."""
-        return list(sites.holders(self.seats).values() - self.ended.keys())
+        return list(sites.holders(self.site_slots).values() - self.ended.keys())
 
     @property
     def is_ending(self) -> bool:
@@ -292,7 +300,7 @@ class RunState:
     def is_deserted(self, but: int) -> bool:
         """Whether all workers have ended, except one."""
         ended = self.ended
-        return all(worker in ended or worker == but for worker in range(len(self.seats)))
+        return all(worker in ended or worker == but for worker in range(len(self.site_slots)))
 
     @property
     def present(self) -> list[int]:
@@ -323,7 +331,7 @@ class RunState:
     def _await_notice(self, number: int) -> None:
         """Looks into a bucket more often at first, because one notice often answers another."""
         connection = self.connection
-        looks = Looks(connection.clock.monotonic(), connection.patience.poll, shortest=connection.patience.beat / 4)
+        looks = PollSchedule(connection.clock.monotonic(), connection.timeouts.poll, shortest=connection.timeouts.heartbeat / 4)
 
         def is_there() -> bool:
             return max(len(self.notices), self.newest.notices) > number
@@ -404,7 +412,7 @@ class RunState:
                 self.newest = record
                 self.connection.changed.notify_all()
 
-    def count_beats(self, round: int, worker: int | str, known: int = 0) -> int:
+    def count_heartbeats(self, round: int, worker: int | str, known: int = 0) -> int:
         return self.connection.first_free(f"round/{round}/alive/{worker}/", known)
 
     def is_answered_by(self, workers: Sequence[int]) -> bool:
@@ -414,24 +422,25 @@ class RunState:
         def has_answer() -> bool:
             return any(each.kind == "here" and each.text in map(str, workers) for each in self.notices.since(first).values())
 
-        patience = self.connection.patience  # in a bucket, a call may lie unread for a poll
-        return self.connection.wait_for(has_answer, patience.silence + patience.poll * self.connection.store.bills_requests)
+        timeouts = self.connection.timeouts  # in a bucket, a call may lie unread for a poll
+        return self.connection.wait_for(has_answer, timeouts.silence + timeouts.poll * self.connection.store.bills_requests)
 
     def wait_while_anybody_lives(self, condition: Condition, silences: int) -> bool:
         """Returns True once ``condition`` holds, or False if no member has shown life for so many times the grace."""
         connection = self.connection
         seen: tuple[int, int, dict[int, int]] = (0, 0, {})
         quiet_looks = 0
-        while not connection.wait_for(condition, connection.patience.beat):
+        while not connection.wait_for(condition, connection.timeouts.heartbeat):
             round = self.newest.number + 1
             known = seen[2] if seen[0] == round else {}
-            beats = {
-                worker: self.count_beats(round, worker, known.get(worker, 0)) for worker in (*self.present, *self.newest.paused)
+            heartbeats = {
+                worker: self.count_heartbeats(round, worker, known.get(worker, 0))
+                for worker in (*self.present, *self.newest.paused)
             }
-            now = (round, connection.lasting_failures, beats)
+            now = (round, connection.lasting_failures, heartbeats)
             quiet_looks = quiet_looks + 1 if now == seen else 0
             seen = now
-            if quiet_looks >= silences * LOOKS:
+            if quiet_looks >= silences * POLLS_PER_SILENCE:
                 return False
         return True
 
@@ -449,7 +458,7 @@ class RunState:
         noticed_at = known_at = clock.monotonic()
         while True:
             number, notices = self.newest.number, len(self.notices)
-            pause = pause_after(known_at - noticed_at, self.connection.patience.beat / 4, self._longest_pause)
+            pause = pause_after(known_at - noticed_at, self.connection.timeouts.heartbeat / 4, self._longest_pause)
             if not self._await_news(number, notices, known_at + pause - clock.monotonic()):
                 self._skip_to_newest()
                 known_at = clock.monotonic()
@@ -460,12 +469,12 @@ class RunState:
 
     @property
     def _longest_pause(self) -> float:
-        patience = self.connection.patience
+        timeouts = self.connection.timeouts
         if self.coordinates:
-            return patience.beat / 4
+            return timeouts.heartbeat / 4
         if self.worker is None:
-            return SILENCES_BETWEEN_LOOKS * patience.silence if self.newest.number else patience.beat
-        return patience.silence if self.worker in self.newest.members else patience.beat / 2
+            return SILENCES_BETWEEN_LOOKS * timeouts.silence if self.newest.number else timeouts.heartbeat
+        return timeouts.silence if self.worker in self.newest.members else timeouts.heartbeat / 2
 
     def _await_news(self, number: int, notices: int, seconds: float) -> bool:
         return self.connection.wait_for(lambda: self.newest.number > number or len(self.notices) > notices, max(0.0, seconds))

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from disttrain.hub.protocol.messages import Notice, RunSpec
 
 
-class Seat(NamedTuple):
+class SiteSlot(NamedTuple):
     """The site of one worker. Sites are numbered in the order in which they first came."""
 
     number: int
@@ -30,11 +30,11 @@ class Seat(NamedTuple):
         return f"this site ({self.name})" if self.name else f"this worker ({self.number})"
 
 
-def seats(spec: RunSpec, notices: Iterable[Notice]) -> list[Seat]:
+def site_slots(spec: RunSpec, notices: Iterable[Notice]) -> list[SiteSlot]:
     """Returns the seat of every worker so far, by its number in the log."""
     names = [*spec.names, *[""] * spec.founders]
-    found = [Seat(worker, names[worker], spec.host, spec.place, spec.claim) for worker in range(spec.founders)]
-    latest, taken = holders(found), {seat.name for seat in found}
+    found = [SiteSlot(worker, names[worker], spec.host, spec.place, spec.claim) for worker in range(spec.founders)]
+    latest, taken = holders(found), {site_slot.name for site_slot in found}
     for hello in (each for each in notices if each.kind == "hello"):
         if hello.replaces is not None and hello.replaces in latest.values():
             number, name = found[hello.replaces].number, found[hello.replaces].name
@@ -42,13 +42,13 @@ def seats(spec: RunSpec, notices: Iterable[Notice]) -> list[Seat]:
             number, name = len(latest), _unused(hello.name, taken)
         latest[number] = len(found)
         taken.add(name)
-        found.append(Seat(number, name, hello.text, hello.place, hello.claim))
+        found.append(SiteSlot(number, name, hello.text, hello.place, hello.claim))
     return found
 
 
-def holders(seats: Sequence[Seat]) -> dict[int, int]:
+def holders(site_slots: Sequence[SiteSlot]) -> dict[int, int]:
     """Returns each site's latest worker."""
-    return {seat.number: worker for worker, seat in enumerate(seats)}
+    return {site_slot.number: worker for worker, site_slot in enumerate(site_slots)}
 
 
 def _unused(name: str, taken: set[str]) -> str:

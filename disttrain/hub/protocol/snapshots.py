@@ -12,7 +12,7 @@ from contextlib import suppress
 from functools import partial
 
 from disttrain.hub.protocol import rules
-from disttrain.hub.protocol.connection import LOOKS, Forgotten
+from disttrain.hub.protocol.connection import POLLS_PER_SILENCE, Forgotten
 from disttrain.hub.protocol.log import Log
 from disttrain.hub.protocol.messages import Record, SnapshotHead
 from disttrain.hub.protocol.pieces import STREAMS, Streams, download, upload
@@ -182,9 +182,9 @@ def _await_part(log: Log, order: Record, part: int | str) -> bytes | None:
     run_state, connection = log.run_state, log.connection
     signs, quiet_looks = None, 0
     folder = run_state.folder_of(f"snapshot/{order.number}", order.snapshot_by or 0)
-    while quiet_looks < SILENCES_UNTIL_DESERTED * LOOKS:
+    while quiet_looks < SILENCES_UNTIL_DESERTED * POLLS_PER_SILENCE:
         try:
-            data = connection.get(f"{folder}{part}", connection.patience.beat, may_be_damaged=True)
+            data = connection.get(f"{folder}{part}", connection.timeouts.heartbeat, may_be_damaged=True)
         except Damaged:
             return None
         if data is not None:
@@ -194,7 +194,7 @@ def _await_part(log: Log, order: Record, part: int | str) -> bytes | None:
         is_kept = newest.loading.get(log.worker, run_state.spec.start) == order.number and log.is_wanted(order.number)
         if writer is None or writer not in newest.members or writer in excused or not is_kept:
             return None
-        now = (newest.number, run_state.count_beats(newest.number + 1, writer), connection.lasting_failures)
+        now = (newest.number, run_state.count_heartbeats(newest.number + 1, writer), connection.lasting_failures)
         quiet_looks = quiet_looks + 1 if now == signs else 0
         signs = now
     return None

@@ -13,12 +13,12 @@ from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.hub.protocol import disk_space, rules, sites
 from disttrain.hub.protocol.clock import Clock
-from disttrain.hub.protocol.connection import Cancelled, Patience, as_user_errors
+from disttrain.hub.protocol.connection import Cancelled, Timeouts, as_user_errors
 from disttrain.hub.protocol.run_state import RunState, has_begun
 from disttrain.hub.store.base import NobodyListens, Store, Unreachable
 
 SILENCES_TO_WAIT = 2
-"""The command ends if no site shows life for so many times ``Patience.silence``."""
+"""The command ends if no site shows life for so many times ``Timeouts.silence``."""
 REQUEST_STAYS = "The request stays: a site that is starting, asleep or cut off stops when it comes."
 
 
@@ -29,12 +29,12 @@ class Stopped(NamedTuple):
     is_over: bool = True
 
 
-def stop(store: Store, patience: Patience | None = None, clock: Clock | None = None) -> Stopped:
+def stop(store: Store, timeouts: Timeouts | None = None, clock: Clock | None = None) -> Stopped:
     """Asks for the stop, waits for as long as some site shows life, and closes ``store``."""
-    patience = patience or Patience(unreachable=Patience.silence)
+    timeouts = timeouts or Timeouts(unreachable=Timeouts.silence)
     with store, as_user_errors():
         _check_that_it_has_begun(store)
-        with closing(RunState.open(store, patience, clock=clock)) as run_state:
+        with closing(RunState.open(store, timeouts, clock=clock)) as run_state:
             run_state.connection.speaks = False
             return _stop(run_state)
 
@@ -73,7 +73,7 @@ def _stop(run_state: RunState) -> Stopped:
 def _living(run_state: RunState) -> list[int]:
     """Returns the workers that are not known to have ended."""
     ended = run_state.ended
-    return [worker for worker in range(len(run_state.seats)) if worker not in ended]
+    return [worker for worker in range(len(run_state.site_slots)) if worker not in ended]
 
 
 def _awaited(run_state: RunState) -> list[int]:
@@ -94,7 +94,7 @@ def _wait(run_state: RunState) -> Stopped | None:
     """Waits until the sites have ended, or fall silent. Returns what there is to say if the store is lost meanwhile."""
     connection = run_state.connection
     if run_state.spec.serves_hub:  # that hub ends with the last site, perhaps before its notice has arrived here
-        connection.patience = replace(connection.patience, refused=connection.patience.beat / 4)
+        connection.timeouts = replace(connection.timeouts, refused=connection.timeouts.heartbeat / 4)
     try:
         with disk_space.watching(run_state) as is_stuck:
             run_state.wait_while_anybody_lives(
@@ -132,7 +132,7 @@ def _how_it_ended(run_state: RunState) -> str:
 
 def _absent(run_state: RunState) -> str:
     """Names the sites that have not reached the last step with the others."""
-    ended, latest = run_state.ended, sites.holders(run_state.seats)
+    ended, latest = run_state.ended, sites.holders(run_state.site_slots)
     asked = next((number for number, notice in run_state.notices.since(0).items() if notice.kind == "stop"), 0)
     gone = {notice.worker for notice in run_state.notices.since(asked).values() if notice.kind == "gone"}
     absent = [worker for worker in latest.values() if worker not in ended or (worker in gone and ended[worker].kind == "gone")]

@@ -18,14 +18,14 @@ from functools import partial
 
 from disttrain.core.log import logger
 from disttrain.hub.protocol import rules
-from disttrain.hub.protocol.arrivals import Arrivals
-from disttrain.hub.protocol.connection import LOOKS, Cancelled, Forgotten
+from disttrain.hub.protocol.arrivals import RoundArrivals
+from disttrain.hub.protocol.connection import POLLS_PER_SILENCE, Cancelled, Forgotten
 from disttrain.hub.protocol.guards import Payload
-from disttrain.hub.protocol.messages import INLINE_BYTES, Contribution, Mean, Recipe, Record
+from disttrain.hub.protocol.messages import INLINE_BYTES, CodecSpec, Contribution, Mean, Record
 from disttrain.hub.protocol.pieces import SMALLEST_PIECE_OF_A_MEAN, Transfer
-from disttrain.hub.protocol.polling import Looks
-from disttrain.hub.protocol.round_keys import Terms, Venue
-from disttrain.hub.protocol.run_state import RunState, beats_of
+from disttrain.hub.protocol.polling import PollSchedule
+from disttrain.hub.protocol.round_keys import RoundKeys, Terms
+from disttrain.hub.protocol.run_state import RunState, heartbeat_name_of
 from disttrain.hub.store.base import Damaged
 from disttrain.hub.waits import Cause
 
@@ -37,7 +37,7 @@ class OutOfStep(RuntimeError):
     """This worker does not run what the others run, or does not read the same log."""
 
 
-class Gathering(Arrivals):
+class WorkerRound(RoundArrivals):
     """Opens a round. If ``own`` has an order, ``recipe`` is the one that it names.
 
     A round that has closed can be fetched before this worker comes to it. ``own`` is then set later, to be checked against it.
@@ -50,13 +50,13 @@ class Gathering(Arrivals):
     def __init__(
         self,
         run_state: RunState,
-        venue: Venue,
+        round_keys: RoundKeys,
         own: Contribution,
         payload: Payload,
         on_progress: Callable[[], None],
-        recipe: Recipe | None = None,
+        recipe: CodecSpec | None = None,
     ) -> None:
-        super().__init__(run_state, venue, own.size, on_progress)
+        super().__init__(run_state, round_keys, own.size, on_progress)
         self.own, self._payload, self._recipe = own, payload, recipe
         self.given_up_on: int | None = None
         self.is_forgotten = False
@@ -64,9 +64,9 @@ class Gathering(Arrivals):
         self._mean: tuple[bytearray, Transfer] | None = None
         self._head_is_up = self._has_told_of_too_few = False
         self._sent_at = -math.inf  # when the latest of its own pieces was up
-        if not venue.is_closed:
+        if not round_keys.is_closed:
             if own.size > INLINE_BYTES:
-                self._upload = Transfer(venue.routes.up, own.size, self._send_piece, venue.number)
+                self._upload = Transfer(round_keys.routes.up, own.size, self._send_piece, round_keys.number)
             else:
                 self._connection.spawn(self._send_piece, 0, slice(0))
             if self._closer() is None and not run_state.is_private:
@@ -98,7 +98,7 @@ class Gathering(Arrivals):
         try:
             if self._run_state.is_private:
                 self._await_the_coordinator()
-            elif not self.venue.is_closed:
+            elif not self.round_keys.is_closed:
                 self._leave_it_to_the_closer()
                 if not self._is_closed():
                     self._take_part()
@@ -110,14 +110,14 @@ class Gathering(Arrivals):
             self.end()
 
     def end_in_an_outage(self) -> None:
-        while not self._connection.wait_for(self._is_closed, self._connection.patience.beat / 4):
+        while not self._connection.wait_for(self._is_closed, self._connection.timeouts.heartbeat / 4):
             if not self._connection.is_in_touch:
                 self.end()
 
     def _close(self, record: Record) -> None:
         with self._connection.changed:
             super()._close(record)
-            if self.venue.is_closed and record.contributions:
+            if self.round_keys.is_closed and record.contributions:
                 self._size = record.contributions[0].size
             if any(part.size != self._size for part in record.contributions):
                 return
@@ -126,25 +126,27 @@ class Gathering(Arrivals):
             elif self._mean is None:
                 mean = bytearray(record.mean.size)
                 fetch = partial(self._fetch_piece_of_mean, record.mean, mean)
-                transfer = Transfer(self.venue.routes.means, len(mean), fetch, self.venue.number, SMALLEST_PIECE_OF_A_MEAN)
+                transfer = Transfer(
+                    self.round_keys.routes.means, len(mean), fetch, self.round_keys.number, SMALLEST_PIECE_OF_A_MEAN
+                )
                 self._mean = mean, transfer
 
     def _await_record(self) -> None:
         """Looks into a bucket seldom if :meth:`_propose` gets the record, unless others close the round sooner."""
-        beat = self._connection.patience.beat
-        is_aside = not self.venue.number  # its heads are deleted once it has closed
+        heartbeat = self._connection.timeouts.heartbeat
+        is_aside = not self.round_keys.number  # its heads are deleted once it has closed
         if is_aside:
-            looks = Looks(self._opened_at, beat)
+            looks = PollSchedule(self._opened_at, heartbeat)
         elif self._closer() is None:
-            looks = Looks(self._opened_at + beat, beat, shortest=beat)
+            looks = PollSchedule(self._opened_at + heartbeat, heartbeat, shortest=heartbeat)
         else:
-            looks = Looks(self._opened_at, beat, self._habits[None])
+            looks = PollSchedule(self._opened_at, heartbeat, self._habits[None])
 
         def is_there() -> bool:
-            return not is_aside and self.venue.number <= self._run_state.newest.number
+            return not is_aside and self.round_keys.number <= self._run_state.newest.number
 
         try:
-            data = self._connection.await_object(self.venue.record_name, self._is_closed, looks=looks, is_there=is_there)
+            data = self._connection.await_object(self.round_keys.record_name, self._is_closed, looks=looks, is_there=is_there)
         except Forgotten:
             self.is_forgotten = True
             self.end()
@@ -157,7 +159,7 @@ class Gathering(Arrivals):
         """Returns the name under which that one beats."""
         run_state = self._run_state
         if self.own.order is not None:
-            return None if (coordinator := run_state.coordinator) is None else beats_of(coordinator)
+            return None if (coordinator := run_state.coordinator) is None else heartbeat_name_of(coordinator)
         if self.own.size > INLINE_BYTES or len(present := run_state.present) < rules.MANY:
             return None
         return None if present[0] == self.own.worker else present[0]
@@ -172,16 +174,16 @@ class Gathering(Arrivals):
                 self.given_up_on = coordinator
             else:  # it need not be waited for a second time
                 self._expect([closer])
-                self._parcels[closer].quiet_looks = LOOKS
+                self._uploads[closer].quiet_looks = POLLS_PER_SILENCE
             return
 
     def _outlasts(self, closer: int | str) -> bool:
         """Waits for as long as ``closer`` is to close the round. Returns whether it will not."""
         connection, seen, quiet_looks = self._connection, self._signs(closer), 0
-        while not connection.wait_for(lambda: self._is_closed() or self._closer() != closer, connection.patience.beat):
+        while not connection.wait_for(lambda: self._is_closed() or self._closer() != closer, connection.timeouts.heartbeat):
             was_heard, was_up, now = self._is_heard, self._is_up, self._look_for_signs(closer, seen)
             seen, quiet_looks = now, quiet_looks + 1 if was_heard and now == seen else 0
-            if quiet_looks >= LOOKS or (isinstance(closer, int) and self._terms.has_moved_on(closer)):
+            if quiet_looks >= POLLS_PER_SILENCE or (isinstance(closer, int) and self._terms.has_moved_on(closer)):
                 return True
             if self._are_too_few():
                 self._wait_for_more_workers()
@@ -196,12 +198,12 @@ class Gathering(Arrivals):
         """Returns when the round has closed. A site of a private run cannot gather, so it waits for as long as that takes."""
         connection, run_state = self._connection, self._run_state
         seen, quiet_looks = self._signs(""), 0
-        while not connection.wait_for(self._is_closed, connection.patience.beat):
-            if run_state.is_over and connection.get(self.venue.record_name) is None:
+        while not connection.wait_for(self._is_closed, connection.timeouts.heartbeat):
+            if run_state.is_over and connection.get(self.round_keys.record_name) is None:
                 connection.give_up("the run has ended")
             now = seen if (closer := self._closer()) is None else self._look_for_signs(closer, seen)
             seen, quiet_looks = now, quiet_looks + 1 if self._is_heard and now == seen else 0
-            if quiet_looks == LOOKS:
+            if quiet_looks == POLLS_PER_SILENCE:
                 logger.warning(f"step {self.own.step}: no round closes until the owner runs `disttrain coordinate OWNER` again")
             if self._are_too_few():
                 self._wait_for_more_workers()
@@ -218,9 +220,9 @@ class Gathering(Arrivals):
         seen = {worker: self._signs(worker) for worker in members if worker != self.own.worker}
         if self._lacks_workers():
             self.held_up_by = Cause.TOO_FEW
-        if not self._wait_a_beat_for(self._may_close):
+        if not self._wait_a_heartbeat_for(self._may_close):
             self._listen_to(seen)
-            while not self._wait_a_beat_for(self._may_close):
+            while not self._wait_a_heartbeat_for(self._may_close):
                 if self._lacks_workers():
                     self._wait_for_more_workers()
                 elif self._headcount() < self._terms.least:
@@ -246,7 +248,7 @@ class Gathering(Arrivals):
         for worker in self._terms.previous.members:
             if worker == self.own.worker:
                 return
-            if (head := self._parcels[worker].head) is not None:
+            if (head := self._uploads[worker].head) is not None:
                 self._check(head)
 
     def _check(self, part: Contribution) -> None:
@@ -256,9 +258,9 @@ class Gathering(Arrivals):
             raise OutOfStep(f"{other} sends {there}, and this one {here}: all must run the same model and strategy")
 
     def _propose(self, record: Record, arrived: Sequence[int]) -> None:
-        connection, name = self._connection, self.venue.record_name
+        connection, name = self._connection, self.round_keys.record_name
         yields = connection.store.bills_requests and not self._proposes_first(arrived)
-        looks = Looks(self._moved_at, connection.patience.beat, self._habits[None] if yields else None)
+        looks = PollSchedule(self._moved_at, connection.timeouts.heartbeat, self._habits[None] if yields else None)
         for _ in range(LOOKS_BEFORE_PROPOSING * yields):
             if (data := connection.look(name, looks, self._is_closed)) is not None:
                 self._take_record(data)
@@ -269,7 +271,7 @@ class Gathering(Arrivals):
             self._take_record(connection.await_object(name, self._is_closed, looks=looks, is_there=lambda: True))
 
     def _proposes_first(self, arrived: Sequence[int]) -> bool:
-        others = (self._parcels[worker] for worker in arrived if worker != self.own.worker)
+        others = (self._uploads[worker] for worker in arrived if worker != self.own.worker)
         is_last = all(0 in each.looks and each.looks[0].found_at < self._sent_at for each in others)
         author = self._terms.previous.author
         return is_last or self.own.worker == (author if author in arrived else min(arrived))
@@ -277,12 +279,12 @@ class Gathering(Arrivals):
     # --- payloads ----------------------------------------------------------------------------------------------------
 
     def _send_piece(self, number: int, place: slice) -> bool:
-        piece, order, routes = bytes(self._payload[place]), self.own.order, self.venue.routes
+        piece, order, routes = bytes(self._payload[place]), self.own.order, self.round_keys.routes
         if number == 0 and order is not None and self._recipe is not None and order.recipe not in routes.recipes:
             folder = self._run_state.folder_of("recipe", self.own.worker)
             self._connection.create(folder + order.recipe, self._recipe.encode(), self._is_closed)
             routes.recipes.add(order.recipe)
-        name = self.venue.piece(self.own.worker, number)
+        name = self.round_keys.piece(self.own.worker, number)
         self._connection.create(name, piece if number else self.own.head(piece), self._is_closed)
         self._sent_at = self._connection.clock.monotonic()
         self._note_move()
@@ -292,7 +294,9 @@ class Gathering(Arrivals):
 
     def _fetch_piece_of_mean(self, mean: Mean, into: bytearray, number: int, place: slice) -> bool:
         try:
-            data = self._connection.get(self.venue.piece_of_mean(mean.by, number, mean.tag), 0.0, lambda: self._is_over, True)
+            data = self._connection.get(
+                self.round_keys.piece_of_mean(mean.by, number, mean.tag), 0.0, lambda: self._is_over, True
+            )
         except Damaged as error:
             logger.warning(f"{error}; it is not used")
             return False
@@ -312,8 +316,8 @@ class Gathering(Arrivals):
         if self.own.size <= INLINE_BYTES:
             return [part.inline for part in record.contributions]
         others = [worker for worker in record.contributors if worker != self.own.worker]
-        parcels = [self._parcels[worker] for worker in others]
-        self._connection.wait_for(lambda: all(each.has_all_pieces for each in parcels) or any(each.failed for each in parcels))
-        if any(each.failed for each in parcels):
+        uploads = [self._uploads[worker] for worker in others]
+        self._connection.wait_for(lambda: all(each.has_all_pieces for each in uploads) or any(each.failed for each in uploads))
+        if any(each.failed for each in uploads):
             return None
-        return [self._parcels[worker].payload if worker in others else self._payload for worker in record.contributors]
+        return [self._uploads[worker].payload if worker in others else self._payload for worker in record.contributors]

@@ -4,9 +4,9 @@ from typing import NamedTuple
 
 from disttrain.hub.server.disk import Disk
 from disttrain.hub.server.quota import on_disk
-from disttrain.hub.store.access import OF_A_WORKER, OF_ANY_MEMBER, Header, access_to, is_from_a_site
+from disttrain.hub.store.access import OF_A_WORKER, OF_ANY_MEMBER, ObjectHeader, access_to, is_from_a_site
 from disttrain.hub.store.hub_requests import HAS_REVOKED, NO_SUCH_RUN, USED, Declined
-from disttrain.hub.store.members import OWNER, Members
+from disttrain.hub.store.members import OWNER, MemberList
 from disttrain.hub.store.secret import run_of
 from disttrain.hub.store.signing import body_of
 
@@ -28,7 +28,7 @@ class Gate:
         self._disk = disk
         self._run = run
         self._num_lists = 0
-        self._members = Members()
+        self._members = MemberList()
 
     def caller(self, token: str) -> Caller:
         self._read_new_lists()
@@ -61,9 +61,9 @@ class Gate:
         if not caller.is_admitted:
             return  # a claim, which the owner judges
         if name.startswith("members/"):
-            Members.decode(body_of(data))
+            MemberList.decode(body_of(data))
             return
-        header = Header.of(data)
+        header = ObjectHeader.of(data)
         if header is None or header.author != caller.number:
             raise Declined(403, f"{name} does not name its sender as its author")
         if header.epoch != self._members.epoch:
@@ -118,6 +118,6 @@ class Gate:
             count += 1
         for number in reversed(range(self._num_lists, count)):  # the newest may not be synced yet
             if (data := self._disk.read(self._run, f"members/{number}")) is not None:
-                self._members = Members.decode(body_of(data))
+                self._members = MemberList.decode(body_of(data))
                 self._num_lists = number + 1
                 return

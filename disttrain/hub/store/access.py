@@ -7,7 +7,7 @@ import re
 import struct
 from typing import NamedTuple, Self
 
-from disttrain.hub.store.members import OWNER, Members
+from disttrain.hub.store.members import OWNER, MemberList
 from disttrain.hub.store.signing import is_signed_by
 
 _NUMBER = "(?:0|[1-9][0-9]{0,11})"
@@ -42,7 +42,7 @@ def access_to(name: str) -> Access:
     return Access(OWNER, OWNER if _OF_THE_OWNER.fullmatch(name) else None)
 
 
-class Header(NamedTuple):
+class ObjectHeader(NamedTuple):
     """The open beginning of an object. A nonce, the ciphertext and the author's signature follow."""
 
     author: int
@@ -56,9 +56,9 @@ class Header(NamedTuple):
         return cls(*_HEADER.unpack_from(data)[1:]) if len(data) >= HEADER_BYTES and data[0] == _VERSION else None
 
 
-def is_from_a_site(members: Members, run: str, name: str, data: bytes) -> bool:
+def is_from_a_site(members: MemberList, run: str, name: str, data: bytes) -> bool:
     """Returns whether the site in an object's header has signed it, and was a member in that epoch."""
-    if (header := Header.of(data)) is None or header.author in members.revoked[: header.epoch]:
+    if (header := ObjectHeader.of(data)) is None or header.author in members.revoked[: header.epoch]:
         return False
     site = members.sites.get(header.author)
     return site is not None and site.identity is not None and is_signed_by(site.identity.signing_key, run, name, data)

@@ -33,7 +33,7 @@ from disttrain.hub.store.base import (
 from disttrain.hub.store.hub_requests import may_pass
 from disttrain.hub.store.places import BucketPlace, FolderPlace
 from disttrain.hub.store.sealing import MAX_SEALED_BYTES, check_size
-from disttrain.hub.store.transport import Answer, Transport, printable
+from disttrain.hub.store.transport import Response, Transport, printable
 
 _ERROR_CODE = re.compile(r"(?:<Code>|\(code: )(\w{1,64})[<)]")  # the second is obstore's, for one name of a deletion
 _DENIALS = (exceptions.PermissionDeniedError, exceptions.UnauthenticatedError, PermissionError)
@@ -262,14 +262,14 @@ class BucketStore(_Obstore):
             raise self._explain(answer)
         return answer.body
 
-    def _request(self, method: Literal["GET", "PUT"], name: str, headers: dict[str, str], body: bytes | None = None) -> Answer:
+    def _request(self, method: Literal["GET", "PUT"], name: str, headers: dict[str, str], body: bytes | None = None) -> Response:
         url = obstore.sign(self._bucket, method, name, timedelta(hours=1))
         try:
             return self._transport.request(method, url, headers, body, max_bytes=MAX_SEALED_BYTES)
         except NobodyListens as error:
             raise Unreachable(str(error)) from None  # that a bucket's server is down says nothing about any member
 
-    def _explain(self, answer: Answer) -> StoreError:
+    def _explain(self, answer: Response) -> StoreError:
         code = _ERROR_CODE.search(answer.body.decode(errors="replace"))
         said = f"{self._place} answers {code[1] if code else 'with status'} ({answer.status})"
         if answer.status == 501 or (code and code[1] == "NotImplemented"):

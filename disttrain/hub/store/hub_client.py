@@ -35,7 +35,7 @@ from disttrain.hub.store.hub_restarts import Witnesses
 from disttrain.hub.store.places import HubPlace
 from disttrain.hub.store.sealing import MAX_SEALED_BYTES, check_size
 from disttrain.hub.store.secret import Secret
-from disttrain.hub.store.transport import Answer, Transport, printable
+from disttrain.hub.store.transport import Response, Transport, printable
 
 _CROWDED = " (if that goes on, let the hub's reverse proxy hold about 100 connections for each worker)"
 
@@ -64,7 +64,7 @@ class _Requests:
         wait: float = 0.0,
         max_bytes: int = MAX_SEALED_BYTES,
         start: str = ANY_START,
-    ) -> Answer:
+    ) -> Response:
         headers = {"Authorization": f"Bearer {token or self._token}", START_HEADER: start}
         if body and self._is_pinned:  # without a pin there is a reverse proxy, and some take an interim answer for the last
             headers[PROGRESS_HEADER] = "1"
@@ -147,7 +147,7 @@ class HubStore(Store):
     def close(self) -> None:
         self._requests.close()
 
-    def _make(self, method: str, path: str, expected: tuple[int, ...], body: bytes | None = None, **limits: Any) -> Answer:
+    def _make(self, method: str, path: str, expected: tuple[int, ...], body: bytes | None = None, **limits: Any) -> Response:
         while not self.has_lost:
             start = self._start
             answer = self._requests.make(method, path, (*expected, 428), body, start=start, **limits)
@@ -191,7 +191,7 @@ class HubStore(Store):
                 self._start = start
 
 
-def _object_in(answer: Answer, name: str) -> bytes | None:
+def _object_in(answer: Response, name: str) -> bytes | None:
     if answer.status == 410:
         raise Gone(f"the hub has deleted {name}")
     return answer.body if answer.status == 200 else None

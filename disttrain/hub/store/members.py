@@ -19,7 +19,7 @@ class _Frozen(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid")
 
 
-class Identity(_Frozen):
+class SiteIdentity(_Frozen):
     """The public side of a site's own secret. The site redeems its invitation by writing this as ``claim/NUMBER``."""
 
     signing_key: PublicKey
@@ -27,11 +27,11 @@ class Identity(_Frozen):
     token_hash: TokenHash
 
 
-class Member(_Frozen):
+class SiteMember(_Frozen):
     name: str
     invitation_key: PublicKey
     invitation_hash: TokenHash
-    identity: Identity | None = None
+    identity: SiteIdentity | None = None
     """None until the owner has admitted the site."""
     keys: Annotated[str, Field(pattern="^([0-9a-f]{2})*$")] = ""
     """The site's pair key and the run's keys, sealed for the site by HPKE."""
@@ -39,8 +39,8 @@ class Member(_Frozen):
     """Whether version 0.2 has admitted or revoked it. That derived keys from a site's number, which a lost list can repeat."""
 
 
-class Members(_Frozen):
-    sites: dict[Annotated[int, Field(ge=1, lt=2**16)], Member] = {}
+class MemberList(_Frozen):
+    sites: dict[Annotated[int, Field(ge=1, lt=2**16)], SiteMember] = {}
     revoked: tuple[int, ...] = ()
     """The numbers of revoked sites, in the order of their revocations. Each begins an epoch with a new key."""
     is_over: bool = False
@@ -57,11 +57,11 @@ class Members(_Frozen):
         return len(self.revoked)
 
     @property
-    def current(self) -> dict[int, Member]:
+    def current(self) -> dict[int, SiteMember]:
         """The sites that are invited, and not revoked."""
         return {number: site for number, site in self.sites.items() if number not in self.revoked}
 
-    def with_site(self, number: int, site: Member) -> Self:
+    def with_site(self, number: int, site: SiteMember) -> Self:
         return self.model_copy(update={"sites": self.sites | {number: site}})
 
     def encode(self) -> bytes:

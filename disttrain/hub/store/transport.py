@@ -26,7 +26,7 @@ _NEVER_BY_PROXY = ("localhost", "127.0.0.1", "::1")
 
 
 @dataclass(frozen=True)
-class Answer:
+class Response:
     status: int
     headers: Mapping[str, str]
     body: bytes
@@ -103,7 +103,7 @@ class Transport:
 
     def request(
         self, method: str, url: str, headers: Mapping[str, str], body: bytes | None = None, *, max_bytes: int, wait: float = 0.0
-    ) -> Answer:
+    ) -> Response:
         """Makes one request. The server may be silent for ``wait`` seconds, and may answer with ``max_bytes``."""
         with self._lock:
             if self._closed:
@@ -144,7 +144,7 @@ class Transport:
 
     async def _attempt(
         self, method: str, url: URL, headers: Mapping[str, str], body: bytes | None, max_bytes: int, wait: float
-    ) -> Answer:
+    ) -> Response:
         if url.origin() not in self._proxies:
             self._proxies[url.origin()] = proxy_for(url)
         proxy = self._proxies[url.origin()]
@@ -155,12 +155,12 @@ class Transport:
             )
         channel = self._idle.pop() if self._idle else _Channel(self._traffic)
 
-        async def exchange() -> Answer:
+        async def exchange() -> Response:
             data = None if body is None else OutgoingBody(body)
             async with channel.session.request(
                 method, url, headers=headers, data=data, proxy=proxy, ssl=self._tls, allow_redirects=False
             ) as response:
-                return Answer(response.status, response.headers, await self._read(response, max_bytes))
+                return Response(response.status, response.headers, await self._read(response, max_bytes))
 
         own = asyncio.current_task()
         assert own is not None
@@ -216,7 +216,7 @@ class _Stalled(OSError):
     """No byte has moved for too long."""
 
 
-async def _while_it_moves(exchange: asyncio.Future[Answer], channel: _Channel, wait: float) -> Answer:
+async def _while_it_moves(exchange: asyncio.Future[Response], channel: _Channel, wait: float) -> Response:
     """Awaits ``exchange``. Silence is counted in looks, so that a pause of this process is not blamed on the network."""
     interval = base.STALL_SECONDS / _LOOKS
     progress = channel.progress()

@@ -28,7 +28,7 @@ class Contributor:
 
 
 @dataclass(frozen=True)
-class Rounds:
+class RecordedRounds:
     """``unseen`` are the spans of steps whose rounds the host has skipped, by loading a snapshot."""
 
     count: int = 0
@@ -42,7 +42,7 @@ class _Round(NamedTuple):
     workers: tuple[tuple[int, str], ...]
 
 
-def read_rounds(folder: Path) -> Rounds:
+def read_rounds(folder: Path) -> RecordedRounds:
     """Returns the rounds that count: a resume replaces those after its checkpoint. Lines that make no sense are skipped."""
     rounds: list[_Round] = []
     for each in _lines(RunFolder(folder).rounds):
@@ -61,7 +61,7 @@ def read_rounds(folder: Path) -> Rounds:
         for key in each.workers:
             _extend(contributors.setdefault(key, Contributor(*key)), start, each.step)
         before = each
-    return Rounds(len(rounds), list(contributors.values()), unseen)
+    return RecordedRounds(len(rounds), list(contributors.values()), unseen)
 
 
 def _extend(contributor: Contributor, start: int, end: int) -> None:

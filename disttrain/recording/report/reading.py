@@ -14,7 +14,7 @@ from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 
 from disttrain.core.errors import UserError
-from disttrain.recording.report.contributors import Rounds, read_rounds
+from disttrain.recording.report.contributors import RecordedRounds, read_rounds
 from disttrain.recording.run_folder import TRAINERS_RECORDS, RunFolder, read_metrics, read_object
 
 MOST_RECORDS = 300
@@ -31,7 +31,7 @@ class RunRecord:
     """``summary.json``; empty while the run goes on, or if it failed."""
     config: dict[str, str] = field(default_factory=dict)
     """The settings in ``config.yaml``: dotted keys, values as text."""
-    rounds: Rounds = field(default_factory=Rounds)
+    rounds: RecordedRounds = field(default_factory=RecordedRounds)
     """The contributors of an elastic run."""
 
     def total(self, key: str) -> float:

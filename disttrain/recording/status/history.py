@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
 from disttrain.hub.protocol.messages import Record, Validation
-from disttrain.hub.protocol.sites import Seat
+from disttrain.hub.protocol.sites import SiteSlot
 
 RECENT_ROUNDS = 50
 """So many of the newest records are kept whole."""
@@ -31,7 +31,7 @@ class Share(NamedTuple):
     validation: Validation | None = None
 
 
-class Span(NamedTuple):
+class HistorySpan(NamedTuple):
     start: int
     end: int
     part: Part
@@ -59,7 +59,7 @@ def finite(value: float | None) -> float | None:
     return value if value is not None and math.isfinite(value) else None
 
 
-class Heard(NamedTuple):
+class SiteValidation(NamedTuple):
     """A site's figure, and the run's step at the last exchange that has brought it."""
 
     figure: Validation
@@ -74,7 +74,7 @@ class Pooled(NamedTuple):
     num_sites: int
 
 
-def pooled(heard: Collection[Heard], validate_together: bool) -> Pooled | None:
+def pooled(heard: Collection[SiteValidation], validate_together: bool) -> Pooled | None:
     """Pools the figures that say something about the newest model that was validated.
 
     These are the ones of its step, if sites ``validate_together`` or share their data, so that figures have no samples. Scripts
@@ -98,14 +98,14 @@ class _Stretch:
     step: int = 0
     sums: dict[tuple[str, int | None], float] = field(default_factory=dict)
     counts: Counter[tuple[str, int | None]] = field(default_factory=Counter)
-    figures: dict[int, Heard] = field(default_factory=dict)
+    figures: dict[int, SiteValidation] = field(default_factory=dict)
 
     def add(self, name: str, site: int | None, value: float | None, weight: int) -> None:
         if value is not None:
             self.sums[name, site] = self.sums.get((name, site), 0.0) + weight * value
             self.counts[name, site] += weight
 
-    def note(self, site: int, heard: Heard) -> None:
+    def note(self, site: int, heard: SiteValidation) -> None:
         known = self.figures.get(site, heard)
         self.figures[site] = max(heard, known, key=lambda each: (each.figure.step, each.step))
 
@@ -145,7 +145,7 @@ class History:
         self.received_bytes = Counter[int]()
         self._stretches: dict[int, _Stretch] = {}
 
-    def add(self, record: Record, seats: Sequence[Seat], weight: int = 1) -> None:
+    def add(self, record: Record, site_slots: Sequence[SiteSlot], weight: int = 1) -> None:
         """Adds a record that stands for ``weight`` exchanges, of which the others are not read."""
         self.num_read += 1
         self.recent[record.number] = record
@@ -155,8 +155,8 @@ class History:
         stretch.step = max(stretch.step, record.step)
         stretch.add("exchange", None, 1, weight)
         stretch.add("loss", None, finite(record.loss), weight)
-        for share in (each for each in shares_of(record) if each.worker < len(seats)):
-            site = seats[share.worker].number
+        for share in (each for each in shares_of(record) if each.worker < len(site_slots)):
+            site = site_slots[share.worker].number
             self.sent_bytes[site] += weight * share.sent_bytes
             self.received_bytes[site] += weight * share.received_bytes
             stretch.add(share.part, site, 1, weight)
@@ -165,7 +165,7 @@ class History:
                 stretch.add("sent", None, share.sent_bytes, weight)
                 stretch.add("received", None, share.received_bytes, weight)
             if share.validation is not None:
-                stretch.note(site, Heard(share.validation, record.step))
+                stretch.note(site, SiteValidation(share.validation, record.step))
 
     def _stretch_of(self, number: int) -> _Stretch:
         while number > self.width * MOST_STRETCHES:
@@ -184,7 +184,7 @@ class History:
 
     def validation_curve(self, site: int | None = None) -> Points:
         """Returns a site's curve, or the run's."""
-        latest: dict[int, Heard] = {}
+        latest: dict[int, SiteValidation] = {}
         points: dict[int, float] = {}
         for stretch in self._in_order():
             latest |= stretch.figures if site is None else {site: stretch.figures[site]} if site in stretch.figures else {}
@@ -200,16 +200,16 @@ class History:
         """Returns the run's latest."""
         return pooled(self._latest().values(), self._validate_together)
 
-    def _latest(self) -> dict[int, Heard]:
+    def _latest(self) -> dict[int, SiteValidation]:
         return {site: heard for stretch in self._in_order() for site, heard in stretch.figures.items()}
 
-    def spans(self, site: int) -> list[Span]:
+    def spans(self, site: int) -> list[HistorySpan]:
         """Returns the steps in which a site has had a part."""
-        spans: list[Span] = []
+        spans: list[HistorySpan] = []
         start = 0
         for stretch in self._in_order():
             if part := stretch.part_of(site):
                 goes_on = bool(spans) and spans[-1][1:] == (start, part)
-                spans.append(Span(spans.pop().start if goes_on else start, stretch.step, part))
+                spans.append(HistorySpan(spans.pop().start if goes_on else start, stretch.step, part))
             start = stretch.step
         return spans

@@ -16,7 +16,7 @@ from disttrain.hub.protocol.run_state import RunState
 from disttrain.recording.status.history import RECENT_ROUNDS, History
 
 
-class Reader:
+class LogReader:
     """Keeps ``run_state`` up to date, which must not follow the records by itself. Threads write under ``connection.changed``.
 
     The newest records are read first. Of those before them, at most ``most_earlier`` are read, evenly spread.
@@ -37,7 +37,7 @@ class Reader:
         self.num_backlogs = 0
         self._most_earlier = most_earlier
         self._round = 0
-        self._beats: dict[int, int] = {}
+        self._heartbeats: dict[int, int] = {}
         self._quiet_seconds: dict[int, float] = {}
 
     def start(self) -> None:
@@ -105,7 +105,7 @@ class Reader:
         self.connection.wait_for(lambda: len(self.run_state.notices) >= record.notices)  # they say who its workers are
         record = private_metrics.restored(self.connection, record)
         with self.connection.changed:
-            self.history.add(record, self.run_state.seats, weight)
+            self.history.add(record, self.run_state.site_slots, weight)
         self.run_state.note(record)
 
     def _together(self, jobs: Iterable[Callable[[], object]]) -> None:
@@ -131,24 +131,24 @@ class Reader:
         self.connection.wait_for(lambda: run_state.newest.number >= self._round or run_state.is_over, seconds)
         if run_state.newest.number >= self._round:
             self._round = run_state.newest.number + 1
-            self._beats, self._quiet_seconds = {}, {}
+            self._heartbeats, self._quiet_seconds = {}, {}
             self.is_alive, self.is_full, self.silent = True, False, set()
             return
         self.is_full = not run_state.is_over and disk_space.is_full(self.connection)
         if self.is_full:  # it may refuse beats too, so their absence says nothing
             self._quiet_seconds, self.silent = {}, set()
             return
-        workers = set() if run_state.is_over else set(range(len(run_state.seats))) - run_state.ended.keys()
+        workers = set() if run_state.is_over else set(range(len(run_state.site_slots))) - run_state.ended.keys()
         beaten: list[int] = []
-        self._together(partial(self._count_beats, worker, seconds, beaten) for worker in workers)
-        self.silent = {worker for worker in workers if self._quiet_seconds[worker] > self.connection.patience.silence}
+        self._together(partial(self._count_heartbeats, worker, seconds, beaten) for worker in workers)
+        self.silent = {worker for worker in workers if self._quiet_seconds[worker] > self.connection.timeouts.silence}
         if beaten or self.silent == workers:
             self.is_alive = bool(beaten)
 
-    def _count_beats(self, worker: int, seconds: float, beaten: list[int]) -> None:
-        known = self._beats.get(worker)
-        self._beats[worker] = self.run_state.count_beats(self._round, worker, known or 0)
-        if known is not None and self._beats[worker] > known:
+    def _count_heartbeats(self, worker: int, seconds: float, beaten: list[int]) -> None:
+        known = self._heartbeats.get(worker)
+        self._heartbeats[worker] = self.run_state.count_heartbeats(self._round, worker, known or 0)
+        if known is not None and self._heartbeats[worker] > known:
             beaten.append(worker)
         self._quiet_seconds[worker] = seconds + (0.0 if worker in beaten else self._quiet_seconds.get(worker, 0.0))
 

@@ -1,16 +1,16 @@
 """The view of a run as lines for a terminal. The page shares its sentences."""
 
 from disttrain.hub.protocol.clock import Clock
-from disttrain.hub.protocol.connection import Patience
+from disttrain.hub.protocol.connection import Timeouts
 from disttrain.hub.store.base import Store
 from disttrain.recording.display import readable_bytes, readable_seconds
 from disttrain.recording.status.view import RunView, SiteView
 from disttrain.recording.status.watch import look
 
 
-def status(store: Store, patience: Patience | None = None, clock: Clock | None = None) -> str:
+def status(store: Store, timeouts: Timeouts | None = None, clock: Clock | None = None) -> str:
     """Returns some lines about the run, and closes ``store``."""
-    view = look(store, patience, clock)
+    view = look(store, timeouts, clock)
     if not view.sites:
         return view.says
     paragraphs = [[view.says, _progress(view)], _table(view), [*_bytes(view), *remarks(view)]]

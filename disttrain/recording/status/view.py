@@ -11,8 +11,8 @@ from pydantic import BaseModel, ConfigDict, Field, computed_field
 from disttrain.hub.protocol import rules, sites
 from disttrain.hub.protocol.messages import Record
 from disttrain.hub.protocol.run_state import RunState
-from disttrain.recording.status.history import Points, Share, Span, finite, shares_of
-from disttrain.recording.status.reader import Reader
+from disttrain.recording.status.history import HistorySpan, Points, Share, finite, shares_of
+from disttrain.recording.status.reader import LogReader
 
 RunCondition = Literal[
     "not_begun", "unknown", "waiting", "training", "stopping", "silent", "hub_full", "unreachable",
@@ -44,19 +44,19 @@ LONGEST_TEXT = 300
 SECRET = re.compile(r"\b(run|hub|owner|site)-[a-z2-7]{32}(\.[a-z2-7]+)?@", re.IGNORECASE)
 
 
-class _Frozen(BaseModel):
+class _ViewModel(BaseModel):
     model_config = ConfigDict(frozen=True)
 
 
-class Curves(_Frozen):
+class Curves(_ViewModel):
     loss: Points = []
     validation: Points = []
     sent: Points = []
     received: Points = []
-    spans: list[Span] = []
+    spans: list[HistorySpan] = []
 
 
-class SiteView(_Frozen):
+class SiteView(_ViewModel):
     """A site. ``counted``, ``late`` and ``left_out`` count recent exchanges, and the bytes are totals."""
 
     number: int
@@ -80,7 +80,7 @@ class SiteView(_Frozen):
         return self.name or f"{self.number} {self.host}"
 
 
-class RunView(_Frozen):
+class RunView(_ViewModel):
     """A run. The bytes are those of one site in a recent exchange."""
 
     state: RunCondition
@@ -120,7 +120,7 @@ def plain(text: str) -> str:
     return SECRET.sub(r"\1-…@", printable)[:LONGEST_TEXT]
 
 
-def state_of(reader: Reader) -> RunCondition:
+def state_of(reader: LogReader) -> RunCondition:
     """Returns the state that the log shows."""
     run_state, newest = reader.run_state, reader.run_state.newest
     kinds = {notice.kind for notice in run_state.notices}
@@ -153,7 +153,7 @@ def _what_it_waits_for(run_state: RunState) -> str:
     return f"The run waits until {run_state.spec.least} workers are there."
 
 
-def view_of(reader: Reader, state: RunCondition, says: str = "") -> RunView:
+def view_of(reader: LogReader, state: RunCondition, says: str = "") -> RunView:
     """Returns the view in this state. The caller holds ``connection.changed``."""
     run_state, history = reader.run_state, reader.history
     newest = run_state.newest
@@ -205,15 +205,15 @@ def _seconds_left(recent: Sequence[Record]) -> float | None:
     return max(0, recent[-1].steps - recent[-1].step) * seconds / steps if steps > 0 and seconds > 0 else None
 
 
-def _sites(reader: Reader, run: RunCondition, recent: Sequence[Record], shares: Sequence[Share]) -> list[SiteView]:
-    run_state, history, seats = reader.run_state, reader.history, reader.run_state.seats
-    known = [(seats[share.worker].number, share) for share in shares if share.worker < len(seats)]
+def _sites(reader: LogReader, run: RunCondition, recent: Sequence[Record], shares: Sequence[Share]) -> list[SiteView]:
+    run_state, history, site_slots = reader.run_state, reader.history, reader.run_state.site_slots
+    known = [(site_slots[share.worker].number, share) for share in shares if share.worker < len(site_slots)]
     parts = Counter((site, share.part) for site, share in known)
     losses = {site: share.loss for site, share in known if share.loss is not None}
     reasons = {each.worker: each.reason for record in recent for each in record.refused}
     figures, ended, present = history.figures(), run_state.ended, run_state.present
     views = []
-    for site, worker in sites.holders(seats).items():
+    for site, worker in sites.holders(site_slots).items():
         if ending := ended.get(worker):
             state: SiteCondition = "gone" if ending.kind == "gone" else "done"
             says = {"done": "done", "halt": "has stopped the run"}.get(ending.kind, f"gone: {ending.text}")
@@ -225,8 +225,8 @@ def _sites(reader: Reader, run: RunCondition, recent: Sequence[Record], shares: 
         views.append(
             SiteView(
                 number=site,
-                name=seats[worker].name,
-                host=plain(seats[worker].host),
+                name=site_slots[worker].name,
+                host=plain(site_slots[worker].host),
                 state=state,
                 says=plain(says),
                 loss=losses.get(site),
@@ -246,7 +246,7 @@ def _sites(reader: Reader, run: RunCondition, recent: Sequence[Record], shares: 
     return views
 
 
-def _member_state(reader: Reader, worker: int, run: RunCondition) -> tuple[SiteCondition, str]:
+def _member_state(reader: LogReader, worker: int, run: RunCondition) -> tuple[SiteCondition, str]:
     newest = reader.run_state.newest
     if run in ("finished", "stopped"):
         return "ending", "ending"

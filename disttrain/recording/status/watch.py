@@ -7,11 +7,11 @@ from dataclasses import replace
 
 from disttrain.core.errors import UserError
 from disttrain.hub.protocol.clock import Clock
-from disttrain.hub.protocol.connection import Cancelled, Connection, Patience, as_user_errors, never
+from disttrain.hub.protocol.connection import Cancelled, Connection, Timeouts, as_user_errors, never
 from disttrain.hub.protocol.run_state import RunState, has_begun, name_of_spec, read_spec
 from disttrain.hub.store.base import Gone, NobodyListens, Refused, Store, Unreachable
 from disttrain.hub.store.hub_requests import ROOM, Room
-from disttrain.recording.status.reader import Reader
+from disttrain.recording.status.reader import LogReader
 from disttrain.recording.status.view import OVER, SENTENCES, RunView, plain, state_of, view_of
 
 EARLIER_FOR_A_LOOK = 48
@@ -26,9 +26,9 @@ class HubGone(UserError):
     """Nobody listens at the hub's address. No host can tell from outside whether the hub has ended with its run."""
 
 
-def look(store: Store, patience: Patience | None = None, clock: Clock | None = None) -> RunView:
-    """Returns the view of a run, and closes ``store``. Waits for a sign of life, at most about ``patience.silence``."""
-    with closing(Watch(store, patience or Patience(unreachable=Patience.silence), clock)) as watch:
+def look(store: Store, timeouts: Timeouts | None = None, clock: Clock | None = None) -> RunView:
+    """Returns the view of a run, and closes ``store``. Waits for a sign of life, at most about ``timeouts.silence``."""
+    with closing(Watch(store, timeouts or Timeouts(unreachable=Timeouts.silence), clock)) as watch:
         try:
             return watch.look_once()
         except HubGone:
@@ -38,12 +38,12 @@ def look(store: Store, patience: Patience | None = None, clock: Clock | None = N
 class Watch:
     """Owns ``store``. By default, it waits for ever for one that has answered before."""
 
-    def __init__(self, store: Store, patience: Patience | None = None, clock: Clock | None = None) -> None:
-        self._patience = patience or Patience(unreachable=math.inf)
+    def __init__(self, store: Store, timeouts: Timeouts | None = None, clock: Clock | None = None) -> None:
+        self._timeouts = timeouts or Timeouts(unreachable=math.inf)
         self._clock = clock or Clock()
         self._store = _Heeded(store, self._clock)
-        self._root = self._connect(self._patience)
-        self._reader: Reader | None = None
+        self._root = self._connect(self._timeouts)
+        self._reader: LogReader | None = None
         self._failed_attempts = 0
         self._has_begun = True
 
@@ -53,7 +53,7 @@ class Watch:
             reader = self._read(EARLIER_FOR_A_LOOK)
             with suppress(Cancelled):
                 while state_of(reader) == "unknown" and not self._hub_is_gone:
-                    reader.look_for_life(self._patience.beat / 2)
+                    reader.look_for_life(self._timeouts.heartbeat / 2)
                 reader.connection.wait_for(lambda: not reader.num_backlogs or self._hub_is_gone)
         view = self.view()
         if reader.connection.given_up and not view.is_over:
@@ -95,21 +95,21 @@ class Watch:
     def _trouble(self, connection: Connection) -> str:
         if reason := connection.given_up or self._root.given_up:
             return f"The run cannot be read any more. The reason: {plain(reason)}."
-        error = self._store.failure(self._patience.beat / 2)
+        error = self._store.failure(self._timeouts.heartbeat / 2)
         return f"There is no news for now. The run may go on, but {plain(str(error))}." if error else ""
 
     @property
     def _hub_is_gone(self) -> bool:
-        return isinstance(self._store.failure(self._patience.beat / 4), NobodyListens)
+        return isinstance(self._store.failure(self._timeouts.heartbeat / 4), NobodyListens)
 
-    def _connect(self, patience: Patience) -> Connection:
-        connection = Connection(self._store, patience, self._clock)
+    def _connect(self, timeouts: Timeouts) -> Connection:
+        connection = Connection(self._store, timeouts, self._clock)
         connection.speaks = False  # its words are for workers
         return connection
 
     def _knock(self) -> bool:
         """Returns whether a run has begun. Raises a UserError soon if the store does not answer."""
-        brief = replace(self._patience, unreachable=self._patience.silence, refused=self._patience.beat / 4)
+        brief = replace(self._timeouts, unreachable=self._timeouts.silence, refused=self._timeouts.heartbeat / 4)
         try:
             return self._connect(brief).repeat(lambda: has_begun(self._store))
         except Cancelled as error:
@@ -117,9 +117,9 @@ class Watch:
                 raise HubGone(SENTENCES["hub_gone"]) from None
             raise UserError(str(error)) from None
 
-    def _read(self, most_earlier: int) -> Reader:
-        spec, self._failed_attempts = read_spec(self._store, self._patience, None, self._clock, only_reads=True)
-        reader = Reader(RunState(self._connect(self._patience), spec, self._failed_attempts), most_earlier)
+    def _read(self, most_earlier: int) -> LogReader:
+        spec, self._failed_attempts = read_spec(self._store, self._timeouts, None, self._clock, only_reads=True)
+        reader = LogReader(RunState(self._connect(self._timeouts), spec, self._failed_attempts), most_earlier)
         reader.start()
         before, self._reader = self._reader, reader
         if before is not None:
@@ -131,13 +131,13 @@ class Watch:
             self._root.await_object(name_of_spec(self._root.first_free("attempt/", 0)))
         reader = self._reader or self._read(EARLIER_FOR_A_PAGE)
         while state_of(reader) not in OVER:
-            reader.look_for_life(self._patience.beat)
+            reader.look_for_life(self._timeouts.heartbeat)
             if (reader.is_full or not reader.is_alive) and (
                 ended := self._root.first_free("attempt/", self._failed_attempts)
             ) > self._failed_attempts:
                 self._root.await_object(name_of_spec(ended))
                 reader = self._read(EARLIER_FOR_A_PAGE)
-        reader.connection.wait_for(never, SILENCES_AFTER_THE_END * self._patience.silence)
+        reader.connection.wait_for(never, SILENCES_AFTER_THE_END * self._timeouts.silence)
         reader.connection.wait_for(lambda: not reader.num_backlogs)
         reader.run_state.stop_following()
 

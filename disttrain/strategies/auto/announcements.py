@@ -9,7 +9,7 @@ from disttrain.core.log import logger
 from disttrain.core.quantities import format_bit_rate, format_duration
 from disttrain.strategies.auto import announcements
 from disttrain.strategies.auto.decision import RoundSettings, Timing, is_thrifty
-from disttrain.strategies.auto.estimates import Estimates
+from disttrain.strategies.auto.estimates import SpeedEstimates
 from disttrain.strategies.auto.measuring import SECOND
 from disttrain.strategies.auto.speedup import OneMore, RateFactors, Speedup, speedup_of_gradients, speedup_of_rounds
 from disttrain.strategies.base import Strategy
@@ -52,10 +52,10 @@ class Chosen(NamedTuple):
     refines: bool
 
 
-class Teller:
+class ChoiceAnnouncer:
     """``given_link`` is the user's setting, in bits per second."""
 
-    def __init__(self, strategy: Strategy, known: Estimates, given_link: float | None) -> None:
+    def __init__(self, strategy: Strategy, known: SpeedEstimates, given_link: float | None) -> None:
         self._strategy, self._known, self._given_link = strategy, known, given_link
         self.has_told = False
         self._judged_workers = 0

@@ -18,7 +18,7 @@ HOPE = 4
 """A link may be so many times as fast as it has seemed, because short messages and compression hide its speed."""
 
 
-class Estimates:
+class SpeedEstimates:
     """Set ``load`` before asking anything.
 
     A ``step`` that is given replaces what was measured. A ``link`` may still turn out slower, unless the step is given too.

@@ -22,7 +22,7 @@ from torch.optim import Optimizer
 from disttrain.core.parameters import Layout
 from disttrain.core.quantities import PAYLOAD_SHARE, BitRate, Duration
 from disttrain.strategies.auto import optimizers
-from disttrain.strategies.auto.announcements import Chosen, Teller
+from disttrain.strategies.auto.announcements import ChoiceAnnouncer, Chosen
 from disttrain.strategies.auto.decision import (
     FRAGMENTS,
     SHORTEST_ROUND,
@@ -34,7 +34,7 @@ from disttrain.strategies.auto.decision import (
     decide,
     suits_gradients,
 )
-from disttrain.strategies.auto.estimates import Estimates
+from disttrain.strategies.auto.estimates import SpeedEstimates
 from disttrain.strategies.auto.measuring import SECOND, LinkSpeed, Measures, Reporter, probe, summed_up
 from disttrain.strategies.auto.speedup import Speedup
 from disttrain.strategies.base import StrategyConfig, strategies
@@ -91,12 +91,14 @@ class Auto(ThinLink):
         self.given_step_seconds = config.step_time or 0.0
         self.settings, self.context.find_unused_parameters = config, config.find_unused_parameters
         self._choice = torch.tensor([Choice()], device=CPU)
-        self._known = Estimates(config.given_link, None if config.step_time is None else max(1, round(config.step_time * SECOND)))
+        self._known = SpeedEstimates(
+            config.given_link, None if config.step_time is None else max(1, round(config.step_time * SECOND))
+        )
         self._reports = Pending([len(Measures._fields)], self._choice, _summary)
         self._optimizers: list[Optimizer] = []
         self._has_skips = self._was_left_out = False
         self._longest_step = 1  # in common steps
-        self._teller = Teller(self, self._known, config.link)
+        self._announcer = ChoiceAnnouncer(self, self._known, config.link)
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         self.averages_gradients = self.context.may_average_gradients and not world.elastic and world.size > 1
@@ -180,8 +182,8 @@ class Auto(ThinLink):
             self._choose()
         elif step == self.choice.read_at and (report := self._reports.take(0)) is not None:
             self._adapt(Measures(*report[0].tolist()))
-            self._teller.judge_other_workers(self._chosen)
-        if self.choice.way != Way.UNDECIDED and not self._teller.has_told:
+            self._announcer.judge_other_workers(self._chosen)
+        if self.choice.way != Way.UNDECIDED and not self._announcer.has_told:
             self._tell("goes on with")
         if self.backlog is None:
             self._reporter.begin_step()
@@ -313,10 +315,10 @@ class Auto(ThinLink):
     @property
     def worth(self) -> Speedup:
         """The estimate that the run tells, once it has chosen."""
-        return self._teller.worth(self._chosen)
+        return self._announcer.worth(self._chosen)
 
     def _tell(self, verb: str) -> None:
-        self._teller.tell(verb, self._chosen, is_by_the_link=self.steps == self.choice.since)
+        self._announcer.tell(verb, self._chosen, is_by_the_link=self.steps == self.choice.since)
 
     @property
     def _is_alone(self) -> bool:

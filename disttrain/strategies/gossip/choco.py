@@ -69,9 +69,9 @@ class Choco(Gossip):
     def _flow_of(self, payload: Tensor, own: Tensor, mixing: Mixing) -> Tensor:
         """Runs on the lane: returns Σ_j W_ij (q_j − q_i), ``[L, d]``."""
         weights, flow = mixing.weights[self.world.positions].to(own), torch.zeros_like(own)
-        for rows, heard in self.lane.exchange_by_rows(payload, mixing, Packed(self.compressor.payload_bytes)):
-            for place in range(heard.shape[1]):
-                difference = self._decode(heard[:, place]).sub_(own[rows])
+        for rows, received in self.lane.exchange_by_rows(payload, mixing, Packed(self.compressor.payload_bytes)):
+            for place in range(received.shape[1]):
+                difference = self._decode(received[:, place]).sub_(own[rows])
                 flow[rows] += difference.mul_(weights[rows, place : place + 1])
         return flow
 

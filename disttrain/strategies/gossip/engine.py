@@ -182,21 +182,21 @@ class Gossip(InRounds):
         own = x[:, : self.layout.d]
         estimate = trigger.estimate(own, known, self.topology.size, self.lane.over_parts)
         part = self._own_part(x)
-        heard, weights = trigger.exchange(self.lane, part, mixing, estimate, Vectors(self.vectors_sent))
-        flow, distance = self.flows(part, [(slice(None), heard)], weights)
+        received, weights = trigger.exchange(self.lane, part, mixing, estimate, Vectors(self.vectors_sent))
+        flow, distance = self.flows(part, [(slice(None), received)], weights)
         mixed = own + flow[:, : self.layout.d]
         known = trigger.measured(mixed, self.lane.over_parts(distance), weights, known, self.topology.size)
         return Flows(flow, distance, learned=(known, estimate))
 
-    def flows(self, x: Tensor, heard: Iterable[tuple[slice, Tensor]], weights: Tensor) -> tuple[Tensor, Tensor]:
+    def flows(self, x: Tensor, received: Iterable[tuple[slice, Tensor]], weights: Tensor) -> tuple[Tensor, Tensor]:
         """Returns the flows for vectors ``x [L, b]``, and the distances; in groups, joins the members' parts.
 
-        ``heard`` has some rows at a time, and their peers' vectors ``[r, k, b]``, which are overwritten. Both ends of a pair
+        ``received`` has some rows at a time, and their peers' vectors ``[r, k, b]``, which are overwritten. Both ends of a pair
         give the difference the same weight, one of ``weights [L, k]``; 0 where a worker had no peer.
         """
         flow, distance, peers = torch.zeros_like(x), x.new_zeros(len(x), 1), torch.zeros(len(x), 1, device=x.device)
         weights = weights.to(x)
-        for rows, theirs in heard:
+        for rows, theirs in received:
             for place in range(theirs.shape[1]):
                 # Separate operations, each with its own rounding: fused kernels round differently at the end of a row.
                 difference, weight = theirs[:, place].sub_(x[rows]), weights[rows, place : place + 1]

@@ -61,17 +61,17 @@ class StochasticGradientPush(Gossip):
         """Runs on the lane: returns the flow for z, the distance to peers as in :meth:`flows`, and the new weights ``[L, 1]``."""
         d = self.layout.d
         parts = self.lane.exchange_by_rows(message, mixing, Vectors(tail=message.shape[1] - d))
-        results = [self._received(message[rows], heard, self.world.positions[rows], mixing) for rows, heard in parts]
+        results = [self._received(message[rows], received, self.world.positions[rows], mixing) for rows, received in parts]
         flow, distance, weight = map(torch.cat, zip(*results, strict=True))
         return flow, distance, weight
 
-    def _received(self, message: Tensor, heard: Tensor, own: Tensor, mixing: Mixing) -> tuple[Tensor, Tensor, Tensor]:
+    def _received(self, message: Tensor, received: Tensor, own: Tensor, mixing: Mixing) -> tuple[Tensor, Tensor, Tensor]:
         d = self.layout.d
         weight = torch.from_numpy(mixing.kept)[own, None].to(message.device) * from_bytes(message[:, d:], torch.float64)
-        arrived = mixing.weights[own].to(message.device) * from_bytes(heard[..., d:], torch.float64)[..., 0]  # [L, k]
+        arrived = mixing.weights[own].to(message.device) * from_bytes(received[..., d:], torch.float64)[..., 0]  # [L, k]
         for place in range(arrived.shape[1]):
             weight += arrived[:, place : place + 1]
-        flow, distance = self.flows(message[:, :d], [(slice(None), heard[..., :d])], arrived / weight)
+        flow, distance = self.flows(message[:, :d], [(slice(None), received[..., :d])], arrived / weight)
         return flow, distance, weight
 
     def _merged(self, x: Tensor, header: Header) -> Tensor:

@@ -235,7 +235,7 @@ class LocalUpdates(HasBlocks, InRounds):
         """Starts to average a fragment's deltas ``[L, d_f]``, which are lent until :meth:`take`."""
         header = self._headers[fragment.number] = self._describe(fragment)
         gathers_once = self.groups is None and (not self._means or self._means[0].shows_deltas)
-        start = self.lane.start_beside if gathers_once else self.lane.start
+        start = self.lane.start_pipelined if gathers_once else self.lane.start
         self._pending.post(fragment.number, start(self.average, self.lane, header, delta))
 
     def _describe(self, fragment: Fragment) -> Header:

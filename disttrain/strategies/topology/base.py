@@ -68,9 +68,9 @@ class Mixing(MixingRound):
         """Build the round of ``size`` workers from different links; a worker's senders are in ascending order."""
         order = np.lexsort((links.senders, links.receivers))
         receivers, sent_by, given = links.receivers[order], links.senders[order], links.weights[order]
-        heard = np.bincount(receivers, minlength=size)
-        k = int(heard.max())
-        places = np.arange(len(receivers)) - np.repeat(np.cumsum(heard) - heard, heard)
+        received = np.bincount(receivers, minlength=size)
+        k = int(received.max())
+        places = np.arange(len(receivers)) - np.repeat(np.cumsum(received) - received, received)
         senders, weights = np.arange(size).repeat(k).reshape(size, k), np.zeros((size, k))
         senders[receivers, places], weights[receivers, places] = sent_by, given
         return cls(torch.from_numpy(senders), torch.from_numpy(weights))
@@ -109,8 +109,8 @@ class Mixing(MixingRound):
     @property
     def is_doubly_stochastic(self) -> bool:
         """Whether W's columns sum to 1 like its rows, so that the mean over workers does not change."""
-        heard = self.weights.numpy().sum(1)
-        return bool(np.abs(1 - heard - self.kept).max(initial=0) <= 1e-12)
+        received = self.weights.numpy().sum(1)
+        return bool(np.abs(1 - received - self.kept).max(initial=0) <= 1e-12)
 
     def only(self, kept: Tensor) -> "Mixing":
         """The round with the links in the mask ``kept [size, k]``. The weight of a cut link returns to whoever gave it."""

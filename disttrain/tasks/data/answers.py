@@ -73,7 +73,7 @@ class AnswerDataset(Dataset):
         return replace(self, places=self.places[:, chosen], preference=self.preference[rows], sources=self.sources[rows])
 
 
-class Summary(Config):
+class ExampleSummary(Config):
     """Facts about encoded examples that their arrays do not hold."""
 
     dtype: str
@@ -89,8 +89,8 @@ class Summary(Config):
     """The hash of each of :data:`FILES`."""
 
 
-class Encoded(NamedTuple):
-    summary: Summary
+class EncodedExamples(NamedTuple):
+    summary: ExampleSummary
     arrays: Mapping[str, NDArray[np.uint8]]
     """The bytes of each of :data:`FILES`."""
 
@@ -124,7 +124,7 @@ class Fitting(NamedTuple):
 
 def write_examples(
     examples: Iterable[Example], encoder: ExampleEncoder, fitting: Fitting, notes: RowNotes, files: Mapping[str, IO[bytes]]
-) -> Summary:
+) -> ExampleSummary:
     """Encodes examples, which all have one answer or all two, into ``files``. Raises ValueError if they cannot be learned."""
     digests = {name: hashlib.sha256() for name in FILES}
     sources: dict[str, tuple[int, str]] = {}
@@ -162,7 +162,7 @@ def write_examples(
         said += "; the tokenizer has no end token, so the model does not learn to stop"
     if list in forms and not encoder.ends_answers:
         said += "; the chat template writes no end token after a row's last answer, so the model does not learn to stop there"
-    return Summary(
+    return ExampleSummary(
         dtype=encoder.dtype,
         vocabulary_size=encoder.vocabulary_size,
         unit=encoder.unit,
@@ -195,14 +195,14 @@ def _characters_in(example: Example) -> int:
     return sum(len(part) if isinstance(part, bytes) else len(str(part)) for part in (example.prompt, *example.answers))
 
 
-def encode_in_memory(examples: Iterable[Example], encoder: ExampleEncoder, fitting: Fitting) -> Encoded:
+def encode_in_memory(examples: Iterable[Example], encoder: ExampleEncoder, fitting: Fitting) -> EncodedExamples:
     """Encodes examples that are too few, or too quickly made, to keep on disk."""
     files = {name: io.BytesIO() for name in FILES}
     summary = write_examples(examples, encoder, fitting, RowNotes(), files)
-    return Encoded(summary, {name: np.frombuffer(file.getvalue(), np.uint8) for name, file in files.items()})
+    return EncodedExamples(summary, {name: np.frombuffer(file.getvalue(), np.uint8) for name, file in files.items()})
 
 
-def corpus_of_answers(encoded: Encoded, length: int, validation_ratio: float, origin: str, remarks: str = "") -> Corpus:
+def corpus_of_answers(encoded: EncodedExamples, length: int, validation_ratio: float, origin: str, remarks: str = "") -> Corpus:
     """Returns the corpus of examples from an ``origin``. The side of an example depends only on a hash of its group's name."""
     summary, rows = encoded.summary, encoded.arrays[ROWS].view(ROW)
     pairs = bool(rows["sizes"][0, 1])

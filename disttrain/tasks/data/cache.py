@@ -20,13 +20,13 @@ import numpy as np
 from disttrain.core.disk import sha256_of_file
 from disttrain.core.log import logger
 from disttrain.core.versions import Format
-from disttrain.tasks.data.answers import FILES, Encoded, Summary
+from disttrain.tasks.data.answers import FILES, EncodedExamples, ExampleSummary
 
 EXAMPLES = Format("examples", 3)
 """Its stamp is part of an entry's name, so each release has its own entries, and none is ever migrated. Raise the
 version whenever the same rows get other tokens or notes: commits between two releases have the same number."""
 SUMMARY = "summary.json"
-Write: TypeAlias = Callable[[Mapping[str, IO[bytes]]], Summary]
+Write: TypeAlias = Callable[[Mapping[str, IO[bytes]]], ExampleSummary]
 
 
 def cache_folder() -> Path:
@@ -35,7 +35,7 @@ def cache_folder() -> Path:
     return Path(home if os.path.isabs(home) else os.path.expanduser("~/.cache"), "disttrain", "examples")
 
 
-def cached(facts: Mapping[str, Any], write: Write) -> Encoded:
+def cached(facts: Mapping[str, Any], write: Write) -> EncodedExamples:
     """Returns the examples that ``facts`` decide. If they are not there, ``write`` encodes them into the files that it gets."""
     name = hashlib.sha256(json.dumps([EXAMPLES.stamp, facts], sort_keys=True).encode()).hexdigest()[:32]
     entry = cache_folder() / name
@@ -65,20 +65,20 @@ def _locked(entry: Path) -> Iterator[None]:
         yield
 
 
-def _opened(entry: Path) -> Encoded | None:
+def _opened(entry: Path) -> EncodedExamples | None:
     """Maps an entry; returns None if it is missing or damaged."""
     with suppress(OSError, ValueError):
-        summary = Summary.model_validate_json((entry / SUMMARY).read_bytes())
+        summary = ExampleSummary.model_validate_json((entry / SUMMARY).read_bytes())
         if summary.sha256 == {name: sha256_of_file(entry / name) for name in FILES}:
             return _mapped(entry, summary)
     return None
 
 
-def _mapped(entry: Path, summary: Summary) -> Encoded:
-    return Encoded(summary, {name: np.asarray(np.memmap(entry / name, np.uint8, "r")) for name in FILES})
+def _mapped(entry: Path, summary: ExampleSummary) -> EncodedExamples:
+    return EncodedExamples(summary, {name: np.asarray(np.memmap(entry / name, np.uint8, "r")) for name in FILES})
 
 
-def _made(entry: Path, write: Write) -> Encoded:
+def _made(entry: Path, write: Write) -> EncodedExamples:
     unfinished = entry.with_suffix(".unfinished")
     for folder in (entry, unfinished):  # what is damaged, or was left by a worker that was killed
         shutil.rmtree(folder, ignore_errors=True)

@@ -19,7 +19,7 @@ from disttrain.tasks.data.base import Corpus, TokenDataset, Tokens, TokenTask, f
 from disttrain.tasks.data.encoders import Encoder
 from disttrain.tasks.data.finding import Document
 from disttrain.tasks.data.notes import Notes
-from disttrain.tasks.data.pieces import Piece, read_pieces
+from disttrain.tasks.data.pieces import TextPiece, read_pieces
 
 BATCH_BYTES = 2**20
 """Bytes of text encoded at a time: the tokenizer encodes them in parallel, and needs about 150 bytes of memory for each."""
@@ -96,7 +96,7 @@ def encode_documents(documents: list[Document], encoder: Encoder, field: str = "
     return EncodedText(np.concatenate(parts), np.cumsum([len(part) for part in parts], dtype=np.int64), tuple(sources))
 
 
-def _whole_texts(pieces: Iterator[Piece]) -> Iterator[bytes]:
+def _whole_texts(pieces: Iterator[TextPiece]) -> Iterator[bytes]:
     """Joins the pieces of each document."""
     begun: list[bytes] = []
     for piece in pieces:

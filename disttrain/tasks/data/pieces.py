@@ -16,7 +16,7 @@ LONGEST_BYTES = 2**22
 """A text without line breaks is cut after this many bytes; a tokenizer needs 150 times as much memory."""
 
 
-class Piece(NamedTuple):
+class TextPiece(NamedTuple):
     text: bytes
     """UTF-8, unless the file is in an encoding that cannot be recognised."""
     next: int
@@ -27,7 +27,7 @@ class Piece(NamedTuple):
     """Bytes of the file read up to the end of this piece; may be approximate."""
 
 
-def read_pieces(path: Path, field: str, place: int, notes: Notes | None = None, setting: str = "--field") -> Iterator[Piece]:
+def read_pieces(path: Path, field: str, place: int, notes: Notes | None = None, setting: str = "--field") -> Iterator[TextPiece]:
     """Yields the pieces of a file from ``place`` on, which is 0 or some piece's ``next``.
 
     The text of a row is in its column ``field``, which the user sets by ``setting``. With an empty ``field``, JSON and CSV are
@@ -40,7 +40,7 @@ def read_pieces(path: Path, field: str, place: int, notes: Notes | None = None, 
     return _rows(path, field, place, notes, setting)
 
 
-def _rows(path: Path, field: str, place: int, notes: Notes, setting: str) -> Iterator[Piece]:
+def _rows(path: Path, field: str, place: int, notes: Notes, setting: str) -> Iterator[TextPiece]:
     for row in read_rows(path, place, only=field):
         if not row.has(field):
             raise UserError(f"{row.place} has no column {field!r} ({setting}); {row.contents}")
@@ -49,10 +49,10 @@ def _rows(path: Path, field: str, place: int, notes: Notes, setting: str) -> Ite
             raise UserError(f"{row.place}: {field!r} is a {type(text).__name__}, not a text")
         if not text:
             notes.add("row", "dropped as empty", row.place)
-        yield Piece((text or "").encode("utf-8", "surrogatepass"), row.next, bool(text), row.progress)
+        yield TextPiece((text or "").encode("utf-8", "surrogatepass"), row.next, bool(text), row.progress)
 
 
-def _text(path: Path, place: int, notes: Notes) -> Iterator[Piece]:
+def _text(path: Path, place: int, notes: Notes) -> Iterator[TextPiece]:
     """Cuts a text after line breaks, so that no word is cut."""
     with opened(path) as content:
         stream = content.stream
@@ -67,7 +67,7 @@ def _text(path: Path, place: int, notes: Notes) -> Iterator[Piece]:
             carried = text[whole:]
             place += whole
             _note_oddities(text[:whole], path, notes)
-            yield Piece(text[:whole], place, ends, place if stream is content.file else content.file.tell())
+            yield TextPiece(text[:whole], place, ends, place if stream is content.file else content.file.tell())
 
 
 def _skip(content: Content, size: int) -> None:

@@ -15,7 +15,14 @@ from rich.filesize import decimal
 
 from disttrain.core.disk import sha256_of_file
 from disttrain.core.log import logger
-from disttrain.tasks.data.answers import Encoded, Fitting, Summary, corpus_of_answers, encode_in_memory, write_examples
+from disttrain.tasks.data.answers import (
+    EncodedExamples,
+    ExampleSummary,
+    Fitting,
+    corpus_of_answers,
+    encode_in_memory,
+    write_examples,
+)
 from disttrain.tasks.data.base import Corpus, data_sources
 from disttrain.tasks.data.cache import cache_folder, cached
 from disttrain.tasks.data.chat import OWN, read_template
@@ -93,7 +100,7 @@ class AnswersFileConfig(FilesConfig):
         template = read_template(self.chat_template)
         return ExampleEncoder(self.tokenizer or BYTES, self.tokenizer_revision, template, self._scores_all)
 
-    def _encoded(self, documents: list[Document], encoder: ExampleEncoder) -> Encoded:
+    def _encoded(self, documents: list[Document], encoder: ExampleEncoder) -> EncodedExamples:
         facts = self._facts(documents, encoder)
         return cached(facts, partial(self._write, documents, encoder, facts))
 
@@ -115,7 +122,7 @@ class AnswersFileConfig(FilesConfig):
 
     def _write(
         self, documents: list[Document], encoder: ExampleEncoder, facts: dict[str, Any], files: Mapping[str, IO[bytes]]
-    ) -> Summary:
+    ) -> ExampleSummary:
         if (size := sum(size_of(each.path) for each in documents)) >= SLOW_BYTES:
             logger.info(f"encoding {decimal(size)} of examples; later starts find them in {cache_folder()}")
         notes = RowNotes()
@@ -127,7 +134,7 @@ class AnswersFileConfig(FilesConfig):
             raise ValueError(f"{', '.join(self.paths)} changed while it was read: start again when it is written")
         return summary
 
-    def _how(self, encoder: ExampleEncoder, encoded: Encoded) -> str:
+    def _how(self, encoder: ExampleEncoder, encoded: EncodedExamples) -> str:
         """Returns clauses for the description, which say how rows became tokens, and which of these are scored."""
         has_conversations = encoded.summary.has_conversations
         how = "as bytes" if encoder.unit == "byte" else f"encoded by {encoder.name}"

@@ -30,7 +30,7 @@ from disttrain.tasks.data.documents import BATCH_BYTES
 from disttrain.tasks.data.encoders import Encoder, load_encoder
 from disttrain.tasks.data.finding import ROW_SUFFIXES, Document, documents_at
 from disttrain.tasks.data.notes import Notes
-from disttrain.tasks.data.pieces import Piece, read_pieces
+from disttrain.tasks.data.pieces import TextPiece, read_pieces
 from disttrain.tasks.data.prepared import ENDS, MANIFEST, RECIPE, TOKENS, TokenManifest, read_manifest
 from disttrain.tasks.data.rows import size_of
 from disttrain.tasks.data.tokenizer_files import BYTES, copy_tokenizer
@@ -117,7 +117,7 @@ def _encode_all(inputs: list[Document], field: str, encoder: Encoder, writer: "W
     return True
 
 
-def _encode(encoder: Encoder, batch: list[Piece], path: Path) -> list[Tokens]:
+def _encode(encoder: Encoder, batch: list[TextPiece], path: Path) -> list[Tokens]:
     """Returns the tokens of each piece, and the separator's after each document."""
     try:
         encoded = encoder.encode([piece.text for piece in batch])

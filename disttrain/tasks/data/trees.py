@@ -46,7 +46,7 @@ class Thread(NamedTuple):
         return Thread(self.turns + other.turns, columns, self.fault or other.fault)
 
 
-class Link(NamedTuple):
+class MessageLink(NamedTuple):
     """A row that is a message, as far as the other rows of its file need it."""
 
     place: str
@@ -54,8 +54,8 @@ class Link(NamedTuple):
     message: Thread
 
 
-class Links(NamedTuple):
-    by_id: dict[str, list[Link]]
+class MessageLinks(NamedTuple):
+    by_id: dict[str, list[MessageLink]]
     parents: set[str]
     has_replies: bool
 
@@ -155,8 +155,8 @@ class Trees:
         return reduce(Thread.then, reversed(path.values()), Thread([], {}))
 
     @cached_property
-    def _links(self) -> Links:
-        by_id: dict[str, list[Link]] = {}
+    def _links(self) -> MessageLinks:
+        by_id: dict[str, list[MessageLink]] = {}
         parents: set[str] = set()
         has_replies = False
         for row in filter(_is_message, read_rows(self._path)):
@@ -166,8 +166,8 @@ class Trees:
                 parents.add(parent)
                 message = message._replace(columns={})  # only those of a first message are needed, and they may be large
             if (name := _id(row, ID_COLUMNS)) is not None:
-                by_id.setdefault(name, []).append(Link(row.place, parent, message))
-        return Links(by_id, parents, has_replies)
+                by_id.setdefault(name, []).append(MessageLink(row.place, parent, message))
+        return MessageLinks(by_id, parents, has_replies)
 
 
 def _is_message(row: FileRow) -> bool:

@@ -23,7 +23,7 @@ from disttrain.training.builtin_loop.compute import AddPass
 from disttrain.training.builtin_loop.emulated_compute import EmulatedObjective, emulate_compute, lasting
 from disttrain.training.builtin_loop.passes import Loss
 from disttrain.training.builtin_loop.precision import precision_line, safe_precision
-from disttrain.training.builtin_loop.reading import Reader, slot_of, to_device
+from disttrain.training.builtin_loop.reading import BatchReader, slot_of, to_device
 from disttrain.training.builtin_loop.validation import validate
 from disttrain.training.worker.assembly import expect_samples
 from disttrain.training.worker.handshake import refuse_other_data
@@ -89,7 +89,10 @@ def _order(session: Session, corpus: Corpus) -> Order:
 def steps(session: Session, corpus: Corpus, objective: Objective, order: Order) -> Iterator[int]:
     training = session.config.training
     validate_every = 0 if session.emulated else training.validate_every
-    reader, probed = Reader(session, corpus.train, order, objective), session.compute.probed_loss(objective, session.precision)
+    reader, probed = (
+        BatchReader(session, corpus.train, order, objective),
+        session.compute.probed_loss(objective, session.precision),
+    )
     backward = session.compute.passes(session.attached, objective, session.precision, session.pass_size, session.scaler)
     if not training.own_data:
         session.attached.balancer.divide_batches(fills_gaps=True)
@@ -102,7 +105,7 @@ def steps(session: Session, corpus: Corpus, objective: Objective, order: Order) 
         yield session.step
 
 
-def _step(session: Session, reader: Reader, backward: AddPass, probed: Loss) -> Tensor | None:
+def _step(session: Session, reader: BatchReader, backward: AddPass, probed: Loss) -> Tensor | None:
     """Makes a step; returns this worker's mean loss, or None if it skips the step."""
     optimizer: Any = session.attached.optimizer  # torch declares that a closure returns a float
     if not session.attached.balancer.trains():
@@ -126,7 +129,7 @@ def strategy_lines(session: Session) -> dict[str, str]:
         "strategy": f"{strategy.name}, {workers} worker{'s' * (workers > 1)}{now} on {session.device.type}{each}",
         "sharding": _sharding_line(session),
         "auto": _why_not_auto(session),
-        "site": "" if (hub := hub_of(session.world)) is None else hub.seat.name,
+        "site": "" if (hub := hub_of(session.world)) is None else hub.site_slot.name,
         "exchange": session.strategy.description,
         "buffers": choice_of(strategy.buffers, session.attached.module),
     }
@@ -152,7 +155,7 @@ def _num_workers(world: World) -> int:
     """Counts those that an elastic run has now, or waits for."""
     if (hub := hub_of(world)) is None:
         return world.size
-    return max(hub.log.run_state.spec.least, len(hub.seats.keys() - hub.lost.keys()))
+    return max(hub.log.run_state.spec.least, len(hub.site_slots.keys() - hub.lost.keys()))
 
 
 def _steps_line(session: Session, num_samples: int) -> str:
@@ -184,7 +187,7 @@ def _announce(session: Session, corpus: Corpus, order: Order, objective: Objecti
     display.table(GroupRow._fields, table(session.attached.optimizer))
 
 
-def _forward_backward(session: Session, reader: Reader, backward: AddPass) -> Tensor:
+def _forward_backward(session: Session, reader: BatchReader, backward: AddPass) -> Tensor:
     """Computes this worker's part of a step in passes; returns the mean loss."""
     passes, traffic = reader.passes(), session.world.traffic
     total = torch.zeros((), device=session.device)
@@ -196,7 +199,7 @@ def _forward_backward(session: Session, reader: Reader, backward: AddPass) -> Te
     return total
 
 
-def _probe(session: Session, reader: Reader, loss: Loss) -> Callable[[], Tensor]:
+def _probe(session: Session, reader: BatchReader, loss: Loss) -> Callable[[], Tensor]:
     """Returns a function that computes the loss of this worker's present batch, with the parameters of the moment."""
     inputs, targets = reader.take(reader.indices(session.step, session.attached.balancer.row))
 

@@ -16,7 +16,7 @@ from disttrain.training.config.schema import TrainingConfig
 from disttrain.training.worker.session import Session
 
 
-class Reader:
+class BatchReader:
     """Reads this worker's samples for each pass of a step; for a GPU one pass ahead, while it computes."""
 
     def __init__(self, session: Session, dataset: Dataset, order: Order, objective: Objective) -> None:

@@ -110,8 +110,8 @@ def of_all_sites(session: Session, row: Tensor, loss: float, samples: int) -> Te
     if not session.completed:
         figures = {int(site): account.figures[int(site)] for site in everybody[:, -3].tolist()}
         session.display.say(f"step {session.step}: validation loss {figures_text(figures, world.label)}")
-    heard = {int(each[-3]): each[:-3] for each in everybody if each.isfinite().all()}
-    if session.site_rows and heard.keys() - session.site_rows.keys():
+    received = {int(each[-3]): each[:-3] for each in everybody if each.isfinite().all()}
+    if session.site_rows and received.keys() - session.site_rows.keys():
         session.forget_the_best()
-    session.site_rows |= heard
-    return _sum_of(heard) if heard else row[0]
+    session.site_rows |= received
+    return _sum_of(received) if received else row[0]

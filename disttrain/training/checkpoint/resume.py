@@ -32,10 +32,10 @@ def newest_agreed(store: CheckpointStore, world: World, report: Callable[[str], 
     Reading a large checkpoint takes minutes. An older one is therefore read only if all newer ones are damaged, which is
     reported. If none is complete, every worker raises a UserError.
     """
-    everybody = [set(facts["steps"]) for facts in world.exchange_facts({"steps": store.steps()})]
+    everybody = [set(facts["steps"]) for facts in world.exchange_metadata({"steps": store.steps()})]
     common: set[int] = set.intersection(*everybody)
     for step in sorted(common, reverse=True):
-        verdicts = world.exchange_facts(_verdict(store, step))
+        verdicts = world.exchange_metadata(_verdict(store, step))
         if refusals := [each["refusal"] for each in verdicts if "refusal" in each]:
             raise UserError(refusals[0])  # going on from an older one would replace this checkpoint
         faults = {each["fault"] for each in verdicts} - {None}

@@ -64,9 +64,9 @@ class Saving:
     def _begin(self, step: int) -> str:
         """Copies the state and leaves the rest to the thread; returns what went wrong."""
         stopping, self.last = self._stopping, step
-        meeting_place, patient = "stop" if stopping.apart else None, stopping.patience(self._timeout)
+        meeting_place, keeps_waiting = "stop" if stopping.apart else None, stopping.keeps_waiting(self._timeout)
         try:
-            self._under_way = self._thread.submit(self._store.begin(step, self._capture(), patient, meeting_place))
+            self._under_way = self._thread.submit(self._store.begin(step, self._capture(), keeps_waiting, meeting_place))
         except (CheckpointError, UserError) as error:  # UserError: the optimizer now holds a value that cannot be saved
             return self._described(error)
         return ""

@@ -29,13 +29,13 @@ from disttrain.training.checkpoint.state import (
     parameters_and_buffers,
     restore_generators,
 )
-from disttrain.training.checkpoint.store import CheckpointStore, Patience, Snapshot, part_file, read, write
+from disttrain.training.checkpoint.store import CheckpointStore, KeepsWaiting, Snapshot, part_file, read, write
 from disttrain.worlds.site_group import ShardGroup
 
 Part = dict[str, Any]
 
 
-class Parts:
+class CheckpointParts:
     """Writes and reads the part of one process of a ``site``."""
 
     def __init__(self, attached: Sharded, site: ShardGroup) -> None:
@@ -129,7 +129,7 @@ class ShardedState(TrainingState):
 
     def __init__(self, attached: Sharded, kept: KeptObjects, site: ShardGroup) -> None:
         super().__init__(attached, attached.world.rank, kept)
-        self._parts = Parts(attached, site)
+        self._parts = CheckpointParts(attached, site)
         self._names = [part_file(self._worker, f"{process:05d}") for process in range(site.size)]
 
     def capture(self, shared: dict[str, Any], own: dict[str, Any]) -> Snapshot:
@@ -164,7 +164,9 @@ class FollowersStore(CheckpointStore):
     def leads(self) -> bool:
         return False
 
-    def begin(self, step: int, snapshot: Snapshot, patient: Patience, meeting_place: str | None = None) -> Callable[[], None]:
+    def begin(
+        self, step: int, snapshot: Snapshot, keeps_waiting: KeepsWaiting, meeting_place: str | None = None
+    ) -> Callable[[], None]:
         assert snapshot.write_parts is not None
         snapshot.write_parts(self._partial(step, meeting_place))
         return lambda: None

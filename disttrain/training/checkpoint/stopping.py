@@ -7,7 +7,7 @@ Each then stops where it is, a file in the run folder tells the others, and the 
 from pathlib import Path
 
 from disttrain.recording.run_folder import write_atomically
-from disttrain.training.checkpoint.store import Patience
+from disttrain.training.checkpoint.store import KeepsWaiting
 from disttrain.worlds.process.shutdown import StopRequest
 
 STOP_SECONDS = 20.0
@@ -65,7 +65,7 @@ class Stopping:
     def apart(self) -> bool:
         return self.interrupted and not self.lockstep
 
-    def patience(self, timeout_seconds: float) -> Patience:
+    def keeps_waiting(self, timeout_seconds: float) -> KeepsWaiting:
         """How long to wait for the others' parts of a checkpoint that begins now; out of lockstep, until a stop request."""
         if self.apart:
             return lambda waited: waited < STOP_SECONDS

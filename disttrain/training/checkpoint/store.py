@@ -115,7 +115,7 @@ def verify(path: Path, expected: dict[str, Any]) -> None:
         raise CheckpointError(f"{path} is damaged: its SHA-256 is not the manifest's")
 
 
-Patience = Callable[[float], bool]
+KeepsWaiting = Callable[[float], bool]
 """Tells whether to keep waiting, given the seconds waited so far."""
 
 MANIFEST, SHARED = "manifest.json", "shared.pt"
@@ -163,15 +163,17 @@ class CheckpointStore:
 
     # --- writing -----------------------------------------------------------------------------------------------------
 
-    def save(self, step: int, snapshot: Snapshot, patient: Patience) -> None:
+    def save(self, step: int, snapshot: Snapshot, keeps_waiting: KeepsWaiting) -> None:
         """Saves at once: :meth:`begin` and the rest. On the leader, it returns when the checkpoint has its final name."""
-        self.begin(step, snapshot, patient)()
+        self.begin(step, snapshot, keeps_waiting)()
 
-    def begin(self, step: int, snapshot: Snapshot, patient: Patience, meeting_place: str | None = None) -> Callable[[], None]:
+    def begin(
+        self, step: int, snapshot: Snapshot, keeps_waiting: KeepsWaiting, meeting_place: str | None = None
+    ) -> Callable[[], None]:
         """Copies this worker's part into files; returns the rest of the work, which a thread may do while training goes on.
 
-        The snapshot's tensors may change as soon as this method returns. ``patient`` tells the leader whether to keep waiting for
-        the other members' parts. Members at different steps save together under a common ``meeting_place``. Raises a
+        The snapshot's tensors may change as soon as this method returns. ``keeps_waiting`` tells the leader whether to keep
+        waiting for the other members' parts. Members at different steps save together under a common ``meeting_place``. Raises a
         CheckpointError if a file cannot be written, here or in the rest; older checkpoints stay intact.
         """
         partial, members = self._partial(step, meeting_place), self.members()
@@ -181,7 +183,7 @@ class CheckpointStore:
             with self._giving_up(partial, step):
                 write_atomically(_note(partial, self.rank), json.dumps({name: seal(partial / name) for name in names}))
                 if members[0] == self.rank:
-                    self._complete(partial, step, members, patient)
+                    self._complete(partial, step, members, keeps_waiting)
 
         with self._giving_up(partial, step):
             if snapshot.write_parts is not None:  # first, for the worker's other processes write theirs whatever fails here
@@ -200,10 +202,10 @@ class CheckpointStore:
         for path in self.directory.glob("*.partial-*"):
             shutil.rmtree(path, ignore_errors=True)
 
-    def _complete(self, partial: Path, step: int, members: Sequence[int], patient: Patience) -> None:
+    def _complete(self, partial: Path, step: int, members: Sequence[int], keeps_waiting: KeepsWaiting) -> None:
         files = {SHARED: seal(partial / SHARED)}
         for rank in members:
-            if self._arrives(partial, rank, patient):
+            if self._arrives(partial, rank, keeps_waiting):
                 files |= json.loads(_note(partial, rank).read_text())
                 _note(partial, rank).unlink()
             elif rank in self.members():
@@ -226,12 +228,12 @@ class CheckpointStore:
         with suppress(OSError):
             shutil.rmtree(self.path(step).rename(self.directory / f"{step}.partial-{self.token}"))
 
-    def _arrives(self, partial: Path, rank: int, patient: Patience) -> bool:
+    def _arrives(self, partial: Path, rank: int, keeps_waiting: KeepsWaiting) -> bool:
         """Waits until a member's part is on disk. Returns False if it cannot be expected any more."""
         started = time.monotonic()
         while not _note(partial, rank).exists():
             failed = _note(partial, rank).with_suffix(".failed").exists()
-            if failed or rank not in self.members() or not patient(time.monotonic() - started):
+            if failed or rank not in self.members() or not keeps_waiting(time.monotonic() - started):
                 return False
             time.sleep(0.005)
         return True

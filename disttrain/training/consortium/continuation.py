@@ -15,7 +15,7 @@ from disttrain.hub.private.store import PrivateStore
 from disttrain.hub.protocol.connection import Connection, as_user_errors
 from disttrain.hub.protocol.messages import PROTOCOL, Record, RunSpec
 from disttrain.hub.protocol.run_state import HAS_A_GAP, RunState, name_of_spec
-from disttrain.training.consortium.states import States, Version
+from disttrain.training.consortium.states import States, StateVersion
 
 NOT_THERE = "the hub does not have this run"
 
@@ -24,7 +24,7 @@ def rounds_of(facts: dict[str, Any]) -> int:
     return int(facts["counts"]["round"])
 
 
-def standing(states: States, spec: RunSpec, newest: Record) -> Version | None:
+def standing(states: States, spec: RunSpec, newest: Record) -> StateVersion | None:
     """Returns the state that a log's newest record names, or with which the log has begun."""
     for version in states.versions():
         facts = states.facts(version)
@@ -37,7 +37,7 @@ def standing(states: States, spec: RunSpec, newest: Record) -> Version | None:
 
 
 @dataclass(frozen=True)
-class Finding:
+class Continuation:
     """``fault`` says why a new log must begin, and is empty if none must. ``config`` is the one that the hub has, if any."""
 
     fault: str
@@ -50,19 +50,19 @@ class _Seen(NamedTuple):
     num_notices: int
 
 
-def examine(store: PrivateStore, states: States) -> Finding:
+def examine(store: PrivateStore, states: States) -> Continuation:
     """Compares the hub's newest log with the owner's states. Raises a UserError if the states are the older."""
     if not is_on_its_hub(store):
-        return Finding(NOT_THERE)
+        return Continuation(NOT_THERE)
     versions = states.versions()
     try:
         seen = _look(store)
     except UserError as error:
         if HAS_A_GAP not in str(error):
             raise
-        return Finding(HAS_A_GAP)
+        return Continuation(HAS_A_GAP)
     if seen is None:
-        return Finding(NOT_THERE if versions else "")
+        return Continuation(NOT_THERE if versions else "")
     spec, newest = seen.spec, seen.newest
     kept = versions[0].round if versions else 0
     if newest.number > kept:
@@ -71,12 +71,12 @@ def examine(store: PrivateStore, states: States) -> Finding:
             "To go on from the older state all the same, first remove the run from the hub by `disttrain remove-run`"
         )
     if spec.protocol != PROTOCOL:
-        return Finding("an earlier version of disttrain has begun this run", spec.config)
+        return Continuation("an earlier version of disttrain has begun this run", spec.config)
     if seen.num_notices < newest.notices:
-        return Finding(HAS_A_GAP, spec.config)
+        return Continuation(HAS_A_GAP, spec.config)
     if versions and standing(states, spec, newest) is None:
-        return Finding(f"the hub has this run only up to round {newest.number}", spec.config)
-    return Finding("", spec.config)
+        return Continuation(f"the hub has this run only up to round {newest.number}", spec.config)
+    return Continuation("", spec.config)
 
 
 def _look(store: PrivateStore) -> _Seen | None:

@@ -13,7 +13,7 @@ from disttrain.hub.protocol.heartbeats import send_heartbeats
 from disttrain.hub.protocol.messages import Record, SnapshotHead
 from disttrain.hub.protocol.pieces import Streams
 from disttrain.hub.protocol.run_state import RunState
-from disttrain.training.consortium.messages import Call, Offer, digest_of, download, folder_of
+from disttrain.training.consortium.messages import Call, SiteOffer, digest_of, download, folder_of
 
 
 class Follower:
@@ -26,7 +26,7 @@ class Follower:
         received_bytes: those of all payloads.
     """
 
-    def __init__(self, run_state: RunState, worker: int, downlink: Downlink, x: torch.Tensor, offer: Offer) -> None:
+    def __init__(self, run_state: RunState, worker: int, downlink: Downlink, x: torch.Tensor, offer: SiteOffer) -> None:
         self._run_state, self._connection, self._worker = run_state, run_state.connection, worker
         self._downlink, self._offer, self._streams = downlink, offer, Streams(run_state.connection)
         self.held = downlink.published(downlink.algorithm.init(x))
@@ -41,7 +41,7 @@ class Follower:
         if number:
             self.call = Call.decode(self._connection.await_object(f"call/{number - 1}"))
         self._connection.spawn(self._follow_calls, number)
-        self._connection.spawn(self._beat)
+        self._connection.spawn(self._send_heartbeats)
 
     @property
     def has_ended(self) -> bool:
@@ -57,17 +57,17 @@ class Follower:
                 is_old = self.call.round < self._run_state.newest.number
             number = max(number + 1, connection.first_free("call/", number + 1) - 1 if is_old else 0)
 
-    def _beat(self) -> None:
+    def _send_heartbeats(self) -> None:
         """Beats in a round that is open for long, unless the model hangs."""
         while not self._run_state.is_over:
-            self._beat_in(self._run_state.newest.number + 1)
+            self._send_heartbeats_in(self._run_state.newest.number + 1)
 
-    def _beat_in(self, round: int) -> None:
+    def _send_heartbeats_in(self, round: int) -> None:
         connection, run_state = self._connection, self._run_state
 
         def content() -> bytes | None:
             since = self.busy_since
-            return b"" if since is None or connection.clock.monotonic() - since < connection.patience.stuck else None
+            return b"" if since is None or connection.clock.monotonic() - since < connection.timeouts.stuck else None
 
         def is_closed() -> bool:
             return run_state.is_over or run_state.newest.number >= round
@@ -111,13 +111,13 @@ class Follower:
     def load_snapshot(self) -> None:
         """Changes nothing if the run ends meanwhile."""
         folder, x = f"snapshot/{self._run_state.post('load', self._worker)}/", self.held["x"]
-        clock, patience = self._connection.clock, self._connection.patience
-        tell_at = clock.monotonic() + patience.silence
-        while (data := self._connection.get(f"{folder}head", patience.beat)) is None:
+        clock, timeouts = self._connection.clock, self._connection.timeouts
+        tell_at = clock.monotonic() + timeouts.silence
+        while (data := self._connection.get(f"{folder}head", timeouts.heartbeat)) is None:
             if self.has_ended:
                 return
             if clock.monotonic() > tell_at:
-                tell_at = clock.monotonic() + patience.stuck
+                tell_at = clock.monotonic() + timeouts.stuck
                 logger.info("this site waits for the run's model, which the owner's process sends")
         rounds = SnapshotHead.decode(data).after_round
         if (payload := self._download(f"{folder}{rounds}/", len(self.held) * x.nbytes)) is not None:

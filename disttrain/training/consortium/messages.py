@@ -32,7 +32,7 @@ LARGEST_SIZE = 2**22
 """Bounds a vocabulary, a sequence or a sample that a site names."""
 
 
-class Offer(WireMessage):
+class SiteOffer(WireMessage):
     """The text of a site's notice ``ready``: the task of its data, for which the owner builds the model."""
 
     task: TokenTask | ClassificationTask
@@ -53,8 +53,8 @@ class Offer(WireMessage):
         return PairTask(**vars(self.task)) if self.has_pairs and isinstance(self.task, TokenTask) else self.task
 
 
-class Model(WireMessage):
-    offer: Offer
+class ModelSpec(WireMessage):
+    offer: SiteOffer
     shapes: str
     """A hash of the trained parameters' names and shapes."""
     base: str
@@ -64,7 +64,7 @@ class Model(WireMessage):
     def of(cls, module: nn.Module, task: Task) -> Self:
         shapes = repr([(name, list(each.shape)) for name, each in module.named_parameters() if each.requires_grad])
         base = sha256_of_base(module, left_out(module))
-        return cls(offer=Offer.of(task), shapes=hashlib.sha256(shapes.encode()).hexdigest(), base=base)
+        return cls(offer=SiteOffer.of(task), shapes=hashlib.sha256(shapes.encode()).hexdigest(), base=base)
 
 
 class Call(WireMessage):

@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from disttrain.core.log import logger
 from disttrain.hub.private.store import PrivateStore
 from disttrain.hub.protocol import rules
-from disttrain.hub.protocol.arrivals import Arrivals, Signs
-from disttrain.hub.protocol.connection import LOOKS
+from disttrain.hub.protocol.arrivals import RoundArrivals, Signs
+from disttrain.hub.protocol.connection import POLLS_PER_SILENCE
 from disttrain.hub.protocol.guards import Payload
 from disttrain.hub.protocol.messages import Contribution, Record
 from disttrain.hub.protocol.notices import Notices
-from disttrain.hub.protocol.round_keys import Terms, Venue
+from disttrain.hub.protocol.round_keys import RoundKeys, Terms
 from disttrain.hub.protocol.run_state import RunState
 
 
@@ -40,11 +40,11 @@ class Calling:
     on_notices: Callable[[], None]
 
 
-class OpenRound(Arrivals):
+class OpenRound(RoundArrivals):
     """``asked`` are the workers that it has called."""
 
-    def __init__(self, run_state: RunState, venue: Venue, previous: Record, calling: Calling) -> None:
-        super().__init__(run_state, venue, None, lambda: None)
+    def __init__(self, run_state: RunState, round_keys: RoundKeys, previous: Record, calling: Calling) -> None:
+        super().__init__(run_state, round_keys, None, lambda: None)
         self._terms = Terms(previous, lambda parts, payloads: previous)
         self._calling = calling
         self._seen: dict[int, Signs] = {}
@@ -61,20 +61,24 @@ class OpenRound(Arrivals):
                 self._calling.on_notices()
                 if self._is_short():
                     self._ask_more()
-                if not self._await_news(connection.patience.beat if self._is_overdue else deadline - clock.monotonic()):
+                if not self._await_news(connection.timeouts.heartbeat if self._is_overdue else deadline - clock.monotonic()):
                     self._listen_to(self._seen)
                 self._is_overdue = clock.monotonic() >= deadline
             self.late = self._missing()
-            return {worker: (head, self._parcels[worker].payload) for worker, head in self._whole().items()}
+            return {worker: (head, self._uploads[worker].payload) for worker, head in self._whole().items()}
         finally:
             self.end()
 
     @property
     def silent(self) -> list[int]:
-        return [worker for worker in self.asked if self._parcels[worker].quiet_looks >= LOOKS and not self._is_whole(worker)]
+        return [
+            worker
+            for worker in self.asked
+            if self._uploads[worker].quiet_looks >= POLLS_PER_SILENCE and not self._is_whole(worker)
+        ]
 
     def _await_news(self, seconds: float) -> bool:
-        known, seconds = len(self._run_state.notices), min(max(seconds, 0.0), self._connection.patience.beat)
+        known, seconds = len(self._run_state.notices), min(max(seconds, 0.0), self._connection.timeouts.heartbeat)
         return self._connection.wait_for(lambda: self._may_close() or len(self._run_state.notices) > known, seconds)
 
     def _may_close(self) -> bool:
@@ -86,7 +90,7 @@ class OpenRound(Arrivals):
 
     def _ask_more(self) -> None:
         there = present(self._terms.previous, self._run_state.notices)
-        able = [worker for worker in there if worker not in self._parcels or self._is_whole(worker) or self._may_come(worker)]
+        able = [worker for worker in there if worker not in self._uploads or self._is_whole(worker) or self._may_come(worker)]
         if new := [worker for worker in self._calling.draw(able) if worker not in self.asked]:
             self._expect(new)
             self.asked = [*self.asked, *new]
@@ -104,14 +108,14 @@ class OpenRound(Arrivals):
         return (part.step, part.late, part.inline) == (self._calling.step, 0, b"") and 0 < part.size <= self._calling.most_bytes
 
     def _is_whole(self, worker: int) -> bool:
-        return self._parcels[worker].transfer is not None and super()._is_whole(worker)
+        return self._uploads[worker].transfer is not None and super()._is_whole(worker)
 
     def _whole(self) -> dict[int, Contribution]:
         """A site that was started again may have sent two replies. A revoked site's reply does not count."""
-        store, seats = self._connection.store, self._run_state.seats
+        store, site_slots = self._connection.store, self._run_state.site_slots
         assert isinstance(store, PrivateStore)
         revoked = store.revoked_workers(self._connection.folder)
-        by_site = {seats[worker].name: (worker, head) for worker, head in super()._whole().items() if worker not in revoked}
+        by_site = {site_slots[worker].name: (worker, head) for worker, head in super()._whole().items() if worker not in revoked}
         return dict(by_site.values())
 
     def _missing(self) -> list[int]:
@@ -121,5 +125,5 @@ class OpenRound(Arrivals):
     def _fetch_head(self, worker: int) -> None:
         super()._fetch_head(worker)
         with self._connection.changed:
-            if (head := self._parcels[worker].head) is not None and self._fits(head):
-                self._fetch_payload(worker, head.size, len(self._parcels))
+            if (head := self._uploads[worker].head) is not None and self._fits(head):
+                self._fetch_payload(worker, head.size, len(self._uploads))

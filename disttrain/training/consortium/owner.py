@@ -17,24 +17,24 @@ from disttrain.core.parameters import FlatParameters
 from disttrain.federated.divergence import cure
 from disttrain.federated.link_compression import compresses
 from disttrain.hub.protocol import disk_space, private_metrics, rules
-from disttrain.hub.protocol.announcements import Teller
+from disttrain.hub.protocol.announcements import RoundAnnouncer
 from disttrain.hub.protocol.cleanup import clean_up
 from disttrain.hub.protocol.connection import Connection
-from disttrain.hub.protocol.messages import Contribution, Mean, Record, Refusal, SnapshotHead
-from disttrain.hub.protocol.round_keys import Routes, Venue
+from disttrain.hub.protocol.messages import Contribution, Mean, Record, RefusedPayload, SnapshotHead
+from disttrain.hub.protocol.round_keys import RoundKeys, Routes
 from disttrain.hub.protocol.run_state import RunState
 from disttrain.recording.run_folder import RunFolder, read_metrics
 from disttrain.tasks.data.base import ClassificationTask
 from disttrain.training.config import RunConfig
 from disttrain.training.consortium.continuation import standing
 from disttrain.training.consortium.kept_model import KeptModel
-from disttrain.training.consortium.messages import Call, Model, Offer, digest_of, folder_of, upload
+from disttrain.training.consortium.messages import Call, ModelSpec, SiteOffer, digest_of, folder_of, upload
 from disttrain.training.consortium.open_round import Calling, OpenRound, present
-from disttrain.training.consortium.replies import Answer, ReplyFormat
-from disttrain.training.consortium.run_writer import Books
+from disttrain.training.consortium.replies import ReplyFormat, SiteReply
+from disttrain.training.consortium.run_writer import RunWriter
 from disttrain.training.consortium.server import Server
-from disttrain.training.consortium.site_list import Roll
-from disttrain.training.consortium.states import States, Version
+from disttrain.training.consortium.site_list import SiteList
+from disttrain.training.consortium.states import States, StateVersion
 from disttrain.training.simulation.in_process import Diverged
 from disttrain.training.simulation.own_data import first_model
 
@@ -56,7 +56,7 @@ class Owner:
         self._config, self._section, self._folder = config, config.federated, folder
         self._run_state, self._connection = run_state, run_state.connection
         self._routes, self._states = Routes(self._connection), States(folder.checkpoints)
-        self._teller, self._roll = Teller(run_state, None), Roll(run_state)
+        self._announcer, self._roll = RoundAnnouncer(run_state, None), SiteList(run_state)
         self._kept_model = KeptModel(folder.weights, self._module_at)
         self._authors: dict[int, int] = {}  # the worker that each client was when it last counted
         self._late: set[int] = set()  # the workers that have missed their last deadline
@@ -87,7 +87,7 @@ class Owner:
         except _Halted:
             self._go_back_to(record)
         finally:
-            self._books.display.close()
+            self._run_writer.display.close()
             self._kept_model.write()
         if not run_state.is_over:
             run_state.post("done")
@@ -96,7 +96,7 @@ class Owner:
 
     # --- before the first round --------------------------------------------------------------------------------------
 
-    def _meet(self, facts: Mapping[str, Any]) -> Offer | None:
+    def _meet(self, facts: Mapping[str, Any]) -> SiteOffer | None:
         """Waits for the founders, unless an earlier process has. Returns the task of most of them; None at a stop."""
         connection, roll = self._connection, self._roll
         if not facts:
@@ -105,9 +105,9 @@ class Owner:
         if self._calls:  # the open round may have admitted further sites
             roll.names = max(roll.names, list(Call.decode(connection.await_object(f"call/{self._calls - 1}")).sites), key=len)
         if "offer" in facts:
-            return Offer.decode(facts["offer"].encode())
-        first_log = Connection(connection.store, connection.patience)  # version 0.2 has kept the task only there
-        return Model.decode(data).offer if (data := first_log.get("model")) else roll.meet(1)
+            return SiteOffer.decode(facts["offer"].encode())
+        first_log = Connection(connection.store, connection.timeouts)  # version 0.2 has kept the task only there
+        return ModelSpec.decode(data).offer if (data := first_log.get("model")) else roll.meet(1)
 
     def _names_in_the_records(self) -> list[str]:
         lines = read_metrics(self._folder.rounds) if self._folder.rounds.is_file() else ()
@@ -115,17 +115,17 @@ class Owner:
             raise UserError(f"{self._folder.rounds} lacks the sites' names, and the run needs them: restore it")
         return list(named[-1].values())
 
-    def _set_up(self, offer: Offer, version: Version | None) -> None:
+    def _set_up(self, offer: SiteOffer, version: StateVersion | None) -> None:
         self._offer, task = offer, offer.as_task()
         self._units = task.units_per_sample
         with users_mistakes():
             self._module = first_model(self._config, task)
             self._flat = FlatParameters(self._module, alignment=1)
-        self._connection.create("model", Model.of(self._module, task).encode())
+        self._connection.create("model", ModelSpec.of(self._module, task).encode())
         self._server = server = Server(self._config, self._flat.x[0].clone())
         self._format = ReplyFormat(self._section, server.x)
         if version is None:
-            self._save(Version(0, self._number), self._roll.names, log="")
+            self._save(StateVersion(0, self._number), self._roll.names, log="")
         else:
             vectors, facts = self._states.load(version)
             with users_mistakes(f"the state in {self._states.folder} is not of this model: "):
@@ -138,8 +138,8 @@ class Owner:
             self._kept_model.write()
         self._check_the_hubs_room()
         unit = self._config.objective.unit("sample" if isinstance(task, ClassificationTask) else "token")
-        self._books = Books(self._config, self._folder, server.round, self._units, unit)
-        self._books.display.announce({
+        self._run_writer = RunWriter(self._config, self._folder, server.round, self._units, unit)
+        self._run_writer.display.announce({
             "sites": ", ".join(self._roll.names),
             "model": f"{self._config.model.description}, {len(server.x):,} trainable parameters",
             "algorithm": f"{self._section.algorithm.name}, with {self._section.mean} and a quorum of {self._section.quorum}",
@@ -213,12 +213,14 @@ class Owner:
     def _close_the_round_after(self, previous: Record) -> Record:
         server = self._server
         is_last = server.round >= self._section.rounds or self._roll.is_to_stop
-        round = OpenRound(self._run_state, Venue.of_round(previous.number + 1, self._routes), previous, self._calling(is_last))
+        round = OpenRound(
+            self._run_state, RoundKeys.of_round(previous.number + 1, self._routes), previous, self._calling(is_last)
+        )
         arrived = round.run()
         heads = {worker: head for worker, (head, _) in arrived.items()}
         answers = {worker: self._format.decode(payload) for worker, (_, payload) in arrived.items()}
         self._note_figures(heads, answers)
-        self._books.log(server.round, server.loss, server.totals, server.validation())
+        self._run_writer.log(server.round, server.loss, server.totals, server.validation())
         if is_last:
             loss = statistics.median_low([each["loss"] for each in server.present_figures] or [server.loss])
             if server.losses.is_far_too_high(loss):
@@ -231,7 +233,7 @@ class Owner:
         reasons = self._step(answers, round.asked)
         if server.losses.has_diverged:
             self._end_as_diverged(server.loss)
-        return self._commit(previous, self._record(previous, round, heads, reasons, self._publish(round.venue)))
+        return self._commit(previous, self._record(previous, round, heads, reasons, self._publish(round.round_keys)))
 
     def _go_back_to(self, record: Record) -> None:
         """Takes back the step of a round that has no record."""
@@ -256,7 +258,7 @@ class Owner:
             on_notices=self._serve_snapshots,
         )
 
-    def _note_figures(self, heads: Mapping[int, Contribution], answers: Mapping[int, Answer | None]) -> None:
+    def _note_figures(self, heads: Mapping[int, Contribution], answers: Mapping[int, SiteReply | None]) -> None:
         for worker, head in heads.items():
             figure, answer = head.progress.validation, answers[worker]
             if answer and figure and 0 < figure.samples < 2**53 and figure.loss is not None and math.isfinite(figure.loss):
@@ -265,7 +267,7 @@ class Owner:
         if self._server.round == 0:
             self._server.losses.first = max((each["loss"] for each in self._server.present_figures), default=None)
 
-    def _step(self, answers: Mapping[int, Answer | None], asked: Sequence[int]) -> dict[int, str]:
+    def _step(self, answers: Mapping[int, SiteReply | None], asked: Sequence[int]) -> dict[int, str]:
         """Returns the workers whose replies do not count, with the reason."""
         server, cohort = self._server, self._in_order(map(self._roll.client_of, asked))
         by_client = {self._roll.client_of(worker): each for worker, each in answers.items()}
@@ -273,7 +275,7 @@ class Owner:
         self._authors |= {client: worker for worker in answers if (client := self._roll.client_of(worker)) in server.used}
         if server.sound is not None:
             self._kept_model.note(server.sound)
-        self._books.note_round(server.round, list(server.used), dict(enumerate(self._roll.names)), asked=cohort)
+        self._run_writer.note_round(server.round, list(server.used), dict(enumerate(self._roll.names)), asked=cohort)
         return {w: refused.get(self._roll.client_of(w), NO_QUORUM) for w in answers if self._roll.client_of(w) not in server.used}
 
     def _in_order(self, clients: Iterable[int]) -> list[int]:
@@ -282,14 +284,14 @@ class Owner:
         usual = [client for client in self._server.cohort(range(len(self._roll.names))) if client in asked]
         return list(dict.fromkeys([*usual, *asked]))
 
-    def _publish(self, venue: Venue) -> Mean | None:
+    def _publish(self, round_keys: RoundKeys) -> Mean | None:
         server = self._server
         payload = server.change if compresses(self._section.down) else torch.stack([*server.held.values()])
         if payload is None:
             return None
         mean = Mean(by=self._number, size=payload.nbytes, tag=secrets.token_hex(16))
         if not upload(
-            self._routes.up, folder_of(venue.number, mean), payload, unless=partial(disk_space.has_halted, self._run_state)
+            self._routes.up, folder_of(round_keys.number, mean), payload, unless=partial(disk_space.has_halted, self._run_state)
         ):
             raise _Halted
         return mean
@@ -318,7 +320,7 @@ class Owner:
     def _record(
         self, previous: Record, round: OpenRound, heads: Mapping[int, Contribution], reasons: Mapping[int, str], mean: Mean | None
     ) -> Record:
-        server, notices, number = self._server, self._run_state.notices, round.venue.number
+        server, notices, number = self._server, self._run_state.notices, round.round_keys.number
         absent = {worker: reason for worker, reason in self._absent(round).items() if worker not in heads}
         members = tuple(worker for worker in present(previous, notices) if worker not in absent)
         return rules.record_after(
@@ -332,7 +334,9 @@ class Owner:
             contributions=tuple(heads[worker].model_copy(update={"order": None}) for worker in sorted(heads.keys() - reasons)),
             mean=mean,
             coordinator=self._number,
-            refused=tuple(Refusal(worker=worker, step=server.round, reason=reason) for worker, reason in sorted(reasons.items())),
+            refused=tuple(
+                RefusedPayload(worker=worker, step=server.round, reason=reason) for worker, reason in sorted(reasons.items())
+            ),
             tokens=server.totals.evaluations * self._units,
             steps=self._section.rounds,
         )
@@ -346,7 +350,7 @@ class Owner:
         kept = rules.kept_rounds(len(server.held) * server.x.nbytes, server.downlink.payload_bytes(server.held), FEWEST_KEPT)
         return kept * (rules.LOADING_FACTOR if self._served else 1)
 
-    def _save(self, version: Version, present: Sequence[str], log: str) -> None:
+    def _save(self, version: StateVersion, present: Sequence[str], log: str) -> None:
         """Stores all that the run needs to go on without its hub. ``log`` is the one that has this round."""
         vectors, facts = self._server.saved()
         more = {"sites": self._roll.names, "present": present, "authors": self._authors, "offer": self._offer.encode().decode()}
@@ -354,7 +358,7 @@ class Owner:
 
     def _commit(self, previous: Record, full: Record) -> Record:
         """Stores the server's state, and then the record that makes it stand."""
-        connection, version = self._connection, Version(full.number, self._number)
+        connection, version = self._connection, StateVersion(full.number, self._number)
         self._save(version, [self._roll.name_of(worker) for worker in full.members], self._run_state.spec.place)
         record = private_metrics.set_apart(connection, full)
         if not connection.create(f"record/{record.number}", record.encode()) and self._run_state.record(record.number) != record:
@@ -362,8 +366,8 @@ class Owner:
         self._run_state.note(record)
         self._states.keep_only(version, record.number)
         connection.spawn(clean_up, self._run_state, previous, record)
-        self._teller.tell_of_others(previous, full)
-        self._books.warn_if_few(record)
+        self._announcer.tell_of_others(previous, full)
+        self._run_writer.warn_if_few(record)
         self._kept_model.write_if_due()
         return record
 
@@ -377,4 +381,4 @@ class Owner:
             "validating_sites": len(server.present_figures),
             "lone_rounds": server.lone_rounds,
         }
-        self._books.finish(server.round, self._module, server.totals, more)
+        self._run_writer.finish(server.round, self._module, server.totals, more)

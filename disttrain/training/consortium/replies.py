@@ -27,7 +27,7 @@ LEAST_WEIGHT, LARGEST_NUMBER = 2.0**-20, 2.0**40
 """Beyond these, a weighted sum in float32 could vanish or overflow."""
 
 
-class Answer(NamedTuple):
+class SiteReply(NamedTuple):
     """The reply of one client, as rows ``[1, d]``."""
 
     reply: Reply
@@ -47,7 +47,7 @@ class ReplyFormat:
         self.least_bytes = self._numbers.size + self._vector_bytes
         self.most_bytes = self._numbers.size + len(self.names) * self._vector_bytes
 
-    def encode(self, answer: Answer) -> Tensor:
+    def encode(self, answer: SiteReply) -> Tensor:
         reply, ledger = answer.reply, answer.ledger
         if reply:
             AlgorithmConfig.check_reply(reply, self.names)
@@ -65,7 +65,7 @@ class ReplyFormat:
             raise UserError("an algorithm that has a compressor must pass it to work.send() for every vector")
         return part.payload[0]
 
-    def decode(self, payload: Payload) -> Answer | None:
+    def decode(self, payload: Payload) -> SiteReply | None:
         """Returns None for bytes that no site makes. Vectors need not be finite."""
         if len(payload) < self._numbers.size:
             return None
@@ -80,7 +80,7 @@ class ReplyFormat:
             values = self._decoded(next(pieces)) if weight else torch.zeros(1, self._size, dtype=self._dtype)
             reply[name] = Part(values, torch.tensor([weight], dtype=torch.float64))
         counts = torch.tensor([[int(evaluations)], [int(losses)], [int(scored)], [len(data)]])
-        return Answer(reply, Ledger(counts[0], torch.tensor([loss_sum], dtype=torch.float64), *counts[1:]), accuracy)
+        return SiteReply(reply, Ledger(counts[0], torch.tensor([loss_sum], dtype=torch.float64), *counts[1:]), accuracy)
 
     def _decoded(self, piece: Tensor) -> Tensor:
         if self._compressor is None:

@@ -25,7 +25,7 @@ KEYS = {"evaluations": "gradient_evaluations", "scored": "samples_scored"} | {
 """The keys of a record, by the fields of :class:`Counts`."""
 
 
-class Books:
+class RunWriter:
     """Continues the records after ``step``. Its clock goes on from the last of them."""
 
     def __init__(self, config: RunConfig, folder: RunFolder, step: int, units_per_sample: int, unit: str | None = None) -> None:

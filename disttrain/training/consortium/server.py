@@ -17,7 +17,7 @@ from disttrain.federated.work import Clients, Vectors
 from disttrain.hub.protocol import guards
 from disttrain.hub.protocol.messages import Usual
 from disttrain.training.config import RunConfig
-from disttrain.training.consortium.replies import Answer
+from disttrain.training.consortium.replies import SiteReply
 from disttrain.training.simulation.federated import MOST_FAILURES, local_lr
 from disttrain.training.simulation.in_process import Diverged
 
@@ -29,7 +29,7 @@ GRADIENTS_LEEWAY = 1e6
 class _Delivered:
     """An engine whose clients have been computed at their sites."""
 
-    answers: Mapping[int, Answer]
+    answers: Mapping[int, SiteReply]
 
     def run(self, blocks: Sequence[Block]) -> list[BlockResult]:
         rows = [joined([self.answers[client][:2] for client in block.clients.tolist()]) for block in blocks]
@@ -79,7 +79,7 @@ class Server(ObedientFederation):
         count = len(there) if is_for_all else min(config.cohort_size, len(there))
         return config.participation.cohort(clients, torch.ones_like(clients), count, self._seed, self.round).tolist()
 
-    def take(self, answers: Mapping[int, Answer | None], asked: Sequence[int]) -> dict[int, str]:
+    def take(self, answers: Mapping[int, SiteReply | None], asked: Sequence[int]) -> dict[int, str]:
         """Makes a round of the clients' answers, in their order. Returns why some were refused; ``used`` has those that count."""
         whole = {client: each for client, each in answers.items() if each and any(p.weights for p in each.reply.values())}
         reasons = dict.fromkeys(answers.keys() - whole.keys(), MALFORMED) | self._judge(whole)
@@ -99,12 +99,12 @@ class Server(ObedientFederation):
                            "same command again, or begin a run with a smaller federated.lr")  # fmt: skip
         return reasons
 
-    def _median_loss(self, answers: Mapping[int, Answer]) -> float:
+    def _median_loss(self, answers: Mapping[int, SiteReply]) -> float:
         """Takes the median, so that no single site can end the run by its figure."""
         losses = [float(answers[client].ledger.loss_sums / answers[client].ledger.losses) for client in self.used]
         return statistics.median_low([each for each in losses if math.isfinite(each)] or [math.nan])
 
-    def _judge(self, answers: Mapping[int, Answer]) -> dict[int, str]:
+    def _judge(self, answers: Mapping[int, SiteReply]) -> dict[int, str]:
         """Lets the guards judge each vector of the replies, with a history of its own."""
         scale = guards.scale_of(float(self.x.norm()), len(self.x))
         reasons: dict[int, str] = {}

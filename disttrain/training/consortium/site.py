@@ -22,10 +22,10 @@ from disttrain.training.config import RunConfig
 from disttrain.training.consortium.baseline import train_alone
 from disttrain.training.consortium.follower import Follower
 from disttrain.training.consortium.kept_model import KeptModel
-from disttrain.training.consortium.messages import Call, Model, digest_of, upload
-from disttrain.training.consortium.replies import Answer, ReplyFormat
-from disttrain.training.consortium.run_writer import Books
-from disttrain.training.consortium.states import States, Version
+from disttrain.training.consortium.messages import Call, ModelSpec, digest_of, upload
+from disttrain.training.consortium.replies import ReplyFormat, SiteReply
+from disttrain.training.consortium.run_writer import RunWriter
+from disttrain.training.consortium.states import States, StateVersion
 from disttrain.training.simulation.federated import local_lr
 from disttrain.training.simulation.own_data import OwnDataProblem, first_model
 
@@ -36,7 +36,7 @@ class _TooLate(Exception):
     """The round has closed while this site computed."""
 
 
-class Site:
+class FederatedSite:
     """Loads its data and the model before it enters the run, so that nobody waits for a mistake.
 
     It may go through several logs, if the hub loses one. Only the owner's calls say which of its states stands. ``rounds`` are
@@ -50,7 +50,7 @@ class Site:
             self._corpus = corpus = config.build_corpus()
             config.objective.check(corpus.task)
             module = first_model(config, corpus.task)
-            self._model = Model.of(module, corpus.task)
+            self._model = ModelSpec.of(module, corpus.task)
             objective = config.objective.begin(module.to(device))
             self._problem = OwnDataProblem(module, objective, {0: corpus}, config.training.seed, self._section.batch_size)
         self._engine = SerialEngine(self._section.build(), self._problem)
@@ -58,12 +58,12 @@ class Site:
         self._states, self._kept_model = States(folder.checkpoints), KeptModel(folder.weights, self._problem.module_at)
         self._first_state = first_states(self._section, self._engine.clients, self._problem.start, self._problem.sizes)
         self._furthest = next((int(line["step"]) for _, line in from_the_end(folder.rounds) if line), 0)  # the last round seen
-        self._books = Books(
+        self._run_writer = RunWriter(
             config, folder, max(rounds, self._furthest), corpus.task.units_per_sample, objective.unit(corpus.unit)
         )
         model = f"{config.model.description}, {len(self._problem.start):,} trainable parameters, on {device}"
-        self._books.display.announce({"site": name, "data": corpus.description, "model": model})
-        self._totals, self._loss = self._books.last_totals, math.nan
+        self._run_writer.display.announce({"site": name, "data": corpus.description, "model": model})
+        self._totals, self._loss = self._run_writer.last_totals, math.nan
         self._measured: tuple[int, dict[str, float]] | None = None
 
     def run(self, run_state: RunState, worker: int, also_alone: bool = False) -> bool:
@@ -84,7 +84,7 @@ class Site:
             self._kept_model.write()  # the owner's folder may have been lost with the hub
             raise
         finally:
-            self._books.display.close()
+            self._run_writer.display.close()
         return self._finish(also_alone)
 
     def _take_a_turn(self) -> None:
@@ -105,14 +105,14 @@ class Site:
             is_behind = call is not None and self._run_state.newest.number > follower.rounds
             return follower.call is not call or is_behind or follower.has_ended
 
-        if not connection.wait_for(has_news, connection.patience.stuck) and connection.is_in_touch:
+        if not connection.wait_for(has_news, connection.timeouts.stuck) and connection.is_in_touch:
             logger.info(f"round {self._run_state.newest.number + 1} still waits for other sites, or for the owner's process")
 
     def _compare(self, call: Call) -> None:
         """Raises a UserError if this site does not fit the run."""
         if self._has_compared:
             return
-        theirs, algorithm = Model.decode(self._connection.await_object("model")), self._section.algorithm
+        theirs, algorithm = ModelSpec.decode(self._connection.await_object("model")), self._section.algorithm
         if (theirs.shapes, theirs.base) != (self._model.shapes, self._model.base):
             what = "trained parameters have other shapes" if theirs.shapes != self._model.shapes else "frozen weights differ"
             raise UserError(f"this site's model is not the run's: its {what}. Take the owner's model and tokenizer")
@@ -120,7 +120,7 @@ class Site:
             raise UserError(f"{algorithm.name} keeps a mean over the {len(call.sites)} sites that began the run, so no other can "
                             "join: ask the owner for a new run. fedavg and fedadam take new sites at any time")  # fmt: skip
         self._has_compared = True
-        self._books.start_clock()
+        self._run_writer.start_clock()
 
     # --- what it keeps -----------------------------------------------------------------------------------------------
 
@@ -159,8 +159,8 @@ class Site:
             self._note_the_verdict(self._asked_in)
         if self._noted < closed >= self._furthest:
             self._noted = closed
-            own = {worker for worker, seat in enumerate(self._run_state.seats) if seat.name == self._name}
-            self._books.note_round(closed, [0] if own & {*self._record(closed).contributors} else [], {0: self._name})
+            own = {worker for worker, site_slot in enumerate(self._run_state.site_slots) if site_slot.name == self._name}
+            self._run_writer.note_round(closed, [0] if own & {*self._record(closed).contributors} else [], {0: self._name})
 
     def _record(self, number: int) -> Record:
         newest = self._run_state.newest
@@ -170,9 +170,9 @@ class Site:
         record, self._noted = self._record(number), number
         counts = self._worker in record.contributors
         self._totals += Counts(clients_used=int(counts), clients_lost=int(not counts))
-        self._books.note_round(number, [0] * counts, {0: self._name})
+        self._run_writer.note_round(number, [0] * counts, {0: self._name})
         if counts:
-            self._books.warn_if_few(record)
+            self._run_writer.warn_if_few(record)
         else:
             reason = private_metrics.restored(self._connection, record).refusal_of(self._worker) or "late"
             logger.warning(f"round {number}: this site's update is {reason}, and is left out")
@@ -207,28 +207,28 @@ class Site:
             self._measured = rounds, self._problem.validate(x, self._corpus)
         return {f"validation_{name}": value for name, value in self._measured[1].items()}
 
-    def _answer(self, call: Call) -> Answer:
+    def _answer(self, call: Call) -> SiteReply:
         section, number, client = self._section, call.round - 1, call.sites.index(self._name)
         plan = Plan(section, section.clients, self._config.training.seed, number, 0.0)
         clients, self._problem.corpora = torch.tensor([client]), {client: self._corpus}
         if call.is_last:
-            return Answer({}, Work.of_block(self._problem, plan, clients).ledger)
+            return SiteReply({}, Work.of_block(self._problem, plan, clients).ledger)
         before = self._state_for(call, client)
         message = {name: self._follower.held[name] for name in self._sent}
         block = Block(clients, message, before, replace(plan, lr=local_lr(self._config, number)))
         reply, state, ledger = self._engine.compute(block)
         if state:
-            self._states.save(Version(call.round, self._worker), state, {})
+            self._states.save(StateVersion(call.round, self._worker), state, {})
         self._loss = float(ledger.loss_sums / ledger.losses)
         self._totals += Counts(bytes_up=int(ledger.bytes_up), evaluations=int(ledger.evaluations), scored=int(ledger.scored))
-        return Answer(reply, ledger)
+        return SiteReply(reply, ledger)
 
     @property
     def _sent(self) -> list[str]:
         """The names in the algorithm's message, which need not have the model."""
         return list(self._section.algorithm.broadcast(self._section.algorithm.init(torch.zeros(1))))
 
-    def _send(self, call: Call, answer: Answer) -> None:
+    def _send(self, call: Call, answer: SiteReply) -> None:
         figure = None
         if self._measured is not None:
             rounds, measured = self._measured
@@ -248,12 +248,12 @@ class Site:
         self._totals += Counts(bytes_down=self._follower.received_bytes)
         self._follower.received_bytes = 0
         if measured or not math.isnan(self._loss):
-            self._books.log(rounds, self._loss, self._totals, measured)
+            self._run_writer.log(rounds, self._loss, self._totals, measured)
 
     def _finish(self, also_alone: bool) -> bool:
         run_state, self._problem.on_pass = self._run_state, self._before_a_pass
         result = self._follower.result()
-        self._connection.wait_for(lambda: run_state.is_over, self._connection.patience.poll)  # `stop` looks for that first
+        self._connection.wait_for(lambda: run_state.is_over, self._connection.timeouts.poll)  # `stop` looks for that first
         run_state.post_briefly("done", self._worker)
         if result is None:
             reason = next((each.text for each in run_state.notices if each.kind == "halt"), "")
@@ -268,5 +268,5 @@ class Site:
             figure["alone"] = train_alone(self._config, self._problem, self._corpus, rounds)
         more: dict[str, Any] = {"sites": {0: self._name}, "site_validation": {0: figure}, **measured}
         more["lone_rounds"] = self._follower.call.lone_rounds if self._follower.call else 0
-        self._books.finish(rounds, self._problem.module_at(x), self._totals, more)
+        self._run_writer.finish(rounds, self._problem.module_at(x), self._totals, more)
         return rounds >= self._section.rounds

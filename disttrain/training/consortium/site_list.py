@@ -10,11 +10,11 @@ from disttrain.hub.private.store import PrivateStore
 from disttrain.hub.protocol import rules
 from disttrain.hub.protocol.run_state import RunState
 from disttrain.hub.store.base import Refused
-from disttrain.training.consortium.messages import Offer
+from disttrain.training.consortium.messages import SiteOffer
 from disttrain.training.consortium.open_round import present
 
 
-class Roll:
+class SiteList:
     """A site's place in ``names`` is its number as a client."""
 
     def __init__(self, run_state: RunState) -> None:
@@ -26,7 +26,7 @@ class Roll:
         return self._run_state.is_over or rules.stopper(self._run_state.notices) is not None
 
     def name_of(self, worker: int) -> str:
-        return self._run_state.seats[worker].name
+        return self._run_state.site_slots[worker].name
 
     def client_of(self, worker: int) -> int:
         return self.names.index(self.name_of(worker))
@@ -34,7 +34,7 @@ class Roll:
     def admit(self, workers: Sequence[int]) -> None:
         self.names += sorted({self.name_of(worker) for worker in workers} - {*self.names})
 
-    def meet(self, wanted: int) -> Offer | None:
+    def meet(self, wanted: int) -> SiteOffer | None:
         """Waits for so many sites, which are the founders unless the run has some. Returns the task of most; None at a stop."""
         while len(offers := self._offers()) < wanted:
             logger.info(f"waiting for {wanted} sites; so far: {', '.join(offers) or 'none'}")
@@ -45,8 +45,8 @@ class Roll:
         return Counter(offers.values()).most_common(1)[0][0]
 
     def await_return(self, names: Collection[str]) -> None:
-        """Waits for these sites, so that the first one back does not go on alone. Then the others have ``patience.stuck``."""
-        clock, seconds = self._connection.clock, self._connection.patience.stuck
+        """Waits for these sites, so that the first one back does not go on alone. Then the others have ``timeouts.stuck``."""
+        clock, seconds = self._connection.clock, self._connection.timeouts.stuck
         deadline, told = math.inf, None
         while not self.is_to_stop and clock.monotonic() < deadline:
             known = len(self._run_state.notices)
@@ -67,11 +67,11 @@ class Roll:
         assert isinstance(store, PrivateStore)
         return {site.name for site in store.keyring().members.sites.values()} - {*store.member_names()}
 
-    def _offers(self) -> dict[str, Offer]:
+    def _offers(self) -> dict[str, SiteOffer]:
         notices, offers = self._run_state.notices, {}
         there = present(self._run_state.newest, notices)
         for each in notices:
             if each.kind == "ready" and each.worker in there:
                 with suppress(Refused):
-                    offers[self.name_of(each.worker)] = Offer.decode(each.text.encode())
+                    offers[self.name_of(each.worker)] = SiteOffer.decode(each.text.encode())
         return offers

@@ -24,7 +24,7 @@ from disttrain.training.consortium.messages import digest_of
 NAME = re.compile(r"round_([0-9]+)_by_([0-9]+)\.safetensors")
 
 
-class Version(NamedTuple):
+class StateVersion(NamedTuple):
     round: int
     author: int
     """The number of a worker, or of a coordinator."""
@@ -35,17 +35,17 @@ class States:
         self.folder = folder
         folder.mkdir(exist_ok=True)
 
-    def versions(self) -> list[Version]:
+    def versions(self) -> list[StateVersion]:
         """Returns all that are stored, the newest first."""
         found = (NAME.fullmatch(path.name) for path in self.folder.iterdir())
-        return sorted((Version(int(each[1]), int(each[2])) for each in found if each), reverse=True)
+        return sorted((StateVersion(int(each[1]), int(each[2])) for each in found if each), reverse=True)
 
-    def save(self, version: Version, vectors: Vectors, facts: Mapping[str, Any]) -> None:
+    def save(self, version: StateVersion, vectors: Vectors, facts: Mapping[str, Any]) -> None:
         stored = {**facts, "digest": digest_of(vectors), **FEDERATED_STATE.stamp}
         write_tensors(vectors, self._path(version), {"facts": json.dumps(stored)})
         sync_folder(self.folder)
 
-    def load(self, version: Version) -> tuple[dict[str, Tensor], dict[str, Any]]:
+    def load(self, version: StateVersion) -> tuple[dict[str, Tensor], dict[str, Any]]:
         facts = self.facts(version)
         with self._opened(version) as file:
             vectors = {name: file.get_tensor(name).clone() for name in file.keys()}  # noqa: SIM118 - it is no dict
@@ -53,24 +53,24 @@ class States:
                 raise ValueError
         return vectors, facts
 
-    def facts(self, version: Version) -> dict[str, Any]:
+    def facts(self, version: StateVersion) -> dict[str, Any]:
         with self._opened(version) as file:
             stored = dict(json.loads(file.metadata()["facts"]))
         return FEDERATED_STATE.upgraded(stored, self._path(version))
 
     @contextmanager
-    def _opened(self, version: Version) -> Iterator[Any]:
+    def _opened(self, version: StateVersion) -> Iterator[Any]:
         try:
             with safe_open(path := self._path(version), "pt") as file:
                 yield file
         except (OSError, SafetensorError, ValueError, KeyError, TypeError):
             raise UserError(f"{path} is missing or damaged, and the run needs it: restore it") from None
 
-    def keep_only(self, kept: Version | None, up_to: int) -> None:
+    def keep_only(self, kept: StateVersion | None, up_to: int) -> None:
         """Deletes the other versions of rounds that have closed."""
         for version in self.versions():
             if version != kept and version.round <= up_to:
                 self._path(version).unlink()
 
-    def _path(self, version: Version) -> Path:
+    def _path(self, version: StateVersion) -> Path:
         return self.folder / f"round_{version.round}_by_{version.author}.safetensors"

@@ -33,7 +33,7 @@ from disttrain.training.integrations.first_broadcast import tell_the_cost
 from disttrain.training.integrations.handle import Handle, Training
 from disttrain.training.integrations.meshes import begin_on_meshes
 from disttrain.training.integrations.privacy import Privacy, guarded
-from disttrain.training.integrations.site import Site
+from disttrain.training.integrations.site import AttachedSite
 from disttrain.training.worker.accounts import Account
 from disttrain.training.worker.model_function import tokenizer_facts
 from disttrain.worlds import StackedWorld, TorchWorld
@@ -123,18 +123,20 @@ def attach(
         handle: Handle = import_module(home).attach(model, optimizer, request)
         return handle
     if join is not None:
-        return _as_site(Site(join, site_name), model, optimizer, request, scheduler, privacy)
+        return _as_site(AttachedSite(join, site_name), model, optimizer, request, scheduler, privacy)
     inner = _innermost(model)
     if isinstance(inner, DistributedDataParallel) and dist.get_rank() == 0 and dist.get_world_size() > 1:
         tell_the_cost(model, inner)
     return Handle(Training(begin(model, optimizer, request)))
 
 
-def _as_site(site: Site, model: nn.Module, optimizer: Any, request: Request, scheduler: Any, privacy: Privacy | None) -> Handle:
+def _as_site(
+    site: AttachedSite, model: nn.Module, optimizer: Any, request: Request, scheduler: Any, privacy: Privacy | None
+) -> Handle:
     account = begin(model, optimizer, request, site=site)
     if privacy is not None:
         assert account.member is not None
-        account.member.status.sends_figures = False
+        account.member.status.sends_metrics = False
     if scheduler is not None:
         site.schedulers = scheduler if isinstance(scheduler, list | tuple) else [scheduler]
     elif "initial_lr" in account.attached.optimizer.param_groups[0]:
@@ -177,7 +179,11 @@ def connect(model: nn.Module) -> TorchWorld | StackedWorld:
 
 
 def begin(
-    model: nn.Module, optimizer: Any, request: Request, world: TorchWorld | StackedWorld | None = None, site: Site | None = None
+    model: nn.Module,
+    optimizer: Any,
+    request: Request,
+    world: TorchWorld | StackedWorld | None = None,
+    site: AttachedSite | None = None,
 ) -> Account:
     """Begins a strategy on a model and an optimizer, as the loop's library has wrapped them. A Trainer brings its ``world``."""
     model = _innermost(model)

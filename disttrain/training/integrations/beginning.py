@@ -110,8 +110,8 @@ def begin_among(
 def _exchange_sizes(world: World, own: dict[str, Any]) -> list[dict[str, Any]]:
     """In a private run, the first site says that it has one sample. Weights are relative, so any unit will do."""
     if not world.is_private:
-        return world.exchange_facts(own)
-    first = world.exchange_facts(own | {"samples": own["samples"] and 1})[0]
+        return world.exchange_metadata(own)
+    first = world.exchange_metadata(own | {"samples": own["samples"] and 1})[0]
     if first["samples"] and not own["samples"]:
         raise UserError(f"{world.label(0)} counts by the size of its data, which a private run tells no other site: give "
                         "attach(samples=...) on every site, or on none")  # fmt: skip

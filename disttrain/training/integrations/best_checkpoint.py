@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from disttrain.core.log import logger
-from disttrain.training.integrations.site import Site
+from disttrain.training.integrations.site import AttachedSite
 from disttrain.training.worker.accounts import Account
 
 
@@ -29,14 +29,14 @@ class Findings(NamedTuple):
     wants_the_best: bool = False
 
 
-class Best(NamedTuple):
+class BestCheckpoint(NamedTuple):
     step: int
     score: float
 
 
 def conclude(
-    site: Site, account: Account, scores: Mapping[int, float], saved: Sequence[int], wants_the_best: bool
-) -> Best | None:
+    site: AttachedSite, account: Account, scores: Mapping[int, float], saved: Sequence[int], wants_the_best: bool
+) -> BestCheckpoint | None:
     """Exchanges the sites' findings, and returns the best checkpoint if any site wants one. All sites must call it."""
     finite = sorted((step, score) for step, score in scores.items() if math.isfinite(score))
     own = Findings(site.number, account.figures.get(site.number), finite, saved, wants_the_best)
@@ -53,13 +53,13 @@ def conclude(
         count = sum(bool(each.scores) for each in everybody)
         logger.info(f"the best checkpoint is that of step {best.step}, by the validation of {count} site{'s' * (count > 1)}")
         present = {site.number, *(each.site for each in everybody)}
-        for absent in sorted(site.world.seats.keys() - site.world.lost.keys() - present):
+        for absent in sorted(site.world.site_slots.keys() - site.world.lost.keys() - present):
             logger.warning(f"{site.world.label(absent)} has no Trainer or was late, so it keeps the last weights: copy the best "
                            "checkpoint to it")  # fmt: skip
     return best
 
 
-def best_of(everybody: Sequence[Findings]) -> Best | None:
+def best_of(everybody: Sequence[Findings]) -> BestCheckpoint | None:
     """Weighs the sites' curves by their samples. Between two validations, a curve is a straight line.
 
     Before a site's first validation, its curve is flat. So a checkpoint counts only if half of all samples have been validated by
@@ -77,4 +77,4 @@ def best_of(everybody: Sequence[Findings]) -> Best | None:
         math.fsum(w * curve[at] for w, curve in zip(weights, curves, strict=True)) / sum(weights) for at in range(len(steps))
     ]
     score, step = min(zip(pooled, steps, strict=True))
-    return Best(step, score)
+    return BestCheckpoint(step, score)

@@ -13,7 +13,7 @@ from disttrain.driver.attachment import Attachment
 from disttrain.recording.summary import summary_lines
 from disttrain.training.integrations.meshes import FixedWorker
 from disttrain.training.integrations.privacy import Privacy
-from disttrain.training.integrations.site import Site
+from disttrain.training.integrations.site import AttachedSite
 from disttrain.training.worker.accounts import Account
 from disttrain.worlds.same_start import speaks
 from disttrain.worlds.traffic import Traffic
@@ -28,7 +28,7 @@ class Training:
         last: the newest value of each metric that the loop has reported.
     """
 
-    def __init__(self, account: Account, site: Site | None = None, privacy: Privacy | None = None) -> None:
+    def __init__(self, account: Account, site: AttachedSite | None = None, privacy: Privacy | None = None) -> None:
         self.account, self.attached, self.world = account, account.attached, account.world
         self.site = site
         self.privacy = privacy
@@ -112,7 +112,7 @@ class Handle:
     :meth:`trains`, :meth:`exported`, :meth:`state_dict` and :meth:`load_state_dict`.
     """
 
-    def __init__(self, training: Training | None = None, enter: Callable[[], Site | None] = lambda: None) -> None:
+    def __init__(self, training: Training | None = None, enter: Callable[[], AttachedSite | None] = lambda: None) -> None:
         self.training = training
         self._enter = enter  # lets a Trainer enter its run before it trains
 
@@ -160,10 +160,10 @@ class Handle:
         world = self._started().world
         return world.rank, world.size
 
-    def _site(self) -> Site | None:
+    def _site(self) -> AttachedSite | None:
         return (None if self.training is None else self.training.site) or self._enter() or self._started().site
 
-    def _site_for_data(self) -> Site | None:
+    def _site_for_data(self) -> AttachedSite | None:
         if (site := self._site()) is not None:
             site.has_a_part = True
         return site

@@ -173,7 +173,7 @@ def _meshes(everybody: TorchWorld, module: nn.Module, request: Request) -> list[
     """Returns the ranks of each process's mesh. A process with a whole model sends its first message here too."""
     sharded: Any = next(filter(is_sharded, module.parameters()), None)
     own = None if sharded is None else sharded.device_mesh.mesh.tolist()
-    introductions = everybody.exchange_facts({"host": socket.gethostname(), "seed": request.seed, "mesh": own})
+    introductions = everybody.exchange_metadata({"host": socket.gethostname(), "seed": request.seed, "mesh": own})
     meshes = [each.get("mesh") for each in introductions]
     if None in meshes:
         raise UserError(f"process {meshes.index(None)} has a whole model, and others a sharded one: call fully_shard in all "

@@ -22,7 +22,7 @@ from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.hub.store.joining import JoinLine
 from disttrain.training.integrations.beginning import Request
-from disttrain.training.integrations.privacy_batches import ONE_BATCH, Parts
+from disttrain.training.integrations.privacy_batches import ONE_BATCH, BatchParts
 from disttrain.training.integrations.privacy_budget import Budget, Mechanism
 
 TWISTER_WORDS = slice(24, 24 + 624 * 8)
@@ -53,7 +53,7 @@ class Privacy:
             )
         self._budget = Budget(Path(file).expanduser().resolve(), epsilon, delta)
         self._optimizer: Any = None
-        self._parts = Parts()
+        self._parts = BatchParts()
         self._lacks_a_part = False
         self._is_paid = False
 

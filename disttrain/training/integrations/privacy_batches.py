@@ -18,7 +18,7 @@ ONE_BATCH = "privacy=... counts one batch in a step"
 Part = Literal["earlier", "last"]
 
 
-class Parts:
+class BatchParts:
     """The parts of the newest pass through a divided loader.
 
     Attributes:

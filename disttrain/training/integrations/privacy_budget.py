@@ -24,14 +24,14 @@ Mechanism = tuple[float, float]
 """A step's noise multiplier and sample rate."""
 
 
-class _Entry(Config):
+class _BudgetEntry(Config):
     noise_multiplier: PositiveFloat
     sample_rate: float = Field(gt=0, le=1)
     steps: PositiveInt
 
 
 class _Content(Config):
-    spent: list[_Entry]
+    spent: list[_BudgetEntry]
 
 
 class Budget:
@@ -81,7 +81,7 @@ class Budget:
             steps[each.noise_multiplier, each.sample_rate] += each.steps
         return steps
 
-    def _entries(self) -> list[_Entry]:
+    def _entries(self) -> list[_BudgetEntry]:
         try:
             return _Content.model_validate(PRIVACY_BUDGET.upgraded(dict(json.loads(self.file.read_bytes())), self.file)).spent
         except UserError:
@@ -91,7 +91,9 @@ class Budget:
                             "version, or name the right file") from None  # fmt: skip
 
     def _write(self) -> None:
-        spent = [_Entry(noise_multiplier=noise, sample_rate=rate, steps=steps) for (noise, rate), steps in self._steps.items()]
+        spent = [
+            _BudgetEntry(noise_multiplier=noise, sample_rate=rate, steps=steps) for (noise, rate), steps in self._steps.items()
+        ]
         write_atomically(self.file, json.dumps(PRIVACY_BUDGET.stamp | _Content(spent=spent).model_dump(), indent=1), 0o600)
         sync_folder(self.file.parent)
 

@@ -19,11 +19,11 @@ from disttrain.core.errors import UserError, tell_plainly
 from disttrain.core.log import logger
 from disttrain.core.parameters import exchange_device, sharded_parts
 from disttrain.driver.attachment import Attachment
-from disttrain.driver.elastic.member import Diverged, ElasticMember, TooLate
+from disttrain.driver.elastic.member import ElasticMember, SiteDiverged, TooLate
 from disttrain.driver.elastic.schedulers import advance
 from disttrain.driver.elastic.worker import ElasticWorker
 from disttrain.driver.model_state.copies import merge_average
-from disttrain.hub.protocol.connection import Patience
+from disttrain.hub.protocol.connection import Timeouts
 from disttrain.hub.protocol.entering import TOO_LATE
 from disttrain.strategies.base import buffer_policy
 from disttrain.strategies.roles import counted_steps
@@ -42,7 +42,7 @@ class CutOff(RuntimeError):
     """This site has lost the run for good before its end, so its model is not the run's result."""
 
 
-class Site:
+class AttachedSite:
     """Enters the run of ``line``, or starts it if nobody has. All processes of a site must make the same calls.
 
     Attributes:
@@ -85,12 +85,12 @@ class Site:
         atexit.register(self.leave)
 
     def _enter(self, line: str, name: str | None) -> dict[str, Any]:
-        self.world = world = enter_run(line, Patience.stuck, name=name)
+        self.world = world = enter_run(line, Timeouts.stuck, name=name)
         if world.log.run_state.spec.config:
             raise UserError("this run trains a config, not a script: join it by `disttrain join`")
         if world.log.run_state.is_over:
             raise TooLate(TOO_LATE)
-        return {"name": world.seat.name, "number": world.rank, "worker": world.log.worker, "count": world.num_parts}
+        return {"name": world.site_slot.name, "number": world.rank, "worker": world.log.worker, "count": world.num_parts}
 
     def _give_way(self) -> None:
         """Ends this site, because its process enters the run again. The module and the optimizer may be the same."""
@@ -326,7 +326,7 @@ class Site:
 
     def exchange_at_the_end(self, facts: dict[str, Any]) -> list[dict[str, Any]]:
         """Returns the facts of all sites that linger. Each of these must make the same calls."""
-        everybody: list[dict[str, Any]] = self._on_the_first(lambda: self.world and self.world.exchange_facts(facts))
+        everybody: list[dict[str, Any]] = self._on_the_first(lambda: self.world and self.world.exchange_metadata(facts))
         return everybody
 
     def as_on_the_first(self, value: bool) -> bool:
@@ -412,7 +412,7 @@ class Site:
 
     def raise_if_cut_off(self) -> None:
         if self._has_diverged:
-            raise Diverged(f"{self.cut_off}. This site has left the run, and holds its last sound model")
+            raise SiteDiverged(f"{self.cut_off}. This site has left the run, and holds its last sound model")
         if self.cut_off:
             raise CutOff(
                 f"this site has lost the run at step {self.attached.counts.steps}: {self.cut_off}. Start the script again to "

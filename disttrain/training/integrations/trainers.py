@@ -26,7 +26,7 @@ from disttrain.training.config.yaml import write_yaml
 from disttrain.training.integrations import worker_files
 from disttrain.training.integrations.handle import Training
 from disttrain.training.integrations.sharded_trainers import without_steps
-from disttrain.training.integrations.site import Site
+from disttrain.training.integrations.site import AttachedSite
 from disttrain.training.integrations.skipping import Skipping
 from disttrain.training.integrations.worker_files import Saved
 from disttrain.training.worker.accounts import Account
@@ -70,7 +70,7 @@ class HostedTraining(Training):
         skipping: knows the steps that this worker skips.
     """
 
-    def __init__(self, account: Account, step: Callable[[], int], site: Site | None = None) -> None:
+    def __init__(self, account: Account, step: Callable[[], int], site: AttachedSite | None = None) -> None:
         super().__init__(account, site)
         self._step = step
         self.account.first_step = step()

@@ -66,7 +66,7 @@ def agree(saved: Saved, step: int, world: World) -> Saved:
         UserError: on all workers, if they are at different steps, or if a file is damaged.
     """
     own = {"step": step, "missing": saved.missing, "damage": saved.damage, "worker": saved.state.get("worker")}
-    everybody = world.exchange_facts(own)
+    everybody = world.exchange_metadata(own)
     for rank, facts in enumerate(everybody):
         if facts["step"] != everybody[0]["step"]:
             raise UserError(f"worker 0 begins at step {everybody[0]['step']}, and worker {rank} at step {facts['step']}: "

@@ -7,7 +7,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from disttrain.compression.coordinator_mean import Averager
+from disttrain.compression.coordinator_mean import PayloadAverager
 from disttrain.worlds.messages import Attendance, Message, Result
 from disttrain.worlds.recorded_world import RecordedWorld
 from disttrain.worlds.weighing import Weights
@@ -27,7 +27,7 @@ class CoordinatedWorld(RecordedWorld):
         super().__init__(sites, founders, self._rows_of_next)
         self._next_round = next_round
         self._coordinator: int | None = None
-        self._averagers: dict[tuple[int, int, bytes], Averager] = {}
+        self._averagers: dict[tuple[int, int, bytes], PayloadAverager] = {}
 
     def _rows_of_next(self, fragment: int) -> Sequence[int]:
         rows, self._coordinator = self._next_round(fragment)
@@ -39,7 +39,7 @@ class CoordinatedWorld(RecordedWorld):
             return super()._close(message, payloads, attendance)
         key = self._coordinator, fragment, recipe.encode()
         if key not in self._averagers:
-            self._averagers[key] = Averager(recipe)
+            self._averagers[key] = PayloadAverager(recipe)
         mean, work = self._averagers[key].mean([row.view(torch.uint8).numpy().data for row in payloads])
         self._averagers[key].commit()
         weights = attendance.weights if work is None else Weights.of(work)

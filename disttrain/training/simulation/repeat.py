@@ -26,7 +26,7 @@ from disttrain.worlds.process.start import start_cpu
 ALL_FOLDERS = "give --repeat once for the run folder of each host"
 
 
-class _Round(BaseModel):
+class _RecordedRound(BaseModel):
     """A line of ``rounds.jsonl``."""
 
     round: PositiveInt
@@ -81,12 +81,12 @@ def _timelines(hosts: Sequence[RunFolder]) -> list[Timeline]:
     return timelines
 
 
-def _rounds(hosts: Sequence[RunFolder]) -> list[_Round]:
+def _rounds(hosts: Sequence[RunFolder]) -> list[_RecordedRound]:
     """A host lacks the rounds that it has passed by a snapshot."""
-    rounds: dict[int, _Round] = {}
+    rounds: dict[int, _RecordedRound] = {}
     for path in (host.rounds for host in hosts if host.rounds.exists()):
         try:
-            rounds |= {each.round: each for each in map(_Round.model_validate, read_metrics(path))}
+            rounds |= {each.round: each for each in map(_RecordedRound.model_validate, read_metrics(path))}
         except (OSError, ValidationError):
             raise UserError(f"{path} cannot be read: copy it again from its host") from None
     return [rounds[number] for number in sorted(rounds)]

@@ -191,7 +191,7 @@ class Account:
         have_stayed = world.members == list(range(world.size))  # otherwise there is nothing to compare, for DDP's workers do
         return summary_of(completed, step, last, attached.module, attached.strategy.x.device) | {
             "workers": len(world.members),
-            **({} if self.member is None else {"num_sites": len(self.member.world.seats)}),
+            **({} if self.member is None else {"num_sites": len(self.member.world.site_slots)}),
             "ddp_wire_bytes": (step - self.first_step) * ddp_step_bytes(attached.module, world.size) if have_stayed else 0,
             "optimizer": type(attached.keeper).__name__,
             "strategy": self.name,

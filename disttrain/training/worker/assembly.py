@@ -107,7 +107,7 @@ def batch_rules(config: RunConfig, module: nn.Module, strategy: Strategy, num_pr
     if rounds_of(strategy).sharded or any(isinstance(layer, nn.SyncBatchNorm) for layer in module.modules()):
         refuse_differences(strategy.world, "passes", passes, "Under inner=fsdp or SyncBatchNorm, give every host the same")
     own = passes | {"processes": num_processes}
-    everybody = strategy.world.exchange_facts(own)[: strategy.world.size] if has_norm else [own]
+    everybody = strategy.world.exchange_metadata(own)[: strategy.world.size] if has_norm else [own]
     needed = 2 * max(each["processes"] for each in everybody) if has_norm else 1
     least = min(needed, slot // max(each["training.gradient_accumulation"] for each in everybody))
     return BatchRules(config.training.shares, slot, least, _why_equal(config, module, strategy))

@@ -53,7 +53,7 @@ FAR_RATE = 5
 
 
 @dataclass(frozen=True)
-class Meeting:
+class Handshake:
     world: World
     folder: RunFolder
     members: Callable[[], list[int]]
@@ -64,7 +64,7 @@ class Meeting:
     """Whether to resume from a checkpoint, if there is one."""
 
 
-def meet(config: RunConfig, info: RankInfo, connected: TorchWorld | None = None) -> Meeting:
+def meet(config: RunConfig, info: RankInfo, connected: TorchWorld | None = None) -> Handshake:
     """Connects this worker to the others, and opens the run folder, by default worker 0's. All raise the same UserError.
 
     A worker of several processes is ``connected`` already, and has its device.
@@ -92,10 +92,10 @@ def meet(config: RunConfig, info: RankInfo, connected: TorchWorld | None = None)
     if isinstance(world, ElasticWorld):
         if info.launcher == "none":  # a launcher has claimed the folder for the workers that it starts
             folder.claim(config.training.resume == "auto")
-        return Meeting(world, folder, world.neighbours, token, config.training.resume == "auto")
+        return Handshake(world, folder, world.neighbours, token, config.training.resume == "auto")
     resumes = config.training.resume == "auto" or any(facts["restarts"] for facts in everybody)
     members = _claim_together(world, folder, token, resumes, [f"{facts['host']}:{facts['directory']}" for facts in everybody])
-    return Meeting(world, folder, lambda: members, token, resumes)
+    return Handshake(world, folder, lambda: members, token, resumes)
 
 
 def _connect(config: RunConfig, info: RankInfo) -> TorchWorld:
@@ -136,7 +136,7 @@ def meet_optimizers(world: World, strategy: Strategy, optimizer: Optimizer) -> N
     kind, group = OptimizerKind.of(optimizer), optimizer.param_groups[0]
     rate = float(group.get("max_lr") or group.get("initial_lr") or group.get("lr") or 0.0)
     own = {"optimizer": type(optimizer).__name__, "rate": rate, "steps": kind.steps.name, "is_muon": kind.is_muon}
-    first = world.exchange_facts(own)[0]
+    first = world.exchange_metadata(own)[0]
     strategy.context.soundness.optimizer = OptimizerKind(Steps[first["steps"]], first["is_muon"])
     rates = sorted([rate, first["rate"]])
     if first["optimizer"] != own["optimizer"]:
@@ -165,7 +165,7 @@ def refuse_other_length(world: World, num_samples: int | None) -> None:
 
 def introduce(world: World, **facts: Any) -> list[dict[str, Any]]:
     """Returns every worker's host and ``facts``. From now on, a worker that waits long says for whom."""
-    everybody = world.exchange_facts({"host": socket.gethostname()} | facts)
+    everybody = world.exchange_metadata({"host": socket.gethostname()} | facts)
     if isinstance(world, TorchWorld) and world.size > 1 and not world.elastic:
         WaitWatch(world, [each["host"] for each in everybody])
     return everybody
@@ -211,8 +211,8 @@ def _claim_together(world: TorchWorld, folder: RunFolder, token: str, resumes: b
     told_alike(world, lambda: folder.claim(resumes), acts=world.rank == 0)
     if world.rank == 0:
         sign.touch()
-    world.exchange_facts({})  # the file is there
-    sees = world.exchange_facts({"sees": sign.exists()})
+    world.exchange_metadata({})  # the file is there
+    sees = world.exchange_metadata({"sees": sign.exists()})
     places = ["worker 0's folder" if facts["sees"] else path for facts, path in zip(sees, paths, strict=True)]
     members = [rank for rank, place in enumerate(places) if place == places[world.rank]]
     told_alike(world, lambda: folder.claim(resumes), acts=members[0] == world.rank != 0)
@@ -227,7 +227,7 @@ def told_alike(world: World, act: Callable[[], Any], acts: bool) -> Any:
         answer["result"] = act() if acts else None
     except UserError as error:
         answer["complaint"] = str(error)
-    everybody = world.exchange_facts(answer)
+    everybody = world.exchange_metadata(answer)
     for each in everybody:
         if each["complaint"]:
             raise UserError(each["complaint"])

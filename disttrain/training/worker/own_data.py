@@ -39,7 +39,7 @@ def count_by_samples(attached: Attachment, samples: int, identity: str) -> int:
         sharing = world.once(_sites_of_this_host)
         importance = {world.rank: samples / sharing}
     else:
-        everybody = world.exchange_facts({"samples": samples, "identity": identity})
+        everybody = world.exchange_metadata({"samples": samples, "identity": identity})
         identities = [each["identity"] for each in everybody]
         rounds = rounds_of(strategy)
         if rounds.sharded and any(each != identities[at - at % rounds.group_size] for at, each in enumerate(identities)):
@@ -53,4 +53,4 @@ def count_by_samples(attached: Attachment, samples: int, identity: str) -> int:
 
 def _sites_of_this_host(world: World) -> int:
     assert isinstance(world, ElasticWorld)
-    return sum(seat.place == world.seat.place for seat in world.seats.values())
+    return sum(site_slot.place == world.site_slot.place for site_slot in world.site_slots.values())

@@ -16,7 +16,7 @@ from disttrain.training.checkpoint.store import CheckpointStore
 from disttrain.training.config import RunConfig
 from disttrain.training.config.precision import Precision
 from disttrain.training.worker.assembly import assemble
-from disttrain.training.worker.handshake import Meeting, meet
+from disttrain.training.worker.handshake import Handshake, meet
 from disttrain.worlds import TorchWorld, World
 from disttrain.worlds.process.rank_info import RankInfo
 
@@ -26,7 +26,7 @@ class WorkerProcess:
 
     store: Callable[..., CheckpointStore] = CheckpointStore
 
-    def meet(self, config: RunConfig, info: RankInfo, connected: TorchWorld | None = None) -> Meeting:
+    def meet(self, config: RunConfig, info: RankInfo, connected: TorchWorld | None = None) -> Handshake:
         return meet(config, info, connected)
 
     def compute(self, device: torch.device) -> Compute:

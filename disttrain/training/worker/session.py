@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from disttrain.core.errors import UserError
 from disttrain.core.parameters import sha256_of, training_mode
 from disttrain.core.random import seed_model, seed_worker
-from disttrain.driver.elastic.member import Diverged, TooLate, wait_for_the_summary
+from disttrain.driver.elastic.member import SiteDiverged, TooLate, wait_for_the_summary
 from disttrain.driver.stepping import MOST_NON_FINITE as MOST_NON_FINITE
 from disttrain.recording.display import Display
 from disttrain.recording.run_folder import numbers
@@ -30,7 +30,7 @@ from disttrain.training.worker.accounts import Account
 from disttrain.training.worker.assembly import batch_rules
 from disttrain.training.worker.checkpoints import Checkpoints
 from disttrain.training.worker.counters import InterfaceCounter
-from disttrain.training.worker.handshake import Meeting
+from disttrain.training.worker.handshake import Handshake
 from disttrain.training.worker.model_function import model_facts, refuse_other_function
 from disttrain.training.worker.process import WorkerProcess
 from disttrain.training.worker.rescue import forget_rescue, rescue
@@ -60,7 +60,7 @@ class Session:
         config: RunConfig,
         info: RankInfo,
         stop_request: StopRequest,
-        choose: Callable[[RunConfig, Meeting], RunConfig] = lambda config, _: config,
+        choose: Callable[[RunConfig, Handshake], RunConfig] = lambda config, _: config,
         connected: TorchWorld | None = None,
     ) -> None:
         if config.training.deterministic:
@@ -325,7 +325,7 @@ class Session:
         if member is not None:
             member.say_goodbye(is_done=self.step >= self.stopping.at)
         if elastic is not None and elastic.recovery.failure:
-            raise Diverged(f"{elastic.recovery.failure}. The last sound model is saved in {self.folder.path}")
+            raise SiteDiverged(f"{elastic.recovery.failure}. The last sound model is saved in {self.folder.path}")
         return summary
 
     def _write_results(self, module: nn.Module) -> dict[str, Any]:

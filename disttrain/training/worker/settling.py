@@ -8,7 +8,7 @@ from disttrain.core.errors import UserError
 from disttrain.recording.run_folder import RunFolder
 from disttrain.strategies import AutoConfig, DDPConfig
 from disttrain.training.config import RunConfig, load_config
-from disttrain.training.worker.handshake import Meeting, told_alike
+from disttrain.training.worker.handshake import Handshake, told_alike
 
 
 def check_files(config: RunConfig) -> None:
@@ -24,7 +24,7 @@ def with_commit(config: RunConfig, folder: RunFolder | None) -> RunConfig:
     return config.pinned(load_config(folder.config).config)
 
 
-def settle_model(config: RunConfig, meeting: Meeting) -> RunConfig:
+def settle_model(config: RunConfig, meeting: Handshake) -> RunConfig:
     """Gives a pretrained model worker 0's commit. A resumed run keeps its own."""
     if getattr(config.model, "path", None) is None:
         return config
@@ -35,18 +35,18 @@ def settle_model(config: RunConfig, meeting: Meeting) -> RunConfig:
             facts["revisions"] = model.model_dump(include={"revision", "base_revision"})
     except UserError as error:
         facts["obstacle"] = str(error)
-    first = meeting.world.exchange_facts(facts)[0]  # not by told_alike: an elastic run keeps one answer for each set of keys
+    first = meeting.world.exchange_metadata(facts)[0]  # not by told_alike: an elastic run keeps one answer for each set of keys
     if first["obstacle"]:
         raise UserError(first["obstacle"])
     return config.model_copy(update={"model": config.model.model_copy(update=first["revisions"])})
 
 
-def settle(config: RunConfig, meeting: Meeting) -> RunConfig:
+def settle(config: RunConfig, meeting: Handshake) -> RunConfig:
     """Returns the config that the run records."""
     return settle_precision(settle_strategy(settle_model(config, meeting), meeting), meeting)
 
 
-def settle_precision(config: RunConfig, meeting: Meeting) -> RunConfig:
+def settle_precision(config: RunConfig, meeting: Handshake) -> RunConfig:
     """Lets a resumed run keep fp32, which was the default of earlier releases, unless the config names a precision."""
     if "precision" in config.training.model_fields_set or not (meeting.resumes and meeting.folder.config.is_file()):
         return config
@@ -55,7 +55,7 @@ def settle_precision(config: RunConfig, meeting: Meeting) -> RunConfig:
     return config.model_copy(update={"training": config.training.model_copy(update={"precision": "fp32"})})
 
 
-def settle_strategy(config: RunConfig, meeting: Meeting) -> RunConfig:
+def settle_strategy(config: RunConfig, meeting: Handshake) -> RunConfig:
     """Replaces ``auto`` where it has nothing to choose: for one worker, and in a resumed run whose folder names a strategy.
 
     Earlier releases have chosen before the first step, and written that choice into the folder.

@@ -30,7 +30,7 @@ from disttrain.training.checkpoint.stopping import Stopping
 from disttrain.training.config import RunConfig
 from disttrain.training.config.precision import Precision
 from disttrain.training.worker.assembly import local_batch_norms, refuse_single_samples
-from disttrain.training.worker.handshake import Meeting, introduce, meet, meet_optimizers, refuse_other_settings
+from disttrain.training.worker.handshake import Handshake, introduce, meet, meet_optimizers, refuse_other_settings
 from disttrain.training.worker.process import WorkerProcess
 from disttrain.worlds import TorchWorld, World
 from disttrain.worlds.process.differences import refuse_differences
@@ -65,8 +65,8 @@ class ShardedProcess(WorkerProcess):
         if not self._site.is_leader:
             self.store = FollowersStore
 
-    def meet(self, config: RunConfig, info: RankInfo, connected: TorchWorld | None = None) -> Meeting:
-        meetings: list[Meeting] = []
+    def meet(self, config: RunConfig, info: RankInfo, connected: TorchWorld | None = None) -> Handshake:
+        meetings: list[Handshake] = []
 
         def in_the_leader() -> tuple[str, str, bool]:
             meetings.append(meeting := self._meet_the_other_workers(config, info))
@@ -79,9 +79,9 @@ class ShardedProcess(WorkerProcess):
         world = SiteWorld(self._site, meetings[0].world if meetings else None, self._device)
         if meetings:
             return replace(meetings[0], world=world)
-        return Meeting(world, RunFolder(Path(folder)), lambda: [world.rank], token, resumes)
+        return Handshake(world, RunFolder(Path(folder)), lambda: [world.rank], token, resumes)
 
-    def _meet_the_other_workers(self, config: RunConfig, info: RankInfo) -> Meeting:
+    def _meet_the_other_workers(self, config: RunConfig, info: RankInfo) -> Handshake:
         launch, groups = config.launch, self._groups
         if info.meeting_point:
             world = start_world(info, "gloo", False, launch.interface, launch.timeout)

@@ -39,7 +39,7 @@ def _refuse(world: World, subject: str, plain: dict[str, Any], cure: str, about:
         world, json.dumps(plain, sort_keys=True).encode()
     ):  # a newcomer can hear only what was sent anyway
         return
-    everybody = world.exchange_facts({subject: plain, "host": socket.gethostname(), "about": about})
+    everybody = world.exchange_metadata({subject: plain, "host": socket.gethostname(), "about": about})
     for rank, other in enumerate(everybody):
         if found := _differences(subject, everybody[0], other, only_common):
             is_own = world.is_newcomer and rank == len(everybody) - 1

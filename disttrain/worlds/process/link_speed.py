@@ -58,7 +58,7 @@ def _networks(world: World) -> tuple[dict[str, str | None], bool]:
     Between hosts, the first is the one that a run would use, whose interfaces may have different names.
     """
     used = interface_of(gloo_address(os.environ.get(GLOO)))
-    everybody = world.exchange_facts({"host": socket.gethostname(), "interfaces": interfaces(), "used": used})
+    everybody = world.exchange_metadata({"host": socket.gethostname(), "interfaces": interfaces(), "used": used})
     one_host = len({each["host"] for each in everybody}) == 1
     networks = {} if one_host else {"/".join(dict.fromkeys(str(each["used"]) for each in everybody)): os.environ.get(GLOO)}
     for name, kind in everybody[0]["interfaces"].items():
@@ -73,14 +73,14 @@ def measure() -> tuple[list[MeasuredLink], dict[str, str]]:
     links, failures = [], {}
     networks, one_host = _networks(world)
     for name, interface in networks.items():
-        if not one_host and (fault := unreachable(world.exchange_facts, interface)):
+        if not one_host and (fault := unreachable(world.exchange_metadata, interface)):
             failures[name] = fault
             continue
         try:
             found, why = _measure_on(interface, pairs(world.size)), ""
         except RuntimeError as error:
             found, why = [], str(error).splitlines()[0]
-        results = world.exchange_facts({"links": found, "why": why})
+        results = world.exchange_metadata({"links": found, "why": why})
         if reasons := [each["why"] for each in results if each["why"]]:
             failures[name] = reasons[0]
         else:

@@ -15,7 +15,7 @@ from disttrain.worlds.process_groups import new_group
 from disttrain.worlds.world import CPU
 
 
-class Groups(NamedTuple):
+class WorkerGroups(NamedTuple):
     """One process's place in its worker."""
 
     site: Any
@@ -26,16 +26,16 @@ class Groups(NamedTuple):
     num_workers: int
 
 
-def divide(everybody: TorchWorld, workers: Sequence[Any], patience: timedelta) -> Groups:
+def divide(everybody: TorchWorld, workers: Sequence[Any], timeout: timedelta) -> WorkerGroups:
     """Makes one worker of the processes with equal entries in ``workers``. All must call it."""
     members = [[rank for rank, each in enumerate(workers) if each == worker] for worker in dict.fromkeys(workers)]
     number = next(number for number, ranks in enumerate(members) if everybody.rank in ranks)
-    site, leaders = new_group(members[number], patience), None
+    site, leaders = new_group(members[number], timeout), None
     if members[number][0] == everybody.rank:
         group = new_group([ranks[0] for ranks in members], everybody.timeout)
         leaders = TorchWorld(group, everybody.timeout, device=everybody.device)
         leaders.ids = leaders.positions  # a worker's pace, weight and random numbers go by its number, not by its process's
-    return Groups(site, leaders, number, len(members))
+    return WorkerGroups(site, leaders, number, len(members))
 
 
 def new_mesh(everybody: TorchWorld, ranks: Sequence[int]) -> Any:

@@ -64,7 +64,7 @@ def choose_device(wanted: str, world: World, info: RankInfo) -> torch.device:
     """
     gpu = None if wanted == "cpu" else own_gpu(info)
     own: dict[str, Any] = {"host": socket.gethostname(), "gpu": _identity(gpu)}
-    everybody = [own] if world.elastic and world.is_newcomer else world.exchange_facts(own)
+    everybody = [own] if world.elastic and world.is_newcomer else world.exchange_metadata(own)
     gpus, hosts = [each["gpu"] for each in everybody], Counter(each["host"] for each in everybody)
     if gpu is not None and _has_one_each(gpus):
         torch.cuda.set_device(gpu)

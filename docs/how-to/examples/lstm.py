@@ -53,8 +53,8 @@ run = disttrain.Run.from_config(Path(__file__).with_suffix(".yaml"), sys.argv[1:
 module = Adder()
 model, optimizer = run.prepare(module)
 scheduler = CosineAnnealingLR(optimizer, run.config.training.steps)
-average, patience = AveragedModel(module, multi_avg_fn=get_ema_multi_avg_fn(0.95)), Patience()
-run.keep(scheduler=scheduler, average=average, patience=patience)
+average, timeouts = AveragedModel(module, multi_avg_fn=get_ema_multi_avg_fn(0.95)), Patience()
+run.keep(scheduler=scheduler, average=average, timeouts=timeouts)
 validation = [tensor.to(run.device) for tensor in sums(512, seed=1).tensors]
 
 for numbers, wanted in run.shard(sums(512, seed=0)):
@@ -69,7 +69,7 @@ for numbers, wanted in run.shard(sums(512, seed=0)):
         if run.step % 20 == 0:
             with torch.no_grad():
                 metrics["validation_loss"] = run.mean(mse_loss(average(validation[0]), validation[1]))
-            if patience.ends(metrics["validation_loss"]):
+            if timeouts.ends(metrics["validation_loss"]):
                 run.stop("the validation loss has not fallen three times")
         run.record(loss=loss, **metrics)
 

@@ -69,8 +69,8 @@ optimizer = torch.optim.AdamW(module.parameters(), lr=1e-2)
 scheduler = CosineAnnealingLR(optimizer, STEPS)
 loader = DataLoader(sums(512, seed=0), 32 // accelerator.num_processes, shuffle=True)
 model, optimizer, loader, scheduler = accelerator.prepare(module, optimizer, loader, scheduler)
-average, patience, progress = AveragedModel(module, multi_avg_fn=get_ema_multi_avg_fn(0.95)), Patience(), Progress()
-accelerator.register_for_checkpointing(average, patience, progress)
+average, timeouts, progress = AveragedModel(module, multi_avg_fn=get_ema_multi_avg_fn(0.95)), Patience(), Progress()
+accelerator.register_for_checkpointing(average, timeouts, progress)
 DIRECTORY.mkdir(parents=True, exist_ok=True)
 if (DIRECTORY / "checkpoints").exists():
     accelerator.load_state()
@@ -98,8 +98,8 @@ while progress.step < STEPS and not ended:
                     validation_loss = mse_loss(average(validation[0]), validation[1])
                 validation_loss = accelerator.reduce(validation_loss, "mean").item()
                 accelerator.print(f"step {progress.step}: loss {loss.item():.4f}, validation loss {validation_loss:.4f}")
-                ended = patience.ends(validation_loss)
-                if patience.worse == 0 and accelerator.is_main_process:
+                ended = timeouts.ends(validation_loss)
+                if timeouts.worse == 0 and accelerator.is_main_process:
                     torch.save(module.state_dict(), DIRECTORY / "best.pt")
             if progress.step % 60 == 0:
                 accelerator.save_state()

@@ -11,7 +11,7 @@ import psutil
 import pytest
 
 from disttrain.cli.launch.supervision import public_reason_of, reason_of
-from disttrain.hub.protocol.announcements import Teller
+from disttrain.hub.protocol.announcements import RoundAnnouncer
 from disttrain.hub.protocol.messages import Notice, Record
 from disttrain.hub.protocol.run_state import RunState, new_spec
 from disttrain.hub.store.joining import OwnHub, new_line, open_store
@@ -213,7 +213,7 @@ def test_a_worker_enters_the_attempt_in_which_it_was_enrolled(tmp_path):
         with open_store(line) as other, closing(RunState.open(other, None, new_spec(2))):
             world = start_world(RankInfo.from_environment(variables), "gloo", False, None, 30)
         with closing(world.log.run_state):
-            assert (world.log.run_state.spec.place, world.seat.place) == (failed.spec.place, "elsewhere")
+            assert (world.log.run_state.spec.place, world.site_slot.place) == (failed.spec.place, "elsewhere")
 
 
 @slow
@@ -248,5 +248,5 @@ def test_nothing_in_a_notice_or_a_record_steers_a_terminal_and_the_record_keeps_
     record = Record.decode(Record(number=1, members=[0], lost={1: STEERING}).encode())
     assert record.lost == {1: STEERING}
     with closing(RunState.open(MemoryStore(), None, new_spec(2))) as run_state, caplog.at_level(logging.INFO):
-        Teller(run_state, 0).tell_of_others(run_state.newest, record)
+        RoundAnnouncer(run_state, 0).tell_of_others(run_state.newest, record)
     assert "is lost: a [2J  b c;" in caplog.text

@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 from disttrain.cli.launch.failover import fail_over, own_hub
-from disttrain.hub.protocol.connection import Patience
+from disttrain.hub.protocol.connection import Timeouts
 from disttrain.hub.protocol.log import Log
 from disttrain.hub.protocol.run_state import RunState, new_spec
 from disttrain.hub.store.joining import OwnHub, new_line, open_store
@@ -18,7 +18,7 @@ def dead_hub(tmp_path):
     """Yields what the failover is started with, and the run as seen by a host that had joined."""
     with OwnHub("127.0.0.1", tmp_path / ".hub") as hub:
         line = new_line(hub.address)
-        run_state = RunState.open(open_store(line), Patience(silence=0.8), new_spec(1, serves_hub=True))
+        run_state = RunState.open(open_store(line), Timeouts(silence=0.8), new_spec(1, serves_hub=True))
         run_state.enrol("elsewhere")
     with closing(run_state):
         yield (f"127.0.0.1:{hub.port}", tmp_path / ".hub", line), run_state

@@ -8,7 +8,7 @@ import sys
 import pytest
 import torch
 
-from disttrain.cli.planning.memory import Memory, Part, of_a_trial, of_an_outline, outline_of
+from disttrain.cli.planning.memory import MemoryEstimate, MemoryItem, of_a_trial, of_an_outline, outline_of
 from disttrain.cli.planning.trial import Trial
 from disttrain.training.config import load_config
 from disttrain.training.simulation.memory import activation_bytes
@@ -60,7 +60,9 @@ def test_the_activations_of_a_classifier_are_measured_or_not_known(capsys, tmp_p
 
 @pytest.mark.parametrize(("capacity", "answer"), [(13, "yes: 12.0 GB"), (11, "perhaps: 10.0 GB"), (9, "no: 10.0 GB")])
 def test_a_card_needs_a_reserve(capacity, answer):
-    verdict = Memory({"weights": Part(6 * GB, ""), "activations": Part(4 * GB, "")}, CPU, ["do this"]).verdict(capacity * GB)
+    verdict = MemoryEstimate(
+        {"weights": MemoryItem(6 * GB, ""), "activations": MemoryItem(4 * GB, "")}, CPU, ["do this"]
+    ).verdict(capacity * GB)
     assert verdict.startswith(answer)
     assert ("do this" in verdict) == (capacity < 12)
 

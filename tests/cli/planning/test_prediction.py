@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from disttrain.cli.planning.prediction import BACKWARD_SHARE, Compute, Link, Send, Wait, buckets, rehearse, replay
+from disttrain.cli.planning.prediction import BACKWARD_SHARE, ComputeEvent, Link, Send, Wait, buckets, rehearse, replay
 from disttrain.core.parameters import FlatParameters
 from disttrain.strategies import strategies
 from disttrain.strategies.local_updates.diloco import LocalSGDConfig, StreamingDiLoCoConfig
@@ -29,12 +29,12 @@ def rehearsal(config, module=None, workers=2):
 @pytest.mark.parametrize(
     ("events", "seconds"),
     [
-        ([Compute(1), Send(0, 5), Wait(0)], 15),
-        ([Send(0, 5), Compute(1), Wait(0)], 10),  # hidden
-        ([Send(0, 15), Compute(1), Wait(0)], 15),
-        ([Send(0, 15), Compute(0.5), Wait(0), Compute(0.5)], 20),
+        ([ComputeEvent(1), Send(0, 5), Wait(0)], 15),
+        ([Send(0, 5), ComputeEvent(1), Wait(0)], 10),  # hidden
+        ([Send(0, 15), ComputeEvent(1), Wait(0)], 15),
+        ([Send(0, 15), ComputeEvent(0.5), Wait(0), ComputeEvent(0.5)], 20),
         ([Send(0, 5), Send(1, 5), Wait(1)], 10),  # one after another
-        ([Send(0, 5), Compute(1), Send(1, 5), Wait(0), Wait(1)], 15),  # the link stood still in between
+        ([Send(0, 5), ComputeEvent(1), Send(1, 5), Wait(0), Wait(1)], 15),  # the link stood still in between
     ],
 )
 def test_a_worker_waits_only_for_what_is_not_there_yet(events, seconds):

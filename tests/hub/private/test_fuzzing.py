@@ -9,21 +9,21 @@ import torch
 from hypothesis import given, strategies as st
 
 from disttrain.compression.base import Compressor
-from disttrain.compression.coordinator_mean import can_average, recipe_for
+from disttrain.compression.coordinator_mean import can_average, codec_spec_for
 from disttrain.core.errors import UserError
 from disttrain.hub.private import keys
 from disttrain.hub.private.invitations import read_key
 from disttrain.hub.private.owner import with_claim
 from disttrain.hub.private.store import PrivateStore
-from disttrain.hub.private.vetting import Author, Ledger, vetted_spec
+from disttrain.hub.private.vetting import Author, WorkerAuthors, vetted_spec
 from disttrain.hub.protocol import private_coordinator, private_metrics, rules, sites
-from disttrain.hub.protocol.messages import Contribution, Notice, Order, Progress, Recipe, Record, Validation
+from disttrain.hub.protocol.messages import AveragingRequest, CodecSpec, Contribution, Notice, Progress, Record, Validation
 from disttrain.hub.protocol.notices import Notices
 from disttrain.hub.protocol.run_state import new_spec
 from disttrain.hub.store.access import access_to, is_from_a_site
 from disttrain.hub.store.base import Damaged, Refused
 from disttrain.hub.store.join_lines import JoinLine, OwnerLine, SiteLine
-from disttrain.hub.store.members import Member, Members
+from disttrain.hub.store.members import MemberList, SiteMember
 from disttrain.hub.store.places import HubPlace
 from disttrain.hub.store.secret import Secret
 from disttrain.hub.store.signing import Signer
@@ -33,7 +33,7 @@ from tests.hub.store.memory import MemoryStore
 OWNER = OwnerLine(Secret(b"o" * 16), HubPlace("127.0.0.1", 1, pin=bytes(32)))
 LINE = SiteLine(Secret(b"i" * 16), OWNER.place, OWNER.run, OWNER.owners_key)
 OWN, INVITATION = Secret(b"s" * 16), Signer(LINE.secret, LINE.run)
-INVITED = Members(sites={1: Member(name="north", invitation_key=INVITATION.public_key, invitation_hash=LINE.secret.run)})
+INVITED = MemberList(sites={1: SiteMember(name="north", invitation_key=INVITATION.public_key, invitation_hash=LINE.secret.run)})
 CLAIM = keys.identity_of(OWN, LINE.run).model_dump_json().encode()
 ADMITTED = keys.with_keys(OWNER.secret, with_claim(LINE.run, 1, INVITATION.signed("claim/1", CLAIM), INVITED))
 ODD = st.sampled_from([None, True, "", "x", [], {}, -1, 0, 1, 2**31, 10**400, math.nan, math.inf, 1e308]) | st.integers()
@@ -75,8 +75,8 @@ def test_a_mistyped_line_is_never_another_runs_and_shows_no_secret(line, data):
 @given(mutated(ADMITTED.encode()))
 def test_lists_of_members(data):
     with suppress(Refused):
-        members = Members.decode(data)
-        assert Members.decode(members.encode()) == members
+        members = MemberList.decode(data)
+        assert MemberList.decode(members.encode()) == members
 
 
 @given(mutated(CLAIM))
@@ -126,21 +126,21 @@ NOTICES = st.builds(Notice, kind=KINDS, nonce=st.just(""), worker=WORKERS, repla
 @given(mutated(new_spec(1).model_copy(update={"place": "x"}).model_dump_json().encode()), st.data())
 def test_whatever_sites_post_each_has_one_seat_and_none_steers(spec, data):
     authors = [Author(1, "a"), Author(2, "b")]
-    ledger, posted = Ledger(authors[:1]), []
+    ledger, posted = WorkerAuthors(authors[:1]), []
     for author, notice in data.draw(st.lists(st.tuples(st.sampled_from(authors), NOTICES.map(Notice.encode)))):
         notice = data.draw(st.just(notice) | mutated(notice))
         posted.append((author, notice, ledger.vetted(author, notice, ledger.count)))
         ledger.add(author, notice)
     notices = [ledger.vetted(author, notice, number) for number, (author, notice, _) in enumerate(posted)]
     assert notices == [verdict for *_, verdict in posted], "whoever reads a notice later must judge it alike"
-    seats = sites.seats(vetted_spec(spec, "a", 1), notices)
-    assert [seat.name for seat in seats] == [author.name for author in ledger.workers]
+    site_slots = sites.site_slots(vetted_spec(spec, "a", 1), notices)
+    assert [site_slot.name for site_slot in site_slots] == [author.name for author in ledger.workers]
     assert all(each.worker is not None or each.kind in ("hello", "call", "here", "void") for each in notices)
     assert not any(each.kind in ("halt", "stop", "abandoned", "coordinates") for each in notices)
 
 
 PROGRESS = Progress(anchor=(1.0, 2.0), loss=1.0, norm=1.0, validation=Validation(step=1, samples=5, loss=1.0))
-HEAD = Contribution(worker=0, step=8, size=1000, progress=PROGRESS, order=Order(recipe="0" * 32, scale=1.0))
+HEAD = Contribution(worker=0, step=8, size=1000, progress=PROGRESS, order=AveragingRequest(recipe="0" * 32, scale=1.0))
 
 
 @given(mutated(HEAD.model_dump_json().encode()))
@@ -164,8 +164,8 @@ def test_one_sites_head_neither_spoils_a_record_nor_ends_the_run(data):
 @given(data=st.data())
 def test_a_recipe_must_describe_its_payload(name, data):
     compressor = Compressor.model_validate({"name": name})
-    sound, size = recipe_for(compressor, [300, 300], torch.float32), 2 * compressor.payload_bytes(300)
+    sound, size = codec_spec_for(compressor, [300, 300], torch.float32), 2 * compressor.payload_bytes(300)
     assert can_average(sound, size)
     with suppress(Refused):
-        if can_average(recipe := Recipe.decode(data.draw(mutated(sound.model_dump_json().encode()))), size):
+        if can_average(recipe := CodecSpec.decode(data.draw(mutated(sound.model_dump_json().encode()))), size):
             assert sum(count * entries for count, entries in recipe.vectors) < 1000

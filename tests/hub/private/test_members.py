@@ -13,11 +13,11 @@ from disttrain.hub.private.continuing import continue_scripts
 from disttrain.hub.private.owner import admitting, declare_over, invite, revoke
 from disttrain.hub.private.owners_copy import OwnersCopy, joined
 from disttrain.hub.protocol import run_state
-from disttrain.hub.protocol.connection import Patience
+from disttrain.hub.protocol.connection import Timeouts
 from disttrain.hub.protocol.run_state import RunState
 from disttrain.hub.store.join_lines import parse_private_hub
 from disttrain.hub.store.joining import new_private_line, open_store
-from disttrain.hub.store.members import Identity, Member, Members
+from disttrain.hub.store.members import MemberList, SiteIdentity, SiteMember
 from disttrain.hub.store.secret import Secret
 from tests.hub.protocol.test_the_past import pause_often
 from tests.hub.store.backups import back_up, only_its_identity, put_back
@@ -30,11 +30,11 @@ def acted(members, act, choice, fresh):
     """Returns the list after an act of the owner. ``fresh`` is a number that no other act has."""
     current, key = list(members.current), f"{fresh:064x}"
     if act == "invite" and (name := "abc"[choice % 3]) not in {each.name for each in members.current.values()}:
-        return members.with_site(len(members.sites) + 1, Member(name=name, invitation_key=key, invitation_hash=key[32:]))
+        return members.with_site(len(members.sites) + 1, SiteMember(name=name, invitation_key=key, invitation_hash=key[32:]))
     if act == "revoke" and current:
         return members.model_copy(update={"revoked": (*members.revoked, current[choice % len(current)])})
     if act == "admit" and (waiting := [each for each in current if members.sites[each].identity is None]):
-        identity = Identity(signing_key=key, sealing_key=key, token_hash=key[32:])
+        identity = SiteIdentity(signing_key=key, sealing_key=key, token_hash=key[32:])
         number = waiting[choice % len(waiting)]
         return members.with_site(number, members.sites[number].model_copy(update={"identity": identity}))
     return members
@@ -46,7 +46,7 @@ def invitations(members, numbers):
 
 @given(ACTS, st.lists(st.booleans(), min_size=30, max_size=30))
 def test_no_key_repeats_whatever_list_is_shown_and_whether_or_not_the_owner_has_its_copy(acts, has_copy):
-    secret, history, kept = Secret(bytes(16)), [Members()], Members()
+    secret, history, kept = Secret(bytes(16)), [MemberList()], MemberList()
     holders, given_to, in_use = {}, {}, []
     for fresh, (act, choice) in enumerate(acts):
         shown = history[choice % len(history)] if act == "restore" else history[-1]
@@ -74,7 +74,7 @@ def test_sites_of_version_0_2_keep_their_keys_and_one_that_was_only_invited_gets
     site = {"name": "a", "invitation_key": "1" * 64, "invitation_hash": "1" * 32}
     identity = {"signing_key": "2" * 64, "sealing_key": "3" * 64, "token_hash": "2" * 32}
     stored = {"sites": {1: site | {"identity": identity}, 2: site, 3: site}, "revoked": [2], "format": 1}
-    members, secret = Members.decode(json.dumps(stored).encode()), Secret.new()
+    members, secret = MemberList.decode(json.dumps(stored).encode()), Secret.new()
     keyring = keys.owners_keyring(secret, acted(members, "admit", 0, 7))
     assert keyring.pair_keys[1] == secret.derive("pair 1")
     assert keyring.run_keys == [secret.derive("run without []"), secret.derive("run without [2]")]
@@ -156,7 +156,7 @@ def test_a_damaged_copy_is_named(study, content):
 def test_an_invited_site_hears_of_the_end_and_never_waits_for_ever(study, monkeypatch):
     line = new_private_line(study.hub.address)  # nobody admits its sites
     north, south = invite(line, "north"), invite(line, "south")
-    monkeypatch.setattr("disttrain.hub.private.invitations.Patience", lambda: Patience(0.1, 0.1, 0.1))
+    monkeypatch.setattr("disttrain.hub.private.invitations.Timeouts", lambda: Timeouts(0.1, 0.1, 0.1))
     with pytest.raises(UserError, match="nobody has admitted this site"):
         open_store(north)
     declare_over(line)
@@ -179,5 +179,5 @@ def test_the_owner_sums_up_the_notices_for_sites_that_enter_or_have_slept(study,
     sleeper.create("round/1/alive/1/0", b"")
     assert sleeper.name_at_the_hub("round/1/alive/2/0") == "round/1/alive/2-3/0"
     again = study.follow(study.open(study.lines["north"]))
-    assert [seat.name for seat in again.seats] == ["north", "south", "west"]
+    assert [site_slot.name for site_slot in again.site_slots] == ["north", "south", "west"]
     assert again.enrol("", name="north", replaces=0) == 3

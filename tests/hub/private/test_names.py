@@ -8,16 +8,16 @@ from disttrain.cli.commands import running
 from disttrain.core.errors import UserError
 from disttrain.hub.private.owner import invite
 from disttrain.hub.protocol import entering
-from disttrain.hub.protocol.connection import Patience
+from disttrain.hub.protocol.connection import Timeouts
 from disttrain.hub.store.joining import JoinLine
 
 IN_LETTERS, IN_SYLLABLES = "\u1109\u1165\u110b\u116e\u11af", "서울"
 
 
 def name_in_the_run(study, line, given):
-    run_state, worker = entering.enter(study.open(line), Patience(), given)
+    run_state, worker = entering.enter(study.open(line), Timeouts(), given)
     with closing(run_state):
-        return study.follow(study.owner).seats[worker].name
+        return study.follow(study.owner).site_slots[worker].name
 
 
 @pytest.mark.parametrize(("typed", "name"), [("दिल्ली", "दिल्ली"), ("lab²", "lab²"), ("Zu\u0308rich", "Z\u00fcrich")])

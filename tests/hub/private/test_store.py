@@ -12,7 +12,7 @@ from disttrain.hub.private.owner import invite, revoke
 from disttrain.hub.protocol import rules
 from disttrain.hub.protocol.messages import Contribution, Notice, RunSpec
 from disttrain.hub.protocol.run_state import new_spec
-from disttrain.hub.store.access import Header
+from disttrain.hub.store.access import ObjectHeader
 from disttrain.hub.store.base import Damaged, Refused
 from disttrain.hub.store.hub_client import HubStore
 from disttrain.hub.store.joining import new_line, open_store
@@ -119,7 +119,7 @@ def test_a_revoked_site_has_neither_token_nor_key(study, monkeypatch):
         study.owner.create("round/2/mean/0/0", b"after")
         assert "revoked site north" in str(waiting.exception())
     assert south.create("round/2/alive/1/0", b"")  # it has not heard of the new key yet
-    assert Header.of(study.file("round/2/alive/1-2/0").read_bytes()).epoch == 1
+    assert ObjectHeader.of(study.file("round/2/alive/1-2/0").read_bytes()).epoch == 1
     with pytest.raises(Refused, match="revoked"):
         north.create("round/2/from/0/1", b"")
     assert study.owner.get(PIECE) is None

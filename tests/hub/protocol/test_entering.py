@@ -11,14 +11,14 @@ import pytest
 from disttrain.core.errors import UserError
 from disttrain.hub import site_names
 from disttrain.hub.protocol import entering
-from disttrain.hub.protocol.connection import Patience
+from disttrain.hub.protocol.connection import Timeouts
 from disttrain.hub.protocol.log import Log
 from disttrain.hub.protocol.messages import Notice, RunTerms
 from disttrain.recording.status.text import status
 from tests.hub.store.memory import MemoryObjects, MemoryStore
 from tests.waiting import wait_until
 
-PATIENCE = Patience(silence=1.0)
+PATIENCE = Timeouts(silence=1.0)
 UNSEEN = ["a\x1b[2J", "a\u202eb", "a\u200fb", "a\u2066b", "a\u200bb", "\u200d", "\u0308a", "a\udcff"]
 
 
@@ -41,8 +41,8 @@ def hosts(tmp_path, monkeypatch):
         yield Hosts(tmp_path, stack)
 
 
-def seat(log):
-    return log.run_state.seats[log.worker][:2]
+def site_slot(log):
+    return log.run_state.site_slots[log.worker][:2]
 
 
 def kill(log):
@@ -52,11 +52,11 @@ def kill(log):
 
 def test_living_sites_in_one_folder_differ_and_a_restart_takes_the_name_that_is_free(hosts):
     first, second, third = (hosts.enter() for _ in range(3))
-    assert [seat(each) for each in (first, second, third)] == [(0, "lab@box"), (1, "lab@box-2"), (2, "lab@box-3")]
+    assert [site_slot(each) for each in (first, second, third)] == [(0, "lab@box"), (1, "lab@box-2"), (2, "lab@box-3")]
     kill(second)
     again = hosts.enter()
-    assert (seat(again), again.worker) == ((1, "lab@box-2"), 3)
-    assert seat(hosts.enter("other folder!")) == (3, "other-folder@box")
+    assert (site_slot(again), again.worker) == ((1, "lab@box-2"), 3)
+    assert site_slot(hosts.enter("other folder!")) == (3, "other-folder@box")
     rows = status(MemoryStore(hosts.shared), PATIENCE).splitlines()[4:]
     assert [row.split()[:2] for row in rows] == [
         ["0", "lab@box"],
@@ -71,13 +71,13 @@ def test_the_first_site_comes_back_as_a_newcomer_with_the_number_0_also_on_anoth
     kill(first)
     monkeypatch.setattr("socket.gethostname", lambda: "node7")
     again = hosts.enter()
-    assert (seat(again), again.is_founder) == ((0, "lab@box"), False)
+    assert (site_slot(again), again.is_founder) == ((0, "lab@box"), False)
 
 
 def test_a_copy_of_a_folder_does_not_take_the_place_of_a_living_site(hosts):
     first = hosts.enter()
     shutil.copytree(hosts.folder / "lab", hosts.folder / "copy")
-    assert seat(hosts.enter("copy")) == (1, "copy@box")
+    assert site_slot(hosts.enter("copy")) == (1, "copy@box")
     assert not first.connection.given_up
 
 
@@ -88,7 +88,7 @@ def test_a_given_name_is_refused_while_its_site_lives_and_taken_over_once_that_i
     with pytest.raises(UserError, match="the run has a living site north already"):
         hosts.enter("elsewhere", "north")
     north.run_state.answers_for = set()  # as if it were frozen
-    assert seat(hosts.enter("elsewhere", "north")) == (1, "north")
+    assert site_slot(hosts.enter("elsewhere", "north")) == (1, "north")
     assert wait_until(lambda: north.connection.given_up) == "another process has taken this site's place"
 
 
@@ -101,8 +101,8 @@ def test_a_name_is_one_short_word(name):
 @pytest.mark.parametrize("name", ["दिल्ली", "กรุงเทพ", "القاهرة", "東京", "lab²", "\U00020bb7" * 48, "\u0958" * 48])
 def test_a_name_in_any_alphabet_is_held_by_a_lock_and_reaches_the_others(hosts, name):
     first, second = hosts.enter(), hosts.enter(name=name)
-    assert seat(second) == (1, name)
-    assert wait_until(lambda: first.run_state.seats[1:])[0].name == name
+    assert site_slot(second) == (1, name)
+    assert wait_until(lambda: first.run_state.site_slots[1:])[0].name == name
     with pytest.raises(UserError, match="another process in this folder"):
         hosts.enter(name=name)
 
@@ -111,7 +111,7 @@ def test_a_name_in_any_alphabet_is_held_by_a_lock_and_reaches_the_others(hosts, 
 def test_spellings_that_look_alike_are_one_site(hosts, typed, normal):
     _, first = hosts.enter(), hosts.enter(name=typed)
     kill(first)
-    assert seat(first) == seat(hosts.enter(name=normal)) == (1, normal)
+    assert site_slot(first) == site_slot(hosts.enter(name=normal)) == (1, normal)
 
 
 @pytest.mark.parametrize(
@@ -120,7 +120,7 @@ def test_spellings_that_look_alike_are_one_site(hosts, typed, normal):
 )
 def test_an_automatic_name_keeps_the_letters_of_its_folder_and_host(hosts, monkeypatch, folder, name):
     monkeypatch.setattr("socket.gethostname", lambda: "मुंबई.example.org")
-    assert seat(hosts.enter(folder)) == (0, f"{name}@मुंबई")
+    assert site_slot(hosts.enter(folder)) == (0, f"{name}@मुंबई")
 
 
 def test_every_character_that_earlier_releases_took_for_a_name_still_makes_one():
@@ -133,7 +133,7 @@ def test_every_character_that_earlier_releases_took_for_a_name_still_makes_one()
 def test_a_folder_that_cannot_be_written_gives_a_name_all_the_same(hosts):
     (hosts.folder / "lab").mkdir()
     Path(hosts.folder, "lab", site_names.FOLDER).touch()
-    assert [seat(hosts.enter()) for _ in range(2)] == [(0, "lab@box"), (1, "lab@box-2")]
+    assert [site_slot(hosts.enter()) for _ in range(2)] == [(0, "lab@box"), (1, "lab@box-2")]
 
 
 @pytest.mark.parametrize(("step", "begins_again"), [(0, True), (8, True), (400, False)])
@@ -149,8 +149,8 @@ def test_only_an_early_failure_leaves_the_line_for_another_attempt(hosts, step, 
         if not begins_again:
             break
     again = hosts.enter()
-    assert (again.is_founder, seat(again)) == (begins_again, (0, "lab@box"))
-    assert seat(hosts.enter("friend")) == (1, "friend@box")
+    assert (again.is_founder, site_slot(again)) == (begins_again, (0, "lab@box"))
+    assert site_slot(hosts.enter("friend")) == (1, "friend@box")
 
 
 def test_two_sites_that_come_back_at_once_after_an_early_failure_begin_again_together(hosts, monkeypatch):

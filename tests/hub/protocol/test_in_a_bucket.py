@@ -7,17 +7,17 @@ import pytest
 
 from disttrain.hub.protocol import cleanup, rules
 from disttrain.hub.protocol.bucket_costs import DAY, DailyUse
-from disttrain.hub.protocol.connection import Connection, Patience
+from disttrain.hub.protocol.connection import Connection, Timeouts
 from disttrain.hub.protocol.log import Log
 from disttrain.hub.protocol.messages import Contribution, Progress, Validation
 from disttrain.hub.protocol.pieces import LARGEST_PIECE_BYTES, cut
-from disttrain.hub.protocol.polling import Habit, Looks
+from disttrain.hub.protocol.polling import Habit, PollSchedule
 from disttrain.hub.store.base import MAX_OBJECT_BYTES, Unreachable
 from tests.hub.protocol.simulated_clock import SimulatedClock
 from tests.hub.protocol.workers import BucketRun
 from tests.hub.store.memory import MemoryBucket, MemoryObjects, MemoryStore
 
-LATENCY, USUAL = 0.05, Patience()
+LATENCY, USUAL = 0.05, Timeouts()
 SETTLED = 20
 
 
@@ -26,7 +26,7 @@ def paced(sites, rounds, gap, late=0.0, is_coordinated=False):
 
     Each site is up to a latency late, at random, and the last one ``late`` seconds more.
     """
-    run = BucketRun(sites, SETTLED + rounds, patience=USUAL, latency=LATENCY, piece_bytes=MAX_OBJECT_BYTES)
+    run = BucketRun(sites, SETTLED + rounds, timeouts=USUAL, latency=LATENCY, piece_bytes=MAX_OBJECT_BYTES)
     if is_coordinated:
         run.coordinate()
     first, counts, durations = run.clock.monotonic() + 1, {}, []
@@ -99,14 +99,14 @@ def test_a_payload_has_as_few_pieces_as_a_bucket_allows_and_a_hub_keeps_its_many
 
 
 def test_only_one_piece_of_a_late_payload_is_looked_for():
-    run = BucketRun(2, rounds=1, size=8000, patience=USUAL)
+    run = BucketRun(2, rounds=1, size=8000, timeouts=USUAL)
     asked, get = [], run.workers[0].store.get
     run.workers[0].store.get = lambda name, wait=0.0: asked.append(name) or get(name, wait)
     run.workers[1].before_round = lambda _: run.clock.sleep(60)
-    run.start().clock.sleep(60 + USUAL.beat)
+    run.start().clock.sleep(60 + USUAL.heartbeat)
     assert run.end()[0].contributors == [0, 1]
     looks = Counter(name.rpartition("/")[2] for name in asked if name.startswith("round/1/from/"))
-    assert looks.pop("head") < 60 / USUAL.beat + 15
+    assert looks.pop("head") < 60 / USUAL.heartbeat + 15
     assert looks == {str(number): 1 for number in range(1, 20)}
 
 
@@ -115,7 +115,7 @@ def test_only_one_piece_of_a_late_payload_is_looked_for():
 )
 def test_light_rounds_are_deleted_many_at_a_time_and_heavy_ones_at_once(heavy_bytes, most_kept, monkeypatch):
     monkeypatch.setattr(cleanup, "HEAVY_BYTES", heavy_bytes)
-    run = BucketRun(1, rounds=75, size=8, patience=USUAL, latency=LATENCY)
+    run = BucketRun(1, rounds=75, size=8, timeouts=USUAL, latency=LATENCY)
     run.start().clock.sleep(75 * 3 * LATENCY)
     records = run.end()
     kept = sorted({int(name.split("/")[1]) for name in list(run.shared.objects) if name.startswith("round/")})
@@ -127,7 +127,7 @@ def test_light_rounds_are_deleted_many_at_a_time_and_heavy_ones_at_once(heavy_by
 
 @pytest.mark.slow
 def test_a_launcher_follows_a_quick_run_with_few_looks():
-    run = BucketRun(1, rounds=400, patience=USUAL, piece_bytes=MAX_OBJECT_BYTES)
+    run = BucketRun(1, rounds=400, timeouts=USUAL, piece_bytes=MAX_OBJECT_BYTES)
     run.workers[0].before_round = lambda _: run.clock.sleep(0.5)
     bucket = MemoryBucket(run.shared)
     launcher = run.open(USUAL, bucket)
@@ -155,9 +155,9 @@ def test_a_living_site_answers_a_call_in_time_however_long_it_has_been_quiet():
 def test_an_exchange_aside_is_quick_although_its_heads_are_deleted_at_once():
     run = BucketRun(2, rounds=0, latency=LATENCY)
     early, late = logs = [Log(run.open(USUAL, run.new_store()), number) for number in (1, 0)]
-    run.clock.start_thread(lambda: run.clock.sleep(3) or late.exchange_aside("loss", 0, b"late"), "the late one")
+    run.clock.start_thread(lambda: run.clock.sleep(3) or late.exchange_on_side_channel("loss", 0, b"late"), "the late one")
     began = run.clock.monotonic()
-    assert early.exchange_aside("loss", 0, b"soon").payloads == [b"late", b"soon"]
+    assert early.exchange_on_side_channel("loss", 0, b"soon").payloads == [b"late", b"soon"]
     assert run.clock.monotonic() - began < 1.5 * 3
     for each in logs:
         each.run_state.close()
@@ -180,7 +180,7 @@ def test_one_late_object_delays_later_looks_little_and_a_habit_that_is_too_long_
     habit = Habit()
 
     def first_look(comes_after):
-        looks = Looks(0.0, USUAL.beat, habit)
+        looks = PollSchedule(0.0, USUAL.heartbeat, habit)
         first = looks.due
         while looks.due < comes_after:
             looks.note_miss(looks.due)
@@ -191,5 +191,5 @@ def test_one_late_object_delays_later_looks_little_and_a_habit_that_is_too_long_
     for comes_after in [0.2] * 30 + [60]:
         first_look(comes_after)
     assert first_look(0.2) < 0.6
-    assert [first_look(60) for _ in range(9)][-1] == USUAL.beat
+    assert [first_look(60) for _ in range(9)][-1] == USUAL.heartbeat
     assert [first_look(0.0) for _ in range(50)][-1] < 0.1

@@ -9,7 +9,7 @@ from hypothesis import given, settings, strategies as st
 from disttrain.core.errors import UserError
 from disttrain.hub.protocol import messages, rules, snapshots
 from disttrain.hub.protocol.cleanup import ROUNDS_TO_SWEEP
-from disttrain.hub.protocol.connection import Connection, Patience
+from disttrain.hub.protocol.connection import Connection, Timeouts
 from disttrain.hub.protocol.log import Log
 from disttrain.hub.protocol.messages import Notice, Progress
 from disttrain.hub.protocol.run_state import RunState, new_spec
@@ -20,7 +20,7 @@ from tests.hub.protocol.workers import QUICK, BucketRun, HubRun, RealClock, Run,
 from tests.hub.store.memory import Faults, FaultyStore, MemoryStore
 from tests.waiting import wait_until
 
-CALM = Patience(silence=20)
+CALM = Timeouts(silence=20)
 in_both_stores = pytest.mark.parametrize("kind", [Run, BucketRun])
 
 
@@ -32,8 +32,8 @@ def with_faults(seed, kind, coordinators=0, many=False, **options):
     """
     draw = random.Random(seed)
     founders, size = draw.randint(1, 4) + rules.MANY * many, draw.choice([1000 if coordinators else 8, 1000])
-    patience = Patience(kind.silence + 0.1 * many, 30, 30)
-    run = kind(founders, rounds=25, size=size, patience=patience, clock=RealClock(), **options)
+    timeouts = Timeouts(kind.silence + 0.1 * many, 30, 30)
+    run = kind(founders, rounds=25, size=size, timeouts=timeouts, clock=RealClock(), **options)
     run.ahead = seed % 4
     run.broken = (0.3, 0.0, 0.1)[seed % 3]
 
@@ -102,7 +102,7 @@ def test_whatever_a_hub_loses_besides_nobody_goes_on_with_another_model(seed, tm
 
 
 def test_without_faults_all_are_in_every_round_upload_once_and_space_stays_bounded():
-    run = Run(3, rounds=30, size=20_000, patience=CALM)
+    run = Run(3, rounds=30, size=20_000, timeouts=CALM)
     for worker in run.workers:
         worker.store.piece_bytes = 8000
     records = run.start().end()
@@ -115,7 +115,7 @@ def test_without_faults_all_are_in_every_round_upload_once_and_space_stays_bound
 
 @in_both_stores
 def test_a_slow_worker_is_waited_for_and_one_that_is_stuck_is_not(kind):
-    run = kind(2, rounds=4, patience=Patience(silence=0.3, stuck=1.2))
+    run = kind(2, rounds=4, timeouts=Timeouts(silence=0.3, stuck=1.2))
     first, second = run.workers
 
     def dawdle_and_get_stuck(round):
@@ -137,7 +137,7 @@ def test_a_link_that_loses_some_requests_does_not_make_a_worker_wait_for_a_dead_
 
 @in_both_stores
 def test_an_outage_of_the_store_loses_nobody(kind):
-    run = kind(2, rounds=4, patience=Patience(silence=0.6))
+    run = kind(2, rounds=4, timeouts=Timeouts(silence=0.6))
 
     def fail_for_a_while(round):
         if round == 3:
@@ -182,7 +182,7 @@ def test_no_round_closes_with_too_few_and_a_newcomer_ends_the_wait(kind):
 
 
 def test_those_that_wait_for_a_late_third_do_not_take_each_other_for_dead():
-    run = Run(1, rounds=10, least=3, patience=Patience(silence=0.2, stuck=1)).start()
+    run = Run(1, rounds=10, least=3, timeouts=Timeouts(silence=0.2, stuck=1)).start()
     run.workers[0].before_round = lambda _: run.clock.sleep(0.02)
     run.join()
     run.clock.sleep(10)
@@ -210,7 +210,7 @@ def test_a_newcomer_asks_again_if_the_writer_of_its_snapshot_dies(kind):
 
 
 def test_a_worker_that_is_reported_dead_is_not_waited_for():
-    run = Run(2, rounds=3, patience=CALM)
+    run = Run(2, rounds=3, timeouts=CALM)
     run.workers.pop()
     launcher = run.open(CALM)
     run.start()
@@ -255,7 +255,7 @@ def test_of_two_that_do_not_fit_together_the_senior_goes_on(kind, senior, junior
 
 
 def test_a_worker_without_its_store_gives_up_and_never_goes_on_alone():
-    run = Run(2, rounds=5, patience=Patience(0.1, 30, unreachable=0.5))
+    run = Run(2, rounds=5, timeouts=Timeouts(0.1, 30, unreachable=0.5))
     for worker in run.workers:
         worker.before_round = lambda round, store=worker.store: round == 3 and setattr(store, "down", True)
     assert len(run.start().end()) == 2
@@ -303,7 +303,7 @@ def test_payloads_are_kept_for_a_newcomer_until_it_has_contributed():
 def test_refused_connections_end_a_worker_in_time_but_never_prove_that_the_first_host_is_gone():
     run = Run(1, rounds=0, serves_hub=True)
     store = MemoryStore(run.shared)
-    run_state = run.open(Patience(silence=0.1, stuck=0.2), store)
+    run_state = run.open(Timeouts(silence=0.1, stuck=0.2), store)
     store.get = Mock(side_effect=NobodyListens("nobody listens"))
     run.wait_until(lambda: run_state.connection.given_up)
     assert "has refused connections" in run_state.connection.given_up
@@ -332,7 +332,7 @@ def test_a_damaged_piece_leaves_its_sender_out_or_brings_its_reader_a_snapshot(k
 
 def test_an_outage_is_told_once_with_its_end_and_a_single_failure_is_not(caplog):
     store, clock, answers = FaultyStore(MemoryStore()), SimulatedClock(), []
-    connection = Connection(store, Patience(silence=0.4), clock)
+    connection = Connection(store, Timeouts(silence=0.4), clock)
     store.down = True
     for _ in range(3):
         clock.start_thread(lambda: answers.append(connection.get("run")), "a call")
@@ -347,7 +347,7 @@ def test_an_outage_is_told_once_with_its_end_and_a_single_failure_is_not(caplog)
 
 def test_the_end_of_an_outage_is_told_at_the_first_answer_and_a_call_that_fails_later_says_nothing(caplog):
     store, clock, answers = MemoryStore(), SimulatedClock(), []
-    connection = Connection(store, Patience(silence=0.4), clock)
+    connection = Connection(store, Timeouts(silence=0.4), clock)
     clock.sleep(0.31)
 
     def attempts():

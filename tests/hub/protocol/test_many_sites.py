@@ -6,20 +6,20 @@ from itertools import pairwise
 import pytest
 
 from disttrain.hub.protocol import rules
-from disttrain.hub.protocol.connection import Patience
+from disttrain.hub.protocol.connection import Timeouts
 from disttrain.hub.protocol.log import Log
 from disttrain.hub.protocol.messages import Progress
 from disttrain.hub.protocol.worker_round import OutOfStep
 from disttrain.hub.store.base import Damaged, Refused
 from tests.hub.protocol.workers import GUARD, MEAN_BYTES, RECIPE, BucketRun, Run
 
-USUAL = Patience.from_timeout(3)
+USUAL = Timeouts.from_timeout(3)
 STEP = USUAL.silence / 10
 in_both_stores = pytest.mark.parametrize("kind", [Run, BucketRun])
 
 
 def coordinated(kind, sites, rounds, coordinators=1, **terms):
-    run = kind(sites, rounds, patience=USUAL, **terms)
+    run = kind(sites, rounds, timeouts=USUAL, **terms)
     for _ in range(coordinators):
         run.coordinate()
         run.clock.sleep(STEP)

@@ -12,7 +12,7 @@ import pytest
 
 from disttrain.cli import main
 from disttrain.core.errors import UserError
-from disttrain.hub.protocol.connection import Patience
+from disttrain.hub.protocol.connection import Timeouts
 from disttrain.hub.protocol.messages import (
     PROTOCOL,
     Contribution,
@@ -20,7 +20,7 @@ from disttrain.hub.protocol.messages import (
     Notice,
     Progress,
     Record,
-    Refusal,
+    RefusedPayload,
     RunSpec,
     Validation,
 )
@@ -32,7 +32,7 @@ from tests.hub.protocol.workers import QUICK, RealClock, Run
 from tests.hub.store.memory import FaultyStore, MemoryStore
 
 ROOT = Path(__file__).parents[3]
-PATIENT = Patience(silence=1)
+PATIENT = Timeouts(silence=1)
 
 
 def written(notices=(), rounds=(), **newest):
@@ -97,7 +97,7 @@ def test_a_federated_run_without_sites_waits_and_is_not_called_silent():
 def test_workers_that_wait_are_told_from_workers_that_train():
     run = Run(1, rounds=10**9, least=2).start()
     try:
-        assert status(MemoryStore(run.shared), Patience(silence=4), run.clock).splitlines()[:2] == [
+        assert status(MemoryStore(run.shared), Timeouts(silence=4), run.clock).splitlines()[:2] == [
             "The run waits until 2 workers are there.",
             "Nothing has been exchanged yet.",
         ]
@@ -140,12 +140,12 @@ def beating(store, round, workers=(0, 1, 2)):
     """Lets these workers show life in an open round."""
     ended = threading.Event()
 
-    def beat():
+    def heartbeat():
         for count in itertools.takewhile(lambda _: not ended.wait(0.01), itertools.count()):
             for worker in workers:
                 MemoryStore(store.shared).create(f"round/{round}/alive/{worker}/{count}", b"")
 
-    thread = threading.Thread(target=beat)
+    thread = threading.Thread(target=heartbeat)
     thread.start()
     try:
         yield
@@ -157,7 +157,7 @@ def beating(store, round, workers=(0, 1, 2)):
 def test_the_coordinator_late_sites_refusals_bytes_and_a_stop_are_told():
     store = written([("coordinates", None, "relay"), ("stop", None, "laptop")])
     led = {"author": None, "coordinator": 0, "mean": Mean(by=0, size=500_000), "notices": 2}
-    refused = [Refusal(worker=2, step=24, reason="not finite")]
+    refused = [RefusedPayload(worker=2, step=24, reason="not finite")]
     with_records(store, [record_of(1), record_of(2, **led), record_of(3, [0], late={1: (0,)}, refused=refused, **led)])
     with beating(store, 4):
         assert status(MemoryStore(store.shared), PATIENT).splitlines() == [

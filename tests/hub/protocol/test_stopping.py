@@ -3,7 +3,7 @@
 import pytest
 
 from disttrain.core.errors import UserError
-from disttrain.hub.protocol.connection import Patience
+from disttrain.hub.protocol.connection import Timeouts
 from disttrain.hub.protocol.messages import Notice, Progress
 from disttrain.hub.protocol.stopping import stop
 from disttrain.hub.store.base import NobodyListens
@@ -104,8 +104,8 @@ def test_a_line_without_a_run_or_without_its_hub_is_refused_at_once(tmp_path):
     with OwnHub("127.0.0.1", tmp_path) as hub:
         line = new_line(hub.address)
         with pytest.raises(UserError, match="no site has begun a run with this line"):
-            stop(open_store(line), Patience())
+            stop(open_store(line), Timeouts())
         with open_store(line) as store:
             assert store.list("") == []
     with pytest.raises(UserError, match="If the run's first host served it, the run is over"):
-        stop(open_store(line), Patience())
+        stop(open_store(line), Timeouts())

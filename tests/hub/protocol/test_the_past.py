@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings, strategies as st
 
 from disttrain.hub.protocol import cleanup, rules, run_state
-from disttrain.hub.protocol.connection import Patience
+from disttrain.hub.protocol.connection import Timeouts
 from disttrain.hub.protocol.messages import Contribution, Notice, Record, Summary
 from disttrain.hub.protocol.notices import Notices
 from disttrain.hub.protocol.run_state import NOTICES_IN_A_SUMMARY, RunState, new_spec
@@ -85,7 +85,7 @@ def test_whoever_enters_reads_a_summary_and_few_notices(kind):
         store.get = lambda name, wait=0.0: asked.append(name) or get(name, wait)
         with closing(run.open(QUICK, store)) as later:
             assert len(asked) < 2 * NOTICES_IN_A_SUMMARY
-            assert (len(later.notices), later.seats[1].name, later.ended[1].text) == (1002, "north", "why")
+            assert (len(later.notices), later.site_slots[1].name, later.ended[1].text) == (1002, "north", "why")
             assert len([*later.notices]) == 6
 
 
@@ -99,7 +99,7 @@ def short_memory(monkeypatch):
 
 
 def test_a_hub_keeps_few_records_and_notices_and_a_sleeper_and_status_do_without_the_others(short_memory, tmp_path):
-    with closing(HubRun(2, rounds=10**6, size=8, patience=Patience(0.3, 30, 30), folder=tmp_path)) as run:
+    with closing(HubRun(2, rounds=10**6, size=8, timeouts=Timeouts(0.3, 30, 30), folder=tmp_path)) as run:
         first, sleeper = run.workers
         sleeper.before_round = lambda round: round == 3 and setattr(sleeper.store, "down", True)
 

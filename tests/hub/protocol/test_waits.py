@@ -3,14 +3,14 @@
 import pytest
 
 from disttrain.hub.protocol import rules, snapshots
-from disttrain.hub.protocol.connection import Patience
+from disttrain.hub.protocol.connection import Timeouts
 from disttrain.hub.protocol.messages import Contribution, Discarded, Mean, Progress
 from disttrain.hub.protocol.notices import Notices
 from disttrain.hub.protocol.run_state import new_spec
 from tests.hub.protocol.workers import BucketRun, Run
 from tests.waiting import wait_until
 
-PATIENCE = Patience()
+PATIENCE = Timeouts()
 
 
 def on_start(worker, prepare):
@@ -51,7 +51,7 @@ def sizes(records):
 @pytest.mark.parametrize("prepare", [has_the_first_weights, lambda log: None], ids=["same weights", "other weights"])
 @pytest.mark.parametrize(("kind", "has_a_coordinator"), [(Run, False), (Run, True), (BucketRun, False)])
 def test_the_first_round_has_the_least_number_of_workers(kind, has_a_coordinator, prepare, seconds_apart):
-    run = kind(1, rounds=3, patience=PATIENCE, least=3)
+    run = kind(1, rounds=3, timeouts=PATIENCE, least=3)
     on_start(run.workers[0], offer)
     if has_a_coordinator:
         run.coordinate()
@@ -65,7 +65,7 @@ def test_the_first_round_has_the_least_number_of_workers(kind, has_a_coordinator
 
 
 def test_the_first_worker_does_not_pause_in_the_first_round():
-    run = Run(1, rounds=2, patience=PATIENCE, least=2)
+    run = Run(1, rounds=2, timeouts=PATIENCE, least=2)
     on_start(run.workers[0], lambda log: setattr(log.connection, "trains_on", True))
     run.workers[0].before_round = lambda round: run.clock.sleep(30 * (round == 1))
     join(run.start(), has_the_first_weights)
@@ -73,7 +73,7 @@ def test_the_first_worker_does_not_pause_in_the_first_round():
 
 
 def test_a_newcomer_that_cannot_load_the_first_state_gets_a_later_one():
-    run = Run(1, rounds=4, patience=PATIENCE, least=2)
+    run = Run(1, rounds=4, timeouts=PATIENCE, least=2)
     on_start(run.workers[0], offer)
     run.shared.objects["snapshot/0/1"] = b"cut"
     run.start().join()
@@ -83,7 +83,7 @@ def test_a_newcomer_that_cannot_load_the_first_state_gets_a_later_one():
 @pytest.mark.parametrize("ahead", [0, 2])
 @pytest.mark.parametrize("has_a_coordinator", [False, True])
 def test_only_the_rounds_that_a_snapshot_needs_close_with_too_few(has_a_coordinator, ahead):
-    run = Run(3, rounds=12, patience=PATIENCE, least=3)
+    run = Run(3, rounds=12, timeouts=PATIENCE, least=3)
     run.ahead = ahead
     if has_a_coordinator:
         run.coordinate()
@@ -100,7 +100,7 @@ def test_only_the_rounds_that_a_snapshot_needs_close_with_too_few(has_a_coordina
 
 
 def test_a_newcomer_with_another_model_is_told_so_in_the_first_round():
-    run = Run(1, rounds=3, patience=PATIENCE, least=2).start()
+    run = Run(1, rounds=3, timeouts=PATIENCE, least=2).start()
     errors = []
 
     def send_more(log):
@@ -134,25 +134,25 @@ def test_records_count_each_discarded_step_once(ticks, span, may_be_late, steps)
 
 def validating(run, round, times, before=lambda worker: None):
     """Lets all workers validate so many times before a round. Returns the contributors that the first one has heard."""
-    heard = []
+    received = []
 
     def validate(worker):
         before(worker)
         for number in range(times):
-            outcome = worker.log.exchange_aside(f"validation-{number}", round - 1, b"loss")
+            outcome = worker.log.exchange_on_side_channel(f"validation-{number}", round - 1, b"loss")
             if worker.number == 0:
-                heard.append(outcome.contributors)
+                received.append(outcome.contributors)
             run.clock.sleep(1)
 
     for worker in run.workers:
         worker.before_round = lambda number, worker=worker: number == round and validate(worker)
-    return heard
+    return received
 
 
 @pytest.mark.parametrize("has_paused", [False, True])
 @pytest.mark.parametrize(("kind", "has_a_coordinator"), [(Run, False), (Run, True), (BucketRun, False)])
 def test_a_lost_worker_is_waited_for_once(kind, has_a_coordinator, has_paused):
-    run = kind(3, rounds=3, patience=PATIENCE)
+    run = kind(3, rounds=3, timeouts=PATIENCE)
     if has_a_coordinator:
         run.coordinate()
 
@@ -162,16 +162,16 @@ def test_a_lost_worker_is_waited_for_once(kind, has_a_coordinator, has_paused):
                 worker.log.run_state.post("pause", 2)
             worker.store.crashed = True
 
-    heard = validating(run, round=2, times=6, before=die)
+    received = validating(run, round=2, times=6, before=die)
     first, second, _ = records_of(run.start())
-    assert heard == [[0, 1]] * 6
+    assert received == [[0, 1]] * 6
     assert PATIENCE.silence <= second.time - first.time - 6 < 2 * PATIENCE.silence
     assert second.lost == {2: rules.SILENT}
 
 
 @pytest.mark.parametrize("least", [1, 2])
 def test_a_worker_that_has_missed_a_validation_is_awaited_again_once_it_is_back(least):
-    run = Run(2, rounds=3, patience=PATIENCE, least=least)
+    run = Run(2, rounds=3, timeouts=PATIENCE, least=least)
 
     def sleep(worker):
         if worker.number == 1:
@@ -180,13 +180,13 @@ def test_a_worker_that_has_missed_a_validation_is_awaited_again_once_it_is_back(
             worker.store.down = False
             run.clock.sleep(30)
 
-    heard = validating(run, round=2, times=20, before=sleep)
+    received = validating(run, round=2, times=20, before=sleep)
     assert sizes(records_of(run.start())) == [2, 2, 2]
-    assert (heard[0], heard[-1]) == ([0], [0, 1])
+    assert (received[0], received[-1]) == ([0], [0, 1])
 
 
 def test_a_validation_does_not_take_a_worker_for_lost_whose_rounds_close_quickly():
-    run = Run(2, rounds=20, patience=PATIENCE)
+    run = Run(2, rounds=20, timeouts=PATIENCE)
     validating(run, round=2, times=1, before=lambda worker: worker.log.run_state.post("pause", 0))
     run.workers[1].before_round = lambda _: run.clock.sleep(1)
     on_start(run.workers[0], lambda log: setattr(log, "_is_beyond", lambda step, worker: False))
@@ -217,7 +217,7 @@ def slow_link(run, worker, seconds):
 def test_a_newcomer_that_is_slower_than_the_run_gets_in(monkeypatch, load_seconds, round_seconds, factor, trains_on):
     """The run makes a round in a second, and keeps 8 × ``factor`` of them for a snapshot."""
     monkeypatch.setattr(rules, "LOADING_FACTOR", factor)
-    run = Run(1, rounds=90, patience=PATIENCE)
+    run = Run(1, rounds=90, timeouts=PATIENCE)
     run.workers[0].before_round = lambda _: run.clock.sleep(1)
     newcomer = join(run.start(), lambda log: setattr(log.connection, "trains_on", trains_on))
     slow_link(run, newcomer, load_seconds)

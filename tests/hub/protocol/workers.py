@@ -9,11 +9,11 @@ from functools import reduce
 from disttrain.core.errors import UserError
 from disttrain.hub.protocol import snapshots
 from disttrain.hub.protocol.clock import Clock
-from disttrain.hub.protocol.connection import Cancelled, Patience
+from disttrain.hub.protocol.connection import Cancelled, Timeouts
 from disttrain.hub.protocol.coordinator import Coordinator
 from disttrain.hub.protocol.guards import Guard
 from disttrain.hub.protocol.log import Log
-from disttrain.hub.protocol.messages import Progress, Recipe, Record
+from disttrain.hub.protocol.messages import CodecSpec, Progress, Record
 from disttrain.hub.protocol.notices import Notices
 from disttrain.hub.protocol.run_state import RunState, new_spec
 from disttrain.hub.store.joining import OwnHub, new_line, open_store
@@ -22,7 +22,7 @@ from tests.hub.store.backups import back_up, put_back
 from tests.hub.store.memory import FaultyStore, MemoryBucket, MemoryObjects, MemoryStore
 from tests.waiting import wait_until
 
-QUICK = Patience(silence=0.2, stuck=30, unreachable=30)
+QUICK = Timeouts(silence=0.2, stuck=30, unreachable=30)
 
 
 NORMS = (1.0, math.nan, math.inf, 1e30, 1e4)
@@ -41,7 +41,7 @@ def payload_of(worker, round, size, loads=0, broken=0.0):
 
 
 MEAN_BYTES = 900
-RECIPE = Recipe(vectors=((1, 1),), mean_bytes=MEAN_BYTES)
+RECIPE = CodecSpec(vectors=((1, 1),), mean_bytes=MEAN_BYTES)
 
 
 def mean_of(payloads, salt):
@@ -63,7 +63,7 @@ class Hashing:
 
     def run(self):
         try:
-            run_state = RunState.open(self.store, self.the_run.patience, clock=self.the_run.clock)
+            run_state = RunState.open(self.store, self.the_run.timeouts, clock=self.the_run.clock)
             try:
                 self.coordinator = Coordinator(run_state, lambda recipe: self if recipe == RECIPE else None)
                 self.coordinator.run()
@@ -112,7 +112,7 @@ class Worker:
 
     def run(self):
         try:
-            run_state = RunState.open(self.store, self.the_run.patience, clock=self.the_run.clock)
+            run_state = RunState.open(self.store, self.the_run.timeouts, clock=self.the_run.clock)
             try:
                 self.number = run_state.enrol("elsewhere") if self.number is None else self.number
                 self.log = Log(run_state, self.number)
@@ -158,8 +158,8 @@ class Run:
     ahead = 0
     broken = 0.0
 
-    def __init__(self, founders, rounds, size=1000, patience=QUICK, clock=None, **terms):
-        self.shared, self.rounds, self.size, self.patience = MemoryObjects(), rounds, size, patience
+    def __init__(self, founders, rounds, size=1000, timeouts=QUICK, clock=None, **terms):
+        self.shared, self.rounds, self.size, self.timeouts = MemoryObjects(), rounds, size, timeouts
         self.clock = clock or SimulatedClock()
         self.shared.changed = self.clock.condition()
         self.begin(new_spec(founders, **terms))
@@ -202,9 +202,9 @@ class Run:
     def wait_until(self, condition):
         wait_until(condition, clock=self.clock)
 
-    def open(self, patience, store=None):
+    def open(self, timeouts, store=None):
         """Returns the run's state, as one more process would follow it."""
-        return RunState.open(store or MemoryStore(self.shared), patience, clock=self.clock)
+        return RunState.open(store or MemoryStore(self.shared), timeouts, clock=self.clock)
 
     def end(self):
         """Waits for all workers, and checks their states against those that follow from the records alone."""

@@ -15,7 +15,7 @@ from disttrain.core.errors import UserError
 from disttrain.hub.private.continuing import continue_scripts
 from disttrain.hub.private.owner import revoke
 from disttrain.hub.protocol import disk_space
-from disttrain.hub.protocol.connection import Connection, Patience
+from disttrain.hub.protocol.connection import Connection, Timeouts
 from disttrain.hub.protocol.messages import Notice
 from disttrain.hub.protocol.stopping import stop
 from disttrain.hub.server import access_control, disk as hub_disk, handlers, quota
@@ -32,7 +32,7 @@ from tests.hub.protocol.workers import QUICK, RealClock, Run
 from tests.waiting import wait_until
 
 LIMIT = 2 * 10**6
-BRISK = Patience(silence=0.8)
+BRISK = Timeouts(silence=0.8)
 
 
 class Place:
@@ -157,7 +157,7 @@ class HubRun(Run):
 
     def __init__(self, hub, size=1000):
         self.line, self.stack = new_line(hub.address), ExitStack()
-        super().__init__(2, 10**9, size, Patience(silence=1, stuck=30, unreachable=30), clock=RealClock())
+        super().__init__(2, 10**9, size, Timeouts(silence=1, stuck=30, unreachable=30), clock=RealClock())
         self.store = self.new_store()
         self.store.create("run", self.shared.objects["run"])
         for worker in self.workers:

@@ -16,7 +16,7 @@ from functools import partial
 import pytest
 
 from disttrain.core.errors import UserError
-from disttrain.hub.protocol.connection import Patience
+from disttrain.hub.protocol.connection import Timeouts
 from disttrain.hub.protocol.log import Log
 from disttrain.hub.protocol.run_state import RunState, new_spec
 from disttrain.hub.store import base as store_base
@@ -272,7 +272,7 @@ def test_the_command_needs_no_torch_and_loses_nothing_when_it_is_killed(tmp_path
 
 def three_rounds(line, spec, worker):
     """Returns whether each round brought all eight payloads, and the number of failed requests."""
-    with closing(RunState.open(open_store(line), Patience(silence=60), spec)) as run_state:
+    with closing(RunState.open(open_store(line), Timeouts(silence=60), spec)) as run_state:
         log = Log(run_state, worker)
         payloads = [[bytes([each, round]) * 300_000 for each in range(8)] for round in range(3)]
         whole = [log.exchange(round, everybody[worker]).payloads == everybody for round, everybody in enumerate(payloads)]

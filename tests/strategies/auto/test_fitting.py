@@ -2,7 +2,7 @@
 
 from hypothesis import given, strategies as st
 
-from disttrain.cli.planning.prediction import Compute, Link, Send, Wait, replay
+from disttrain.cli.planning.prediction import ComputeEvent, Link, Send, Wait, replay
 from disttrain.strategies.auto.decision import SHORTEST_ROUND, RoundSettings, Thrift, Timing, adapted, fitting, suits_gradients
 from disttrain.strategies.auto.speedup import PERIODS, share_of_gain, speedup_of_rounds
 from disttrain.strategies.local_updates.timetable import Timetable
@@ -22,7 +22,7 @@ def waiting(pace, timing):
     table.change(0, *pace, anew=True)
     events, in_flight = [], set()
     for step in range(1, 3 * pace.period + 1):
-        events.append(Compute(1))
+        events.append(ComputeEvent(1))
         for number, (age, lands) in enumerate(zip(table.ages(step), table.landings(step), strict=True)):
             if lands or (age == 0 and number in in_flight):
                 events.append(Wait(number))

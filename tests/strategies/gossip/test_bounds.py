@@ -66,10 +66,10 @@ def test_what_is_drawn_is_what_is_counted(n, probability):
     """Bytes of worker 0, from a look at the draws themselves."""
     strategy = DPSGDConfig(topology=RandomMatchingConfig(), communication=SometimesConfig(probability=probability)).build()
     begun(strategy, n, np.zeros(D))
-    heard = 0
+    received = 0
     for step in range(1, 16):
         local_step(strategy, lambda worker, step, x: np.ones(D), step)
         mixing = strategy.round_due()
-        heard += 0 if mixing is None else int((mixing.weights[0] != 0).sum())
+        received += 0 if mixing is None else int((mixing.weights[0] != 0).sum())
     strategy.before_step()
-    assert strategy.world.traffic.wire_bytes == heard * D * BYTES
+    assert strategy.world.traffic.wire_bytes == received * D * BYTES

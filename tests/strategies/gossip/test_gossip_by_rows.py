@@ -17,7 +17,7 @@ N, D = 12, 4810
 def test_rows_do_not_depend_on_which_are_mixed_together(monkeypatch, topology):
     found = []
     for heard_bytes in (1, 100_000, 1 << 30):
-        monkeypatch.setattr(stacked_world, "HEARD_BYTES", heard_bytes)
+        monkeypatch.setattr(stacked_world, "RECEIVED_BYTES", heard_bytes)
         x = torch.randn(N, D, generator=torch.Generator().manual_seed(0))
         strategy = DPSGDConfig(topology=topology, order="adapt_then_combine").build()
         strategy.begin(x, Layout((Unit("x", (D,), 0),), D), StackedWorld(N, debug=True))

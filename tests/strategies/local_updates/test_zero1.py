@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from disttrain.core.errors import UserError
-from disttrain.optim import AdamWConfig, COSMOSConfig, ImportedConfig, MuonConfig, SGDConfig
+from disttrain.optim import AdamWConfig, COSMOSConfig, ImportedOptimizerConfig, MuonConfig, SGDConfig
 from disttrain.strategies import CO2Config, LocalSGDConfig
 from disttrain.training.checkpoint.state import TrainingState
 from disttrain.training.config import ConfigError, RunConfig, load_config
@@ -19,7 +19,7 @@ STEPS, STOP = 11, 6  # in mid-round, with an exchange under way
 OPTIMIZERS = {
     "sgd": SGDConfig(lr=0.05, momentum=0.9),
     "adamw": AdamWConfig(lr=0.02),
-    "adagrad": ImportedConfig(target="torch.optim:Adagrad", lr=0.02),
+    "adagrad": ImportedOptimizerConfig(target="torch.optim:Adagrad", lr=0.02),
     "muon": MuonConfig(lr=0.02),
     "cosmos": COSMOSConfig(lr=0.02, rank=4),
 }
@@ -82,7 +82,7 @@ def refusals(world):
     with pytest.raises(UserError) as built:
         Assembled(world, SGDConfig(), "zero1", lambda module: torch.optim.Adam(module.parameters()))
     with pytest.raises(UserError) as odd:
-        Assembled(world, ImportedConfig(target=f"{__name__}:Odd", lr=0.1, arguments={"secret": 2}), "zero1")
+        Assembled(world, ImportedOptimizerConfig(target=f"{__name__}:Odd", lr=0.1, arguments={"secret": 2}), "zero1")
     return str(built.value), str(odd.value)
 
 

@@ -85,15 +85,15 @@ def test_rounds_come_again_after_a_period(topology, t):
 @given(topologies(), rounds)
 def test_a_rounds_degree_is_the_most_that_a_worker_hears(topology, t):
     W = topology.round(t).matrix()
-    heard = ((W != 0) & ~np.eye(topology.size, dtype=bool)).sum(1).max()
-    assert heard == topology.round(t).degree <= topology.fan_out
+    received = ((W != 0) & ~np.eye(topology.size, dtype=bool)).sum(1).max()
+    assert received == topology.round(t).degree <= topology.fan_out
 
 
 @given(topologies(), rounds)
 def test_flows_are_the_matrix_product(topology, t):
     world, mixing, x = StackedWorld(topology.size), topology.round(t), torch.from_numpy(rows(topology))
-    heard = world.exchange(x, mixing)
-    mixed = x + (mixing.weights[..., None] * (heard - x[:, None])).sum(1)
+    received = world.exchange(x, mixing)
+    mixed = x + (mixing.weights[..., None] * (received - x[:, None])).sum(1)
     assert np.abs(mixed.numpy() - topology.round(t).matrix() @ x.numpy()).max() <= 1e-12
 
 

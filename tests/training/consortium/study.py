@@ -15,7 +15,7 @@ from disttrain.hub.private.owner import invite, revoke
 from disttrain.hub.protocol.connection import Connection
 from disttrain.hub.store.joining import JoinLine, OwnHub
 from disttrain.recording.run_folder import read_metrics
-from disttrain.training.consortium.site import Site
+from disttrain.training.consortium.site import FederatedSite
 from tests.cli.launch.programs import Program
 from tests.hosts import ENVIRONMENT
 from tests.hub.store.backups import back_up, put_back
@@ -57,13 +57,13 @@ def crash_at(prefix, is_after):
 
 def answering(change, *arguments):
     """Lets a site call ``change`` with the round and its answer, before it sends that."""
-    send = Site._send
+    send = FederatedSite._send
 
     def changed(self, call, answer):
         change(call.round, answer, *arguments)
         send(self, call, answer)
 
-    Site._send = changed
+    FederatedSite._send = changed
 
 
 def held_up(round, answer, which, until):

@@ -7,7 +7,7 @@ from itertools import count
 
 import pytest
 
-from disttrain.hub.protocol.connection import Patience
+from disttrain.hub.protocol.connection import Timeouts
 from disttrain.hub.protocol.stopping import stop
 from disttrain.hub.server.handlers import Limits
 from disttrain.hub.store.joining import OwnHub, open_store
@@ -17,7 +17,7 @@ from tests.training.consortium.study import COMPRESSED, NAMES, ended
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
-BRISK = Patience(silence=2)
+BRISK = Timeouts(silence=2)
 SETTINGS = ("federated.min_completion=1", "launch.timeout=9s")
 
 

@@ -17,9 +17,9 @@ from disttrain.tasks.models.base import models
 from disttrain.tasks.objectives.base import objectives
 from disttrain.training.config import RunConfig, load_config
 from disttrain.training.consortium import terms
-from disttrain.training.consortium.messages import Offer
-from disttrain.training.consortium.replies import Answer, ReplyFormat
-from disttrain.training.consortium.states import States, Version
+from disttrain.training.consortium.messages import SiteOffer
+from disttrain.training.consortium.replies import ReplyFormat, SiteReply
+from disttrain.training.consortium.states import States, StateVersion
 from disttrain.training.simulation.federated import ModelProblem
 from disttrain.training.simulation.federated_sites import recorded_clients
 from disttrain.training.simulation.own_data import OwnDataProblem, first_model
@@ -119,7 +119,7 @@ def test_a_sites_gradients_are_those_of_a_partitions_client(device):
 
 @pytest.mark.parametrize("task", [TokenTask(9, 4), PairTask(9, 4), ClassificationTask((1, 8), 3)])
 def test_a_task_reaches_the_owner(task):
-    assert Offer.decode(Offer.of(task).encode()).as_task() == task
+    assert SiteOffer.decode(SiteOffer.of(task).encode()).as_task() == task
 
 
 @pytest.mark.parametrize(
@@ -129,7 +129,7 @@ def test_a_task_reaches_the_owner(task):
 def test_any_payload_is_an_answer_or_none(up, changes, length):
     x, doing = torch.linspace(-1, 1, 20), work(Quadratics(1, 20), [0])
     part, form = doing.send(x[None], None if up == Identity() else up), ReplyFormat(FederatedConfig(up=up), x)
-    payload = bytearray(form.encode(Answer({"delta": part}, doing.ledger)).numpy())
+    payload = bytearray(form.encode(SiteReply({"delta": part}, doing.ledger)).numpy())
     assert torch.equal(form.decode(payload).reply["delta"].values, part.values)
     for place, byte in changes.items():
         payload[place % len(payload)] = byte
@@ -141,11 +141,11 @@ def test_any_payload_is_an_answer_or_none(up, changes, length):
 @pytest.mark.parametrize("damage", [lambda data: b"", lambda data: data[:-1], lambda data: data[:-1] + b"\x01"])
 def test_a_damaged_state_is_not_used(tmp_path, damage):
     states = States(tmp_path)
-    states.save(Version(1, 0), {"control": torch.ones(4)}, {})
+    states.save(StateVersion(1, 0), {"control": torch.ones(4)}, {})
     (path,) = tmp_path.iterdir()
     path.write_bytes(damage(path.read_bytes()))
     with pytest.raises(UserError, match="damaged"):
-        states.load(Version(1, 0))
+        states.load(StateVersion(1, 0))
 
 
 @pytest.mark.parametrize(("step", "clients"), [(2, "[0]"), (1, "[-1]"), (1, "[3]"), (1, "0"), (1, "[")])

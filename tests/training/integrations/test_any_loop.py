@@ -177,7 +177,7 @@ def first_broadcasts(world):
         module = small_model()
         module.frozen = nn.Parameter(torch.ones(500_000), requires_grad=False)
         nn.init.constant_(module[0].bias, world.rank)
-        heard, before = said(), bytes_sent()
+        received, before = said(), bytes_sent()
         model = DistributedDataParallel(module, process_group=group, init_sync=init_sync)
         optimizer = torch.optim.SGD(model.parameters())
         exchange = disttrain.attach(model, optimizer, "thin_link")
@@ -185,7 +185,7 @@ def first_broadcasts(world):
         weights = flat(module)
         train(model, optimizer)
         exchange.finish()
-        found[init_sync] = weights, bytes_sent() - before, heard(), timeout
+        found[init_sync] = weights, bytes_sent() - before, received(), timeout
     return found
 
 

@@ -7,7 +7,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 import disttrain
-from disttrain.driver.elastic.member import Diverged
+from disttrain.driver.elastic.member import SiteDiverged
 from disttrain.driver.optimizers.learning_rates import WARM_UP_STEPS
 from disttrain.hub.protocol.messages import RunTerms
 from disttrain.hub.store import joining
@@ -117,7 +117,7 @@ def test_a_site_with_spoiled_weights_lasts_until_a_long_round_brings_it_back(lin
 def test_a_site_with_a_far_too_large_rate_ends_with_an_error_and_the_other_finishes(line, caplog, bad, optimizer):
     sites = together(line, *({"optimizer": optimizer if number == bad else None} for number in (0, 1)))
     broken, healthy = sites[bad], sites[1 - bad]
-    assert isinstance(broken.error, Diverged)
+    assert isinstance(broken.error, SiteDiverged)
     assert "a learning rate that is too high" in str(broken.error)
     assert broken.loss < 5, "it holds the last common model"
     assert (healthy.error, healthy.step) == (None, STEPS)
@@ -183,7 +183,7 @@ def test_the_last_sound_model_has_sound_running_statistics(line):
 
     losses = []
     site = Site(line, "alone", harm=harm, norm=True, steps=128).train()
-    assert isinstance(site.error, Diverged)
+    assert isinstance(site.error, SiteDiverged)
     assert site.loss < 2 * max(losses[24:40]) < losses[0] / 2
 
 

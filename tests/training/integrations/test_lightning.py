@@ -99,7 +99,7 @@ def in_checkpoint(path):
 
 def observed(folder, **options):
     """What a run has validated, saved and ended with, and its bytes."""
-    heard, before = said(), bytes_sent()
+    received, before = said(), bytes_sent()
     trainer, exchange = prepared(folder, **options)
     module = fit(trainer)
     torch.distributed.barrier()
@@ -110,7 +110,7 @@ def observed(folder, **options):
         "weights": digest(module),
         "sent": bytes_sent() - before,
         "counted": exchange.attached.strategy.world.traffic.wire_bytes,
-        "said": heard(),
+        "said": received(),
         "folder": folder,
     }
 
@@ -289,9 +289,9 @@ def test_the_workers_files_are_removed_with_their_checkpoint(pair):
 
 
 def other_number(folder):
-    workers, heard = torch.distributed.get_world_size() if torch.distributed.is_initialized() else 1, said()
+    workers, received = torch.distributed.get_world_size() if torch.distributed.is_initialized() else 1, said()
     trainer, _ = prepared(folder.parent / str(workers), workers=workers)
-    return digest(fit(trainer, checkpoint=folder.parent / "step=8.ckpt")), trainer.global_step, heard()
+    return digest(fit(trainer, checkpoint=folder.parent / "step=8.ckpt")), trainer.global_step, received()
 
 
 def among_three(folder):

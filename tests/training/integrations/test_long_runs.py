@@ -104,7 +104,7 @@ def with_a_slow_newcomer(folder, text, strategy):
         return fetch(log, order, *rest)
 
     def replay_slowly(log, round, guard=None):
-        time.sleep(0.2 * (round is not None and round.venue.is_closed))
+        time.sleep(0.2 * (round is not None and round.round_keys.is_closed))
         return receive(log, round, guard)
 
     with pytest.MonkeyPatch.context() as patch:

@@ -218,9 +218,9 @@ def started(prepare):
     torch.manual_seed(rank())
     model = torch.nn.Linear(4, 4)
     model.frozen = torch.nn.Parameter(torch.ones(500_000), requires_grad=False)
-    heard, before = said(), bytes_sent()
+    received, before = said(), bytes_sent()
     exchange = disttrain.attach(*prepare(model, torch.optim.SGD(model.parameters())), "thin_link")
-    return digest(exchange.finish()), bytes_sent() - before, heard()
+    return digest(exchange.finish()), bytes_sent() - before, received()
 
 
 def first_broadcasts():

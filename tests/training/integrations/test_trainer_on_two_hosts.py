@@ -85,7 +85,7 @@ def with_lora(folder, base_seed, checkpoint=None):
     base = llama(128, base_seed)
     torch.manual_seed(rank())
     model = get_peft_model(base, LoraConfig(r=32, target_modules="all-linear", task_type="CAUSAL_LM"))
-    at_steps, heard, shown = [], said(), []
+    at_steps, received, shown = [], said(), []
     parts = {
         "model": model,
         "compute_metrics": lambda _: {"accuracy": 0.5},  # so that evaluations gather logits
@@ -104,7 +104,7 @@ def with_lora(folder, base_seed, checkpoint=None):
         "sent": bytes_sent() - before,
         "counted": exchange.attached.strategy.world.traffic.wire_bytes,
         "model": sha256_of(dict(model.named_parameters())),
-        "said": heard(),
+        "said": received(),
         "shown": shown,
         "history": each.state.log_history,
         "folder": own(folder),
@@ -245,7 +245,7 @@ def test_evaluations_and_checkpoints_say_of_which_step_their_weights_are(pair):
 
 @situation
 def handles(folder):
-    heard, evaluated, saved = said(), [], []
+    received, evaluated, saved = said(), [], []
     each = trainer(folder)
     each.add_callback(callback(on_save=lambda *_: saved.append(digest(each.model))))
     each.add_callback(callback(on_step_end=lambda state, _: state.global_step == 4 and evaluated.append(each.evaluate())))
@@ -262,7 +262,7 @@ def handles(folder):
         "alike": type(exchange) is type(of_a_loop),
         "seed": exchange.strategy.seed,
         "steps": exchange.summary()["steps"],
-        "said": heard(),
+        "said": received(),
         "saved": saved,
         "evaluated": evaluated[0],
     }

@@ -132,10 +132,10 @@ def odd_checkpoints(folder):
         (folder / "checkpoint-6" / file).write_bytes(b"rubbish")
     steps = {"old": 4, "missing": 5, "damaged": 6, "unlike": 2 + rank(), "other strategy": 7, "result": 8}
     for name, step in steps.items():
-        heard, strategy = said(), "co2" if name == "other strategy" else "thin_link"
+        received, strategy = said(), "co2" if name == "other strategy" else "thin_link"
         each = trainer(folder / name, 10 if name == "result" else 8, save_strategy="no")
         try:
-            found[name] = trained(each, folder / f"checkpoint-{step}", strategy), "begins anew" in heard()
+            found[name] = trained(each, folder / f"checkpoint-{step}", strategy), "begins anew" in received()
         except UserError as error:
             found[name] = str(error)
     return found
@@ -162,12 +162,12 @@ def second_half(folder):
     """By strategy: whether the run began from the checkpoint's model, the final digest, and what was said."""
     found = {}
     for strategy in ("thin_link", "ddp"):
-        heard, weights, checkpoint = said(), [], folder.parent / strategy / "checkpoint-5"
+        received, weights, checkpoint = said(), [], folder.parent / strategy / "checkpoint-5"
         each = trainer(folder, save_strategy="no")
         each.add_callback(callback(on_step_begin=lambda _, more, kept=weights: kept.append(digest(more["model"]))))
         final = trained(each, checkpoint, strategy)
         assert len(weights) == 3
-        found[strategy] = weights[0] == sha256_of(load_file(checkpoint / "model.safetensors")), final, heard()
+        found[strategy] = weights[0] == sha256_of(load_file(checkpoint / "model.safetensors")), final, received()
     return found
 
 

@@ -13,7 +13,7 @@ from torch import nn
 import disttrain
 from disttrain.driver.elastic import ticks
 from disttrain.hub.protocol import rules
-from disttrain.hub.protocol.connection import Patience
+from disttrain.hub.protocol.connection import Timeouts
 from disttrain.hub.protocol.messages import Record, RunTerms
 from disttrain.hub.store import joining
 from disttrain.recording.summary import summary_lines
@@ -32,10 +32,10 @@ class Run:
     def __init__(self, folder, monkeypatch):
         monkeypatch.chdir(folder)
         self.line, self.shared = joining.new_line(str(folder / "store")).text(), MemoryObjects()
-        self.patience = Patience(silence=1.0, stuck=60, unreachable=60)
+        self.timeouts = Timeouts(silence=1.0, stuck=60, unreachable=60)
         self.sites, self._threads, self._training = [], ThreadPoolExecutor(MOST_SITES), []
         monkeypatch.setattr(joining, "open_store", lambda _: FaultyStore(MemoryStore(self.shared), seed=len(self.sites)))
-        monkeypatch.setattr(Patience, "from_timeout", lambda _: self.patience)
+        monkeypatch.setattr(Timeouts, "from_timeout", lambda _: self.timeouts)
 
     def add(self, strategy=EXACT, **settings):
         self.sites.append(Site(self.line, len(self.sites), strategy, **settings))
@@ -126,7 +126,7 @@ def run(tmp_path, monkeypatch):
 def test_whenever_rounds_land_anchors_are_equal_and_no_step_counts_twice(run, seed, monkeypatch):
     monkeypatch.setattr(rules, "FEWEST_KEPT", rules.MOST_KEPT)
     draw = random.Random(seed)
-    run.patience = Patience(draw.choice([0.08, 0.3]), 60, 60)
+    run.timeouts = Timeouts(draw.choice([0.08, 0.3]), 60, 60)
     strategy = EXACT.model_copy(update={"fragments": draw.choice([1, 2, 4]), "delay": draw.randint(1, 4)})
     sites = run.together(draw.randint(2, MOST_SITES), strategy)
     for site in sites:
@@ -264,7 +264,7 @@ def test_sites_that_vote_for_an_end_while_rounds_are_late_end_at_one_step(run):
 
 
 def test_with_an_equal_pace_a_slow_site_misses_no_step(run):
-    run.patience = Patience(10, 60, 60)
+    run.timeouts = Timeouts(10, 60, 60)
     first = run.add(pace="equal")
     first.exchange.training.site.start()
     second = run.add(pace="equal")
@@ -278,7 +278,7 @@ def test_with_an_equal_pace_a_slow_site_misses_no_step(run):
 
 @pytest.mark.parametrize("has_outage", [False, True], ids=["on time", "outage"])
 def test_a_site_that_skips_nearly_all_steps_does_not_outrun_the_one_that_makes_them(run, has_outage):
-    run.patience = Patience(10, 60, 60)
+    run.timeouts = Timeouts(10, 60, 60)
     fast, slow = run.together()
     for site in (fast, slow):
         balancer = site.exchange.attached.balancer
@@ -296,20 +296,20 @@ def test_a_site_that_skips_nearly_all_steps_does_not_outrun_the_one_that_makes_t
 
 
 def test_sites_that_meet_in_every_step_find_together_again_after_an_outage(run):
-    run.patience = Patience(0.4, 600, 600)
-    sites, heard = run.together(), []
+    run.timeouts = Timeouts(0.4, 600, 600)
+    sites, received = run.together(), []
     for site in sites:
         site.link.down = True
-        site.before_step = lambda site=site: heard.append(site.strategy.world.gather(torch.zeros(1, 1)).shape[1])
+        site.before_step = lambda site=site: received.append(site.strategy.world.gather(torch.zeros(1, 1)).shape[1])
     for site, steps in zip(sites, (10, 25), strict=True):
         site.make_steps(steps)
-    assert set(heard) == {1}
+    assert set(received) == {1}
     for site in sites:
         site.link.down = False
     wait_until(lambda: all(site.log.connection.is_in_touch for site in sites))
     run.start(*sites)
     run.end()
-    assert heard.count(2) > 20
+    assert received.count(2) > 20
 
 
 def test_a_site_whose_empty_steps_are_slow_still_trains(run):

@@ -15,7 +15,7 @@ from disttrain.core.errors import UserError
 from disttrain.driver.elastic.member import TooLate
 from disttrain.driver.elastic.schedulers import KeptSchedulers, advance
 from disttrain.hub.store.joining import new_line
-from disttrain.training.integrations.best_checkpoint import Best, Findings, best_of
+from disttrain.training.integrations.best_checkpoint import BestCheckpoint, Findings, best_of
 from disttrain.training.integrations.site import CutOff
 from disttrain.training.integrations.site_seeds import draw_apart
 from disttrain.training.worker.model_function import model_facts, tokenizer_facts
@@ -192,12 +192,12 @@ def findings(samples, scores, saved):
 
 def test_the_best_checkpoint_may_be_no_sites_own_best_and_must_exist_somewhere():
     curves = {10: 1.0, 20: 1.2, 30: 3.0}, {10: 3.0, 20: 1.2, 30: 1.0}
-    assert best_of([findings(50, curves[0], [10, 20]), findings(50, curves[1], [30])]) == Best(20, 1.2)
-    assert best_of([findings(10, curves[0], [10]), findings(30, curves[1], [30])]) == Best(30, 1.5)
+    assert best_of([findings(50, curves[0], [10, 20]), findings(50, curves[1], [30])]) == BestCheckpoint(20, 1.2)
+    assert best_of([findings(10, curves[0], [10]), findings(30, curves[1], [30])]) == BestCheckpoint(30, 1.5)
     assert best_of([findings(10, curves[0], []), findings(30, {}, [])]) is None
 
 
-@pytest.mark.parametrize(("late_samples", "expected"), [(1, Best(10, 0.5)), (3, Best(15, 1.0))])
+@pytest.mark.parametrize(("late_samples", "expected"), [(1, BestCheckpoint(10, 0.5)), (3, BestCheckpoint(15, 1.0))])
 def test_a_late_site_rules_out_earlier_checkpoints_only_if_it_has_most_samples(late_samples, expected):
     early = findings(1, {10: 0.0, 20: 2.0, 30: 2.0}, [10, 20, 30])
     assert best_of([early, findings(late_samples, {15: 1.0, 35: 5.0}, [15, 35])]) == expected

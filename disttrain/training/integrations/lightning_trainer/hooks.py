@@ -26,7 +26,7 @@ from disttrain.training.integrations.handle import Handle
 from disttrain.training.integrations.lightning_trainer.averages import Averages
 from disttrain.training.integrations.lightning_trainer.skips import LightningSkips, batch_size_of
 from disttrain.training.integrations.lightning_trainer.validation import LightningValidation
-from disttrain.training.integrations.site import Site
+from disttrain.training.integrations.site import AttachedSite
 from disttrain.training.integrations.site_seeds import draw_apart
 from disttrain.training.integrations.trainers import HostedTraining
 from disttrain.training.integrations.worker_files import Saved
@@ -47,7 +47,7 @@ class LightningHooks:
     def __init__(self, package: str, request: Request) -> None:
         self.handle = Handle(enter=self._entered)
         self._package, self._request = package, request
-        self._site: Site | None = None
+        self._site: AttachedSite | None = None
         self._sites_validation: LightningValidation | None = None
         self._is_one_process = False
         self._loading = ExitStack()
@@ -79,10 +79,10 @@ class LightningHooks:
             self._before_testing.callback(setattr, pl_module, IGNORED, ignored)
             setattr(pl_module, IGNORED, [name for name, _ in (*pl_module.named_parameters(), *pl_module.named_buffers())])
 
-    def _entered(self) -> Site | None:
+    def _entered(self) -> AttachedSite | None:
         """Enters an elastic run, unless that has happened. A site's processes can do that only once they are connected."""
         if self._request.line is not None and self._site is None and (self._is_one_process or dist.is_initialized()):
-            self._site = Site(self._request.line, self._request.site_name, lingers=True)
+            self._site = AttachedSite(self._request.line, self._request.site_name, lingers=True)
         return self._site
 
     def _prepare_loader(self, prepare: Callable[..., Any], loader: Any, shuffle: bool, mode: Any) -> Any:
@@ -313,7 +313,7 @@ def attach(trainer: Any, optimizer: None, request: Request) -> Handle:
     return exchange.handle
 
 
-def _follow_the_run(site: Site, trainer: Any) -> None:
+def _follow_the_run(site: AttachedSite, trainer: Any) -> None:
     """Counts the steps that the other sites have made without this one, and ends with the run."""
     loop = trainer.fit_loop.epoch_loop
     if trainer.lightning_module.automatic_optimization:

@@ -12,14 +12,14 @@ import torch
 from disttrain.core.parameters import shard_of, sharded_parts
 from disttrain.core.wrapping import replaced, wrapped
 from disttrain.training.integrations.best_checkpoint import conclude
-from disttrain.training.integrations.site import Site
+from disttrain.training.integrations.site import AttachedSite
 from disttrain.training.integrations.trainers import HostedTraining, overwrite, saved_tensors
 
 
 class LightningValidation:
     """Wraps the trainer's callbacks for early stopping until ``training`` is closed."""
 
-    def __init__(self, package: str, trainer: Any, training: HostedTraining, site: Site) -> None:
+    def __init__(self, package: str, trainer: Any, training: HostedTraining, site: AttachedSite) -> None:
         self._trainer, self._training, self._site = trainer, training, site
         self._data = import_module(f"{package}.utilities.data")
         self._keeper = next((each for each in trainer.checkpoint_callbacks if getattr(each, "monitor", None)), None)

@@ -30,7 +30,7 @@ from disttrain.training.integrations.first_broadcast import without_broadcast
 from disttrain.training.integrations.handle import Handle
 from disttrain.training.integrations.meshes import TRAINERS_JOIN, refuse_one_mesh
 from disttrain.training.integrations.sharded_trainers import built_on_shards
-from disttrain.training.integrations.site import Site
+from disttrain.training.integrations.site import AttachedSite
 from disttrain.training.integrations.site_seeds import draw_apart, seed_of
 from disttrain.training.integrations.trainers import HostedTraining
 from disttrain.training.integrations.transformers_trainer.skips import TrainerSkips
@@ -57,7 +57,7 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
 
     def __init__(self, trainer: Any, optimizer: OptimizerConfig | None, request: Request) -> None:
         self._request = request
-        self._site: Site | None = None
+        self._site: AttachedSite | None = None
         self._validation: TrainerValidation | None = None
         self.handle = Handle(enter=self._entered)
         self._data_seed = trainer.args.seed if trainer.args.data_seed is None else trainer.args.data_seed
@@ -100,10 +100,10 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
                 self._site.leave()
                 self._site = None
 
-    def _entered(self) -> Site | None:
+    def _entered(self) -> AttachedSite | None:
         """Enters an elastic run, unless that has happened. A script may ask for its part of the data before it trains."""
         if self._request.line is not None and self._site is None:
-            self._site = Site(self._request.line, self._request.site_name, lingers=True)
+            self._site = AttachedSite(self._request.line, self._request.site_name, lingers=True)
         return self._site
 
     def _seed_apart(self) -> None:
@@ -190,7 +190,7 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
             loop_weighs_gradients=request.strategy.build().replicated and _counts_all_tokens(trainer),
         )
 
-    def _follow_the_run(self, site: Site, state: Any, control: Any) -> None:
+    def _follow_the_run(self, site: AttachedSite, state: Any, control: Any) -> None:
         """Counts the steps that the other sites have made without this one, and ends with the run."""
         jump = site.take_jump()
         state.global_step += jump
@@ -375,7 +375,7 @@ def _settings(trainer: Any) -> dict[str, Any]:
 def _save_on_every_host(args: Any, output: Path, world: World) -> None:
     """Switches ``save_on_each_node`` on if every host has a disk of its own. Otherwise only worker 0's could resume."""
     wants = args.local_process_index == 0 and args.save_strategy != "no" and not args.save_on_each_node
-    everybody = world.exchange_facts({"sign": f".host-{secrets.token_hex(4)}" if wants else ""})
+    everybody = world.exchange_metadata({"sign": f".host-{secrets.token_hex(4)}" if wants else ""})
     signs = [output / facts["sign"] for facts in everybody if facts["sign"]]
     if len(signs) < 2:
         return
@@ -383,8 +383,8 @@ def _save_on_every_host(args: Any, output: Path, world: World) -> None:
     if wants:
         output.mkdir(parents=True, exist_ok=True)
         own.touch()
-    world.exchange_facts({})  # all signs are there
-    seen = world.exchange_facts({"signs": sum(sign.exists() for sign in signs) if wants else 0})
+    world.exchange_metadata({})  # all signs are there
+    seen = world.exchange_metadata({"signs": sum(sign.exists() for sign in signs) if wants else 0})
     if wants:
         own.unlink()
     counts = {facts["signs"] for facts in seen} - {0}

@@ -7,14 +7,14 @@ from typing import Any
 from disttrain.core.log import logger
 from disttrain.core.wrapping import wrapped
 from disttrain.training.integrations.best_checkpoint import conclude
-from disttrain.training.integrations.site import Site
+from disttrain.training.integrations.site import AttachedSite
 from disttrain.training.integrations.trainers import HostedTraining, saved_tensors
 
 
 class TrainerValidation:
     """Wraps a trainer's methods until ``training`` is closed. Its checkpoints are in ``output``."""
 
-    def __init__(self, trainer: Any, training: HostedTraining, site: Site, output: Path) -> None:
+    def __init__(self, trainer: Any, training: HostedTraining, site: AttachedSite, output: Path) -> None:
         self._trainer, self._training, self._site, self._output = trainer, training, site, output
         self._load_own_best = trainer._load_best_model
         self._first_log = len(trainer.state.log_history) if site.is_newcomer else 0  # earlier ones may be of another run
