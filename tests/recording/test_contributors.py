@@ -3,7 +3,7 @@
 import json
 
 from disttrain.recording.report import read_run, render
-from disttrain.recording.report.contributors import Contributor, RecordedRounds, read_rounds
+from disttrain.recording.report.rounds import Contributor, RecordedRounds, read_rounds
 
 
 def write(folder, *rounds):

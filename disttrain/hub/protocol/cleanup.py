@@ -9,7 +9,7 @@ this follows from the numbers alone, so whoever deletes and whoever reads need n
 import hashlib
 from contextlib import suppress
 
-from disttrain.hub.protocol import cleanup, private_metrics
+from disttrain.hub.protocol import private_metrics
 from disttrain.hub.protocol.connection import Connection, Forgotten
 from disttrain.hub.protocol.messages import Record
 from disttrain.hub.protocol.run_state import RunState
@@ -67,7 +67,7 @@ def clean_up(run_state: RunState, previous: Record, record: Record) -> None:
     if previous.number == start and run_state.spec.least > run_state.spec.founders:
         connection.delete(f"snapshot/{start}/")
     if connection.store.has_series:
-        for index in cleanup.needless(cleanup.past_of(previous, start), cleanup.past_of(record, start)):
+        for index in needless(past_of(previous, start), past_of(record, start)):
             _forget_record(connection, start + 1 + index)
         if record.number % ROUNDS_TO_SWEEP == 0:
             _delete_leftovers(connection, record)

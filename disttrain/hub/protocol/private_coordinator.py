@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any
 
 from disttrain.core.log import logger
-from disttrain.hub.protocol import guards, private_coordinator, private_metrics, rules
+from disttrain.hub.protocol import guards, private_metrics, rules
 from disttrain.hub.protocol.coordinator import Averager, Coordinator, CoordinatorRound
 from disttrain.hub.protocol.guards import Payload
 from disttrain.hub.protocol.messages import INLINE_BYTES, AveragingRequest, CodecSpec, Contribution, Mean, Record
@@ -114,7 +114,7 @@ class PrivateCoordinator(Coordinator):
         return _PrivateRound(self.run_state, round_keys, number, self._accepts)
 
     def _accepts(self, head: Contribution) -> bool:
-        if head.order is None or not private_coordinator.is_well_formed(head):
+        if head.order is None or not is_well_formed(head):
             return False
         if not (digest := head.order.recipe) or (digest, head.size) in self._checked:
             return True
@@ -133,7 +133,7 @@ class PrivateCoordinator(Coordinator):
         self, round: CoordinatorRound, previous: Record, parts: Sequence[Contribution], payloads: Mapping[int, Payload]
     ) -> Record:
         assert round.order is not None
-        parts = private_coordinator.believed(parts, len(self.run_state.living))
+        parts = believed(parts, len(self.run_state.living))
         whole = super()._propose(round, self._with_metrics(previous), parts, payloads)
         whole = whole.model_copy(update={"previous": previous.digest, "steps": previous.steps or whole.steps})
         self._latest = private_metrics.set_apart(self.connection, whole, keeps_inline=not round.order.recipe), whole
@@ -192,11 +192,11 @@ class _PrivateRound(CoordinatorRound):
         return {worker: head for worker, head in super()._whole().items() if worker not in revoked}
 
     def _pattern_among(self, heads: Sequence[Contribution]) -> Contribution:
-        counts = Counter(map(private_coordinator.form_of, heads))
-        return max(heads, key=lambda head: counts[private_coordinator.form_of(head)])
+        counts = Counter(map(form_of, heads))
+        return max(heads, key=lambda head: counts[form_of(head)])
 
     def _order_among(self, orders: Sequence[AveragingRequest]) -> AveragingRequest:
         return sorted(orders, key=lambda each: (each.scale or math.inf, each.leeway))[len(orders) // 2]
 
     def _fits(self, part: Contribution) -> bool:
-        return self._pattern is not None and private_coordinator.form_of(part) == private_coordinator.form_of(self._pattern)
+        return self._pattern is not None and form_of(part) == form_of(self._pattern)

@@ -15,7 +15,7 @@ from disttrain.recording.display import readable_bytes, readable_seconds
 from disttrain.recording.report.contributors import draw_bars, short
 from disttrain.recording.report.figures import COLOURS, INCHES, Figure, draw_curve, leave_out_the_start, name_x_axis, to_svg
 from disttrain.recording.report.page import Headline, fill
-from disttrain.recording.status import page, text
+from disttrain.recording.status import text
 from disttrain.recording.status.history import Part, Points
 from disttrain.recording.status.view import Curves, RunView, SiteView
 
@@ -124,7 +124,7 @@ def news(view: RunView) -> dict[str, str]:
         "troubled": troubled[:MOST_NAMED],
         "more_troubled": len(troubled[MOST_NAMED:]),
         "tone_of": tone_of,
-        "colour_of": page.colour_of,
+        "colour_of": colour_of,
         "text": text,
         "readable_bytes": readable_bytes,
     }
@@ -152,10 +152,10 @@ class Drawings:
 
 
 def _draw(view: RunView) -> dict[str, str]:
-    legend = [(page.PART_WORDS[part], colour) for part, colour in page.PART_COLOURS.items()]
+    legend = [(PART_WORDS[part], colour) for part, colour in PART_COLOURS.items()]
     return {
-        "curves": fill("page.live_parts.html", part="curves", figures=page.curve_figures(view)),
-        "parts": fill("page.live_parts.html", part="parts", figures=page.parts_figure(view), legend=legend),
+        "curves": fill("page.live_parts.html", part="curves", figures=curve_figures(view)),
+        "parts": fill("page.live_parts.html", part="parts", figures=parts_figure(view), legend=legend),
     }
 
 

@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 from disttrain.core.log import logger
 from disttrain.core.quantities import format_bit_rate, format_duration
-from disttrain.strategies.auto import announcements
 from disttrain.strategies.auto.decision import RoundSettings, Timing, is_thrifty
 from disttrain.strategies.auto.estimates import SpeedEstimates
 from disttrain.strategies.auto.measuring import SECOND
@@ -74,21 +73,19 @@ class ChoiceAnnouncer:
         if not self._speaks:
             return
         strategy, measures, link = self._strategy, self._known.measures, self._known.link
-        found = [f"a step takes {announcements.rounded_time(measures.step)}"]
+        found = [f"a step takes {rounded_time(measures.step)}"]
         if not self._known.has_the_link:
             found.append("the first exchanges will show whether the link needs longer rounds")
         elif is_by_the_link:
             rate = self._given_link or 8 * link.bytes_per_second
-            speed = announcements.link_text(rate, link.latency / SECOND)
+            speed = link_text(rate, link.latency / SECOND)
             found.append(f"the link {'is set to' if self._given_link else 'carries'} {speed}")
-            found.append(
-                announcements.budget_text(rate, measures.step / SECOND, strategy.world.part.whole(strategy.layout).numel)
-            )
+            found.append(budget_text(rate, measures.step / SECOND, strategy.world.part.whole(strategy.layout).numel))
         elif chosen.rounds is not None:
-            found.append(f"a fragment's exchange {announcements.rounded_time(measures.exchange)}")
+            found.append(f"a fragment's exchange {rounded_time(measures.exchange)}")
         if is_thrifty(chosen.timing):
             found.append("rounds are longer than the link needs, because a bucket bills every exchange")
-        decision = announcements.decision_text(chosen.rounds, chosen.timing.fragments, chosen.refines)
+        decision = decision_text(chosen.rounds, chosen.timing.fragments, chosen.refines)
         strategy.context.tell(f"step {counted_steps(strategy)}: auto {verb} {decision} ({'; '.join(found)})")
         self._tell_worth(chosen)
 
@@ -111,7 +108,7 @@ class ChoiceAnnouncer:
             self._tell_of_enough_workers(chosen)
             self._tell_the_rate(chosen)
         else:
-            logger.warning(f"{worth.verdict(workers)}; {announcements.CURES}")
+            logger.warning(f"{worth.verdict(workers)}; {CURES}")
 
     def _tell_of_enough_workers(self, chosen: Chosen) -> None:
         if chosen.rounds is None or self._has_told_of_enough:

@@ -23,7 +23,7 @@ from disttrain.driver.step_gradients import OWN_GRADIENT
 from disttrain.hub.site_names import check_name
 from disttrain.optim import MatrixOptimizer
 from disttrain.strategies import LocalConfig, StrategyConfig
-from disttrain.training.integrations.meshes import FixedSite
+from disttrain.training.integrations.fixed_sites import FixedSite
 from disttrain.training.worker.accounts import Account
 from disttrain.training.worker.handshake import meet_attached, meet_optimizers
 from disttrain.training.worker.model_function import model_facts, refuse_other_function

@@ -11,7 +11,7 @@ from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.driver.attachment import Attachment
 from disttrain.recording.summary import summary_lines
-from disttrain.training.integrations.meshes import FixedWorker
+from disttrain.training.integrations.fixed_sites import FixedWorker
 from disttrain.training.integrations.privacy import Privacy
 from disttrain.training.integrations.site import AttachedSite
 from disttrain.training.worker.accounts import Account

@@ -1,132 +1,29 @@
-"""Begins a strategy on a model that ``fully_shard`` has divided, in a run without ``join``. Each mesh is one worker.
-
-The drivers of sharded models in a run without ``join``, whose processes all share one process group.
-"""
+"""Begins a strategy on a model that ``fully_shard`` has divided, in a run without ``join``. Each mesh is one worker."""
 
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
 from torch.optim import Optimizer
 
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.log import logger
 from disttrain.core.parameters import exchange_device, is_sharded, reshard
-from disttrain.driver.model_state.buffers import merge_buffers
-from disttrain.driver.model_state.copies import averages_of
-from disttrain.driver.roll_call import RollCall
-from disttrain.driver.sharded.attachment import ShardedSite
-from disttrain.driver.sharded.base import Sharded
 from disttrain.driver.sharded.counting import count_exchanges, has_own_collectives
-from disttrain.driver.sharded.part import ShardedPart
 from disttrain.strategies import DDPConfig, StrategyConfig
-from disttrain.strategies.base import Strategy
-from disttrain.strategies.roles import counted_steps
 from disttrain.training.integrations.beginning import Request, begin_among, check_sharded, part_of
+from disttrain.training.integrations.fixed_sites import FixedWorker, PlainFSDP
 from disttrain.training.worker.accounts import Account
 from disttrain.training.worker.handshake import meet_attached
-from disttrain.worlds import StackedWorld, TorchWorld, World
+from disttrain.worlds import StackedWorld, TorchWorld
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.rendezvous import prepare_gloo
 from disttrain.worlds.process.sharding import divide
 from disttrain.worlds.site_group import WAIT_FOR_THE_LEADER, ShardGroup
 from disttrain.worlds.site_world import SiteWorld
 from disttrain.worlds.traffic import Traffic
-
-
-class FixedWorker(Sharded):
-    """One process of a sharded worker. All processes of the run must make the same calls."""
-
-    _inside: World
-    _averages_buffers: bool
-
-    def begin_inside(self, inside: World, averages_buffers: bool) -> None:
-        """Takes the world of this worker's processes, and gives all processes of the run the first one's buffers."""
-        self._inside, self._averages_buffers = inside, averages_buffers
-        self._merge_buffers(average=False)
-        self._buffers.begin()
-
-    def finish(self) -> nn.Module:
-        self.reshard()
-        self.merge()
-        self._merge_buffers(self._averages_buffers)
-        return self.detach()
-
-    def _merge_buffers(self, average: bool) -> None:
-        buffers = dict(self.module.named_buffers())
-        if average:
-            merge_buffers(self.module, buffers, self._inside, average=True)
-        self.world.once(lambda world: merge_buffers(self.module, buffers, world, average))
-        merge_buffers(self.module, buffers, self._inside, average=False)
-
-    def _worker(self) -> list[int]:
-        return [dist.get_rank(), dist.get_world_size()]
-
-
-class PlainFSDP(FixedWorker):
-    """The only worker of its run. FSDP does all of the exchanging."""
-
-    def _widen_if_needed(self, step: int) -> None:
-        """Does nothing, because no strategy has to know which parameters are trained."""
-
-    def _keeps_own_buffers(self) -> bool:
-        """Nothing is to be said: torch's FSDP broadcasts no buffers either."""
-        return False
-
-
-class FixedSite(FixedWorker, ShardedSite):
-    """One of several sharded workers. Their leaders exchange."""
-
-    def __init__(self, module: nn.Module, strategy: Strategy, part: ShardedPart, world: SiteWorld, seed: int) -> None:
-        super().__init__(module, strategy, part, world, seed)
-        self._compares_starts = True
-        self._roll = RollCall(world, compares=False)
-
-    # --- a step ------------------------------------------------------------------------------------------------------
-
-    def _prepare_step(self) -> None:
-        if self._writes.was_loaded and counted_steps(self.strategy):
-            raise UserError("weights were loaded in the middle of a run of sharded sites, whose rounds would undo that: load "
-                            "them before the first step and exchange.load_state_dict(), or after the last step")  # fmt: skip
-        super()._prepare_step()
-
-    def _widen_if_needed(self, step: int) -> None:
-        try:
-            super()._widen_if_needed(step)
-        except UserError:
-            raise UserError("sharded sites cannot train more parameters later: let all require gradients at the start") from None
-
-    def _call_the_roll(self) -> None:
-        if self.strategy.exchange_due or self.status.meets_after(self.counts.steps):
-            self._roll.go_on(self.counts.steps)
-
-    def _take_the_mean(self, has_gradients: bool) -> list[Tensor]:
-        self._call_the_roll()
-        return super()._take_the_mean(has_gradients)
-
-    def _open_step(self) -> bool:
-        if not self.steps_with_the_mean:
-            self._call_the_roll()
-        return super()._open_step()
-
-    # --- the end -----------------------------------------------------------------------------------------------------
-
-    def catch_up(self, skip_step: Callable[[], None] | None = None) -> None:
-        """Makes steps without gradients until all sites have ended."""
-        self._refuse_unlike_starts()
-        self._roll.catch_up(lambda: self.counts.steps, skip_step or self.skip_update)
-
-    def merge(self) -> None:
-        super().merge()
-        if averages_of(self.module):
-            logger.warning("this site is sharded, so the sites' averages of the weights are not merged: each keeps its own")
-
-    def merge_average(self, average: nn.Module) -> None:
-        raise UserError("merge_average() needs whole models, and the sites' are sharded: leave it out")
-
 
 A_MESH_FOR_EACH = (
     'give each site a mesh of its own, by fully_shard(model, mesh=mesh["shard"]) with '
