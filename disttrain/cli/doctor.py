@@ -17,6 +17,7 @@ from typing import Any
 
 from disttrain import __version__
 from disttrain.core.errors import UserError, install_hint
+from disttrain.core.log import write_line
 from disttrain.worlds.process.rank_info import RankInfo, others
 from disttrain.worlds.process.shutdown import DONE, FAILED, describe
 
@@ -85,24 +86,24 @@ def _launcher(info: RankInfo) -> Diagnosis:
 
 def _say(finding: Diagnosis) -> None:
     sign = "ok" if finding.ok else "NO" if finding.needed else "--"
-    print(f"{sign}  {finding.name:<14} {finding.detail}", flush=True)
+    write_line(f"{sign}  {finding.name:<14} {finding.detail}")
     if finding.mend:
-        print(f"{'':<19}{finding.mend}", flush=True)
+        write_line(f"{'':<19}{finding.mend}")
 
 
 def _conclude(found: list[Diagnosis], links: list[Any], can_train: bool, as_json: bool) -> None:
     if as_json:
         facts = {"findings": [asdict(each) for each in found], "links": [asdict(each) for each in links]}
-        print(json.dumps({"can_train": can_train} | facts))
+        write_line(json.dumps({"can_train": can_train} | facts))
         return
     if links:
-        print("\ninterface   ranks     latency   bandwidth")
+        write_line("\ninterface   ranks     latency   bandwidth")
     for link in links:
         ranks, speed = f"{link.first}-{link.second}", f"{link.bytes_per_second * 8 / 1e6:,.0f} Mbit/s"
-        print(f"{link.interface:<11} {ranks:<6} {link.latency_seconds * 1e6:>7.0f} us {speed:>14}")
+        write_line(f"{link.interface:<11} {ranks:<6} {link.latency_seconds * 1e6:>7.0f} us {speed:>14}")
     broken = ", ".join(each.name for each in found if each.needed and not each.ok)
     verdict = "training can run" if can_train else f"training cannot run: {broken}"
-    print(f"\n{verdict}", file=sys.stdout if can_train else sys.stderr, flush=True)
+    write_line(f"\n{verdict}", sys.stdout if can_train else sys.stderr)
 
 
 SELF_TEST = "; `disttrain doctor --gpu` tries it"

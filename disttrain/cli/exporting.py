@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from disttrain.core.errors import UserError
+from disttrain.core.log import write_line
 from disttrain.recording.run_folder import RunFolder, new_output, refuse_used, write_atomically
 from disttrain.tasks import huggingface_files
 from disttrain.tasks.data.tokenizer_files import export_tokenizer, has_template
@@ -58,8 +59,8 @@ def export_run(run: Path, output: Path | None = None, adapter: bool = False) -> 
         special = {key: settings[key] for key in SPECIAL_TOKENS if settings.get(key) is not None}
         _write_generation_settings(special | result.model.generation_settings, ends, folder)
     _share_weights(folder)
-    print(f"written {folder}, {what}{missing}" + f", from {saved}" * (saved is not None and not missing))
-    print(_how_to_use(folder, in_4_bits=isinstance(result.model, HuggingFaceConfig) and result.model.has_4_bits))
+    write_line(f"written {folder}, {what}{missing}" + f", from {saved}" * (saved is not None and not missing))
+    write_line(_how_to_use(folder, in_4_bits=isinstance(result.model, HuggingFaceConfig) and result.model.has_4_bits))
     return folder
 
 
@@ -112,8 +113,8 @@ def _copy_model(saved: Path, home: Path, output: Path | None, adapter: bool) -> 
         (folder / file.relative_to(saved)).parent.mkdir(exist_ok=True)
         shutil.copyfile(file, folder / file.relative_to(saved))
     missing = "" if any(folder.glob("tokenizer*")) else " without tokenizer, for the Trainer has saved none"
-    print(f"written {folder}, a model of type {read_settings(folder / SETTINGS)['model_type']}{missing}, from {saved}")
-    print(f"\nLoad it with transformers.{kind}.from_pretrained({_quoted(folder)})" if kind else _how_to_use(folder, False))
+    write_line(f"written {folder}, a model of type {read_settings(folder / SETTINGS)['model_type']}{missing}, from {saved}")
+    write_line(f"\nLoad it with transformers.{kind}.from_pretrained({_quoted(folder)})" if kind else _how_to_use(folder, False))
     return folder
 
 

@@ -7,6 +7,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from types import TracebackType
 
+from disttrain.core.log import logger
+
 
 class UserError(ValueError):
     """A mistake by the user. It is reported as one clear message without a traceback, with exit code 2."""
@@ -54,7 +56,7 @@ def tell_plainly(error: UserError) -> None:
         if raised is not error or hasattr(sys, "ps1"):
             show(kind, raised, trace)
             return
-        print(f"disttrain: {error}", file=sys.stderr, flush=True)
+        logger.error(error)
         sys.exit(2)
 
     sys.excepthook = hook

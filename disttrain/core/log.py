@@ -1,6 +1,6 @@
-"""The logger named ``disttrain``, through which the library speaks inside other people's programs.
+"""All output: messages go through the logger named ``disttrain``, and the results of commands through :func:`write_line`.
 
-Its messages are shown on stderr without any set-up. ``logging.getLogger("disttrain").setLevel("WARNING")`` keeps only warnings.
+Messages are shown on stderr without any set-up. ``logging.getLogger("disttrain").setLevel("WARNING")`` keeps only warnings.
 
 In a run with a folder, each message is once on the screen and once in the logs. If stderr is the screen, :func:`keep_messages`
 fills the log. If a launcher has made stderr a log, :func:`show_on_stdout` fills the screen.
@@ -73,6 +73,11 @@ logger.addHandler(_console)
 logger.addHandler(_keeper)
 if logger.level == logging.NOTSET:
     logger.setLevel(logging.INFO)
+
+
+def write_line(text: str, stream: TextIO | None = None) -> None:
+    """Writes a command's result to stdout: a table, JSON or a join line. It never reaches a log, for it may hold a secret."""
+    print(text, file=stream, flush=True)
 
 
 def show(line: str, stream: TextIO) -> None:

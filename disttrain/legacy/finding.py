@@ -7,6 +7,7 @@ from importlib.util import find_spec
 from types import CodeType, ModuleType
 from typing import Any
 
+from disttrain.core.log import logger
 from disttrain.legacy import deprecated
 from disttrain.legacy.names import GONE, MODULES, NAMES, PACKAGES, SILENT
 
@@ -47,7 +48,7 @@ class _OldModule:
     def get_code(self, name: str) -> CodeType:
         """Returns the program that ``python -m`` runs."""
         if not self._is_silent:
-            print(f"note: {name} is deprecated: run disttrain.{self._home}", file=sys.stderr)
+            logger.info(f"note: {name} is deprecated: run disttrain.{self._home}")
         return compile(
             f"import runpy; runpy.run_module('disttrain.{self._home}', run_name='__main__', alter_sys=True)", name, "exec"
         )

@@ -1,8 +1,9 @@
 """Options that earlier releases had on the command line. A command comes here only after today's parser has refused it."""
 
-import sys
 from collections.abc import Sequence
 from typing import NamedTuple
+
+from disttrain.core.log import logger
 
 
 class Flag(NamedTuple):
@@ -41,7 +42,7 @@ def translated(program: str, arguments: Sequence[str]) -> list[str] | None:
         _, value, *words = words
         found = True
         added += [each.format(value) for each in flag.becomes]
-        print(f"note: the option {flag.option} {value} is deprecated: {flag.instead.format(value)}", file=sys.stderr)
+        logger.info(f"note: the option {flag.option} {value} is deprecated: {flag.instead.format(value)}")
     settings = {each.partition("=")[0] for each in kept}
     return kept + [each for each in added if "=" not in each or each.partition("=")[0] not in settings] if found else None
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -12,6 +11,7 @@ from disttrain.cli.commands.options import Config, Folders, Gradients, OptionalO
 from disttrain.cli.launch.exit_codes import claimed_folder
 from disttrain.core.errors import UserError
 from disttrain.core.import_path import preload
+from disttrain.core.log import logger
 from disttrain.worlds.process.shutdown import DONE, FAILED, STOPPED, StopRequest
 
 if TYPE_CHECKING:
@@ -132,15 +132,15 @@ def _run_here(loaded: LoadedConfig, make: Callable[[RunFolder, StopRequest], InP
 
     loaded.print_notices()
     if os.environ.get("WORLD_SIZE", "1") != "1":
-        print("disttrain: warning: this command simulates everything in one process, so each of the launcher's processes makes a "
-              "whole run of its own: start only one", file=sys.stderr)  # fmt: skip
+        logger.warning("this command simulates everything in one process, so each of the launcher's processes makes a "
+              "whole run of its own: start only one")  # fmt: skip
     stop_request = StopRequest().listen()
     with claimed_folder(loaded) as folder:
         run = make(folder, stop_request)
         try:
             run.run()
         except (Diverged, EngineFailed) as error:
-            print(f"disttrain: {error}", file=sys.stderr)
+            logger.error(error)
             return FAILED
         finally:
             run.close()

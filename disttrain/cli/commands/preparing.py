@@ -8,6 +8,7 @@ from cyclopts import Parameter
 from disttrain.cli.commands.options import Config, Output, Overrides
 from disttrain.core.errors import UserError
 from disttrain.core.import_path import preload
+from disttrain.core.log import write_line
 from disttrain.worlds.process.shutdown import StopRequest
 
 
@@ -77,4 +78,4 @@ def show(path: Config, /, *overrides: Overrides) -> None:
     preload("disttrain.training.config")
     from disttrain.training.config import load_config, show
 
-    print(show(load_config(path, overrides)), end="")
+    write_line(show(load_config(path, overrides)).removesuffix("\n"))

@@ -9,6 +9,7 @@ from cyclopts.validators import Number
 
 from disttrain.cli.commands.options import Buffers, OptionalOutput, Overrides, Run, Step
 from disttrain.core.import_path import preload
+from disttrain.core.log import write_line
 
 
 def merge(*runs: Run, output: OptionalOutput = None, step: Step | None = None, buffers: Buffers | None = None) -> None:
@@ -81,4 +82,4 @@ def report(*runs: Run, output: OptionalOutput = None) -> None:
     """
     from disttrain.recording.report import report_on
 
-    print(report_on(runs, output))
+    write_line(report_on(runs, output))

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from cyclopts import Parameter
 
 from disttrain.core.errors import UserError
+from disttrain.core.log import write_line
 from disttrain.worlds.process.shutdown import DONE, FAILED
 
 if TYPE_CHECKING:
@@ -83,7 +84,7 @@ def invite(owner: Owner, name: Name, /) -> None:
     from disttrain.hub.private import owner as owning
     from disttrain.hub.store.join_lines import parse_owner
 
-    print(owning.invite(parse_owner(owner), name).text())
+    write_line(owning.invite(parse_owner(owner), name).text())
 
 
 def revoke(owner: Owner, name: Name, /) -> None:
@@ -99,7 +100,7 @@ def revoke(owner: Owner, name: Name, /) -> None:
     from disttrain.hub.store.join_lines import parse_owner
 
     owning.revoke(parse_owner(owner), name)
-    print(f"Site {name} is revoked. It can neither write to the run nor read its later rounds.")
+    write_line(f"Site {name} is revoked. It can neither write to the run nor read its later rounds.")
 
 
 def stop(line: Annotated[str, Parameter(name="LINE")], /) -> int:
@@ -121,7 +122,7 @@ def stop(line: Annotated[str, Parameter(name="LINE")], /) -> int:
         from disttrain.hub.private.owner import declare_over
 
         declare_over(parsed)
-    print(outcome.text)
+    write_line(outcome.text)
     return DONE if outcome.is_over else FAILED
 
 
@@ -158,8 +159,8 @@ def status(
     elif json:
         from disttrain.recording.status.watch import look
 
-        print(look(open_store(run, redeems=False)).model_dump_json(indent=2))
+        write_line(look(open_store(run, redeems=False)).model_dump_json(indent=2))
     else:
         from disttrain.recording.status.text import status
 
-        print(status(open_store(run, redeems=False)))
+        write_line(status(open_store(run, redeems=False)))

@@ -1,6 +1,5 @@
 """The commands for the store of an elastic run: ``hub``, ``new-run``, ``continue-run``, ``list-runs`` and ``remove-run``."""
 
-import sys
 from pathlib import Path
 from typing import Annotated
 
@@ -8,6 +7,7 @@ from cyclopts import Parameter
 
 from disttrain.cli.commands.options import OptionalOutput, Workers
 from disttrain.core.errors import users_mistakes
+from disttrain.core.log import logger, write_line
 
 Address = Annotated[str, Parameter(name="ADDRESS")]
 
@@ -61,13 +61,13 @@ def new_run(hub: Annotated[str, Parameter(name="HUB")], /, *, min_workers: Worke
     from disttrain.hub.store.joining import new_line, new_private_line, open_store
 
     if private:
-        print(new_private_line(hub, min_workers).text())
+        write_line(new_private_line(hub, min_workers).text())
         return
     line = new_line(hub)
     if min_workers > 1:
         with as_user_errors(), open_store(line) as store:
             store.create("terms", RunTerms(least=min_workers).encode())
-    print(line.text())
+    write_line(line.text())
 
 
 def continue_run(owner: Annotated[str, Parameter(name="OWNER")], address: Address, /) -> None:
@@ -85,9 +85,9 @@ def continue_run(owner: Annotated[str, Parameter(name="OWNER")], address: Addres
 
     before = parse_owner(owner)
     line = continue_scripts(before, parse_private_hub(address))
-    print(line.text())
-    print("disttrain: start `disttrain coordinate` with this line and its earlier options. Resume first the site that has the "
-          f"newest checkpoint, and then the others. {words_for_sites(before, line)}", file=sys.stderr)  # fmt: skip
+    write_line(line.text())
+    logger.info("start `disttrain coordinate` with this line and its earlier options. Resume first the site that has the "
+          f"newest checkpoint, and then the others. {words_for_sites(before, line)}")  # fmt: skip
 
 
 def list_runs(address: Address, /) -> None:
@@ -98,7 +98,7 @@ def list_runs(address: Address, /) -> None:
     """
     from disttrain.hub.server import maintenance
 
-    print(maintenance.list_runs(address))
+    write_line(maintenance.list_runs(address))
 
 
 def remove_run(address: Address, run: Annotated[str, Parameter(name="RUN")], /, *, force: bool = False) -> None:
@@ -111,4 +111,4 @@ def remove_run(address: Address, run: Annotated[str, Parameter(name="RUN")], /, 
     """
     from disttrain.hub.server import maintenance
 
-    print(maintenance.remove_run(address, run, force))
+    write_line(maintenance.remove_run(address, run, force))

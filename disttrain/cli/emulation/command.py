@@ -21,7 +21,6 @@ import math
 import os
 import signal
 import statistics
-import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -37,6 +36,7 @@ from disttrain.cli.launch.supervision import WORKER, Ending, Processes, all_or_n
 from disttrain.cli.planning.command import option
 from disttrain.core.component import Config
 from disttrain.core.errors import UserError
+from disttrain.core.log import logger, write_line
 from disttrain.core.quantities import PAYLOAD_SHARE, Duration, format_duration, parse_duration
 from disttrain.recording.display import readable_bytes
 from disttrain.recording.run_folder import RunFolder, read_metrics, write_atomically
@@ -141,7 +141,7 @@ class EventSchedule:
             event = self.pending.pop(0)
             self._execute(event, workers)
             self.happened += 1
-            print(f"event     {event}", flush=True)
+            write_line(f"event     {event}")
             with self._log.open("a") as file:
                 file.write(json.dumps(event.record(seconds)) + "\n")
             if event.restart is not None:
@@ -206,9 +206,9 @@ class Emulation:
     def run(self, stop: StopRequest) -> int:
         """Runs the emulation to its end, inside :func:`isolated`; returns the exit code."""
         network, num_workers, links = Network(self.links), len(self.links), describe(self.links)
-        print(f"network   {num_workers} workers on a bridge, links {links}; bandwidth is emulated, latency is not", flush=True)
+        write_line(f"network   {num_workers} workers on a bridge, links {links}; bandwidth is emulated, latency is not")
         if os.getloadavg()[0] > available_cores():
-            print("warning: this machine is busy already, so steps may take longer than they should", flush=True)
+            logger.warning("this machine is busy already, so steps may take longer than they should")
         after_step = max((record["step"] for record in _records(self.folder)), default=0)
         began = time.monotonic()
         facts = self._train(network, stop)
@@ -234,10 +234,10 @@ class Emulation:
         try:
             code = start_until_final(start, folder, self.max_restarts)
         except NetworkError as error:  # from an event
-            print(f"disttrain: {error}", file=sys.stderr)
+            logger.error(error)
             code = FAILED
         for event in timeline.pending:
-            print(f"warning: the run ended before this could happen: {event}", flush=True)
+            logger.warning(f"the run ended before this could happen: {event}")
         sent = [port.counts()["interface_received_bytes"] for port in ports]  # a bridge's port receives what a worker sends
         return {"exit_code": code, "events": timeline.happened, "restarts": last, "sent_bytes": sent}
 
@@ -263,7 +263,7 @@ def report(folder: RunFolder, facts: dict[str, Any], after_step: int) -> None:
     facts = facts | steps(records, PAYLOAD_SHARE * facts["nominal_bits_per_second"])
     write_atomically(folder.path / "emulation.json", json.dumps(facts, indent=2) + "\n")
     for line in lines(facts):
-        print(line, flush=True)
+        write_line(line)
 
 
 def steps(records: list[dict[str, Any]], bits_per_second: float) -> dict[str, Any]:

@@ -27,6 +27,7 @@ from typing import Any, NamedTuple, NoReturn
 
 from disttrain.cli.launch.supervision import Processes, start_workers
 from disttrain.core.errors import UserError
+from disttrain.core.log import logger
 from disttrain.core.quantities import format_bit_rate, parse_both_ways, split_links
 from disttrain.worlds.process.key_value_stores import serve_store
 from disttrain.worlds.process.shutdown import FAILED, STOP_SIGNALS, StopRequest, leave, stop_with_parent
@@ -150,7 +151,7 @@ def isolated(work: Callable[[StopRequest], int]) -> int:
     code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
     if 0 <= code != INTERRUPTED:
         return code
-    print("disttrain: the emulation was killed, and everything in it", file=sys.stderr)
+    logger.error("the emulation was killed, and everything in it")
     return FAILED
 
 
@@ -164,7 +165,7 @@ def _work_inside(work: Callable[[StopRequest], int], stop: StopRequest) -> NoRet
         _call_kernel("mount", b"proc", b"/proc", b"proc", 0, None)  # that of the new PID namespace, for nsenter
         code = work(stop)
     except NetworkError as error:
-        print(f"disttrain: {error}", file=sys.stderr)
+        logger.error(error)
     except KeyboardInterrupt:  # by a second SIGINT
         code = INTERRUPTED
     except Exception:

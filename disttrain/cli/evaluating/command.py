@@ -9,6 +9,7 @@ from disttrain.cli.evaluating.samples import corpus_for
 from disttrain.cli.evaluating.subjects import EvaluatedModel, subject_of
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.frozen_base import leave_out_frozen
+from disttrain.core.log import write_line
 from disttrain.core.parameters import training_mode
 from disttrain.core.random import seed_model
 from disttrain.recording.display import Display
@@ -50,7 +51,7 @@ def evaluate(
         raise UserError("the GPU is out of memory: lower training.batch_size, or set launch.device=cpu") from None
     unit = config.objective.unit(corpus.unit)
     if as_json:
-        print(to_json(figures | {"samples": len(indices), "unit": unit, "data": corpus.description}))
+        write_line(to_json(figures | {"samples": len(indices), "unit": unit, "data": corpus.description}))
     _say(figures, unit, config.objective, display)
     return figures
 

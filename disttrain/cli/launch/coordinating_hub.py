@@ -16,7 +16,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from disttrain.core.errors import UserError, tell_plainly
-from disttrain.core.log import logger
+from disttrain.core.log import logger, write_line
 from disttrain.hub.server.serving import OwnHub
 from disttrain.hub.store.join_lines import JoinLine
 from disttrain.hub.store.secret import Secret
@@ -42,7 +42,7 @@ def coordinate_runs(hub: OwnHub, folder: Path, stop: threading.Event) -> None:
         hub.disk.add_run(line.secret.run)
         hub.disk.keep("line", line.text() + "\n")
         logger.info(f"{news}, {line.secret.run[:8]}; its line is for --hub on the first host, and for join on all others:")
-        print(line.text(), flush=True)
+        write_line(line.text())
         _coordinate(hub, replace(line, place=hub.local_place), stop)
         secret = None
 

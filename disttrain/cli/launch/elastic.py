@@ -17,6 +17,7 @@ from disttrain.cli.launch.log_relay import say
 from disttrain.cli.launch.restarts import clear_away, may_begin_again, resuming
 from disttrain.cli.launch.supervision import Ending, forget_reports, say_ending, supervise
 from disttrain.core.errors import UserError
+from disttrain.core.log import logger, write_line
 from disttrain.hub.protocol import rules
 from disttrain.hub.protocol.connection import Cancelled, Timeouts, as_user_errors
 from disttrain.hub.protocol.messages import RunSpec, RunTerms
@@ -163,10 +164,10 @@ def _begin(
 
 
 def _say_how_to_join(line: JoinLine, folder: Path, serves: bool) -> None:
-    print(f"run folder {folder}", flush=True)
-    print(f"disttrain: workers can join by:  disttrain join {line.text()}", file=sys.stderr, flush=True)
+    write_line(f"run folder {folder}")
+    write_line(f"disttrain: workers can join by:  disttrain join {line.text()}", sys.stderr)
     if serves and is_loopback(line.host):
-        print("disttrain: only this host can join; for others, use --hub, or --listen with this host's address", file=sys.stderr)
+        logger.info("only this host can join; for others, use --hub, or --listen with this host's address")
 
 
 def _watch(pool: WorkerPool, run_state: RunState, codes: dict[int, int]) -> Ending | None:

@@ -16,6 +16,7 @@ from cyclopts import App, CycloptsError
 
 from disttrain.core.errors import AlreadyReported, UserError
 from disttrain.core.forwarding import legacy
+from disttrain.core.log import logger
 from disttrain.worlds.process.shutdown import DONE, FAILED, USERS_MISTAKE, describe, first_line_of, lacks_memory
 
 if TYPE_CHECKING:
@@ -62,7 +63,7 @@ def exit_code_of(app: App, arguments: Sequence[str] | None) -> int:
             sys.stdout.flush()
         return code
     except (UserError, CycloptsError) as error:
-        print(f"disttrain: {error}", file=sys.stderr)
+        logger.error(error)
         return USERS_MISTAKE
     except AlreadyReported:
         return USERS_MISTAKE
@@ -72,7 +73,7 @@ def exit_code_of(app: App, arguments: Sequence[str] | None) -> int:
             return 128 + signal.SIGPIPE
         if not (reason := _shortage(error)):
             raise
-        print(f"disttrain: {reason}", file=sys.stderr)
+        logger.error(reason)
         return FAILED
     except KeyboardInterrupt:
         return 130

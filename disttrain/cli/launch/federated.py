@@ -2,7 +2,6 @@
 
 import secrets
 import shlex
-import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
@@ -13,7 +12,7 @@ import torch
 from disttrain.cli.launch import federated_folders as folders
 from disttrain.core.disk import write_atomically
 from disttrain.core.errors import UserError
-from disttrain.core.log import logger
+from disttrain.core.log import logger, write_line
 from disttrain.hub.private.continuing import begin_a_new_log, words_for_sites
 from disttrain.hub.private.owner import admitting, declare_over, new_run, open_as_owner
 from disttrain.hub.private.store import PrivateStore
@@ -64,8 +63,8 @@ def own(loaded: LoadedConfig, hub: str) -> int:
         folders.keep_line(line)
         write_atomically(folder.config, dump(config))
         stop = StopRequest("leaving the run; the sites wait").listen()
-        print(f"OWNER={shlex.quote(line.text())}", flush=True)
-        print('disttrain: keep that line secret. Invite each site with: disttrain invite "$OWNER" NAME', file=sys.stderr)
+        write_line(f"OWNER={shlex.quote(line.text())}")
+        logger.info('keep that line secret. Invite each site with: disttrain invite "$OWNER" NAME')
         while True:
             try:
                 return _own_a_log(config, folder, line, stop)
@@ -76,7 +75,7 @@ def own(loaded: LoadedConfig, hub: str) -> int:
 
 def _owners_run(config: RunConfig, address: HubAddress) -> tuple[RunConfig, RunFolder, OwnerLine]:
     if (folder := folders.earlier(config, str(config.run.name), {"is_over": False})) is not None:
-        print(f"disttrain: continuing the run in {folder.path}; for a new one, name another run.directory", file=sys.stderr)
+        logger.info(f"continuing the run in {folder.path}; for a new one, name another run.directory")
         earlier = load_config(folder.config).config if folder.config.is_file() else None
         return config.pinned(earlier), folder, folders.kept_line(folder)
     config = config.pinned()
@@ -190,7 +189,7 @@ def _await_the_run(line: JoinLine, timeouts: Timeouts, stop: StopRequest) -> Run
             has_told = True
             logger.info("this site waits until the owner has given the hub the run again")
         time.sleep(timeouts.heartbeat / 2)
-    print(f"disttrain: the hub does not have the run, or not this site. {FOR_A_SITE}", file=sys.stderr)
+    logger.error(f"the hub does not have the run, or not this site. {FOR_A_SITE}")
     return None
 
 
@@ -236,8 +235,8 @@ def _until_the_end(run_state: RunState, run: Callable[[], bool], stop: StopReque
             raise _EnterAgain(error) from None
         if not stop and connection.is_in_touch:  # the hub has refused it
             raise UserError(str(error)) from None
-        print(f"disttrain: {error}. {TO_CONTINUE if stop else to_continue}", file=sys.stderr)
+        logger.error(f"{error}. {TO_CONTINUE if stop else to_continue}")
         return STOPPED
     except Diverged as error:
-        print(f"disttrain: {error}", file=sys.stderr)
+        logger.error(error)
         return FAILED

@@ -23,6 +23,7 @@ from disttrain.cli.launch.restarts import has_begun_again, may_begin_again, resu
 from disttrain.cli.launch.supervision import WORKER, Ending, forget_reports, say_ending, supervise
 from disttrain.cli.launch.worker_pool import WorkerPool
 from disttrain.core.errors import UserError
+from disttrain.core.log import logger, write_line
 from disttrain.hub.protocol import entering, rules
 from disttrain.hub.protocol.connection import Cancelled, Timeouts, as_user_errors
 from disttrain.hub.protocol.entering import TOO_LATE
@@ -73,7 +74,7 @@ def join(
         if also_alone:
             raise UserError("--alone is for the sites of a federated run, and this is none: leave it out")
         if run_state.is_over:
-            print(f"disttrain: {TOO_LATE}", file=sys.stderr)
+            logger.error(TOO_LATE)
             return DONE
         if not approved:
             ask_about_code(run_state.spec.config)
@@ -81,10 +82,10 @@ def join(
         path.write_text(run_state.spec.config)
         loaded = load_config(path, overrides)
         if (slowed := loaded.config.launch.emulated_sample_time) and not any("emulated_sample" in each for each in overrides):
-            print(f"disttrain: as on the first host, launch.emulated_sample_time is {slowed:g} s", file=sys.stderr)
+            logger.info(f"as on the first host, launch.emulated_sample_time is {slowed:g} s")
         with claimed_folder(loaded) as folder, ExitStack() as stack:
             guest = Guest(path, with_directory(overrides, loaded, folder), folder, workers, restarts, stack, name)
-            print(f"disttrain: logs are in {folder.path / 'logs'}", file=sys.stderr, flush=True)
+            logger.info(f"logs are in {folder.path / 'logs'}")
             return say_ending(guest.take_part(line, run_state), folder.path)
 
 
@@ -105,7 +106,7 @@ def ask_about_code(config: str) -> None:
     """Raises a UserError unless the config names no code, or the user agrees to run it."""
     if not (settings := named_code(config)):
         return
-    print("disttrain: the run's config names code, which would run on this host:", *settings, sep="\n    ", file=sys.stderr)
+    write_line("\n    ".join(["disttrain: the run's config names code, which would run on this host:", *settings]), sys.stderr)
     if not sys.stdin.isatty():
         raise UserError("nothing was run: if you trust this run, add --yes")
     with suppress(EOFError):

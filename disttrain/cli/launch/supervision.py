@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from disttrain.cli.launch.log_relay import WarningRelay, say
+from disttrain.core.log import logger, write_line
 from disttrain.recording.commands import resuming_options
 from disttrain.recording.run_folder import RunFolder, read_object
 from disttrain.worlds.process.key_value_stores import serve_store
@@ -69,7 +70,7 @@ class Processes:
         while len(self.exit_codes()) == ended_before < len(self) and (waited := time.monotonic() - asked_at) < SAVE_SECONDS:
             if waited > STOP_SECONDS and not said:
                 limit, said = f"waiting up to {SAVE_SECONDS / 60:g} minutes; repeat Ctrl-C to end them unsaved", True
-                print(f"disttrain: the workers have not saved yet: {limit}", file=sys.stderr, flush=True)
+                logger.info(f"the workers have not saved yet: {limit}")
             time.sleep(0.02)
         return self.end(STOP_SECONDS)
 
@@ -278,7 +279,7 @@ def train(command: Sequence[str], folder: Path, workers: int, max_restarts: int,
     ``is_sharded`` tells whether they are one worker. It is None for a script, which decides that itself.
     """
     stop = StopRequest().listen()
-    print(f"starting {_who_starts(workers, is_sharded)}; run folder {folder}", flush=True)  # torch's import takes long
+    write_line(f"starting {_who_starts(workers, is_sharded)}; run folder {folder}")  # torch's import takes long
 
     def start(restarts: int) -> Ending:
         store = serve_store(one_host=True)

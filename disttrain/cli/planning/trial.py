@@ -11,6 +11,7 @@ import torch
 
 from disttrain.core.errors import users_mistakes
 from disttrain.core.frozen_base import leave_out_frozen
+from disttrain.core.log import logger
 from disttrain.driver.attachment import attach
 from disttrain.strategies import LocalConfig
 from disttrain.training.builtin_loop.emulated_compute import EmulatedObjective, emulate_compute
@@ -67,7 +68,7 @@ class Trial:
             seconds.append(time.perf_counter() - start)
         if seconds_without_a_core() - waited_before > MOST_WITHOUT_A_CORE * sum(seconds) and self.batch[0].is_cpu:
             advice = "stop other programs" + ", or lower launch.threads" * (torch.get_num_threads() > 1)
-            print(f"warning: the measured step had to wait for a core, so the choice of a strategy may be wrong: {advice}")
+            logger.warning(f"the measured step had to wait for a core, so the choice of a strategy may be wrong: {advice}")
         return statistics.median(seconds[WARM_UP_STEPS:] or seconds[1:])
 
 

@@ -19,6 +19,7 @@ import torch
 from disttrain import __version__
 from disttrain.cli.selftest.checks import CHECKS, Check
 from disttrain.core.errors import UserError, install_hint
+from disttrain.core.log import write_line
 from disttrain.worlds.process.key_value_stores import serve_store
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.shutdown import DONE, FAILED
@@ -49,17 +50,17 @@ def self_test(as_json: bool, device: str = "cuda", checks: Mapping[str, Check] =
         raise UserError("doctor --gpu needs a GPU with CUDA, and torch can use none here: `disttrain doctor` says why")
     machine, results = dict(_machine(device)), []
     if not as_json:
-        print("This takes about two minutes. For a bug report, paste the whole block.\n\n```")
-        print("".join(f"{name:<11}{text}\n" for name, text in machine.items()), flush=True)
+        write_line("This takes about two minutes. For a bug report, paste the whole block.\n\n```")
+        write_line("".join(f"{name:<11}{text}\n" for name, text in machine.items()))
     for name, check in checks.items():
         results.append(_result(name, check, device))
         if not as_json:
-            print(results[-1], flush=True)
+            write_line(results[-1])
     failed = [each.name for each in results if each.verdict == "FAILED"]
     if as_json:
-        print(json.dumps({"passed": not failed, "machine": machine, "checks": [each._asdict() for each in results]}))
+        write_line(json.dumps({"passed": not failed, "machine": machine, "checks": [each._asdict() for each in results]}))
     else:
-        print("```\n\n" + (f"failed: {', '.join(failed)}" if failed else "no check has failed"), flush=True)
+        write_line("```\n\n" + (f"failed: {', '.join(failed)}" if failed else "no check has failed"))
     return FAILED if failed else DONE
 
 

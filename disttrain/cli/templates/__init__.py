@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from disttrain.cli.templates.example_data import conversations, conversations_of, pairs
 from disttrain.core.errors import UserError, did_you_mean
+from disttrain.core.log import logger, write_line
 
 FILES = Path(__file__).with_name("files")
 
@@ -45,12 +46,12 @@ def write_template(name: str, folder: Path) -> None:
         raise UserError(f"{target} exists already, and is not overwritten: rename it, or go to another folder")
     try:
         _copy(source, target)
-        print(f"written {target}")
+        write_line(f"written {target}")
         for file in template.data:
             _write_data(folder / file)
     except PermissionError as error:
         raise UserError(f"{error.filename} cannot be written: go to a folder of your own") from None
-    print(f"next: {template.next_command}")
+    write_line(f"next: {template.next_command}")
 
 
 def _copy(source: Path, target: Path) -> None:
@@ -65,10 +66,10 @@ def _copy(source: Path, target: Path) -> None:
 
 def _write_data(path: Path) -> None:
     if os.path.lexists(path):
-        print(f"kept {path}, which exists already")
+        write_line(f"kept {path}, which exists already")
     else:
         path.write_bytes(DATA[path.name]())
-        print(f"written {path}, a small example of data")
+        write_line(f"written {path}, a small example of data")
 
 
 def own_or_example(path: str) -> str:
@@ -76,5 +77,5 @@ def own_or_example(path: str) -> str:
     example = FILES / path
     if not path.startswith("configs/") or os.path.lexists("configs") or not example.is_file():
         return path
-    print(f"note: there is no folder configs here, so {path} is the example that comes with disttrain", file=sys.stderr)
+    logger.info(f"note: there is no folder configs here, so {path} is the example that comes with disttrain")
     return str(example)

@@ -18,7 +18,7 @@ from typing import Self
 import psutil
 
 from disttrain.core.errors import UserError, users_mistakes
-from disttrain.core.log import logger
+from disttrain.core.log import logger, write_line
 from disttrain.hub.server.disk import Disk
 from disttrain.hub.server.handlers import HubServer, Limits
 from disttrain.hub.server.identity import HubIdentity
@@ -148,7 +148,7 @@ def serve(
             hub.disk.keep("address", hub.address + "\n")  # for a service, whose output is a log
         except OSError as error:
             logger.warning(f"{folder / 'address'} is not up to date ({error.strerror}): take the address from here")
-        print(hub.address, flush=True)
+        write_line(hub.address)
         if meanwhile is not None:
             meanwhile(hub, folder, stop)
         while not stop.wait(1.0):  # a signal that another thread receives does not end the wait

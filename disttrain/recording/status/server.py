@@ -10,6 +10,7 @@ from http.server import BaseHTTPRequestHandler
 from typing import Any
 
 from disttrain.core.errors import UserError
+from disttrain.core.log import write_line
 from disttrain.hub.store.base import Store
 from disttrain.recording.report.page import HERE
 from disttrain.recording.status import page
@@ -32,7 +33,7 @@ def serve_page(store: Store, title: str, port: int) -> None:
     """Prints the page's address, and serves it until Ctrl-C. ``title`` must hold no secret."""
     with closing(Watch(store)) as watch, PageServer(watch, title, port) as server, suppress(KeyboardInterrupt):
         watch.start()
-        print(f"The run's page is at {server.url} until you press Ctrl-C. Only this machine can open it.", flush=True)
+        write_line(f"The run's page is at {server.url} until you press Ctrl-C. Only this machine can open it.")
         server.serve_forever()
 
 

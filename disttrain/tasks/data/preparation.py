@@ -24,6 +24,7 @@ from disttrain.core.component import Config
 from disttrain.core.disk import remove_halves, sha256_of_file
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.forwarding import legacy
+from disttrain.core.log import write_line
 from disttrain.recording.run_folder import write_atomically
 from disttrain.tasks.data.base import Tokens
 from disttrain.tasks.data.documents import BATCH_BYTES
@@ -64,9 +65,9 @@ def prepare(
         recipe = {"tokenizer": encoder.tokenizer, "separator": encoder.separator.tolist(), "field": field, "inputs": facts}
         with closing(Writer(output, recipe, encoder)) as writer:
             if writer.progress.input_bytes:
-                print(f"continuing after {decimal(writer.progress.input_bytes)}", flush=True)
+                write_line(f"continuing after {decimal(writer.progress.input_bytes)}")
             if not _encode_all(inputs, field, encoder, writer, stop):
-                print("stopped; the same command goes on from here", flush=True)
+                write_line("stopped; the same command goes on from here")
                 return STOPPED
             if not writer.progress.num_tokens:
                 raise ValueError(
@@ -77,7 +78,7 @@ def prepare(
             writer.finish(tuple(each.source for each in inputs))
         _tidy(output)
     made = f"{writer.progress.num_tokens:,} {encoder.unit}s of {len(inputs)} file{'s' * (len(inputs) > 1)}"
-    print(f"{output}: {made}{skipped}{writer.progress.notes}", flush=True)
+    write_line(f"{output}: {made}{skipped}{writer.progress.notes}")
     return DONE
 
 
@@ -94,7 +95,7 @@ def _already_done(output: Path, encoder: Encoder, inputs: list[Document]) -> int
         raise UserError(f"{output} holds other prepared data: name another --output, or remove it")
     with suppress(OSError):  # it may have been killed just before its end, or be on a disk that cannot be written
         _tidy(output)
-    print(f"{output} is finished already: {manifest.num_tokens:,} {manifest.unit}s", flush=True)
+    write_line(f"{output} is finished already: {manifest.num_tokens:,} {manifest.unit}s")
     return DONE
 
 

@@ -19,6 +19,7 @@ from pydantic import BaseModel, ValidationError
 
 from disttrain.core.component import ComponentConfig, Config, classes_at
 from disttrain.core.forwarding import legacy
+from disttrain.core.log import logger
 from disttrain.core.versions import CONFIG
 from disttrain.recording.shares import read_shares
 from disttrain.training.config.errors import ConfigError, explain, respell
@@ -206,11 +207,12 @@ class LoadedConfig:
     def print_notices(self) -> None:
         """Prints what was adjusted, and which model is trained if the config names none, like that of a script with its own."""
         for notice in self.notices:
-            print(f"note: {notice}", flush=True)
+            logger.info(f"note: {notice}")
         if all(origin == str(DEFAULT) for key, origin in self.origins.items() if key.startswith("model.")):
-            print(f"note: {self.path.name} names no model, so the default is trained: {self.config.model.name} on "
-                  f"{self.config.data.name}. If it belongs to a script with its own model, start that by python or torchrun",
-                  flush=True)  # fmt: skip
+            logger.info(
+                f"note: {self.path.name} names no model, so the default is trained: {self.config.model.name} on "
+                f"{self.config.data.name}. If it belongs to a script with its own model, start that by python or torchrun"
+            )
 
 
 def load_config(path: str | os.PathLike[str], overrides: Sequence[str] = ()) -> LoadedConfig:

@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, IterableDataset
 
 from disttrain.core.errors import UserError, users_mistakes
+from disttrain.core.log import logger
 from disttrain.core.parameters import is_sharded
 from disttrain.core.random import Stream, key
 from disttrain.driver.balance.speeds import ONE_SIZE
@@ -131,7 +132,7 @@ class Run(Session):
             return
         if self.is_main:
             reason = "the script ended without run.finish(): neither weights nor a summary were written; call it after the loop"
-            print(f"disttrain: {reason}", file=sys.stderr)
+            logger.error(reason)
         leave(FAILED)
 
     def prepare(

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from disttrain.core.errors import UserError
+from disttrain.core.log import logger
 from disttrain.core.parameters import sha256_of, training_mode
 from disttrain.core.random import seed_model, seed_worker
 from disttrain.driver.elastic.member import SiteDiverged, TooLate, wait_for_the_summary
@@ -179,7 +180,7 @@ class Session:
             if (code := self.world.site.from_leader(lambda: own)) is None:
                 raise
             if self.world.site.is_leader:
-                print(f"disttrain: {error}", flush=True)
+                logger.error(error)
             leave(code)
 
     # --- during training ---------------------------------------------------------------------------------------------

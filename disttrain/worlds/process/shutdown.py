@@ -28,6 +28,7 @@ from typing import Any, NoReturn, Self
 from weakref import WeakMethod
 
 from disttrain.core.errors import UserError
+from disttrain.core.log import write_line
 from disttrain.worlds.process.rank_info import SCRIPTS_FOLDER, RankInfo
 
 DONE, FAILED, USERS_MISTAKE, STOPPED = 0, 1, 2, 143
@@ -155,17 +156,18 @@ def report_failure(
     text = StringIO()  # printed in one call, or two workers' lines would mix
     if kind != "mistake":
         how = "stopped" if kind == "peer" else "failed"  # another one failed, and says why
-        print(f"disttrain: rank {info.rank} on {socket.gethostname()} {how}: {reason}", file=text)
+        text.write(f"disttrain: rank {info.rank} on {socket.gethostname()} {how}: {reason}\n")
     elif info.local_rank == 0:
-        print(f"disttrain: {reason}{place}", file=text)
+        text.write(f"disttrain: {reason}{place}\n")
     if kind == "error":
         with redirect_stderr(text):
             show(type(error), error, error.__traceback__)
     if kind not in left_to_launcher:
-        print(text.getvalue(), end="", file=sys.stderr, flush=True)
+        sys.stderr.write(text.getvalue())  # like Python's own traceback, whatever has become of the program's logging
+        sys.stderr.flush()
     saved = _rescue() if kind == "peer" else ""
     if saved and kind not in left_to_launcher:
-        print(f"disttrain: {saved}", file=sys.stderr, flush=True)
+        write_line(f"disttrain: {saved}", sys.stderr)
     is_second_hand = kind == "peer" and info.processes > 1  # the process at fault writes to the same file
     if folder is not None and folder.is_dir() and not is_second_hand:
         failure = {"rank": info.rank, "host": socket.gethostname(), "kind": kind, "reason": reason + place, "saved": saved}
@@ -174,7 +176,7 @@ def report_failure(
         try:
             path.write_text(json.dumps(failure | {"traceback": traceback.format_exception(error)}, indent=1))
         except OSError as unwritable:
-            print(f"disttrain: {path} could not be written: {unwritable}", file=sys.stderr)
+            write_line(f"disttrain: {path} could not be written: {unwritable}", sys.stderr)
     return WorkerOutcome(USERS_MISTAKE if kind == "mistake" else FAILED, kind, reason)
 
 

@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 
 from disttrain.core.errors import UserError
+from disttrain.core.log import logger
 from disttrain.worlds import ElasticWorld, TorchWorld
 from disttrain.worlds.process.network import gloo_on, listen_on, loopback
 from disttrain.worlds.process.rank_info import RankInfo
@@ -76,7 +77,7 @@ def choose_device(wanted: str, world: World, info: RankInfo) -> torch.device:
         if wanted == "cuda":
             raise UserError(f"launch.device=cuda, but {lack}: start one worker for each GPU")
         if info.rank == 0:
-            print(f"note: {lack}, so all workers train on CPUs; to use the GPUs, start one worker for each", flush=True)
+            logger.info(f"note: {lack}, so all workers train on CPUs; to use the GPUs, start one worker for each")
     return CPU
 
 
