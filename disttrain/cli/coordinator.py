@@ -1,4 +1,8 @@
-"""``disttrain coordinate``: waits until a run exists, and is its coordinator until it is over."""
+"""``disttrain coordinate``: waits until an elastic run exists, and is its coordinator until the run is over.
+
+The rounds themselves are in `hub/protocol/coordinator.py`, and run in the calling thread. A background thread waits for the run
+to be restarted as a new attempt. It then interrupts the rounds by ``Connection.give_up``, and the coordinator starts over.
+"""
 
 from contextlib import nullcontext
 from functools import partial
@@ -28,7 +32,10 @@ BEGINS_AGAIN = "the run begins again"
 
 
 def coordinate(line: JoinLine, timeouts: Timeouts | None = None, mean: MeanConfig | None = None) -> None:
-    """Returns when the run is over. Raises a UserError if its store refuses the line, or cannot be reached for long."""
+    """Coordinates the run of ``line`` until it is over.
+
+    Raises a UserError if the store refuses the line, or stays unreachable.
+    """
     timeouts = timeouts or Timeouts()
     start_cpu(None, 1)
     with open_store(line) as store, as_user_errors(), admitting(store) if store.is_private else nullcontext():
@@ -42,7 +49,7 @@ def coordinate(line: JoinLine, timeouts: Timeouts | None = None, mean: MeanConfi
 
 
 def _serve_an_attempt(store: Store, timeouts: Timeouts, given: MeanConfig | None) -> bool:
-    """Returns whether the run is over."""
+    """Coordinates the run's current attempt. Returns False if a new attempt has replaced it, and True if the run has ended."""
     _await_the_run(store, timeouts)
     run_state = RunState.open(store, timeouts)
     if run_state.is_private and run_state.spec.config:
@@ -50,7 +57,7 @@ def _serve_an_attempt(store: Store, timeouts: Timeouts, given: MeanConfig | None
         raise UserError("this is a federated run, which `disttrain federated` coordinates: start that command again")
     connection, mean = run_state.connection, OwnersMean(run_state, given)
     kind = partial(PrivateCoordinator, can_average=can_average) if store.is_private else Coordinator
-    coordinator = kind(run_state, lambda recipe: _averager_for(recipe, mean.read()))
+    coordinator = kind(run_state, lambda codec_spec: _averager_for(codec_spec, mean.read()))
     coordinator.on_record = _Progress(connection, mean).note
 
     def end_with_the_attempt() -> None:
@@ -79,21 +86,24 @@ def _await_the_run(store: Store, timeouts: Timeouts) -> None:
     if briefly.get(name := name_of_spec(briefly.first_free("attempt/", 0))) is None:
         logger.info("waiting for the run's first site")
         connection = Connection(store, timeouts)
-        looks = PollSchedule(connection.clock.monotonic(), timeouts.silence, shortest=timeouts.heartbeat)
-        while connection.look(name, looks) is None:
+        schedule = PollSchedule(connection.clock.monotonic(), timeouts.silence, shortest=timeouts.heartbeat)
+        while connection.look(name, schedule) is None:
             if store.is_private:  # its owner may begin a new log meanwhile
                 name = name_of_spec(connection.first_free("attempt/", 0))
 
 
-def _averager_for(recipe: CodecSpec, mean: MeanConfig) -> PayloadAverager:
+def _averager_for(codec_spec: CodecSpec, mean: MeanConfig) -> PayloadAverager:
     try:
-        return PayloadAverager(recipe, mean)
+        return PayloadAverager(codec_spec, mean)
     except ValidationError:
         raise UserError("the sites use a compressor that this host does not know: install their version of disttrain") from None
 
 
 class _Progress:
-    """Tells of the first mean, and then of one now and then."""
+    """Logs the first mean, and then at most one a minute.
+
+    The coordinator's thread calls ``note`` for each round that it closes.
+    """
 
     def __init__(self, connection: Connection, mean: OwnersMean) -> None:
         self._mean = mean

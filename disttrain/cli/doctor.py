@@ -24,23 +24,28 @@ from disttrain.worlds.process.shutdown import DONE, FAILED, describe
 
 @dataclass(frozen=True)
 class Diagnosis:
+    """The result of one check. ``--json`` prints these fields."""
+
     name: str
     ok: bool
     detail: str
     mend: str = ""
-    """The command that repairs it."""
+    """The command that fixes the problem."""
     needed: bool = False
-    """Whether every training needs it."""
+    """Whether no training can run if this check fails."""
 
 
 def doctor(as_json: bool) -> int:
-    """Check, and print the results as lines or as one JSON object; returns 0 if training can run, else 1."""
-    info, store, launcher = _who(os.environ)
+    """Runs the checks, and prints the results as lines or as one JSON object. Returns 0 if training can run, else 1.
+
+    Under a launcher, all ranks must call it, because they measure the links together.
+    """
+    info, store, launcher = _detect_launcher(os.environ)
     found: list[Diagnosis] = []
-    for finding in chain([launcher], findings()) if info.local_rank == 0 else ():  # one rank speaks for its host
+    for finding in chain([launcher], findings()) if info.local_rank == 0 else ():  # one rank checks each host
         found.append(finding)
         if not as_json:
-            _say(finding)
+            _print_finding(finding)
     links: list[Any] = []
     if info.world_size > 1 and launcher.ok:
         from disttrain.worlds.process.link_speed import meet_and_measure
@@ -52,16 +57,16 @@ def doctor(as_json: bool) -> int:
             between = [Diagnosis("network", False, describe(error)[1], needed=True)]
         found += between
         for finding in between if info.local_rank == 0 and not as_json else ():
-            _say(finding)
+            _print_finding(finding)
     can_train = all(each.ok for each in found if each.needed)
     if info.rank == 0:
-        _conclude(found, links, can_train, as_json)
+        _print_summary(found, links, can_train, as_json)
     del store
     return DONE if can_train else FAILED
 
 
-def _who(environment: Mapping[str, str]) -> tuple[RankInfo, Any, Diagnosis]:
-    """This process's rank, the store that introduced the ranks to each other if there is one, and the launcher's finding."""
+def _detect_launcher(environment: Mapping[str, str]) -> tuple[RankInfo, Any, Diagnosis]:
+    """Returns this process's rank, the rendezvous store if this process serves one, and the diagnosis of the launcher."""
     try:
         if any(name in others(environment) for name in ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE")):
             from disttrain.cli.launch import mpi
@@ -84,17 +89,17 @@ def _launcher(info: RankInfo) -> Diagnosis:
     return Diagnosis("launcher", True, f"{info.launcher}, {here}", needed=True)
 
 
-def _say(finding: Diagnosis) -> None:
+def _print_finding(finding: Diagnosis) -> None:
     sign = "ok" if finding.ok else "NO" if finding.needed else "--"
     write_line(f"{sign}  {finding.name:<14} {finding.detail}")
     if finding.mend:
         write_line(f"{'':<19}{finding.mend}")
 
 
-def _conclude(found: list[Diagnosis], links: list[Any], can_train: bool, as_json: bool) -> None:
+def _print_summary(found: list[Diagnosis], links: list[Any], can_train: bool, as_json: bool) -> None:
     if as_json:
-        facts = {"findings": [asdict(each) for each in found], "links": [asdict(each) for each in links]}
-        write_line(json.dumps({"can_train": can_train} | facts))
+        report = {"findings": [asdict(each) for each in found], "links": [asdict(each) for each in links]}
+        write_line(json.dumps({"can_train": can_train} | report))
         return
     if links:
         write_line("\ninterface   ranks     latency   bandwidth")
@@ -109,7 +114,7 @@ def _conclude(found: list[Diagnosis], links: list[Any], can_train: bool, as_json
 SELF_TEST = "; `disttrain doctor --gpu` tries it"
 SHARED_MEMORY = Path("/dev/shm")
 SHARED_BYTES, DISK_BYTES = 2**28, 2**30
-"""Less free space is reported: nccl and loaders with several workers use shared memory, checkpoints need a disk."""
+"""The least free space that passes: nccl and loaders with several workers use shared memory, and checkpoints need a disk."""
 
 
 def findings() -> Iterator[Diagnosis]:
@@ -171,8 +176,10 @@ def _gpu() -> Diagnosis:
     if shutil.which("nvidia-smi") is None:
         return Diagnosis("gpu", False, "none: training runs on CPUs")
     why = "this torch is a CPU build" if torch.version.cuda is None else "the driver does not answer to this torch's CUDA"
-    cure = ("" if torch.version.cuda is None else "update the driver, or ") + "install the build of torch that pytorch.org names"
-    return Diagnosis("gpu", False, f"nvidia-smi is here, but {why}", cure)
+    remedy = (
+        "" if torch.version.cuda is None else "update the driver, or "
+    ) + "install the build of torch that pytorch.org names"
+    return Diagnosis("gpu", False, f"nvidia-smi is here, but {why}", remedy)
 
 
 def _mpi() -> Iterator[Diagnosis]:
@@ -182,14 +189,14 @@ def _mpi() -> Iterator[Diagnosis]:
         yield Diagnosis("mpi", False, f"no training under mpiexec: {error}", install_hint("mpi") + " mpich")
         return
     library = " ".join(MPI.Get_library_version().split()[:3]).strip(",\0")
-    beside = Path(sys.executable).with_name("mpiexec")
-    mpiexec = str(beside) if beside.exists() else shutil.which("mpiexec")
+    next_to_python = Path(sys.executable).with_name("mpiexec")
+    mpiexec = str(next_to_python) if next_to_python.exists() else shutil.which("mpiexec")
     detail = f"mpi4py {version('mpi4py')}, {library}, {mpiexec or 'but no mpiexec'}"
     yield Diagnosis("mpi", mpiexec is not None, detail, "pip install mpich")
 
 
 def _packages() -> Iterator[Diagnosis]:
-    """Extras, by the packages that they install. Importing these would take seconds."""
+    """Checks the optional extras by their packages' metadata, because importing the packages would take seconds."""
     uses = {
         "ray": ("ray", "training on Ray"),
         "hf": ("datasets", "Hugging Face models and data sets"),

@@ -20,30 +20,31 @@ from disttrain.tasks.models.pretrained import ADAPTER_SETTINGS, GENERATION_SETTI
 from disttrain.training.config import load_config
 
 SPECIAL_TOKENS = ("bos_token_id", "eos_token_id", "pad_token_id")
-OF_A_MODEL = (*huggingface_files.DESCRIPTION, *huggingface_files.WEIGHTS, *huggingface_files.TOKENIZER, "*processor_config.json")
-"""The files that are copied from a Trainer's folder. Its pickles and the state of its training stay behind."""
+MODEL_FILES = (*huggingface_files.DESCRIPTION, *huggingface_files.WEIGHTS, *huggingface_files.TOKENIZER, "*processor_config.json")
+"""The files that are copied from a Trainer's folder. Its pickles and its training state are left out."""
 
 
 class TrainedModel(NamedTuple):
     """A trained model, ready to be written."""
 
     home: Path
+    """The folder in which the export is created, unless ``--output`` names another place."""
     model: ModelConfig
     write: Export
     write_tokenizer: Callable[[Path], list[int]]
-    """Returns the tokens that end an answer. Raises a ValueError if there is no tokenizer."""
+    """Writes the tokenizer into a folder, and returns the tokens that end an answer. Raises a ValueError if there is none."""
 
 
 def export_run(run: Path, output: Path | None = None, adapter: bool = False) -> Path:
-    """Writes the model of a run's folder, of weights in one, or of a Trainer's folder; returns the new folder.
+    """Exports a model, and returns the new folder. ``run`` is a run's folder, a weights file in one, or a Trainer's folder.
 
-    LoRA's adapters are merged into the model, unless the ``adapter`` alone is asked for.
+    LoRA adapters are merged into the model. With ``adapter``, the adapter alone is written.
     """
     refuse_used(output)
     saved = trainers_folder.saved_model(run)
     if saved is not None and not trainers_folder.is_adapter(saved):
-        return _copy_model(saved, _home(saved), output, adapter)
-    result = _of_a_run(run, adapter) if saved is None else _of_an_adapter(saved, _home(saved), adapter)
+        return _copy_model(saved, _export_parent(saved), output, adapter)
+    result = _from_run(run, adapter) if saved is None else _from_adapter(saved, _export_parent(saved), adapter)
     folder = new_output(output, "adapter" if adapter else "transformers", result.home)
     result.write(folder)
     try:
@@ -58,13 +59,13 @@ def export_run(run: Path, output: Path | None = None, adapter: bool = False) -> 
         what = f"a model of type {settings['model_type']}"
         special = {key: settings[key] for key in SPECIAL_TOKENS if settings.get(key) is not None}
         _write_generation_settings(special | result.model.generation_settings, ends, folder)
-    _share_weights(folder)
+    _make_weights_readable(folder)
     write_line(f"written {folder}, {what}{missing}" + f", from {saved}" * (saved is not None and not missing))
     write_line(_how_to_use(folder, in_4_bits=isinstance(result.model, HuggingFaceConfig) and result.model.has_4_bits))
     return folder
 
 
-def _of_a_run(run: Path, adapter: bool) -> TrainedModel:
+def _from_run(run: Path, adapter: bool) -> TrainedModel:
     source = RunFolder(run.parent if run.is_file() else run)
     if not source.config.is_file():
         raise UserError(f"{source.path} is not a run's folder: there is no {source.config}")
@@ -76,12 +77,12 @@ def _of_a_run(run: Path, adapter: bool) -> TrainedModel:
 # --- a Trainer's folder ------------------------------------------------------------------------------------------------------
 
 
-def _home(saved: Path) -> Path:
-    """Returns the folder that gets the export. A checkpoint's is the one around it, because Trainers remove old checkpoints."""
+def _export_parent(saved: Path) -> Path:
+    """Returns the folder that gets the export. For a checkpoint this is its parent, because Trainers remove old checkpoints."""
     return saved.parent if (saved / trainers_folder.STATE).is_file() and saved.name.startswith("checkpoint-") else saved
 
 
-def _of_an_adapter(saved: Path, home: Path, adapter: bool) -> TrainedModel:
+def _from_adapter(saved: Path, home: Path, adapter: bool) -> TrainedModel:
     if kind := trainers_folder.other_task(saved):
         raise UserError(f"{saved} holds an adapter for {kind}, and only those of causal language models can be exported. Load it "
                         "with peft's AutoPeftModel.from_pretrained(), whose merge_and_unload() gives a whole model")  # fmt: skip
@@ -109,7 +110,7 @@ def _copy_model(saved: Path, home: Path, output: Path | None, adapter: bool) -> 
     if not trainers_folder.is_trainers(saved):
         raise UserError(f"{saved} needs no export: it holds a model in Hugging Face's format. Load it with from_pretrained()")
     kind, folder = trainers_folder.other_task(saved), new_output(output, "transformers", home)
-    for file in {file for pattern in OF_A_MODEL for file in saved.glob(pattern)}:
+    for file in {file for pattern in MODEL_FILES for file in saved.glob(pattern)}:
         (folder / file.relative_to(saved)).parent.mkdir(exist_ok=True)
         shutil.copyfile(file, folder / file.relative_to(saved))
     missing = "" if any(folder.glob("tokenizer*")) else " without tokenizer, for the Trainer has saved none"
@@ -122,7 +123,7 @@ def _copy_model(saved: Path, home: Path, output: Path | None, adapter: bool) -> 
 
 
 def _how_to_use(folder: Path, in_4_bits: bool) -> str:
-    """Returns a few lines of Python that let the model write."""
+    """Returns a few lines of Python that generate text with the exported model."""
     path, imports, loading = _quoted(folder), ["from transformers import pipeline"], list[str]()
     arguments = path
     if trainers_folder.is_adapter(folder):
@@ -144,7 +145,7 @@ def _quoted(folder: Path) -> str:
     return json.dumps(str(folder), ensure_ascii=False)
 
 
-def _share_weights(folder: Path) -> None:
+def _make_weights_readable(folder: Path) -> None:
     """Gives the weights the mode of the other files. safetensors writes files that only their owner can read."""
     for file in folder.glob("*.safetensors"):
         with suppress(OSError):  # some file systems have no modes
@@ -152,7 +153,7 @@ def _share_weights(folder: Path) -> None:
 
 
 def _complete_settings(ends: list[int], folder: Path) -> dict[str, Any]:
-    """Gives a model that has no end token that of its tokenizer; returns its ``config.json``."""
+    """Adds the tokenizer's end token to ``config.json`` if the model has none. Returns the file's settings."""
     settings = read_settings(folder / SETTINGS)
     if settings.get("eos_token_id") is None and ends:
         settings["eos_token_id"] = ends[0]
@@ -161,7 +162,7 @@ def _complete_settings(ends: list[int], folder: Path) -> dict[str, Any]:
 
 
 def _write_generation_settings(settings: dict[str, Any], ends: list[int], folder: Path) -> None:
-    """Writes the model's own settings, and lets generation also stop at the tokens with which answers were trained to end."""
+    """Writes the model's generation settings. Adds ``ends``, the tokens that ended answers in training, to the stop tokens."""
     own = settings.get("eos_token_id")
     stops = [token for token in dict.fromkeys([*(own if isinstance(own, list) else [own]), *ends]) if token is not None]
     if stops:

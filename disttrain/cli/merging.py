@@ -1,4 +1,4 @@
-"""``disttrain merge`` loads saved models, compares and averages them, measures each and their mean, and writes the mean.
+"""``disttrain merge``: averages saved models, evaluates each of them and their mean, and writes the mean.
 
 The models are those of one run's workers, from a checkpoint, or the results of several runs.
 """
@@ -60,7 +60,7 @@ def merge_runs(
     elif buffers is not None:
         raise UserError(f"--buffers {buffers}: the model has no running statistics that could be settled: remove it")
     report = _measure(models, module, evaluate, corpus, policy)
-    _say(report, models, display)
+    _print_report(report, models, display)
     folder = RunFolder(new_output(output, "merged", runs[0] if len(runs) == 1 else Path("runs")))
     measured = [{"model": model.name} | dict(numbers) for model, numbers in zip(models, report.local, strict=True)]
     _write(folder, module, config, {"merged_of": description, "buffers": policy, "warnings": warned, "models": measured}, report)
@@ -69,7 +69,7 @@ def merge_runs(
 
 
 def _build(models: Sequence["SavedModel"]) -> tuple[Corpus, nn.Module, Evaluate, list["SavedModel"]]:
-    """Returns the first model's data, module and measure; and the models, of which all now have the same tensors."""
+    """Builds the first model's corpus, module and evaluation function. Also returns the models, completed to the same tensors."""
     config = models[0].config
     with users_mistakes():
         config.data_for_model().check()
@@ -91,7 +91,7 @@ def _build(models: Sequence["SavedModel"]) -> tuple[Corpus, nn.Module, Evaluate,
 
 
 def _completed(models: Sequence["SavedModel"], module: nn.Module) -> list["SavedModel"]:
-    """Gives each model the parameters of the base that it leaves out, and another one has."""
+    """Fills in, from ``module``, the frozen base parameters that a model leaves out and another model has."""
     anywhere = {name for model in models for name in model.state}
     everywhere = anywhere.intersection(*(model.state for model in models))
     base = {name: p.detach().clone() for name, p in module.named_parameters() if name in anywhere and name not in everywhere}
@@ -99,11 +99,11 @@ def _completed(models: Sequence["SavedModel"], module: nn.Module) -> list["Saved
 
 
 def _measure(models: list["SavedModel"], module: nn.Module, evaluate: Evaluate, corpus: Corpus, policy: Policy) -> Mergeability:
-    """Measures one model after the other, then their mean; ``module`` is the mean from then on."""
+    """Evaluates each model, and then their mean. Leaves the mean in ``module``."""
     states = [model.state for model in models]
     local = []
     for state in states:
-        module.load_state_dict(state, strict=False)  # tied parameters are in it once
+        module.load_state_dict(state, strict=False)  # a state has tied parameters only once
         local.append(evaluate(module))
     distance, norm = _load_mean(module, states)
     rows = {name: torch.stack([state.get(name, buffer) for state in states]) for name, buffer in module.named_buffers()}
@@ -113,7 +113,7 @@ def _measure(models: list["SavedModel"], module: nn.Module, evaluate: Evaluate, 
 
 @torch.no_grad()
 def _load_mean(module: nn.Module, states: Sequence[Mapping[str, Tensor]]) -> tuple[float, float]:
-    """Gives the module the models' mean parameters, one by one; returns the consensus distance and the mean's norm."""
+    """Loads the models' mean into the module, one parameter at a time. Returns the consensus distance and the mean's norm."""
     distance = square = 0.0
     base = left_out(module)
     for name, parameter in module.named_parameters():
@@ -128,13 +128,13 @@ def _load_mean(module: nn.Module, states: Sequence[Mapping[str, Tensor]]) -> tup
 
 
 def _training_inputs(config: RunConfig, corpus: Corpus) -> Iterator[Tensor]:
-    """Shuffled global batches: running statistics are to be those of all data, whatever the partition."""
+    """Yields shuffled global batches, so that recalibrated running statistics cover all data, whatever the partition."""
     order, size = EpochOrder(len(corpus.train), config.training.seed), config.training.batch_size
     for start in count(0, size):
         yield corpus.train.batch(order.line(start, start + size))[0]
 
 
-def _say(report: Mergeability, models: Sequence["SavedModel"], display: Display) -> None:
+def _print_report(report: Mergeability, models: Sequence["SavedModel"], display: Display) -> None:
     names = [*(model.name for model in models), "their mean", "merged"]
     rows = zip(names, [*report.local, report.local_mean, report.merged], strict=True)
     columns = ("model", *(f"validation {name}" for name in report.merged))
@@ -143,29 +143,31 @@ def _say(report: Mergeability, models: Sequence["SavedModel"], display: Display)
     display.say(report.sentence())
 
 
-def _write(folder: RunFolder, module: nn.Module, config: RunConfig, facts: dict[str, Any], report: Mergeability) -> None:
-    """Writes the merged module and ``merge.json``; with a config beside them, the folder can be merged again."""
+def _write(folder: RunFolder, module: nn.Module, config: RunConfig, metadata: dict[str, Any], report: Mergeability) -> None:
+    """Writes the merged weights, ``merge.json`` and the config. With the config, the folder can be merged again."""
     export_weights(module, folder.weights)
     write_atomically(folder.config, dump(config))
     digest = sha256_of(dict(module.named_parameters()))
-    write_atomically(folder.path / "merge.json", to_json(facts | report.facts() | {"weights_sha256": digest}, indent=2) + "\n")
+    write_atomically(folder.path / "merge.json", to_json(metadata | report.facts() | {"weights_sha256": digest}, indent=2) + "\n")
 
 
 DECIDE_WEIGHTS = ("model", "training.seed", "training.initial_weights")
+"""The config keys that determine a model's initial weights."""
 DECIDE_MEASURE = ("model", "data", "objective")
+"""The config keys that determine how a model is evaluated."""
 
 
 class SavedModel(NamedTuple):
     name: str
     state: Mapping[str, Tensor]
-    """Its parameters, tied ones once, and the buffers that a ``state_dict`` holds."""
+    """The parameters, tied ones once, and the buffers that a ``state_dict`` holds."""
     config: RunConfig
     base_hash: str = ""
     """The hash of the frozen parameters that ``state`` leaves out."""
 
 
 def workers_models(run: Path, step: int | None, warn: Callable[[str], None]) -> tuple[str, list[SavedModel]]:
-    """Every worker's live model in a checkpoint of ``run``, by default the newest undamaged one, and a description of them."""
+    """Returns a description, and every worker's local model in a checkpoint of ``run``: by default the newest undamaged one."""
     config = _config(run)
     store = CheckpointStore(RunFolder(run).checkpoints, 0, lambda: [0], token="")  # only to read
     step = _readable(store, run, step, warn)
@@ -189,7 +191,7 @@ def workers_models(run: Path, step: int | None, warn: Callable[[str], None]) -> 
 
 
 def _readable(store: CheckpointStore, run: Path, asked: int | None, warn: Callable[[str], None]) -> int:
-    """The step of the newest checkpoint that is not damaged, or the one that was asked for."""
+    """Returns the step ``asked`` for, or else that of the newest undamaged checkpoint. Raises a UserError if it is unreadable."""
     for step in store.steps():
         if asked in (None, step):
             if (fault := store.fault(step)) is None:
@@ -231,7 +233,7 @@ def refuse_misfits(models: Sequence[SavedModel], module: nn.Module) -> None:
 
 
 def doubts(models: Sequence[SavedModel], task: Task) -> list[str]:
-    """Warnings about merging models that began from different weights, or were trained for different tasks."""
+    """Returns warnings about merging models that began from different weights, or were trained for different tasks."""
     first, found = models[0], []
     if changed := next(filter(None, (_changed(first, other, DECIDE_MEASURE) for other in models[1:])), ""):
         found.append(f"{changed}: all are measured, and the merged one is written, as {first.name} has it")

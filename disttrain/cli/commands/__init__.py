@@ -1,6 +1,7 @@
-"""The command ``disttrain``. Each subcommand is a function, whose parameters are the options and whose docstring is the help.
+"""The subcommands of ``disttrain``. Each is a function, whose parameters are the options and whose docstring is the help.
 
-Torch takes seconds to import, so every command imports what it needs itself: ``--help`` and mistakes come at once.
+Begin with ``train`` in `workers.py`. Torch takes seconds to import, so every command imports what it needs inside its function.
+That way ``--help`` and usage errors appear at once.
 """
 
 from cyclopts import App, Parameter

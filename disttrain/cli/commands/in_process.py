@@ -1,4 +1,4 @@
-"""The commands that stand in for many machines in this one process: ``plan``, ``simulate`` and ``federated``."""
+"""The commands that model many machines in one process: ``plan``, ``simulate`` and ``federated`` (real sites with ``--hub``)."""
 
 from __future__ import annotations
 

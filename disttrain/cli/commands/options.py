@@ -1,4 +1,4 @@
-"""The kinds of arguments and options that several commands take."""
+"""The annotated types of the arguments and options that several commands share."""
 
 import os
 from collections.abc import Sequence

@@ -1,11 +1,4 @@
-"""The command ``status``.
-
-The command ``coordinate``.
-
-The commands ``invite`` and ``revoke``.
-
-The command ``stop``.
-"""
+"""The commands that act on an elastic run from any host: ``coordinate``, ``invite``, ``revoke``, ``stop`` and ``status``."""
 
 import signal
 import sys
@@ -47,7 +40,7 @@ def coordinate(
     parsed = parse_steering(line)  # before torch is imported
     from disttrain.cli.coordinator import coordinate
 
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))  # it resigns on its way out, so that no site waits for it
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))  # the coordinator resigns on exit, so that no site waits for it
     coordinate(parsed, mean=_chosen_mean(rule=mean, trim=trim, max_weight=max_weight))
 
 
@@ -126,8 +119,8 @@ def stop(line: Annotated[str, Parameter(name="LINE")], /) -> int:
     return DONE if outcome.is_over else FAILED
 
 
-FOR_THE_PAGE = {"matplotlib": "matplotlib", "jinja2": "jinja2", "ruamel": "ruamel.yaml"}
-"""The modules and packages that a host may lack, if it has disttrain only for a hub."""
+WEB_DEPENDENCIES = {"matplotlib": "matplotlib", "jinja2": "jinja2", "ruamel": "ruamel.yaml"}
+"""The modules that ``status --web`` needs, and their pip packages. A host that only serves a hub may lack them."""
 
 
 def status(
@@ -151,7 +144,7 @@ def status(
         raise UserError("--port is the port of the live page: add --web")
     run = JoinLine.parse(line)
     if web:
-        if missing := [package for module, package in FOR_THE_PAGE.items() if find_spec(module) is None]:
+        if missing := [package for module, package in WEB_DEPENDENCIES.items() if find_spec(module) is None]:
             raise UserError(f"--web needs packages that are not installed: pip install {' '.join(missing)}")
         from disttrain.recording.status.server import serve_page
 

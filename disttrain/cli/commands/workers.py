@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 from cyclopts import Parameter
 
 from disttrain.cli.commands.options import Config, Overrides, Restarts, Workers, speeds_of
-from disttrain.cli.launch.exit_codes import claimed_folder, unless_mistaken, with_directory
+from disttrain.cli.launch.exit_codes import claimed_folder, raise_on_user_error, with_directory
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.import_path import preload
 
@@ -77,8 +77,8 @@ def train(
     with claimed_folder(loaded) as folder:
         command = [*supervision.WORKER, path, *with_directory(overrides, loaded, folder)]
         if elastic:
-            return unless_mistaken(elastic_run.train(command, folder.path, loaded.config, workers, options, max_restarts))
-        return unless_mistaken(supervision.train(command, folder.path, workers, max_restarts, loaded.config.is_sharded))
+            return raise_on_user_error(elastic_run.train(command, folder.path, loaded.config, workers, options, max_restarts))
+        return raise_on_user_error(supervision.train(command, folder.path, workers, max_restarts, loaded.config.is_sharded))
 
 
 def join(
@@ -158,7 +158,7 @@ def emulate(
     with claimed_folder(loaded) as folder:
         command = command_of(loaded, with_directory(overrides, loaded, folder))
         compute = "real" if loaded.config.launch.emulated_step_time is None else "emulated"
-        return unless_mistaken(isolated(Emulation(command, folder, links, timeline, max_restarts, compute).run))
+        return raise_on_user_error(isolated(Emulation(command, folder, links, timeline, max_restarts, compute).run))
 
 
 def _scripts_folder(path: str, arguments: Sequence[str]) -> Path:
@@ -171,7 +171,7 @@ def _scripts_folder(path: str, arguments: Sequence[str]) -> Path:
 
 
 def _checked(path: str, overrides: Sequence[str], workers: int) -> LoadedConfig:
-    """The config, after all checks that are possible before a worker process starts."""
+    """Loads the config, and makes all checks that are possible before a worker process starts."""
     from disttrain.training.config import load_config
     from disttrain.training.worker.settling import check_files
 

@@ -1,6 +1,6 @@
 """``disttrain emulate``: checks everything before anything is created, then runs the workers inside an emulated network.
 
-At the end it reports times and bytes, and how much the links explain: on the console, and in ``emulation.json``.
+At the end it reports measured times and bytes, and the time that the bandwidth predicts. ``emulation.json`` keeps the report.
 
 A YAML file can list events that happen to the network and the workers during the run:
 
@@ -115,7 +115,7 @@ class _Script(Config):
 
 
 def load_events(path: str, workers: int) -> tuple[Event, ...]:
-    """The events of a YAML file, sorted by time, for a run of so many ``workers``. An error has all mistakes at once."""
+    """Returns the events of a YAML file, sorted by time. Raises a ConfigError that lists all mistakes at once."""
     settings = read_file(path, "events")
     if not isinstance(settings.tree.get("events"), list) and not settings.problems:
         raise ConfigError([f"{path}: must be a list of events, such as: - {{at: 5s, cut: 1}}"])
@@ -124,9 +124,9 @@ def load_events(path: str, workers: int) -> tuple[Event, ...]:
 
 
 class EventSchedule:
-    """The events of a run, sorted by time. Those that happened are noted in ``events.jsonl`` in the run ``folder``.
+    """Executes a run's events when they are due, and logs them in ``events.jsonl`` in the run ``folder``.
 
-    The clock starts when ``has_begun`` is true for the first time.
+    The launcher calls ``advance`` from its polling loop. The clock starts when ``has_begun`` is true for the first time.
     """
 
     def __init__(self, events: Sequence[Event], network: Network, folder: Path, has_begun: Callable[[], bool]) -> None:
@@ -195,8 +195,10 @@ def command_of(loaded: LoadedConfig, overrides: Sequence[str]) -> list[str]:
 
 @dataclass(frozen=True)
 class Emulation:
+    """One emulated run: creates the network, supervises the workers in it, and writes the report."""
+
     command: Sequence[str]
-    """What follows ``python``: :func:`command_of` a config, or a user's own script with its arguments."""
+    """The arguments of ``python``: :func:`command_of` a config, or a user's own script with its arguments."""
     folder: RunFolder
     links: tuple[ShapedLink, ...]
     events: tuple[Event, ...]
@@ -211,16 +213,16 @@ class Emulation:
             logger.warning("this machine is busy already, so steps may take longer than they should")
         after_step = max((record["step"] for record in _records(self.folder)), default=0)
         began = time.monotonic()
-        facts = self._train(network, stop)
-        if facts["exit_code"] != USERS_MISTAKE:
-            facts |= {"workers": num_workers, "compute": self.compute, "wall_seconds": time.monotonic() - began}
-            facts |= {"nominal": links, "nominal_bits_per_second": min(link.slowest for link in self.links)}
-            report(self.folder, facts, after_step)
-        return int(facts["exit_code"])
+        results = self._train(network, stop)
+        if results["exit_code"] != USERS_MISTAKE:
+            results |= {"workers": num_workers, "compute": self.compute, "wall_seconds": time.monotonic() - began}
+            results |= {"nominal": links, "nominal_bits_per_second": min(link.slowest for link in self.links)}
+            report(self.folder, results, after_step)
+        return int(results["exit_code"])
 
     def _train(self, network: Network, stop: StopRequest) -> dict[str, Any]:
         folder, last = self.folder.path, 0
-        timeline = EventSchedule(self.events, network, folder, self._beginning(network))
+        timeline = EventSchedule(self.events, network, folder, self._start_detector(network))
         ports = [InterfaceCounter(f"w{worker}") for worker in range(len(self.links))]
         os.environ["GLOO_SOCKET_IFNAME"] = INTERFACE  # inherited by scripts, which start process groups of their own
 
@@ -241,10 +243,10 @@ class Emulation:
         sent = [port.counts()["interface_received_bytes"] for port in ports]  # a bridge's port receives what a worker sends
         return {"exit_code": code, "events": timeline.happened, "restarts": last, "sent_bytes": sent}
 
-    def _beginning(self, network: Network) -> Callable[[], bool]:
-        """Returns the function that tells whether training has begun: worker 0 has written ``config.yaml`` then.
+    def _start_detector(self, network: Network) -> Callable[[], bool]:
+        """Returns a function that tests whether training has begun, that is, whether worker 0 has written ``config.yaml``.
 
-        A user's own script may write nothing. There, it counts that a worker connects to the others.
+        A user's own script may write nothing. Its training counts as begun once a worker connects to the others.
         """
         if self.command[0].endswith(".py"):
             return network.workers_connect
@@ -253,16 +255,16 @@ class Emulation:
         return lambda: config.exists() and config.stat().st_mtime_ns != before
 
 
-def report(folder: RunFolder, facts: dict[str, Any], after_step: int) -> None:
+def report(folder: RunFolder, results: dict[str, Any], after_step: int) -> None:
     """Writes and prints the report of a run that has ended, successfully or not.
 
-    ``facts`` are what the workers' own records do not contain. Only steps later than ``after_step`` count: earlier ones were made
-    by another start, perhaps over other links.
+    ``results`` has the launcher's own measurements, which the workers' records lack. Only steps later than ``after_step`` count:
+    earlier ones were made by another start, perhaps over other links.
     """
     records = [record for record in _records(folder) if record["step"] > after_step]
-    facts = facts | steps(records, PAYLOAD_SHARE * facts["nominal_bits_per_second"])
-    write_atomically(folder.path / "emulation.json", json.dumps(facts, indent=2) + "\n")
-    for line in lines(facts):
+    results = results | steps(records, PAYLOAD_SHARE * results["nominal_bits_per_second"])
+    write_atomically(folder.path / "emulation.json", json.dumps(results, indent=2) + "\n")
+    for line in lines(results):
         write_line(line)
 
 
@@ -279,42 +281,43 @@ def steps(records: list[dict[str, Any]], bits_per_second: float) -> dict[str, An
     seconds = [_rate("seconds", a, b) for a, b in pairwise(records)]
     wire_bytes = _rate("wire_bytes", first, last)
     keys = ("wire_bytes", "interface_sent_bytes", "interface_received_bytes")
-    facts = {
+    results = {
         "steps": last["step"],
         "median_step_seconds": statistics.median(seconds),
         "wire_bytes_per_step": wire_bytes,
         "predicted_communication_seconds": wire_bytes * 8 / bits_per_second,
     } | {key: last[key] for key in keys if key in last}
     if last["exposed_seconds"] is None:  # exposed communication is not measured on a GPU
-        return facts
+        return results
     exposed = [_rate("exposed_seconds", a, b) for a, b in pairwise(records)]
-    return facts | {
+    return results | {
         "compute_seconds": statistics.median(s - e for s, e in zip(seconds, exposed, strict=True)),
         "exposed_seconds": statistics.median(exposed),
     }
 
 
-def lines(facts: dict[str, Any]) -> list[str]:
-    text = [f"emulated         {facts['workers']} workers, links {facts['nominal']}; compute is {facts['compute']}"]
-    if "interface_sent_bytes" not in facts:  # a user's own script
-        sent, rate = max(facts["sent_bytes"]), PAYLOAD_SHARE * facts["nominal_bits_per_second"]
+def lines(results: dict[str, Any]) -> list[str]:
+    """Returns the lines of the report for the console."""
+    text = [f"emulated         {results['workers']} workers, links {results['nominal']}; compute is {results['compute']}"]
+    if "interface_sent_bytes" not in results:  # a user's own script
+        sent, rate = max(results["sent_bytes"]), PAYLOAD_SHARE * results["nominal_bits_per_second"]
         text.append(f"links            carried {readable_bytes(sent)} from the worker that sent most: "
-                    f"{sent * 8 / rate:.1f} s over the slowest link, of {facts['wall_seconds']:.1f} s")  # fmt: skip
-    if facts["restarts"]:
-        text.append(f"restarts         {facts['restarts']}; {facts['wall_seconds']:.1f} s from the first start to the end. "
+                    f"{sent * 8 / rate:.1f} s over the slowest link, of {results['wall_seconds']:.1f} s")  # fmt: skip
+    if results["restarts"]:
+        text.append(f"restarts         {results['restarts']}; {results['wall_seconds']:.1f} s from the first start to the end. "
                     "Seconds and bytes of steps that were made again are in no figure below")  # fmt: skip
-    if "steps" not in facts:
+    if "steps" not in results:
         return text
-    text.append(f"step             {_milliseconds(facts['median_step_seconds'])} by the median")
-    if "exposed_seconds" in facts:
-        compute, exposed = _milliseconds(facts["compute_seconds"]), _milliseconds(facts["exposed_seconds"])
+    text.append(f"step             {_milliseconds(results['median_step_seconds'])} by the median")
+    if "exposed_seconds" in results:
+        compute, exposed = _milliseconds(results["compute_seconds"]), _milliseconds(results["exposed_seconds"])
         text[-1] += f": compute {compute}, waiting {exposed}"
-    sent, predicted = readable_bytes(facts["wire_bytes_per_step"]), facts["predicted_communication_seconds"]
+    sent, predicted = readable_bytes(results["wire_bytes_per_step"]), results["predicted_communication_seconds"]
     text.append(f"bytes            {sent} sent per step and worker: {_milliseconds(predicted)} over the slowest link")
-    if "interface_sent_bytes" in facts and facts["wire_bytes"]:
-        ratio = facts["interface_sent_bytes"] / facts["wire_bytes"]
-        text.append(f"interface        sent {readable_bytes(facts['interface_sent_bytes'])}, "
-                    f"{ratio:.3f} of what wire_bytes says ({readable_bytes(facts['wire_bytes'])})")  # fmt: skip
+    if "interface_sent_bytes" in results and results["wire_bytes"]:
+        ratio = results["interface_sent_bytes"] / results["wire_bytes"]
+        text.append(f"interface        sent {readable_bytes(results['interface_sent_bytes'])}, "
+                    f"{ratio:.3f} of what wire_bytes says ({readable_bytes(results['wire_bytes'])})")  # fmt: skip
     return text
 
 

@@ -1,7 +1,7 @@
 """Creates a bridge and a network namespace for each worker, joined by links whose bandwidth is shaped in both directions.
 
 Everything lives in the anonymous network namespace of one process and has no name outside it. A worker's namespace is anonymous
-too: a sleeping process holds it. The one process is PID 1 of its own PID namespace (:func:`isolated`). When it ends, in whatever
+too: a sleeping child holds it. The parent is PID 1 of its own PID namespace (:func:`isolated`). When the parent ends, in whatever
 way, the kernel kills the sleeping processes and removes namespaces, links and shapers. Nothing can be left behind.
 
 A link is a veth pair. ``eth0`` lies in the worker's namespace, where a token bucket (tc-tbf) shapes what the worker sends. ``wN``
@@ -129,9 +129,10 @@ def _try(script: str, need: str) -> None:
 
 
 def isolated(work: Callable[[StopRequest], int]) -> int:
-    """Calls ``work`` in a child process that is PID 1 of new namespaces; returns its exit code.
+    """Calls ``work`` in a forked child process that is PID 1 of new namespaces; returns its exit code.
 
-    Signals are passed on to the child. It ends with this process, and everything inside ends with it.
+    Call it from the main thread: it installs signal handlers that forward stop signals to the child. The child dies with this
+    process, and everything inside the namespaces dies with the child.
     """
     stop = StopRequest().listen()  # before the fork, because PID 1 receives no signal without a handler for it
     sys.stdout.flush()
@@ -146,7 +147,7 @@ def isolated(work: Callable[[StopRequest], int]) -> int:
 
     for number in STOP_SIGNALS:
         signal.signal(number, pass_on)
-    if stop.signal is not None:  # it arrived before the line above
+    if stop.signal is not None:  # a signal arrived before the forwarding handlers were installed
         pass_on(signal.Signals[stop.signal], None)
     code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
     if 0 <= code != INTERRUPTED:
@@ -189,7 +190,7 @@ class Network:
             self.shape(worker, link)
 
     def start(self, command: Sequence[str], folder: Path, restarts: int = 0) -> Processes:
-        self._store = serve_store(one_host=False)  # the workers meet in it, at the bridge; must live as long as they do
+        self._store = serve_store(one_host=False)  # for the rendezvous, at the bridge; must live as long as the workers
         return start_workers(command, folder, len(self._holders), self._store.port, BRIDGE, self.inside, restarts)
 
     def workers_connect(self) -> bool:
@@ -212,7 +213,7 @@ class Network:
             _run(*self.inside(worker, command))
 
     def cut(self, worker: int) -> None:
-        """Cuts a worker's link, as if a cable were pulled: nothing gets through, and connections are not told."""
+        """Cuts a worker's link, as if a cable were pulled: nothing gets through, and connections are not reset."""
         _run("ip", "link", "set", f"w{worker}", "down")
 
     def restore(self, worker: int) -> None:

@@ -1,4 +1,4 @@
-"""``disttrain evaluate``: measures the stages of a model one after another, on the same samples, and prints them side by side."""
+"""``disttrain evaluate``: measures a model's *stages*, such as base and trained, on the same samples, and prints a table."""
 
 from collections.abc import Sequence
 
@@ -23,16 +23,16 @@ from disttrain.worlds.process.start import own_gpu, start_cpu
 from disttrain.worlds.world import CPU
 
 UNITS_AT_ONCE = 8192
-"""The most tokens in a pass, unless one sample has more. A run's batch is that of all its workers."""
+"""The most tokens in a forward pass, unless one sample has more. ``training.batch_size`` is global, so it may be too large."""
 PASSES_AT_ONCE = 16
-"""The objective gets so many passes at a time, which it may sort by length."""
+"""The number of batches that the objective gets at a time. It may sort their samples by length."""
 Metrics = dict[str, float]
 
 
 def evaluate(
     run: str, file: str | None = None, overrides: Sequence[str] = (), samples: int | None = None, as_json: bool = False
 ) -> dict[str, Metrics]:
-    """Prints the objective's figures for each stage of a model, such as "base" and "trained", and returns them."""
+    """Prints the objective's metrics for each stage of a model, such as "base" and "trained", and returns them."""
     subject, display = subject_of(run, file, overrides), Display(0, speaks=not as_json)
     config = subject.config
     start_cpu(config.launch.threads, local_world_size=1)
@@ -46,14 +46,14 @@ def evaluate(
     chosen = f"{taken}{'' if file else ' that the run has held out'}, on {device.type}"
     display.announce(subject.lines | {"data": corpus.description, "samples": chosen})
     try:
-        figures = _of_all_stages(subject, corpus, indices, device, speaks=not as_json)
+        metrics = _evaluate_stages(subject, corpus, indices, device, speaks=not as_json)
     except torch.OutOfMemoryError:
         raise UserError("the GPU is out of memory: lower training.batch_size, or set launch.device=cpu") from None
     unit = config.objective.unit(corpus.unit)
     if as_json:
-        write_line(to_json(figures | {"samples": len(indices), "unit": unit, "data": corpus.description}))
-    _say(figures, unit, config.objective, display)
-    return figures
+        write_line(to_json(metrics | {"samples": len(indices), "unit": unit, "data": corpus.description}))
+    _print_metrics(metrics, unit, config.objective, display)
+    return metrics
 
 
 def _spread(available: int, most: int | None) -> Tensor:
@@ -67,11 +67,11 @@ def _as_in_the_run(config: RunConfig, available: int) -> Tensor:
     return torch.arange(min(config.training.validation_batches, available // size) * size)
 
 
-def _of_all_stages(
+def _evaluate_stages(
     subject: EvaluatedModel, corpus: Corpus, indices: Tensor, device: torch.device, speaks: bool
 ) -> dict[str, Metrics]:
-    """The first stage is the model as its training began, so it is the reference of a preference loss."""
-    config, figures, objective = subject.config, dict[str, Metrics](), None
+    """Returns each stage's metrics. The first stage is the model before training, which a preference loss takes as reference."""
+    config, metrics, objective = subject.config, dict[str, Metrics](), None
     with users_mistakes():
         seed_model(config.training.seed)
         module = config.model.build_for(corpus.task, device).to(device)
@@ -83,17 +83,17 @@ def _of_all_stages(
         bar = Display(len(indices), speaks)
         bar.step_name = f"{name}: sample"
         try:
-            figures[name] = _measured(config, objective, module, corpus, indices, bar)
+            metrics[name] = _measured(config, objective, module, corpus, indices, bar)
         finally:
             bar.close()
-    return figures
+    return metrics
 
 
 @torch.no_grad()
 def _measured(
     config: RunConfig, objective: Objective, module: nn.Module, corpus: Corpus, indices: Tensor, bar: Display
 ) -> Metrics:
-    """Returns the means in which each token, or whatever the loss is the mean over, counts alike."""
+    """Returns the metrics as means over all samples, weighted by tokens or whatever else the loss averages over."""
     device = next(module.parameters()).device
     size = max(1, min(config.training.batch_size, UNITS_AT_ONCE // corpus.task.units_per_sample))
     precision = safe_precision(config.training.precision_on(device), module, objective, corpus.validation)
@@ -111,11 +111,11 @@ def _measured(
     return {name: each / total for name, each in sums.items()}
 
 
-def _say(figures: dict[str, Metrics], unit: str | None, objective: Objective, display: Display) -> None:
-    names = list(next(iter(figures.values())))
+def _print_metrics(metrics: dict[str, Metrics], unit: str | None, objective: Objective, display: Display) -> None:
+    names = list(next(iter(metrics.values())))
     rows = [
-        (stage, *(f"{own[name]:{'.1%' if name == 'accuracy' else '.4f'}}" for name in names)) for stage, own in figures.items()
+        (stage, *(f"{own[name]:{'.1%' if name == 'accuracy' else '.4f'}}" for name in names)) for stage, own in metrics.items()
     ]
     display.table(("", *names), rows)
-    tie = f"{next(iter(figures))} is the reference, so its row is that of a tie" if objective.num_references else ""
+    tie = f"{next(iter(metrics))} is the reference, so its row is that of a tie" if objective.num_references else ""
     display.announce({"loss": "; ".join(filter(None, [f"in nats for each {unit}" if unit else "", tie]))})

@@ -21,14 +21,14 @@ from disttrain.tasks.data.tokenizer_files import BYTES
 from disttrain.training.config import RunConfig
 
 SPLIT = re.compile(r"[\d,]+ ([a-z ]+) to train on, [\d,]+ to validate on")
-"""The part of a corpus's description that counts its two sides."""
+"""The part of a corpus's description that counts its training and validation samples."""
 
 
 def corpus_for(config: RunConfig, file: str | None) -> Corpus:
     """Returns a corpus whose validation data are the samples to evaluate on. Without ``file``, it is the run's own."""
     if file is None:
         return config.build_corpus()
-    data = _reading(config.data_for_model(), file)
+    data = _data_config_for(config.data_for_model(), file)
     if isinstance(data, FilesConfig) and getattr(config.data, "tokenizer", "") is None:
         data = data.model_copy(update={"tokenizer": None, "tokenizer_revision": None})  # so that it is fitted to the model
     corpus = config.model_copy(update={"data": data}).build_corpus()
@@ -40,8 +40,8 @@ def corpus_for(config: RunConfig, file: str | None) -> Corpus:
     return replace(corpus, validation=both, description=SPLIT.sub(rf"{len(both):,} \1", corpus.description, count=1))
 
 
-def _reading(data: DataConfig, file: str) -> DataConfig:
-    """Returns the config that reads ``file`` as ``data`` reads its own."""
+def _data_config_for(data: DataConfig, file: str) -> DataConfig:
+    """Returns a data config that reads ``file`` in the same way as ``data`` reads its own files."""
     if not isinstance(data, FilesConfig | PreparedConfig | PythonSourceConfig | NextLineConfig):
         cure = "give your function other data by data.arguments" if data.name == "import" else "leave it out"
         raise UserError(f"data.name={data.name} reads no files, so it cannot read {file}: {cure}. Without a file, the run's "
@@ -58,7 +58,7 @@ def _reading(data: DataConfig, file: str) -> DataConfig:
 
 
 def tokenizer_of(data: FilesConfig | PreparedConfig | BytesConfig) -> str:
-    """Prepared folders hold a copy of theirs."""
+    """Returns the tokenizer that ``data`` names. The default is a prepared folder's own copy, or else bytes."""
     return data.tokenizer or (data._own_tokenizer if isinstance(data, PreparedConfig) else BYTES)
 
 
@@ -77,6 +77,8 @@ class WholeText(TextConfig):
 
 @dataclass(frozen=True, eq=False)
 class PaddedText(TokenDataset):
+    """Tokens whose last sequence is padded. The padding is left out of the loss."""
+
     num_tokens: int = 0
     """The tokens before the padding."""
 

@@ -1,4 +1,4 @@
-"""The things that can be evaluated: the result of a run with a config, and a model or adapter in Hugging Face's format."""
+"""Finds the model to evaluate: the result of a run with a config, or a model or adapter in Hugging Face's format."""
 
 import json
 from collections.abc import Callable, Sequence
@@ -24,19 +24,26 @@ from disttrain.training.config import RunConfig, load_config
 
 LONGEST_SEQUENCE = 1024
 """The default for a model without a run's config. TRL's trainers have it too."""
-OF_A_SCRIPT = "# the script's own"
+SCRIPT_MARKER = "# the script's own"
+"""The beginning of the ``config.yaml`` of a run that a user's own script has made."""
 USED = (
     "model", "data", "objective", "imports", "launch.device", "launch.threads",
     *(f"training.{key}" for key in ("precision", "batch_size", "validation_batches", "initial_weights", "seed")),
 )  # fmt: skip
 """The settings that decide an evaluation."""
 OBJECTIVES = {"text": "next_token", "answers": "next_token", "preferences": "preference"}
-"""The kinds of files, and what measures a model on them."""
+"""The objective that evaluates a model on each kind of data (``data.name``)."""
 Change = Callable[[nn.Module], None]
 
 
 class EvaluatedModel(NamedTuple):
-    """A config that builds a model, and the changes that make its stages of that model, in order, by their names."""
+    """A model to evaluate.
+
+    Attributes:
+        config: Builds the module, the data and the objective.
+        stages: Functions that turn the module into each stage, such as "base" and "trained". They are applied in order.
+        lines: The output lines that name the stages' weights.
+    """
 
     config: RunConfig
     stages: dict[str, Change]
@@ -51,22 +58,22 @@ def subject_of(run: str, file: str | None, overrides: Sequence[str]) -> Evaluate
         if kind := trainers_folder.other_task(saved):
             raise UserError(f"{saved} holds a model for {kind}, and only causal language models can be evaluated without their "
                             "script: call trainer.evaluate() there")  # fmt: skip
-        return _in_transformers(str(saved.absolute()), file, overrides)
+        return _from_transformers(str(saved.absolute()), file, overrides)
     if path.exists():
-        return _of_a_run(path, file, overrides)
+        return _from_run(path, file, overrides)
     if huggingface_files.is_name(run) and not path.parent.is_dir() and file is not None:
-        return _in_transformers(run, file, overrides)
+        return _from_transformers(run, file, overrides)
     raise UserError(f"{run} does not exist: give a run's folder, or a model's folder or owner/name together with a file")
 
 
-def _of_a_run(path: Path, file: str | None, overrides: Sequence[str]) -> EvaluatedModel:
+def _from_run(path: Path, file: str | None, overrides: Sequence[str]) -> EvaluatedModel:
     folder = RunFolder(path.parent if path.is_file() else path)
     if not folder.config.is_file():
         raise UserError(f"{folder.path} is not a run's folder: there is no {folder.config}")
-    if folder.config.read_bytes().startswith(OF_A_SCRIPT.encode()):
+    if folder.config.read_bytes().startswith(SCRIPT_MARKER.encode()):
         raise UserError(f"{folder.path} is the run of a script, which alone knows its model and its loss: load {folder.weights} "
                         "there, with safetensors.torch.load_model(), and compute the loss")  # fmt: skip
-    config = _loaded(folder.config, [*overrides, *_for_another_kind(folder.config, file, overrides)])
+    config = _loaded(folder.config, [*overrides, *_overrides_for_data_kind(folder.config, file, overrides)])
     if config.launch.emulated_step_time is not None:
         raise UserError(f"{folder.path} learned nothing, for its compute was emulated (launch.emulated_step_time)")
     read_base_hash(path)  # a missing file is reported before the base is measured
@@ -77,8 +84,8 @@ def _of_a_run(path: Path, file: str | None, overrides: Sequence[str]) -> Evaluat
     return EvaluatedModel(config, stages, lines)
 
 
-def _for_another_kind(stored: Path, file: str | None, overrides: Sequence[str]) -> list[str]:
-    """Returns what goes with another ``data.name``: the file, a fitting objective, and the run's tokenizer and length."""
+def _overrides_for_data_kind(stored: Path, file: str | None, overrides: Sequence[str]) -> list[str]:
+    """Returns the overrides that go with a new ``data.name``: the file, its objective, and the run's tokenizer and length."""
     given = dict(each.partition("=")[::2] for each in overrides)
     if file is None or (kind := given.get("data.name", "")) not in OBJECTIVES:
         return []
@@ -97,8 +104,11 @@ def _load(path: Path, module: nn.Module) -> None:
         raise UserError(f"the weights in {path} do not fit the model that its config.yaml describes: {error}") from None
 
 
-def _in_transformers(path: str, file: str | None, overrides: Sequence[str]) -> EvaluatedModel:
-    """Such a model does not know its data. They are text or answers, by the file's name, unless ``overrides`` say otherwise."""
+def _from_transformers(path: str, file: str | None, overrides: Sequence[str]) -> EvaluatedModel:
+    """Describes a model or adapter in Hugging Face's format.
+
+    Such a model does not name its data. The file's suffix decides between text and answers, unless ``overrides`` set the kind.
+    """
     if file is None:
         raise UserError(f"{path} does not say which data it was trained on: give a file to evaluate it on")
     is_text = not set(TEXT_SUFFIXES).isdisjoint(Path(file.lower()).suffixes) or (Path(file) / MANIFEST).is_file()
@@ -136,7 +146,7 @@ def _sequence_length(source: huggingface_files.Source) -> int:
 
 
 def _loaded(file: Path, overrides: Sequence[str]) -> RunConfig:
-    """Refuses the settings that an evaluation would ignore."""
+    """Loads a config, and refuses overrides that an evaluation would ignore."""
     for key in (each.partition("=")[0] for each in overrides if "=" in each):
         if not any(f"{key}.".startswith(f"{each}.") for each in USED):
             raise UserError(f"{key} has no effect on an evaluation: remove it. These have: {', '.join(USED)}")

@@ -1,7 +1,10 @@
-"""``disttrain hub --coordinate``: the hub keeps one run of its own at a time, and coordinates it.
+"""``disttrain hub --coordinate``: the hub creates one run of its own at a time, and coordinates it.
 
-The coordinator is a child process. So its work does not hold up the hub's requests, its memory is returned after each run, and
-its failure costs the hub's other runs nothing.
+The coordinator is a child process. So its work does not delay the hub's requests, its memory is freed after each run, and its
+failure does not affect the hub's other runs.
+
+``coordinate_runs`` runs in the main thread of the hub's process, while other threads serve the requests. The handler of SIGINT
+and SIGTERM sets its ``stop`` event.
 """
 
 import os
@@ -24,7 +27,7 @@ from disttrain.worlds.process.shutdown import DONE, STOPPED, stop_with_parent
 
 LINE = "DISTTRAIN_COORDINATED_LINE"
 FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 2.0, 60.0
-"""The time until a coordinator that has failed is started again. It doubles."""
+"""The backoff before a failed coordinator is started again. It doubles after each failure."""
 SECONDS_TO_RESIGN = 10.0
 
 
@@ -34,7 +37,10 @@ def check_installation() -> None:
 
 
 def coordinate_runs(hub: OwnHub, folder: Path, stop: threading.Event) -> None:
-    """Prints the line of each run in turn, until ``stop`` is set. The file ``line`` in the hub's folder has the present one."""
+    """Creates and coordinates one run after another, until ``stop`` is set.
+
+    Each run's join line is printed, and written to the file ``line`` in the hub's folder.
+    """
     secret = _earlier_secret(hub, folder / "line")
     while not stop.is_set():
         news = "a new run is made" if secret is None else "the run goes on"
@@ -58,7 +64,7 @@ def _earlier_secret(hub: OwnHub, path: Path) -> Secret | None:
 
 
 def _coordinate(hub: OwnHub, line: JoinLine, stop: threading.Event) -> None:
-    """Returns once the run is over or removed, or ``stop`` is set."""
+    """Runs the coordinator's process, and restarts it after failures. Returns once the run is over or removed, or on ``stop``."""
 
     def is_needless(seconds: float) -> bool:
         deadline = time.monotonic() + seconds
@@ -96,12 +102,12 @@ def _end(child: subprocess.Popen[bytes]) -> None:
     child.wait()
 
 
-def _be_the_coordinator() -> None:
-    """Has the exit code 0 only if the run is over."""
+def _coordinator_main() -> None:
+    """The entry point of the child process. Its exit code is 0 only if the run is over."""
     stop_with_parent()
     from disttrain.cli.coordinator import coordinate
 
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(STOPPED))  # it resigns on its way out
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(STOPPED))  # the coordinator resigns while the stack unwinds
     try:
         coordinate(JoinLine.parse(os.environ[LINE]))
     except UserError as error:
@@ -110,4 +116,4 @@ def _be_the_coordinator() -> None:
 
 
 if __name__ == "__main__":
-    _be_the_coordinator()
+    _coordinator_main()

@@ -1,7 +1,9 @@
-"""``disttrain train --elastic``: begins a run whose workers come and go. `joining.py` is the other hosts' side.
+"""``disttrain train --elastic``: the launcher on the first host of an elastic run. `joining.py` is the other hosts' side.
 
-The launcher writes the run's spec, and starts its first workers. Unless the run has a hub or bucket elsewhere, it also serves
-the hub, for as long as anybody trains.
+The launcher writes the run's spec to the store, and starts the first workers. Unless the run has a hub or bucket elsewhere, the
+launcher also serves the hub, for as long as any host trains.
+
+The functions here run in the main thread. The hub has its own threads, and so has the ``RunState`` that follows the run.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from disttrain.cli.launch.log_relay import say
-from disttrain.cli.launch.restarts import clear_away, may_begin_again, resuming
+from disttrain.cli.launch.restarts import clean_up_attempt, may_begin_again, resuming
 from disttrain.cli.launch.supervision import Ending, forget_reports, say_ending, supervise
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger, write_line
@@ -32,6 +34,7 @@ if TYPE_CHECKING:
     from disttrain.hub.store.joining import JoinLine
 
 SILENCES_TO_LINGER = 3
+"""The hub stays up until the other hosts have shown no sign of life for this many times ``Timeouts.silence``."""
 USED = (
     "--hub: the run of this line has been begun already, and a line serves one run. If it still trains, take part by "
     "`disttrain join`. Otherwise give --hub a new line from `disttrain new-run`, or the hub's address"
@@ -39,12 +42,19 @@ USED = (
 
 
 class Overtaken(UserError):
-    """Another host has been quicker to begin the run of this line."""
+    """Another host has started the run of this join line first."""
 
 
 class ElasticOptions(NamedTuple):
-    """The options of an elastic run: its ``hub``, or else where to ``listen``; the ``least`` workers that it needs; and whether
-    it ``stops`` if its first host is lost. ``name`` is this host's."""
+    """The command-line options of an elastic run's first host.
+
+    Attributes:
+        listen: The address at which this host serves the hub, if ``hub`` is None.
+        least: The run waits while it has fewer workers.
+        stops: Whether the run stops if its first host is lost.
+        hub: A hub, bucket or folder elsewhere, or the join line of a run that has not begun.
+        name: This host's name in the run.
+    """
 
     listen: str = "127.0.0.1"
     least: int = 1
@@ -54,7 +64,7 @@ class ElasticOptions(NamedTuple):
 
 
 def open_run_state(line: JoinLine, timeout_seconds: float, spec: RunSpec | None = None, only_reads: bool = False) -> RunState:
-    """Opens a launcher's view of a run. It leaves it to the workers to speak of outages."""
+    """Opens a launcher's view of a run. The launcher logs no outages of the store, because its workers do."""
     from disttrain.hub.store.joining import open_store
 
     run_state = RunState.open(open_store(line), Timeouts.from_timeout(timeout_seconds), spec, only_reads=only_reads)
@@ -72,7 +82,7 @@ def train(command: Sequence[str], folder: Path, config: RunConfig, workers: int,
 
 
 def _line_at(hub: str, least: int) -> JoinLine:
-    """Returns a new line at the place that ``--hub`` names, or the line that it names."""
+    """Returns the join line that ``--hub`` gives, or a new one if ``--hub`` names a store."""
     from disttrain.hub.store.join_lines import is_join_line
     from disttrain.hub.store.joining import JoinLine, new_line, open_store
     from disttrain.hub.store.secret import look_up
@@ -104,9 +114,10 @@ def lead(
     stop: StopRequest,
     failed: RunState | None = None,
 ) -> Ending:
-    """Begins the run of ``line`` with workers of this host. Without ``options.hub``, this process serves its hub.
+    """Starts the run of ``line`` as its first host, and supervises this host's workers until the run ends.
 
-    If the line has had an attempt that has ``failed``, this is the next. Further ones follow while ``restarts`` are left.
+    Without ``options.hub``, this process serves the hub. ``failed`` is the line's previous attempt, if there was one. After a
+    failure, further attempts follow while ``restarts`` are left.
     """
     from disttrain.cli.launch.worker_pool import WorkerPool
 
@@ -119,12 +130,12 @@ def lead(
             return stack.enter_context(closing(_begin(line, config, workers, options, claim, failed)))
 
         run_state = begin(failed)
-        _say_how_to_join(line, folder, serves=options.hub is None)
+        _print_join_command(line, folder, serves=options.hub is None)
         while True:
             forget_reports(folder)
             pool = WorkerPool(command, folder, run_state, line, range(workers), restarts, processes=processes)
             ending = supervise(pool.processes, stop, folder, partial(_watch, pool, run_state))
-            pool.report_the_rest()
+            pool.report_ended_workers()
             if ending.final or stop or not pool.restarts or not may_begin_again(ending, run_state, folder, is_first_host=True):
                 return _end(run_state, stop, ending, folder)
             try:
@@ -140,6 +151,7 @@ def lead(
 def _begin(
     line: JoinLine, config: RunConfig, workers: int, options: ElasticOptions, claim: NameLock, failed: RunState | None
 ) -> RunState:
+    """Publishes the spec of a new attempt, and ends the ``failed`` one. Raises ``Overtaken`` if another host was first."""
     spec = new_spec(
         workers,
         config=dump(config.in_new_folder(config.run.name)),
@@ -158,12 +170,12 @@ def _begin(
         raise Overtaken(USED)
     run_state.answers_for = set(range(workers))
     if failed is not None:
-        clear_away(failed)
+        clean_up_attempt(failed)
         failed.close()
     return run_state
 
 
-def _say_how_to_join(line: JoinLine, folder: Path, serves: bool) -> None:
+def _print_join_command(line: JoinLine, folder: Path, serves: bool) -> None:
     write_line(f"run folder {folder}")
     write_line(f"disttrain: workers can join by:  disttrain join {line.text()}", sys.stderr)
     if serves and is_loopback(line.host):
@@ -171,14 +183,15 @@ def _say_how_to_join(line: JoinLine, folder: Path, serves: bool) -> None:
 
 
 def _watch(pool: WorkerPool, run_state: RunState, codes: dict[int, int]) -> Ending | None:
+    """Does what ``pool.watch`` does, except that a failure before the first round ends all of this host's workers."""
     failed = any(codes.values()) and not run_state.is_over
     return pool.end() if failed and run_state.newest.number == 0 else pool.watch(codes)
 
 
 def _end(run_state: RunState, stop: StopRequest, ending: Ending, folder: Path) -> Ending:
-    """Returns how the whole run has ended, after this host's workers have."""
+    """Returns how the whole run has ended. This host's workers must have ended already."""
     if run_state.spec.serves_hub:
-        _serve_the_others(run_state, stop, ending, folder)
+        _serve_other_hosts(run_state, stop, ending, folder)
     if ending.code == FAILED and any(notice.kind == "done" for notice in run_state.notices) and not stop:
         return Ending(DONE, "the run has ended on other hosts, and its results are there")
     if ending == Ending(STOPPED) and rules.stopper(run_state.notices) is not None:
@@ -186,8 +199,8 @@ def _end(run_state: RunState, stop: StopRequest, ending: Ending, folder: Path) -
     return ending
 
 
-def _serve_the_others(run_state: RunState, stop: StopRequest, ending: Ending, folder: Path) -> None:
-    """Keeps the hub until the workers of other hosts have ended. They may lag behind, or go on without this host's."""
+def _serve_other_hosts(run_state: RunState, stop: StopRequest, ending: Ending, folder: Path) -> None:
+    """Keeps the hub up until the other hosts' workers have ended. They may lag behind, or train on without this host."""
     goes_on = ending.code == FAILED and bool(run_state.present) and not stop
     if goes_on:
         say("this host has no worker left, and serves the hub for the others", folder)

@@ -1,4 +1,4 @@
-"""The parts that all commands share: exit codes, and a run folder that is removed if the run was the user's mistake."""
+"""The parts that all commands share: turning errors into exit codes, and claiming a run folder."""
 
 from __future__ import annotations
 
@@ -24,35 +24,36 @@ if TYPE_CHECKING:
     from disttrain.training.config import LoadedConfig
 
 STDOUT = 1
-CURES_FOR_MEMORY = (
+MEMORY_ADVICE = (
     "Give this command more memory or a larger GPU, and see whether `ulimit -v` limits it. A model needs less with adapters "
     "(model.lora), with model.gradient_checkpointing=true, or with a smaller batch_size"
 )
 
 
 def _nobody_reads_the_output() -> bool:
-    """As after ``| head``. Any other broken pipe is a fault."""
+    """Whether the reader of stdout has closed its pipe, as ``| head`` does. Any other broken pipe is a real error."""
     faults = select.poll()
     faults.register(STDOUT, select.POLLERR)
     return bool(faults.poll(0))
 
 
-def _shortage(error: Exception) -> str:
-    """Returns the message for a lack of memory or of room on a disk. Any other error has none, and keeps its traceback."""
+def _shortage_message(error: Exception) -> str:
+    """Returns the message for a lack of memory or disk space. It is empty for other errors, which keep their traceback."""
     if lacks_memory(error):
-        return f"out of memory ({first_line_of(error) or type(error).__name__}). {CURES_FOR_MEMORY}"
+        return f"out of memory ({first_line_of(error) or type(error).__name__}). {MEMORY_ADVICE}"
     kind, reason = describe(error)
     return reason if kind == "disk" else ""
 
 
 def _run(app: App, arguments: Sequence[str]) -> int:
+    """Runs a command line. If it cannot be parsed, tries again with the options of earlier releases translated."""
     try:
         return int(app(arguments, exit_on_error=False, print_error=False, result_action="return_value") or DONE)
     except CycloptsError:
-        todays = legacy("flags").translated(app.name[0], arguments)
-        if todays is None:
+        translated = legacy("flags").translated(app.name[0], arguments)
+        if translated is None:
             raise
-    return _run(app, todays)
+    return _run(app, translated)
 
 
 def exit_code_of(app: App, arguments: Sequence[str] | None) -> int:
@@ -71,7 +72,7 @@ def exit_code_of(app: App, arguments: Sequence[str] | None) -> int:
         if isinstance(error, BrokenPipeError) and _nobody_reads_the_output():
             os.dup2(os.open(os.devnull, os.O_WRONLY), STDOUT)  # or Python's last flush would complain
             return 128 + signal.SIGPIPE
-        if not (reason := _shortage(error)):
+        if not (reason := _shortage_message(error)):
             raise
         logger.error(reason)
         return FAILED
@@ -81,7 +82,7 @@ def exit_code_of(app: App, arguments: Sequence[str] | None) -> int:
 
 @contextmanager
 def claimed_folder(loaded: LoadedConfig) -> Iterator[RunFolder]:
-    """The folder that the config names, or a new one; a mistake that is found before the first checkpoint removes a new one."""
+    """Claims the run folder that the config names, or a new one. A user error before the first checkpoint removes a new one."""
     from disttrain.recording.run_folder import RunFolder, unused_directory
 
     directory = loaded.config.run.directory
@@ -96,8 +97,8 @@ def claimed_folder(loaded: LoadedConfig) -> Iterator[RunFolder]:
         raise
 
 
-def unless_mistaken(code: int) -> int:
-    """Returns the workers' exit code, unless it is that of a user's mistake: then the run folder has to be removed."""
+def raise_on_user_error(code: int) -> int:
+    """Returns the workers' exit code. Raises if that code means a user error, so that ``claimed_folder`` cleans up."""
     if code == USERS_MISTAKE:
         raise AlreadyReported
     return code

@@ -1,8 +1,10 @@
-"""Tells the other hosts that the launcher which served a run's hub has died, so that one of them may take its place.
+"""Serves a launcher's own hub, and announces that launcher's death, so that another host may take over (`joining.py`).
 
-A host that is refused cannot tell a dead hub from a firewall. So only the first host itself can say that it is gone. Its launcher
-leaves a shell behind that waits on a pipe. If the pipe closes without a word, that shell starts this module. It gets the hub's
-folder only if the launcher really is dead, writes the notice ``abandoned`` into the log, and serves the hub for a last time.
+A host whose connections are refused cannot tell a dead hub from a firewall. So only the first host itself can announce that it is
+gone. Its launcher leaves a watchdog shell behind, which reads from a pipe. On an orderly exit, the launcher writes a line.
+
+If the pipe closes without that line, the shell runs this module as a new process. That process can lock the hub's folder only if
+the launcher's hub really is gone. It posts the notice ``abandoned``, and serves the hub until the other hosts have left.
 """
 
 import os
@@ -24,14 +26,14 @@ from disttrain.hub.store.places import join_host, split_host
 
 LINE = "DISTTRAIN_FAILOVER_LINE"
 WAIT_ON_A_PIPE = 'exec 3<&0; (read -r word <&3 || exec "$@") &'
-"""The shell in the background is no child of the launcher, so it survives whoever kills that with all its children."""
+"""The watchdog. It is no child of the launcher, so it survives if the launcher's whole process tree is killed."""
 LONGEST_SECONDS = 300.0
-"""The time in which the other hosts can hear of the death, save, and agree on an heir."""
+"""The time that the other hosts get to read the notice, save, and agree on a successor."""
 
 
 @contextmanager
 def own_hub(listen: str, folder: Path) -> Iterator[JoinLine]:
-    """Serves a hub for one new run, whose objects lie in the run folder meanwhile; yields the run's line."""
+    """Serves a hub for one new run, with its watchdog, and yields the run's join line. The hub's files are in the run folder."""
     objects = folder / ".hub"
     _clear(objects)
     with OwnHub(listen, objects) as hub:
@@ -62,14 +64,14 @@ def own_hub(listen: str, folder: Path) -> Iterator[JoinLine]:
 
 
 def _clear(objects: Path) -> None:
-    """Deletes what an earlier start has left. A failover that still serves it ends then, and frees its port."""
+    """Deletes the hub folder of an earlier start. A failover process that still serves it then ends, and frees its port."""
     shutil.rmtree(objects / "runs", ignore_errors=True)
     _is_free(objects / "hub.lock", 10.0)
     shutil.rmtree(objects, ignore_errors=True)
 
 
 def _is_free(lock: Path, seconds: float = 1.0) -> bool:
-    """Waits until no hub uses a folder. The kernel may close a dying process's pipe before its lock."""
+    """Waits until no hub holds ``lock``; returns False on a timeout. A dying process may lose its pipe before its lock."""
     import fcntl  # Windows has none
 
     deadline = time.monotonic() + seconds
@@ -83,24 +85,27 @@ def _is_free(lock: Path, seconds: float = 1.0) -> bool:
 
 
 def fail_over(listen: str, objects: Path, line: JoinLine) -> None:
-    """Writes the notice where no worker can reach the hub, so that nothing comes between the death and it. Then serves it."""
+    """Posts the notice ``abandoned``, and then serves the hub at its old address, so that the other hosts can read the notice.
+
+    The notice is posted through a hub on a random local port. So no worker can write to the log between the death and the notice.
+    """
     is_ours = (objects / "runs" / line.secret.run).is_dir  # until a new start takes the folder
     if not (is_ours() and _is_free(objects / "hub.lock")):
         return
     with suppress(UserError, Cancelled):  # no run had begun, or the port has a new owner
-        if _post_the_death(objects, line) and is_ours():
+        if _post_abandoned(objects, line) and is_ours():
             deadline = time.monotonic() + LONGEST_SECONDS
             with _hub_with_run_state(listen, objects, line) as run_state:
-                while is_ours() and _others_are_there(run_state) and time.monotonic() < deadline:
+                while is_ours() and _other_hosts_remain(run_state) and time.monotonic() < deadline:
                     time.sleep(0.2)
     if is_ours():
         shutil.rmtree(objects, ignore_errors=True)
 
 
-def _post_the_death(objects: Path, line: JoinLine) -> bool:
-    """Returns whether that is news to anybody."""
+def _post_abandoned(objects: Path, line: JoinLine) -> bool:
+    """Posts the notice, and returns True. Returns False instead if the run is over, or no other host is left."""
     with _hub_with_run_state("127.0.0.1:0", objects, line) as run_state:
-        if run_state.is_over or not _others_are_there(run_state):
+        if run_state.is_over or not _other_hosts_remain(run_state):
             return False
         run_state.post("abandoned")
     return True
@@ -112,7 +117,7 @@ def _hub_with_run_state(listen: str, objects: Path, line: JoinLine) -> Iterator[
         yield run_state
 
 
-def _others_are_there(run_state: RunState) -> bool:
+def _other_hosts_remain(run_state: RunState) -> bool:
     places = rules.places(run_state.spec, run_state.notices)
     return any(place != run_state.spec.place and worker not in run_state.ended for worker, place in enumerate(places))
 

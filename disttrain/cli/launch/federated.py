@@ -1,4 +1,12 @@
-"""``disttrain federated --hub`` and ``disttrain join`` of its sites. Given again, each finds its folder and continues."""
+"""Runs the owner (``disttrain federated --hub``) or a site (``disttrain join``) of a federated run.
+
+Started again, either command finds its run folder and continues. The run's state is in those folders, and the hub only keeps a
+*log* of rounds. If the hub loses that log, the owner starts a new one, and the sites rejoin.
+
+The rounds run in the main thread. One background thread polls for a stop signal, and at a site another one waits for a new log.
+Both interrupt the main thread by ``Connection.give_up``, after which its waits and store calls raise ``Cancelled``.
+Further threads belong to ``RunState``, which follows the log, and to ``admitting``, which lets invited sites in.
+"""
 
 import secrets
 import shlex
@@ -33,8 +41,8 @@ from disttrain.training.simulation.in_process import Diverged
 from disttrain.worlds.process.shutdown import DONE, FAILED, STOPPED, StopRequest
 from disttrain.worlds.process.start import be_deterministic, num_gpus, start_cpu
 
-SECONDS_BETWEEN_LOOKS = 0.2
-"""A signal's handler cannot wake a thread."""
+STOP_POLL_SECONDS = 0.2
+"""The stop flag must be polled, because the signal handler that sets it cannot wake a waiting thread."""
 LONGEST_STEM_BYTES = 250
 """A folder's name has at most 255 bytes, and may get a number."""
 NEW_LOG = "the owner has begun a new log"
@@ -43,15 +51,15 @@ FOR_THE_OWNER = f"{TO_CONTINUE}, also on a hub that is new or has another addres
 FOR_A_SITE = f"{TO_CONTINUE}. If the run has moved to another hub, the owner has the new ending of your line"
 
 
-class _EnterAgain(Exception):
-    """The log that this process has followed is lost, or has ended. The run goes on."""
+class _Rejoin(Exception):
+    """Raised when the hub's log is lost or replaced. The run goes on, so the process must connect to its next log."""
 
 
 # --- the owner ---------------------------------------------------------------------------------------------------------------
 
 
 def own(loaded: LoadedConfig, hub: str) -> int:
-    """Is the owner of a new run on a hub, or of the unfinished one in its folder; returns the exit code."""
+    """Runs as the owner of a new run on ``hub``, or of the unfinished run in its folder. Returns the exit code."""
     terms.check(loaded)
     loaded.print_notices()
     address = parse_private_hub(hub)
@@ -59,34 +67,38 @@ def own(loaded: LoadedConfig, hub: str) -> int:
     line = replace(before, place=address.place)
     start_cpu(config.launch.threads, 1)
     with folders.locked(folder):
-        _find_a_log(config, folder, before, address)
-        folders.keep_line(line)
+        _ensure_log(config, folder, before, address)
+        folders.save_owner_line(line)
         write_atomically(folder.config, dump(config))
         stop = StopRequest("leaving the run; the sites wait").listen()
         write_line(f"OWNER={shlex.quote(line.text())}")
         logger.info('keep that line secret. Invite each site with: disttrain invite "$OWNER" NAME')
         while True:
             try:
-                return _own_a_log(config, folder, line, stop)
-            except _EnterAgain as error:
+                return _run_owner_on_log(config, folder, line, stop)
+            except _Rejoin as error:
                 logger.warning(str(error))
-                _find_a_log(config, folder, line, address)
+                _ensure_log(config, folder, line, address)
 
 
 def _owners_run(config: RunConfig, address: HubAddress) -> tuple[RunConfig, RunFolder, OwnerLine]:
+    """Returns the pinned config, the folder and the owner's line: of the unfinished run if there is one, else of a new run."""
     if (folder := folders.earlier(config, str(config.run.name), {"is_over": False})) is not None:
         logger.info(f"continuing the run in {folder.path}; for a new one, name another run.directory")
         earlier = load_config(folder.config).config if folder.config.is_file() else None
-        return config.pinned(earlier), folder, folders.kept_line(folder)
+        return config.pinned(earlier), folder, folders.load_owner_line(folder)
     config = config.pinned()
     config.model.check()
     line = new_run(address, 1)
-    folders.keep_line(line)
+    folders.save_owner_line(line)
     return config, folders.new(config, str(config.run.name), {"run": line.run, "is_over": False}), line
 
 
-def _find_a_log(config: RunConfig, folder: RunFolder, before: OwnerLine, address: HubAddress) -> None:
-    """Makes sure that the hub at ``address`` has a log that leads to the owner's state. ``before`` is its line so far."""
+def _ensure_log(config: RunConfig, folder: RunFolder, before: OwnerLine, address: HubAddress) -> None:
+    """Starts a new log on the hub at ``address``, unless its log fits the owner's saved state.
+
+    ``before`` is the owner's line so far, which may name another hub.
+    """
     line, states = replace(before, place=address.place), States(folder.checkpoints)
     with open_as_owner(line) as store:
         found = continuation.examine(store, states)
@@ -102,17 +114,17 @@ def _find_a_log(config: RunConfig, folder: RunFolder, before: OwnerLine, address
         logger.info(f"the run's hub has another address now. {words_for_sites(before, line)}")
 
 
-def _own_a_log(config: RunConfig, folder: RunFolder, line: OwnerLine, stop: StopRequest) -> int:
+def _run_owner_on_log(config: RunConfig, folder: RunFolder, line: OwnerLine, stop: StopRequest) -> int:
     timeouts, spec = Timeouts.from_timeout(config.launch.timeout), new_spec(0, config=terms.for_sites(config))
     with (
         open_as_owner(line) as store,
-        _heeding_losses(store),
+        _rejoin_on_lost_run(store),
         admitting(store),
         closing(RunState.open(store, timeouts, spec)) as run_state,
     ):
-        code = _until_the_end(run_state, Owner(config, folder, run_state).run, stop, FOR_THE_OWNER)
+        code = _run_until_stopped(run_state, Owner(config, folder, run_state).run, stop, FOR_THE_OWNER)
         if run_state.is_over and not run_state.connection.given_up:
-            folders.note_the_end(folder)
+            folders.mark_finished(folder)
             declare_over(line)
         return code
 
@@ -121,7 +133,10 @@ def _own_a_log(config: RunConfig, folder: RunFolder, line: OwnerLine, stop: Stop
 
 
 def take_part(line: JoinLine, run_state: RunState, overrides: Sequence[str], also_alone: bool) -> int:
-    """Is a site of the run; returns the exit code. The user has approved the code that its config names."""
+    """Runs as a site of a federated run, and returns the exit code.
+
+    The user must have approved any code that the config names.
+    """
     name = run_state.connection.store.site_name
     if name is None:
         raise UserError("a site joins a federated run by a line of its own, which `disttrain invite OWNER NAME` prints")
@@ -143,14 +158,14 @@ def take_part(line: JoinLine, run_state: RunState, overrides: Sequence[str], als
             try:
                 with closing(entered):
                     entered.set_timeouts(timeouts)
-                    return _be_in_a_log(entered, site, name, stop, also_alone)
-            except _EnterAgain as error:
+                    return _run_site_on_log(entered, site, name, stop, also_alone)
+            except _Rejoin as error:
                 logger.warning(f"{error}; this site enters the run again")
                 entered = _await_the_run(line, timeouts, stop)
     return STOPPED
 
 
-def _be_in_a_log(run_state: RunState, site: FederatedSite, name: str, stop: StopRequest, also_alone: bool) -> int:
+def _run_site_on_log(run_state: RunState, site: FederatedSite, name: str, stop: StopRequest, also_alone: bool) -> int:
     connection = run_state.connection
     connection.speaks = True
 
@@ -159,14 +174,14 @@ def _be_in_a_log(run_state: RunState, site: FederatedSite, name: str, stop: Stop
         connection.give_up(NEW_LOG)
 
     assert isinstance(connection.store, PrivateStore)
-    with _heeding_losses(connection.store), as_user_errors():
+    with _rejoin_on_lost_run(connection.store), as_user_errors():
         claim = entering.take_name(run_state, name)
         run_state.closing.callback(claim.release)
         run_state.worker = worker = entering.enrol(run_state, claim, name, secrets.token_hex(8))
         connection.spawn(end_with_the_log)
         try:
-            return _until_the_end(run_state, lambda: site.run(run_state, worker, also_alone), stop, FOR_A_SITE)
-        except _EnterAgain:
+            return _run_until_stopped(run_state, lambda: site.run(run_state, worker, also_alone), stop, FOR_A_SITE)
+        except _Rejoin:
             raise
         except Exception:
             run_state.post_briefly("gone", worker, rules.FAILED)
@@ -174,8 +189,8 @@ def _be_in_a_log(run_state: RunState, site: FederatedSite, name: str, stop: Stop
 
 
 def _await_the_run(line: JoinLine, timeouts: Timeouts, stop: StopRequest) -> RunState | None:
-    """Waits until the hub knows this site again, for as long as it would wait for the hub. Returns None if it does not."""
-    deadline, has_told = time.monotonic() + timeouts.unreachable, False
+    """Polls until the hub has the run and this site again. Returns None after ``timeouts.unreachable``, or on a stop request."""
+    deadline, has_logged = time.monotonic() + timeouts.unreachable, False
     while not stop and time.monotonic() < deadline:
         try:
             with ExitStack() as stack:
@@ -185,8 +200,8 @@ def _await_the_run(line: JoinLine, timeouts: Timeouts, stop: StopRequest) -> Run
         except UserError as error:
             if HAS_REVOKED in str(error):
                 raise
-        if not has_told:
-            has_told = True
+        if not has_logged:
+            has_logged = True
             logger.info("this site waits until the owner has given the hub the run again")
         time.sleep(timeouts.heartbeat / 2)
     logger.error(f"the hub does not have the run, or not this site. {FOR_A_SITE}")
@@ -206,21 +221,22 @@ def _start_device(config: RunConfig) -> torch.device:
 
 
 @contextmanager
-def _heeding_losses(store: PrivateStore) -> Iterator[None]:
+def _rejoin_on_lost_run(store: PrivateStore) -> Iterator[None]:
+    """Turns a UserError into ``_Rejoin`` if the hub has lost the run."""
     try:
         yield
     except UserError as error:
         if store.hub.has_lost:
-            raise _EnterAgain(error) from None
+            raise _Rejoin(error) from None
         raise
 
 
-def _until_the_end(run_state: RunState, run: Callable[[], bool], stop: StopRequest, to_continue: str) -> int:
-    """Everything is saved at all times, so a signal only has to give up the connection."""
+def _run_until_stopped(run_state: RunState, run: Callable[[], bool], stop: StopRequest, to_continue: str) -> int:
+    """Calls ``run``, and returns the exit code. The state is always saved, so a stop signal only has to end the connection."""
     connection = run_state.connection
 
     def leave_on_request() -> None:
-        while not connection.wait_for(lambda: stop, SECONDS_BETWEEN_LOOKS):
+        while not connection.wait_for(lambda: stop, STOP_POLL_SECONDS):
             pass
         if run_state.worker is not None:
             run_state.post_briefly("gone", run_state.worker, rules.LEFT)
@@ -232,8 +248,8 @@ def _until_the_end(run_state: RunState, run: Callable[[], bool], stop: StopReque
     except Cancelled as error:
         assert isinstance(connection.store, PrivateStore)
         if not stop and (connection.store.hub.has_lost or connection.given_up == NEW_LOG or isinstance(error, Forgotten)):
-            raise _EnterAgain(error) from None
-        if not stop and connection.is_in_touch:  # the hub has refused it
+            raise _Rejoin(error) from None
+        if not stop and connection.is_in_touch:  # the hub is reachable, so it has refused this process
             raise UserError(str(error)) from None
         logger.error(f"{error}. {TO_CONTINUE if stop else to_continue}")
         return STOPPED

@@ -1,4 +1,7 @@
-"""The run folders of a federated run's owner and sites. A folder is known by the run's identity, wherever its hub is."""
+"""Finds and creates the run folders of a federated run's owner and sites, and stores the owner's secret line.
+
+A folder is recognised by the identity in its ``federated.json``, so a run can continue on another hub.
+"""
 
 import json
 from collections.abc import Iterator, Mapping
@@ -15,11 +18,11 @@ from disttrain.recording.run_folder import RunFolder, read_object, unused_direct
 from disttrain.training.config import RunConfig
 
 IDENTITY = "federated.json"
-"""Says whose folder this is. It has no secret, since people pass run folders on."""
+"""The file that names a folder's run, and its site if it has one. It holds no secret, because people share run folders."""
 
 
 def earlier(config: RunConfig, name: str, identity: Mapping[str, Any]) -> RunFolder | None:
-    """Returns the folder whose identity has these entries. Of several, it is the one that was used last."""
+    """Returns the existing folder whose identity has these entries, or None. If several match, it is the most recently used."""
     given = config.run.directory
     numbered = (path for path in Path("runs").glob(f"{name}-*") if path.name.removeprefix(f"{name}-").isdigit())
     folders = map(RunFolder, [Path(given)] if given else [Path("runs", name), *sorted(numbered)])
@@ -33,24 +36,25 @@ def earlier(config: RunConfig, name: str, identity: Mapping[str, Any]) -> RunFol
 def new(config: RunConfig, name: str, identity: Mapping[str, Any]) -> RunFolder:
     folder = RunFolder(Path(config.run.directory or unused_directory(name)))
     folder.claim(resume=False)
-    _note(folder, identity)
+    _write_identity(folder, identity)
     return folder
 
 
-def note_the_end(folder: RunFolder) -> None:
-    _note(folder, _identity(folder) | {"is_over": True})
+def mark_finished(folder: RunFolder) -> None:
+    _write_identity(folder, _identity(folder) | {"is_over": True})
 
 
 def _identity(folder: RunFolder) -> dict[str, Any]:
     return FEDERATED_STATE.upgraded(read_object(folder.path / IDENTITY), folder.path / IDENTITY)
 
 
-def _note(folder: RunFolder, identity: Mapping[str, Any]) -> None:
+def _write_identity(folder: RunFolder, identity: Mapping[str, Any]) -> None:
     write_atomically(folder.path / IDENTITY, json.dumps({**identity, **FEDERATED_STATE.stamp}), permissions=0o600)
 
 
 @contextmanager
 def locked(folder: RunFolder) -> Iterator[None]:
+    """Holds a file lock on the run folder, so that no second process uses it."""
     try:
         claim = NameLock("", folder.checkpoints / "lock")
     except BlockingIOError:
@@ -61,12 +65,12 @@ def locked(folder: RunFolder) -> Iterator[None]:
         claim.release()
 
 
-def _file_of_the_line(run: object) -> Path:
+def _owner_line_path(run: object) -> Path:
     return Path(FOLDER, "owner", str(run))
 
 
-def keep_line(line: OwnerLine) -> None:
-    path = _file_of_the_line(line.run)
+def save_owner_line(line: OwnerLine) -> None:
+    path = _owner_line_path(line.run)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         Path(FOLDER, ".gitignore").write_text("*\n")
@@ -75,8 +79,8 @@ def keep_line(line: OwnerLine) -> None:
         raise UserError(f"the owner's line cannot be kept in {path.parent}: {error.strerror}; work in another folder") from None
 
 
-def kept_line(folder: RunFolder) -> OwnerLine:
-    if not (path := _file_of_the_line(_identity(folder).get("run"))).is_file():
+def load_owner_line(folder: RunFolder) -> OwnerLine:
+    if not (path := _owner_line_path(_identity(folder).get("run"))).is_file():
         raise UserError(f"the run in {folder.path} needs its line OWNER: work in the folder where it began, or write that line "
                         f"into {path}")  # fmt: skip
     return parse_owner(f"@{path}")

@@ -1,8 +1,8 @@
-"""``disttrain join``: adds workers of this host to an elastic run, whose config comes from there.
+"""``disttrain join``: adds this host's workers to an elastic run, and takes the config from that run.
 
-If the first host serves the hub, this one offers itself as an heir: it keeps a hub of its own ready. Should the first host say
-that its launcher has died (`failover.py`), one heir continues the run from its checkpoint, and the others join it there. Neither
-silence nor refused connections are ever enough for that.
+If the run's first host serves the hub, this host registers as a *standby* (the notice ``heir``) and keeps a hub of its own ready.
+If the first host announces that its launcher has died (`failover.py`), one standby becomes the *successor*. It continues the run
+from its checkpoint, and the other hosts join it there. Timeouts and refused connections never cause such a failover.
 """
 
 import re
@@ -41,11 +41,11 @@ from disttrain.worlds.process.network import route_to
 from disttrain.worlds.process.shutdown import DONE, FAILED, STOPPED, StopRequest
 
 IMPORT_PATH = re.compile(r"'[^\W\d][\w.]*:[^\W\d][\w.]*'")
-"""Finds ``package.module:attribute`` in the ``repr`` of a value, however deep it stands there."""
+"""Matches ``package.module:attribute`` in the ``repr`` of a value, however deeply it is nested."""
 TURN_SECONDS = 15.0
-"""The time for which an heir lets each earlier one claim the run."""
-HEIR_SECONDS = 300.0
-"""The time that an heir gets to begin the run anew."""
+"""The time that a standby waits for each earlier standby to claim the run."""
+TAKEOVER_SECONDS = 300.0
+"""The time that the successor gets to start the run on its own hub."""
 
 
 def join(
@@ -57,9 +57,9 @@ def join(
     name: str | None = None,
     also_alone: bool = False,
 ) -> int:
-    """Runs this host's part of the run of a join line to its end; returns the exit code."""
+    """Joins the run of the join line ``text``, and trains until this host's part ends. Returns the exit code."""
     line = JoinLine.parse(text)
-    with TemporaryDirectory() as place, closing(open_run_state(line, Timeouts.stuck, only_reads=True)) as run_state:
+    with TemporaryDirectory() as temporary, closing(open_run_state(line, Timeouts.stuck, only_reads=True)) as run_state:
         if not is_federated(run_state.spec.config):  # a federated run outlives the protocol with which it began
             check_protocol(run_state.spec)
         if not run_state.spec.config:
@@ -78,15 +78,15 @@ def join(
             return DONE
         if not approved:
             ask_about_code(run_state.spec.config)
-        path = Path(place) / "run.yaml"
+        path = Path(temporary) / "run.yaml"
         path.write_text(run_state.spec.config)
         loaded = load_config(path, overrides)
         if (slowed := loaded.config.launch.emulated_sample_time) and not any("emulated_sample" in each for each in overrides):
             logger.info(f"as on the first host, launch.emulated_sample_time is {slowed:g} s")
         with claimed_folder(loaded) as folder, ExitStack() as stack:
-            guest = Guest(path, with_directory(overrides, loaded, folder), folder, workers, restarts, stack, name)
+            host = JoinedHost(path, with_directory(overrides, loaded, folder), folder, workers, restarts, stack, name)
             logger.info(f"logs are in {folder.path / 'logs'}")
-            return say_ending(guest.take_part(line, run_state), folder.path)
+            return say_ending(host.take_part(line, run_state), folder.path)
 
 
 def named_code(config: str) -> list[str]:
@@ -115,8 +115,12 @@ def ask_about_code(config: str) -> None:
     raise UserError("nothing was run")
 
 
-class Guest:
-    """A host that has joined. ``path`` and ``overrides`` give its workers' config; ``stack`` closes what it opens."""
+class JoinedHost:
+    """The launcher of a host that has joined an elastic run. It supervises the host's workers, and handles restarts and failover.
+
+    All methods run in the main thread, while the threads of ``RunState`` follow the hub. ``path`` and ``overrides`` give the
+    workers' config. ``stack`` closes the standby hub, if this host opens one.
+    """
 
     def __init__(
         self,
@@ -138,6 +142,7 @@ class Guest:
         self._successor: JoinLine | None = None
 
     def take_part(self, line: JoinLine, run_state: RunState) -> Ending:
+        """Runs this host's workers. When they have ended, restarts the run or follows it to a new host if necessary."""
         ending = self._work(line, run_state)
         if not self._stop and not ending.final and self._restarts:
             return self._restart(ending, line, run_state)
@@ -155,7 +160,7 @@ class Guest:
             return Ending(STOPPED, "the run was stopped from elsewhere, and saved" if run_state.is_over else "")
         if run_state.spec.stops:
             return Ending(STOPPED, "stopped by the loss of the first host and saved")
-        return self._go_on_elsewhere(run_state)
+        return self._fail_over(run_state)
 
     def _work(self, line: JoinLine, run_state: RunState) -> Ending:
         with as_user_errors():
@@ -169,7 +174,7 @@ class Guest:
         place = secrets.token_hex(8)
         with as_user_errors():
             numbers = [entering.enrol(run_state, claim, name, place) for name in claim.of_workers(self._workers)]
-            self._offer_to_inherit(line, run_state, place)
+            self._register_as_standby(line, run_state, place)
         forget_reports(self._folder.path)
         others_here = run_state.spec.founders if is_loopback(line.host) else 0
         command = [*WORKER, str(self._path), *self._overrides]
@@ -178,13 +183,13 @@ class Guest:
         ending = supervise(pool.processes, self._stop, self._folder.path, pool.watch)
         self._restarts = pool.restarts
         self._successor = self._agree_on_a_successor(run_state) if ending.code == STOPPED and not self._stop else None
-        pool.report_the_rest()  # only now, for the first host's failover ends once all have reported
+        pool.report_ended_workers()  # last, because the first host's failover hub ends once all workers are reported
         return ending
 
     # --- when no worker has the run's state -----------------------------------------------------------------------
 
     def _restart(self, ending: Ending, line: JoinLine, run_state: RunState) -> Ending:
-        """Begins the run again from this host's checkpoint. The first host may have failed too, and has the first turn."""
+        """Restarts the run from this host's checkpoint, unless another host does so in time. The first host has priority."""
         self._restarts -= 1
         if has_begun_again(run_state, run_state.connection.timeouts.silence):
             return self._join_again(line, run_state)
@@ -207,7 +212,7 @@ class Guest:
 
     # --- when the first host is gone ---------------------------------------------------------------------------------
 
-    def _offer_to_inherit(self, line: JoinLine, run_state: RunState, place: str) -> None:
+    def _register_as_standby(self, line: JoinLine, run_state: RunState, place: str) -> None:
         if not run_state.spec.serves_hub or run_state.spec.stops or line.host is None:
             return
         try:
@@ -218,17 +223,21 @@ class Guest:
             run_state.post("heir", text=self._own_line.text(), place=place)
 
     def _agree_on_a_successor(self, run_state: RunState) -> JoinLine | None:
-        """Returns the line of the heir that continues an abandoned run. Heirs claim it in turn, and the first claim stands."""
+        """Returns the join line of the standby that continues an abandoned run, or None.
+
+        Standbys that have a checkpoint try to create the object ``successor``, in the order in which they registered. The store
+        lets only one of them succeed, so all hosts read the same line.
+        """
         connection = run_state.connection
         if not run_state.spec.serves_hub or run_state.spec.stops:
             return None
-        with suppress(Cancelled):  # the workers may have heard of the end sooner than their launcher
+        with suppress(Cancelled):  # the workers may have received the last notice before their launcher
             connection.wait_for(lambda: run_state.is_over or run_state.is_abandoned, connection.timeouts.silence)
             if not run_state.is_abandoned:
                 return None
-            heirs, own = _heirs(run_state), self._own_line and self._own_line.text()
-            claims = own in heirs and self._folder.holds_checkpoints()
-            for _ in range(heirs.index(own) if own and claims else len(heirs)):
+            standbys, own = _standby_lines(run_state), self._own_line and self._own_line.text()
+            claims = own in standbys and self._folder.holds_checkpoints()
+            for _ in range(standbys.index(own) if own and claims else len(standbys)):
                 if found := connection.get("successor", TURN_SECONDS):
                     return JoinLine.parse(found.decode())
             if own and claims:
@@ -236,7 +245,7 @@ class Guest:
                 return JoinLine.parse(connection.await_object("successor").decode())
         return None
 
-    def _go_on_elsewhere(self, run_state: RunState) -> Ending:
+    def _fail_over(self, run_state: RunState) -> Ending:
         """Continues with the successor, which may be this host."""
         line = self._successor
         if line is None:
@@ -250,7 +259,7 @@ class Guest:
         return self._follow(line, run_state)
 
     def _follow(self, line: JoinLine, run_state: RunState) -> Ending:
-        """Joins the run that another host has begun in the place of the one of ``run_state``."""
+        """Joins the run at ``line``, which another host has started to replace the run of ``run_state``."""
         with closing(open_run_state(line, Timeouts.stuck)) as next_run_state:
             if named_code(next_run_state.spec.config) != named_code(run_state.spec.config):
                 ask_about_code(next_run_state.spec.config)
@@ -260,7 +269,7 @@ class Guest:
     def _lead(self, line: JoinLine, run_state: RunState, is_same_line: bool = False) -> Ending:
         """Continues the run of ``run_state`` from this host's checkpoint, as its first host."""
         before: RunConfig = load_config(self._path, self._overrides).config
-        batch_size = before.training.batch_size // run_state.spec.founders * self._workers  # each worker's stays
+        batch_size = before.training.batch_size // run_state.spec.founders * self._workers  # the same per worker
         kept = [each for each in self._overrides if not each.startswith("training.batch_size=")]
         overrides = resuming([*kept, f"training.batch_size={batch_size}"])
         command, config = [*WORKER, str(self._path), *overrides], load_config(self._path, overrides).config
@@ -273,20 +282,20 @@ class Guest:
 
 
 def _may_be_superseded(ending: Ending, run_state: RunState) -> bool:
-    """Whether this host's workers have ended as they do when another host begins the run again."""
+    """Whether this host's workers have ended in a way that suggests that another host is restarting the run."""
     return ending.code != FAILED and (DESERTED in ending.reason or any(each.kind == "halt" for each in run_state.notices))
 
 
-def _heirs(run_state: RunState) -> list[str]:
-    """Returns the lines of the hosts that have offered to inherit the run and still had a worker, the earliest first."""
+def _standby_lines(run_state: RunState) -> list[str]:
+    """Returns the join lines of the standby hosts that still have a living worker, in the order in which they registered."""
     places = rules.places(run_state.spec, run_state.notices)
     alive = {place for worker, place in enumerate(places) if worker not in run_state.ended}
     return [each.text for each in run_state.notices if each.kind == "heir" and each.place in alive]
 
 
 def _has_begun(line: JoinLine, stop: StopRequest) -> bool:
-    """Waits for an heir's run."""
-    deadline = time.monotonic() + HEIR_SECONDS
+    """Waits until the successor has started its run at ``line``. Returns False after a timeout or a stop request."""
+    deadline = time.monotonic() + TAKEOVER_SECONDS
     with open_store(line) as store:
         while time.monotonic() < deadline and not stop:
             try:

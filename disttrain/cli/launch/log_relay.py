@@ -1,4 +1,4 @@
-"""Connects a launcher's terminal with the logs: workers' warnings go from the logs to the terminal, and its own words to both."""
+"""Connects a launcher's terminal with the logs: shows the workers' warnings, and keeps the launcher's messages in a log."""
 
 import sys
 import time
@@ -14,7 +14,10 @@ SECONDS_BETWEEN = 1.0
 
 
 def say(text: str, folder: Path) -> None:
-    """Prints a launcher's message, and keeps it in the logs of the run in ``folder``. It must not hold the join line."""
+    """Prints a launcher's message, and appends it to the run's ``console.log``.
+
+    ``text`` must not contain the secret join line.
+    """
     line = f"disttrain: {text}"
     show(line, sys.stderr)
     path = RunFolder(folder).logs / "console.log"
@@ -23,20 +26,20 @@ def say(text: str, folder: Path) -> None:
 
 
 class WarningRelay:
-    """Follows the workers' logs in a folder, from their present ends on."""
+    """Tails the workers' log files, and prints their warnings. Lines that were written before its creation are skipped."""
 
     def __init__(self, logs: Path) -> None:
         self._logs = logs
         self._read_bytes = {path: path.stat().st_size for path in logs.glob("rank*.log")}
-        self._looked_at = time.monotonic()
+        self._polled_at = time.monotonic()
         self._found = defaultdict[Path, Counter[bytes]](Counter)
         self._shown = Counter[bytes]()
 
     def show_new(self, now: bool = False) -> None:
-        """Prints new warnings, once for all workers that give the same. Unless it is to look ``now``, it does once a second."""
-        if not now and time.monotonic() < self._looked_at + SECONDS_BETWEEN:
+        """Prints new warnings, once even if several workers log the same one. Polls at most once a second, unless ``now``."""
+        if not now and time.monotonic() < self._polled_at + SECONDS_BETWEEN:
             return
-        self._looked_at = time.monotonic()
+        self._polled_at = time.monotonic()
         for path in sorted(self._logs.glob("rank*.log")):
             for line in self._new_lines(path):
                 if line.startswith(WARNING):

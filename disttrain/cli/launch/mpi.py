@@ -1,4 +1,4 @@
-"""Trains under mpirun. MPI provides the ranks and the meeting point; tensors travel by gloo or nccl as usual.
+"""Trains under mpirun. MPI provides the ranks and the rendezvous; tensors travel by gloo or nccl as usual.
 
     mpiexec -n 2 python -m mpi4py -m disttrain.cli.launch.mpi CONFIG [a.b=c ...]
 
@@ -43,7 +43,11 @@ FORWARDING_SECONDS = 1.0
 
 
 def main(arguments: Sequence[str] = sys.argv[1:]) -> NoReturn:
-    """Trains as one of MPI's ranks, then exits with a code. The arguments are CONFIG and overrides."""
+    """Trains as one of MPI's ranks, and exits. Every rank must call it.
+
+    Args:
+        arguments: The path of a config, followed by overrides such as ``optimizer.lr=3e-4``. Default: ``sys.argv[1:]``.
+    """
     info = RankInfo()
     try:
         world = import_mpi()
@@ -53,13 +57,14 @@ def main(arguments: Sequence[str] = sys.argv[1:]) -> NoReturn:
         report_failure(error, info, None)  # printed by the first rank of a host
         time.sleep(GRACE_SECONDS if info.local_rank else 0)
         leave(USERS_MISTAKE)
-    _store = introduce(world, info)  # the workers meet in it, so it must live as long as this function
+    _store = introduce(world, info)  # the rendezvous store must live as long as this function
     stop_request = StopRequest().listen()
     stop_with_parent()
     end(world, info, work(arguments, stop_request, info))
 
 
 def rank_info(world: Intracomm) -> RankInfo:
+    """Returns this process's global and local rank. This is a collective: all ranks must call it."""
     from mpi4py import MPI
 
     host = world.Split_type(MPI.COMM_TYPE_SHARED)
@@ -67,7 +72,10 @@ def rank_info(world: Intracomm) -> RankInfo:
 
 
 def introduce(world: Intracomm, info: RankInfo) -> TCPStore | None:
-    """Tells torch where the workers meet: in a store on rank 0, at a port that the system chose. Returns the store on rank 0."""
+    """Sets up torch's rendezvous: rank 0 serves a TCPStore on a free port, and broadcasts its address.
+
+    All ranks must call it. Returns the store on rank 0, and None on the others.
+    """
     from disttrain.worlds.process.key_value_stores import serve_store
 
     store = serve_store(info.one_host) if info.rank == 0 else None
@@ -87,7 +95,10 @@ def address_of_this_host(alone: bool) -> str:
 
 
 def refuse_wrong_mpi(environment: Mapping[str, str], size: int) -> None:
-    """Raises UserError if torchrun started this process, or the mpirun of another MPI than mpi4py's, whose world has ``size``."""
+    """Raises a UserError if this process was started by torchrun, or by the mpirun of another MPI library than mpi4py's.
+
+    ``size`` is the world size that mpi4py sees.
+    """
     by = ", ".join(others(environment).values())
     refuse_torchrun(environment, by or "disttrain.cli.launch.mpi, which takes its rank from MPI,")
     if by and size == 1:
@@ -99,9 +110,9 @@ def refuse_wrong_mpi(environment: Mapping[str, str], size: int) -> None:
 
 
 def end(world: Intracomm, info: RankInfo, outcome: WorkerOutcome) -> NoReturn:
-    """Exits together with all ranks: after success when all have finished, after a failure at once.
+    """Exits together with all ranks: by ``MPI_Finalize`` after success, and by ``MPI_Abort`` after a failure.
 
-    A rank whose peer was lost, or which made the same mistake as the first one, waits until another rank has told the reason.
+    A rank that has only lost a peer, or has the same user error as local rank 0, first waits for that rank to print the reason.
     """
     from mpi4py import MPI
 

@@ -20,7 +20,7 @@ from typing import Annotated, Any, NoReturn
 from cyclopts import App, Parameter
 from cyclopts.validators import Number
 
-from disttrain.cli.launch.exit_codes import claimed_folder, exit_code_of, unless_mistaken, with_directory
+from disttrain.cli.launch.exit_codes import claimed_folder, exit_code_of, raise_on_user_error, with_directory
 from disttrain.cli.launch.supervision import (
     GRACE_SECONDS,
     SAVE_SECONDS,
@@ -44,7 +44,11 @@ app = App("ray_cluster.py", version_flags=(), default_parameter=Parameter(negati
 
 
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
-    """Trains on the workers of a Ray cluster, and exits. ``arguments`` are options, a config and overrides."""
+    """Trains on the workers of a Ray cluster, and exits.
+
+    Args:
+        arguments: The command line: options, a config and overrides. Default: ``sys.argv[1:]``.
+    """
     leave(exit_code_of(app, arguments))
 
 
@@ -86,7 +90,7 @@ def train(
             arguments = [str(Path(config).absolute()), *with_directory(overrides, loaded, folder)]
             job = RayJob(arguments, workers, resources, spread, launch.timeout, folder.path.absolute(), stop, address is not None)
             code = start_until_final(job.start, folder.path, max_restarts)
-        return unless_mistaken(code)
+        return raise_on_user_error(code)
 
 
 def reserved_cpus(threads: int | None) -> int:
@@ -95,6 +99,7 @@ def reserved_cpus(threads: int | None) -> int:
 
 
 def check() -> None:
+    """Raises a UserError if Ray is missing, or if another launcher has started this process as one of several ranks."""
     refuse_torchrun(os.environ, f"{DRIVER}, which starts the workers itself,")
     if by := ", ".join(others(os.environ).values()):
         raise UserError(f"{by} started several processes, and {DRIVER} is to be started once")
@@ -104,26 +109,33 @@ def check() -> None:
 
 @dataclass(frozen=True)
 class RayPlacement:
+    """The node on which Ray has placed an actor: its id, its IP address, and the ids of the actor's GPUs."""
+
     node: str
     address: str
     gpus: tuple[str, ...]
 
 
 class RayWorker:
-    """The Ray actor. Two of its methods can run at a time, so that it can be told to stop while it trains."""
+    """The Ray actor that runs one worker.
+
+    Ray calls its methods in two threads (``max_concurrency=2``), so ``stop`` can run while ``train`` blocks. They share only the
+    flag in ``_stop_request``, which ``stop`` sets and the training loop polls. No lock is needed.
+    """
 
     def __init__(self) -> None:
         self._stop_request = StopRequest()
         self._store: Any = None
 
     def place(self) -> RayPlacement:
-        """The actor's place. The first answer also shows that the actor has started."""
+        """Returns where this actor runs. The first reply also shows that the actor has started."""
         import ray
 
         node = ray.get_runtime_context().get_node_id()
         return RayPlacement(node, ray.util.get_node_ip_address(), tuple(map(str, ray.get_gpu_ids())))
 
     def open_store(self, one_host: bool) -> int:
+        """Starts the TCPStore for the workers' rendezvous, and returns its port. The driver calls this on rank 0 only."""
         from disttrain.worlds.process.key_value_stores import serve_store
 
         self._store = serve_store(one_host)
@@ -166,6 +178,8 @@ POLL_SECONDS = 0.5
 
 @dataclass(frozen=True)
 class RayJob:
+    """The driver's side of a run: starts one actor for each rank, and supervises the actors from the main thread."""
+
     arguments: list[str]
     """CONFIG and overrides."""
     size: int
@@ -174,14 +188,14 @@ class RayJob:
     spread: bool
     """Whether each worker gets a node of its own. Otherwise Ray uses as few nodes as possible."""
     timeout: float
-    """Seconds in which Ray must find room, and actors must answer."""
+    """Seconds in which Ray must reserve the resources, and actors must answer."""
     folder: Path
     stop: StopRequest
     on_cluster: bool = False
-    """Whether others may use the nodes too. A worker then has as many threads as CPUs are reserved: Ray enforces nothing."""
+    """Whether other jobs may share the nodes. Ray enforces no CPU limit, so a worker then gets one thread per reserved CPU."""
 
     def start(self, restarts: int) -> Ending:
-        """Starts all workers, and watches them until they have ended; UserError if Ray has no room."""
+        """Starts all workers, and supervises them until they have ended. Raises a UserError if Ray lacks the resources."""
         import ray
         from ray.util import placement_group, remove_placement_group
 
@@ -190,12 +204,12 @@ class RayJob:
         try:
             self._wait_for([group.ready()])
             actors = self._start_actors(group)
-            return self._watch(actors, self._set_to_work(actors, restarts))
+            return self._watch(actors, self._start_training(actors, restarts))
         except TimeoutError as error:
             if self.stop:
                 return Ending(FAILED, f"stopped by {self.stop.signal} before there was anything to save")
             if not actors:
-                raise self._no_room() from None
+                raise self._no_resources_error() from None
             return Ending(FAILED, str(error), final=False)
         except ActorLost as error:
             return Ending(FAILED, f"a worker failed before training began: {error}", final=False)
@@ -215,7 +229,7 @@ class RayJob:
             _, waiting = ray.wait(waiting, num_returns=len(waiting), timeout=POLL_SECONDS)
         return [result_of(call) for call in calls]
 
-    def _no_room(self) -> UserError:
+    def _no_resources_error(self) -> UserError:
         import ray
 
         there = [f"{amount:g} {name}" for name, amount in ray.cluster_resources().items() if name in ("CPU", "GPU")]
@@ -228,7 +242,7 @@ class RayJob:
         )
 
     def _start_actors(self, group: Any) -> list[Any]:
-        """Starts the actors. Ray neither restarts one nor repeats its calls: it would have to be told its job again."""
+        """Starts the actors, with Ray's own restarts and retries disabled: a restarted actor would not know its job."""
         import ray
         from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
@@ -237,7 +251,7 @@ class RayJob:
         worker = ray.remote(num_cpus=cpus, num_gpus=gpus, max_concurrency=2, max_restarts=0, max_task_retries=0)(RayWorker)
         return [worker.options(scheduling_strategy=place).remote() for place in places]
 
-    def _set_to_work(self, actors: list[Any], restarts: int) -> list[Any]:
+    def _start_training(self, actors: list[Any], restarts: int) -> list[Any]:
         """Sorts the actors by rank and starts training on each; returns the calls, by rank."""
         places: list[RayPlacement] = self._wait_for([actor.place.remote() for actor in actors])
         order = in_rank_order(places)
@@ -252,14 +266,14 @@ class RayJob:
         ]
 
     def _watch(self, actors: list[Any], calls: list[Any]) -> Ending:
-        """Waits until all workers have ended; only for a grace period if one has failed or this process is asked to stop."""
+        """Waits until all workers have ended. After a failure or a stop request, the wait is limited to a grace period."""
         import ray
 
         outcomes: dict[int, WorkerOutcome] = {}
-        waiting, deadline, told = calls, float("inf"), False
+        waiting, deadline, stop_sent = calls, float("inf"), False
         while waiting and time.monotonic() < deadline:
-            if self.stop and not told:
-                told, deadline = True, min(deadline, time.monotonic() + SAVE_SECONDS)
+            if self.stop and not stop_sent:
+                stop_sent, deadline = True, min(deadline, time.monotonic() + SAVE_SECONDS)
                 for actor in actors:
                     actor.stop.remote(str(self.stop.signal))
             ready, waiting = ray.wait(waiting, num_returns=1, timeout=POLL_SECONDS)
@@ -274,7 +288,7 @@ class RayJob:
         return self._ending(outcomes)
 
     def _ending(self, outcomes: dict[int, WorkerOutcome]) -> Ending:
-        """How the run ended. Copies the failure reports of workers on other machines into the run folder here."""
+        """Returns how the run ended. Copies the failure reports of workers on other machines into the local run folder."""
         failures = {rank: outcome for rank, outcome in outcomes.items() if outcome.code not in (DONE, STOPPED)}
         for rank, outcome in failures.items():
             path = self.folder / f"failure.rank{rank}.json"
@@ -306,20 +320,20 @@ def ranks(places: list[RayPlacement], restarts: int = 0) -> list[RankInfo]:
 
 
 def variables(info: RankInfo, places: list[RayPlacement], port: int, threads: int | None = None) -> dict[str, str]:
-    """The environment variables that torch reads: ranks, meeting point, the number of threads, and the GPUs of this node.
+    """The environment variables that torch reads: ranks, rendezvous, the number of threads, and the GPUs of this node.
 
     Ray shows each actor only its own GPU. nccl needs to see the neighbours' GPUs too, and disttrain selects one by local rank.
     """
     node = places[info.rank].node
     gpus = [gpu for place in places if place.node == node for gpu in place.gpus]
-    told = info.variables("127.0.0.1" if info.one_host else places[0].address, port)
+    environment = info.variables("127.0.0.1" if info.one_host else places[0].address, port)
     if gpus:
-        told["CUDA_VISIBLE_DEVICES"] = ",".join(gpus)
+        environment["CUDA_VISIBLE_DEVICES"] = ",".join(gpus)
     if threads:
-        told["OMP_NUM_THREADS"] = str(threads)
+        environment["OMP_NUM_THREADS"] = str(threads)
     elif "OMP_NUM_THREADS" in os.environ:
-        told["OMP_NUM_THREADS"] = os.environ["OMP_NUM_THREADS"]
-    return told
+        environment["OMP_NUM_THREADS"] = os.environ["OMP_NUM_THREADS"]
+    return environment
 
 
 if __name__ == "__main__":  # by its real name, so that Ray's actors import the classes instead of receiving copies

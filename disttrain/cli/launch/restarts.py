@@ -1,6 +1,7 @@
-"""``--max-restarts`` in an elastic run in which no living worker has the state: a host begins it again from its checkpoint.
+"""``--max-restarts`` for an elastic run in which no living worker has the state: a host restarts the run from its checkpoint.
 
-The rounds since that checkpoint cannot be taken back. So the line gets a new attempt, with a log of its own, and stays valid.
+The log is write-once, so the rounds since that checkpoint cannot be undone. Instead, the run gets a new *attempt* with a log of
+its own. The join line stays valid.
 """
 
 import time
@@ -23,15 +24,16 @@ def resuming(arguments: Sequence[str]) -> list[str]:
 
 
 def may_begin_again(ending: Ending, run_state: RunState, folder: Path, is_first_host: bool) -> bool:
-    """Decides after a failure for which a restart is left, and says what follows."""
-    if hindrance := _hindrance(run_state, RunFolder(folder).holds_checkpoints(), is_first_host):
-        say(f"--max-restarts cannot help: no other site can give this one the run's state, and {hindrance}", folder)
+    """Returns whether this host may restart the run after a failure, and prints why. The caller must have a restart left."""
+    if obstacle := _restart_obstacle(run_state, RunFolder(folder).holds_checkpoints(), is_first_host):
+        say(f"--max-restarts cannot help: no other site can give this one the run's state, and {obstacle}", folder)
     else:
         say(f"{ending.reason}; no other site has the run's state, so this host begins the run again", folder)
-    return not hindrance
+    return not obstacle
 
 
-def _hindrance(run_state: RunState, has_checkpoint: bool, is_first_host: bool) -> str:
+def _restart_obstacle(run_state: RunState, has_checkpoint: bool, is_first_host: bool) -> str:
+    """Returns why this host cannot restart the run; empty if it can."""
     spec = run_state.spec
     others_have_trained = run_state.newest.number > 0 and any(site_slot.place != spec.place for site_slot in run_state.site_slots)
     if run_state.is_over or rules.stopper(run_state.notices) is not None:
@@ -45,8 +47,11 @@ def _hindrance(run_state: RunState, has_checkpoint: bool, is_first_host: bool) -
     return ""
 
 
-def clear_away(run_state: RunState) -> None:
-    """Ends an attempt once the next one has begun. A site that has only slept would otherwise train on in it, alone."""
+def clean_up_attempt(run_state: RunState) -> None:
+    """Halts an old attempt and deletes its data, once the next one has begun.
+
+    A site that was only suspended would otherwise train on in the old attempt, alone.
+    """
     with suppress(Cancelled):
         if run_state.living:
             run_state.post("halt", 0)
@@ -54,18 +59,21 @@ def clear_away(run_state: RunState) -> None:
 
 
 def has_begun_again(run_state: RunState, seconds: float) -> bool:
-    """Returns whether another host begins the next attempt in time. The hub may be gone."""
+    """Returns whether another host starts the next attempt within ``seconds``.
+
+    A background thread polls the store, so the caller's wait ends in time even if the hub is gone.
+    """
     connection, deadline = run_state.connection, time.monotonic() + seconds
     found: list[bool] = []
 
-    def look() -> None:
+    def poll_spec() -> None:
         while not found and time.monotonic() < deadline:
             with suppress(UserError):
                 if read_spec(connection.store, connection.timeouts, None, None)[0].place != run_state.spec.place:
                     found.append(True)
             connection.wait_for(lambda: found, connection.timeouts.heartbeat / 4)
 
-    connection.spawn(look)
+    connection.spawn(poll_spec)
     with suppress(Cancelled):
         connection.wait_for(lambda: found, seconds)
     return bool(found)

@@ -1,6 +1,9 @@
-"""``disttrain train``: starts this host's workers and watches them until all have ended. If one fails, all are ended.
+"""``disttrain train``: starts this host's workers, and supervises them until all have ended. If one fails, all are ended.
 
-Then the exit code, the worker at fault, and whether to start again are decided from the workers' exit codes and reports.
+The workers' exit codes and failure reports (``failure.rankN.json``) then decide the launcher's exit code, which worker is at
+fault, and whether to restart. The elastic and Ray launchers and the emulator use parts of this module too.
+
+Everything here runs in the launcher's main thread, which polls the processes. Signal handlers only set a ``StopRequest``.
 
 Torch's elastic agent does the same, but it listens on all interfaces, and it unpickles whatever strangers write to its store.
 """
@@ -33,7 +36,7 @@ WORKER = ("-m", "disttrain.cli.launch.worker")
 
 
 class Process(Protocol):
-    """The methods of ``subprocess.Popen`` by which a worker is watched."""
+    """The methods of ``subprocess.Popen`` that supervising a worker needs."""
 
     def poll(self) -> int | None: ...
 
@@ -63,13 +66,13 @@ class Processes:
         self._processes[rank].send_signal(number)
 
     def stop(self) -> dict[int, int]:
-        """Asks the workers to save and stop, and returns what :meth:`end` does."""
-        ended_before, asked_at, said = len(self.exit_codes()), time.monotonic(), False
+        """Asks the workers to save and stop, and waits for them. Returns the non-zero exit codes, as :meth:`end` does."""
+        ended_before, asked_at, has_logged = len(self.exit_codes()), time.monotonic(), False
         for process in self._processes:
             process.send_signal(signal.SIGTERM)
         while len(self.exit_codes()) == ended_before < len(self) and (waited := time.monotonic() - asked_at) < SAVE_SECONDS:
-            if waited > STOP_SECONDS and not said:
-                limit, said = f"waiting up to {SAVE_SECONDS / 60:g} minutes; repeat Ctrl-C to end them unsaved", True
+            if waited > STOP_SECONDS and not has_logged:
+                limit, has_logged = f"waiting up to {SAVE_SECONDS / 60:g} minutes; repeat Ctrl-C to end them unsaved", True
                 logger.info(f"the workers have not saved yet: {limit}")
             time.sleep(0.02)
         return self.end(STOP_SECONDS)
@@ -107,9 +110,9 @@ def start_workers(
     inside: Callable[[int, Sequence[str]], Sequence[str]] = lambda rank, command: command,
     restarts: int = 0,
 ) -> Processes:
-    """Starts all ranks of a run on this host.
+    """Starts all ranks of a run on this host. ``address`` and ``port`` are those of the rendezvous store.
 
-    ``inside`` returns the command line that runs another one in the rank's network namespace.
+    ``inside(rank, command)`` may wrap a rank's command line, to run it in a network namespace.
     """
     stems = log_stems(folder / "logs", range(size))
 
@@ -122,11 +125,12 @@ def start_workers(
 
 
 def start_worker(
-    python: Sequence[str], folder: Path, variables: Mapping[str, str], stem: Path, on_terminal: bool, hears_ctrl_c: bool = True
+    python: Sequence[str], folder: Path, variables: Mapping[str, str], stem: Path, on_terminal: bool, receives_ctrl_c: bool = True
 ) -> subprocess.Popen[bytes]:
     """Starts a worker's process, with its standard error in ``STEM.log`` and its standard output in ``STEM.out``.
 
-    With ``on_terminal``, its output goes there. In a user's own script, so does its standard error, which has progress bars.
+    With ``on_terminal``, standard output goes to the terminal instead. For a user's own script, so does standard error, which has
+    the progress bars.
     """
     stem.parent.mkdir(parents=True, exist_ok=True)
     environment = os.environ | variables | {SCRIPTS_FOLDER: str(folder)}
@@ -137,12 +141,12 @@ def start_worker(
             "stdout": output,
             "stderr": None if on_terminal and is_script else errors,
         }
-        group = None if hears_ctrl_c else 0  # a new one
+        group = None if receives_ctrl_c else 0  # 0: a new process group, which the terminal's Ctrl-C does not reach
         return subprocess.Popen(list(python), env=dict(environment), preexec_fn=stop_with_parent, process_group=group, **files)
 
 
 def log_stems(directory: Path, ranks: Iterable[int]) -> dict[int, Path]:
-    """The log files' paths without suffix, by rank: ``rank3``, in a second start ``rank3.1`` …, so that none is overwritten."""
+    """Returns each rank's log path without suffix: ``rank3``, then ``rank3.1`` and so on, so that no log is overwritten."""
     ranks = list(ranks)
     logs = (path for rank in ranks for name in (f"rank{rank}.log", f"rank{rank}.*.log") for path in directory.glob(name))
     before = [path.stem.partition(".")[2] or "0" for path in logs]
@@ -152,19 +156,21 @@ def log_stems(directory: Path, ranks: Iterable[int]) -> dict[int, Path]:
 
 @dataclass(frozen=True)
 class Ending:
+    """The outcome of one start of the workers: the launcher's exit code, and the reason to print."""
+
     code: int
     reason: str = ""
     final: bool = True
     """Whether starting the workers again would be useless."""
     wanted: bool = False
-    """Whether the user asked for the new start. It then does not count as a restart after a failure."""
+    """Whether the user has asked for this restart. It then does not count towards ``--max-restarts``."""
 
 
 def start_until_final(start: Callable[[int], Ending], folder: Path, max_restarts: int) -> int:
-    """Starts all workers, and again after failures. Prints what happened and returns the exit code.
+    """Starts all workers, and restarts them after failures. Prints what happened and returns the exit code.
 
-    ``start`` runs the workers to their end, given how often they were started before. Each of ``max_restarts`` new starts resumes
-    from the newest complete checkpoint.
+    ``start`` runs the workers to their end; its argument is the number of earlier starts. Each of the ``max_restarts`` restarts
+    resumes from the newest complete checkpoint.
     """
     left = max_restarts
     for restarts in count():
@@ -179,6 +185,7 @@ def start_until_final(start: Callable[[int], Ending], folder: Path, max_restarts
 
 
 def say_ending(ending: Ending, folder: Path) -> int:
+    """Prints why the run ended and, after a failure, how to continue it. Returns the exit code."""
     if ending.reason:
         say(ending.reason, folder)
     if ending.code == FAILED:
@@ -192,9 +199,9 @@ def say_ending(ending: Ending, folder: Path) -> int:
 
 
 def ending_of(failures: Mapping[int, int], folder: Path) -> Ending:
-    """The run's exit code, and the worker at fault: the one that failed by itself, not because it lost a peer.
+    """Returns the run's exit code, and names the worker at fault: the one that failed by itself, not by losing a peer.
 
-    ``failures`` are the exit codes by rank of the workers that failed, the likeliest culprit first.
+    ``failures`` maps the ranks of the failed workers to their exit codes, the likeliest culprit first.
     """
     if all(code == STOPPED for code in failures.values()):
         return Ending(STOPPED)
@@ -212,10 +219,11 @@ def ending_of(failures: Mapping[int, int], folder: Path) -> Ending:
 
 
 def reason_of(rank: int, code: int, folder: Path) -> str:
+    """Returns why a worker ended: from its failure report if it wrote one, else from its exit code and its log."""
     reports = _reports(folder)
     if rank in reports:
-        mended = "; when that is mended, continue by training.resume=auto" if reports[rank]["kind"] == "disk" else ""
-        return reports[rank]["reason"] + mended
+        hint = "; when that is mended, continue by training.resume=auto" if reports[rank]["kind"] == "disk" else ""
+        return reports[rank]["reason"] + hint
     if not shutil.disk_usage(folder).free:
         return f"there is no room left in {folder}, not even to write down what happened"
     if code == -signal.SIGABRT:  # torch leaves the process no time for a report
@@ -224,21 +232,24 @@ def reason_of(rank: int, code: int, folder: Path) -> str:
     if code < 0:
         return f"it was killed by {signal.Signals(-code).name}"
     logs = sorted((folder / "logs").glob(f"rank{rank}.*log"), key=lambda path: path.stat().st_mtime)  # not rank 10's for rank 1
-    said = logs[-1].read_text(errors="replace")[-10_000:].strip().splitlines() if logs else []  # of a script without our hook
-    return f"it ended with exit code {code}" + (f": {said[-1]}" if said else "")
+    log_lines = (
+        logs[-1].read_text(errors="replace")[-10_000:].strip().splitlines() if logs else []
+    )  # a script may write no report
+    return f"it ended with exit code {code}" + (f": {log_lines[-1]}" if log_lines else "")
 
 
 def public_reason_of(rank: int, code: int, folder: Path) -> str:
-    """Returns a worker's end as other sites may learn it: without a word from its error or its log, and without a path."""
+    """Returns why a worker ended, in words that other sites may see: no text from its error or its log, and no path."""
     if reason := _reports(folder).get(rank, {}).get("public_reason"):
         return reason
     return f"it was killed by {signal.Signals(-code).name}" if code < 0 else f"it ended with exit code {code}"
 
 
 def ending_by_signal(name: str, folder: Path, started: float) -> Ending:
-    """How the run ended after the signal ``name``: saved and stopped, or the first worker's error.
+    """Returns how the run ended after the signal ``name``: saved and stopped, or with the first worker's error.
 
-    The workers, ``started`` at that ``time.time()``, have received the signal and have had time to save.
+    ``started`` is the ``time.time()`` at which the workers started. They must have received the signal, and have had time to
+    save.
     """
     for rank, report in _reports(folder).items():
         return Ending(FAILED, f"stopped by {name}, and rank {rank} could not save: {report['reason']}")
@@ -251,6 +262,7 @@ def ending_by_signal(name: str, folder: Path, started: float) -> Ending:
 
 
 def forget_reports(folder: Path) -> None:
+    """Deletes the failure reports and rescue markers that workers have left in the run folder."""
     for report in (*folder.glob("failure.rank*.json"), *folder.glob(f"{RESCUING}*")):
         report.unlink()
 
@@ -276,10 +288,10 @@ STOP_SECONDS = 30.0
 def train(command: Sequence[str], folder: Path, workers: int, max_restarts: int, is_sharded: bool | None = False) -> int:
     """Runs ``workers`` processes to their end; returns the exit code. ``command`` is what follows ``python``.
 
-    ``is_sharded`` tells whether they are one worker. It is None for a script, which decides that itself.
+    ``is_sharded`` is whether the processes form one sharded worker. It is None for a script, which decides that itself.
     """
     stop = StopRequest().listen()
-    write_line(f"starting {_who_starts(workers, is_sharded)}; run folder {folder}")  # torch's import takes long
+    write_line(f"starting {_describe_workers(workers, is_sharded)}; run folder {folder}")  # torch's import takes long
 
     def start(restarts: int) -> Ending:
         store = serve_store(one_host=True)
@@ -289,7 +301,7 @@ def train(command: Sequence[str], folder: Path, workers: int, max_restarts: int,
     return start_until_final(start, folder, max_restarts)
 
 
-def _who_starts(processes: int, is_sharded: bool | None) -> str:
+def _describe_workers(processes: int, is_sharded: bool | None) -> str:
     if processes == 1:
         return "1 worker"
     if is_sharded is None:
@@ -298,10 +310,10 @@ def _who_starts(processes: int, is_sharded: bool | None) -> str:
 
 
 def supervise(workers: Processes, stop: StopRequest, folder: Path, watch: Callable[[dict[int, int]], Ending | None]) -> Ending:
-    """Waits until the run has ended, and returns how. Nothing is left of the workers afterwards.
+    """Polls the workers until the run has ended, and returns how it ended. No worker process survives this call.
 
-    ``watch`` is called many times a second with the exit codes so far, and returns how the run ended, if it has. If ``stop``
-    becomes true before that, the workers save and stop.
+    ``watch`` is called many times a second with the exit codes so far. It returns the ending, or None while the run goes on. If
+    ``stop`` is set before the end, the workers save and stop.
     """
     started = time.time()
     warnings = WarningRelay(folder / "logs")
@@ -322,9 +334,9 @@ def supervise(workers: Processes, stop: StopRequest, folder: Path, watch: Callab
 
 
 def all_or_none(workers: Processes, folder: Path, codes: dict[int, int]) -> Ending | None:
-    """How a run ended that needs all of its workers; None if it goes on.
+    """The ``watch`` of a run that needs all of its workers: returns the ending, or None while the run goes on.
 
-    After a failure, the other workers are ended. One that has to be killed can be the culprit too: it may have been frozen.
+    After a failure, the other workers are ended. A worker that has to be killed can be the culprit too: it may have been frozen.
     """
     if first := next((code for code in codes.values() if code), None):
         seconds = STOP_SECONDS if first == STOPPED else GRACE_SECONDS

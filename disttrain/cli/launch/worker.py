@@ -26,7 +26,11 @@ from disttrain.worlds.process.shutdown import (
 
 
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
-    """Trains as one of torchrun's workers, and exits. ``arguments`` are a config and overrides."""
+    """Trains as one of torchrun's workers, and exits.
+
+    Args:
+        arguments: The path of a config, followed by overrides such as ``optimizer.lr=3e-4``. Default: ``sys.argv[1:]``.
+    """
     stop_request = StopRequest().listen()
     # An elastic run goes on without this host. Otherwise, the workers save and stop.
     stop_with_parent(signal.SIGKILL if os.environ.get(MEETING_POINT) else signal.SIGTERM)
@@ -34,15 +38,16 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
 
 
 def work(arguments: Sequence[str], stop_request: StopRequest, place: RankInfo | None = None) -> WorkerOutcome:
-    """Does a worker's whole work, from reading the config to writing the summary. Prints a failure, and keeps it in the folder.
+    """Runs one worker, from reading the config to writing the summary. All ranks of a run must call it.
 
-    Without a ``place``, the environment says which rank this is.
+    A failure is not raised: it is printed, written to the run folder, and returned. Without ``place``, the rank is read from the
+    environment.
     """
     info, folder = place or RankInfo(), None
     has_shards = False
     try:
         info = place or RankInfo.from_environment()
-        if info.meeting_point and info.local_rank == 0:  # other launchers say themselves that they start workers
+        if info.meeting_point and info.local_rank == 0:  # elastic runs; other launchers announce the start themselves
             show("starting: loading torch, the data and the model", sys.stdout)
         if not arguments:
             raise UserError("a config file is needed: disttrain train CONFIG [a.b=c ...]")
@@ -57,7 +62,7 @@ def work(arguments: Sequence[str], stop_request: StopRequest, place: RankInfo | 
         folder = None if loaded.config.run.directory is None else Path(loaded.config.run.directory)
         if info.rank == 0 and (info.local_rank == 0 or not info.processes):
             loaded.print_notices()
-        if info.rank >= info.world_size:  # a newcomer; the launcher of any other has checked the files, and said what it found
+        if info.rank >= info.world_size:  # joined later, so no launcher has checked the files and logged the result
             _show_messages(folder)
         check_files(loaded.config)
         _show_messages(folder)
@@ -68,7 +73,9 @@ def work(arguments: Sequence[str], stop_request: StopRequest, place: RankInfo | 
             fit(session)
             return STOPPED if session.stopping.interrupted and not session.completed else DONE
 
-        code = train(Session(loaded.config, info, stop_request, settle))  # its module must not outlive the process group
+        code = train(
+            Session(loaded.config, info, stop_request, settle)
+        )  # the session's module must not outlive the process group
     except BaseException as error:
         try:
             return report_failure(error, info, folder, has_shards=has_shards)
@@ -80,7 +87,10 @@ def work(arguments: Sequence[str], stop_request: StopRequest, place: RankInfo | 
 
 
 def _show_messages(folder: Path | None) -> None:
-    """Shows messages on stdout, if that is the screen and stderr is a log. Our own launcher finds the warnings in that log."""
+    """Prints log messages on stdout too, if stderr is a log file and stdout is not.
+
+    Warnings are left out under disttrain's own launcher, which relays them from the log file.
+    """
     if folder is None:
         return
     logs = RunFolder(folder).logs

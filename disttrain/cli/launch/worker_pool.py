@@ -1,6 +1,8 @@
-"""The workers that one launcher has started in an elastic run. It reports those that die, and may start others for them.
+"""The worker processes that one launcher has started in an elastic run.
 
-The processes of one sharded worker of an elastic run, which its launcher watches as if they were one.
+``WorkerPool`` reports workers that die to the run, and may restart them. ``ShardedWorkerProcesses`` lets it treat the processes
+of a sharded worker as one. Only the launcher's main thread calls these classes, mostly from ``supervise``. The threads of
+``RunState`` meanwhile update the notices and the newest record that the pool reads.
 """
 
 import signal
@@ -34,7 +36,10 @@ from disttrain.worlds.process.shutdown import DONE, FAILED, STOPPED, USERS_MISTA
 
 
 class ShardedWorkerProcesses:
-    """Starts ``info.processes`` of them. When one fails, or the first has ended, the others cannot go on."""
+    """Starts the ``info.processes`` processes of one sharded worker, and presents them as a single ``Process``.
+
+    Once any of them has ended, the others cannot go on. They are killed after ``GRACE_SECONDS``.
+    """
 
     def __init__(self, python: Sequence[str], folder: Path, info: RankInfo, stem: Path) -> None:
         self._store = serve_store(one_host=True)
@@ -44,10 +49,14 @@ class ShardedWorkerProcesses:
         for number in range(info.processes):
             variables = replace(info, local_rank=number).variables("127.0.0.1", self._store.port)
             own = stem.with_name(f"process{number}-of-{stem.name}") if number else stem
-            self._processes.append(start_worker(python, folder, variables, own, on_terminal=not number, hears_ctrl_c=False))
+            self._processes.append(start_worker(python, folder, variables, own, on_terminal=not number, receives_ctrl_c=False))
 
     def poll(self) -> int | None:
-        """Returns the worker's exit code once all have ended. That of a process that has only lost a peer counts least."""
+        """Returns the worker's exit code once all processes have ended, else None.
+
+        If the leader has finished or stopped, its code counts. Otherwise any specific code goes before ``FAILED``, which may only
+        mean that a process has lost a peer.
+        """
         if self._code is not None:
             return self._code
         codes = [process.poll() for process in self._processes]
@@ -57,8 +66,8 @@ class ShardedWorkerProcesses:
             return None
         self.send_signal(signal.SIGKILL)
         first, *_ = [process.wait() for process in self._processes]
-        telling = (code for code in codes if code not in (None, DONE, STOPPED, FAILED))
-        self._code = first if first in (DONE, STOPPED) else next(telling, FAILED)
+        informative = (code for code in codes if code not in (None, DONE, STOPPED, FAILED))
+        self._code = first if first in (DONE, STOPPED) else next(informative, FAILED)
         return self._code
 
     def send_signal(self, number: int, /) -> None:
@@ -72,13 +81,16 @@ class ShardedWorkerProcesses:
 
 
 class WorkerPool:
-    """Starts the workers ``numbers``. When one is lost, it is started again as the same site, up to ``restarts`` times.
+    """Starts a host's workers, and restarts a lost one as the same site.
 
-    ``others_here`` workers of other launchers share this machine's cores. All write to the terminal, where one of them speaks.
-    A sharded worker has several ``processes``.
+    A restarted worker needs the training state from a living one. If there is none, the pool ends with ``restarts`` left, and its
+    launcher may continue from a checkpoint. All workers write to the terminal, where one of them shows the progress.
 
-    A new worker needs the state from a living one. If there is none, the crew ends with ``restarts`` left, and its launcher may
-    continue from a checkpoint.
+    Args:
+        numbers: The workers' numbers in the run. A restarted worker gets a new number, and keeps its index in this list.
+        restarts: The most restarts, of all workers together.
+        others_here: The number of other launchers' workers that share this machine's cores.
+        processes: The number of processes of a sharded worker; 0 without sharding.
     """
 
     def __init__(
@@ -93,8 +105,8 @@ class WorkerPool:
         processes: int = 0,
     ) -> None:
         self._command, self._folder, self._run_state, self._line = command, folder, run_state, line
-        self._each = processes
-        self._sharing = (processes or len(numbers)) + others_here
+        self._processes_per_worker = processes
+        self._local_world_size = (processes or len(numbers)) + others_here
         self.restarts = restarts
         self._has_restarted = False
         self._lost: set[int] = set()
@@ -102,24 +114,24 @@ class WorkerPool:
         self.numbers = list(numbers)
         self.processes = Processes(self._start, len(numbers))
 
-    def _start(self, place: int) -> Process:
-        number = self.numbers[place]
+    def _start(self, index: int) -> Process:
+        number = self.numbers[index]
         founders, attempt = self._run_state.spec.founders, self._run_state.failed_attempts
-        info = RankInfo(number, founders, place, self._sharing, meeting_point=self._line.text(), attempt=attempt)
+        info = RankInfo(number, founders, index, self._local_world_size, meeting_point=self._line.text(), attempt=attempt)
         stem = log_stems(self._folder / "logs", [number])[number]
         python = [sys.executable, "-u", *self._command]
-        if self._each:
-            return ShardedWorkerProcesses(python, self._folder, replace(info, processes=self._each), stem)
-        return start_worker(python, self._folder, info.variables("", 0), stem, on_terminal=True, hears_ctrl_c=False)
+        if self._processes_per_worker:
+            return ShardedWorkerProcesses(python, self._folder, replace(info, processes=self._processes_per_worker), stem)
+        return start_worker(python, self._folder, info.variables("", 0), stem, on_terminal=True, receives_ctrl_c=False)
 
     def watch(self, codes: dict[int, int]) -> Ending | None:
-        """Notes lost workers; returns how this host's part of the run has ended, if it has."""
+        """Handles lost workers, given the exit codes by index. Returns how this host's part has ended, or None if it goes on."""
         if USERS_MISTAKE in codes.values():
-            return self._end_by_a_mistake()
-        for place, code in codes.items():
-            if code not in (DONE, STOPPED) and place not in self._lost:
-                self._lose(place, code)
-        running = [number for place, number in enumerate(self.numbers) if place not in self.processes.exit_codes()]
+            return self._end_by_user_error()
+        for index, code in codes.items():
+            if code not in (DONE, STOPPED) and index not in self._lost:
+                self._handle_lost_worker(index, code)
+        running = [number for index, number in enumerate(self.numbers) if index not in self.processes.exit_codes()]
         if not {DONE, STOPPED} & set(codes.values()):
             return None if running or len(codes) < len(self.numbers) else self.end()
         self._first_end = self._first_end or time.monotonic()
@@ -131,43 +143,47 @@ class WorkerPool:
 
     def end(self) -> Ending:
         codes = self.processes.end(GRACE_SECONDS)
-        return ending_of({self.numbers[place]: code for place, code in codes.items()}, self._folder)
+        return ending_of({self.numbers[index]: code for index, code in codes.items()}, self._folder)
 
-    def _end_by_a_mistake(self) -> Ending:
-        """It is nobody's mistake if a worker finds no state after a failure. Its restart then does not count."""
+    def _end_by_user_error(self) -> Ending:
+        """Ends the pool after a worker has exited with the code of a user error.
+
+        A worker that finds no snapshot after a failure exits with that code too. That case is a failure, and its restart is
+        refunded.
+        """
         ending = self.end()
         if DESERTED not in ending.reason or not (self._has_restarted or self._lost):
             return ending
         self.restarts += self._has_restarted
         return Ending(FAILED, "a worker has waited in vain for a snapshot", final=False)
 
-    def report_the_rest(self) -> None:
-        """Tells the run of the workers that have ended without a word. Otherwise it would wait for them."""
+    def report_ended_workers(self) -> None:
+        """Posts the notice ``gone`` for each worker whose end the run does not know. Otherwise the run would wait for it."""
         for number in self.numbers:
             if number not in self._run_state.ended:
                 self._run_state.post_briefly("gone", number, "its host has ended it")
 
-    def _lose(self, place: int, code: int) -> None:
-        run_state, number = self._run_state, self.numbers[place]
+    def _handle_lost_worker(self, index: int, code: int) -> None:
+        run_state, number = self._run_state, self.numbers[index]
         run_state.post_briefly("gone", number, public_reason_of(number, code, self._folder))
-        self._lost.add(place)
+        self._lost.add(index)
         site_slot = run_state.site_slots[number]
         what = f"{site_slot.label} has ended: {reason_of(number, code, self._folder)}"
         with suppress(Cancelled):
-            if self.restarts and self._may_get_the_state():
-                self.numbers[place] = run_state.enrol(
+            if self.restarts and self._has_state_source():
+                self.numbers[index] = run_state.enrol(
                     site_slot.place, name=site_slot.name, claim=site_slot.claim, replaces=number
                 )
                 self.restarts -= 1
                 self._has_restarted = True
-                self._lost.remove(place)
-                self.processes.start_again(place)
+                self._lost.remove(index)
+                self.processes.start_again(index)
                 what += f"; it is started again ({self.restarts} restarts left)"
         say(what, self._folder)
 
-    def _may_get_the_state(self) -> bool:
-        """Whether a worker that has it may still live. One that pauses to evaluate counts too."""
+    def _has_state_source(self) -> bool:
+        """Whether a worker that has the training state may still be alive. A worker that pauses to evaluate counts too."""
         run_state = self._run_state
         holders = {*rules.awaited(run_state.newest, run_state.notices, also_paused=True), *run_state.newest.paused}
-        dead = {self.numbers[place] for place in self.processes.exit_codes()}
+        dead = {self.numbers[index] for index in self.processes.exit_codes()}
         return bool(holders - dead - run_state.ended.keys())

@@ -17,21 +17,23 @@ from disttrain.tasks.models.four_bits import FourBitLinear
 from disttrain.tasks.objectives.logits import GPU_FACTOR, LOGITS_AT_ONCE
 
 KEPT = {4: 1.15, 2: 1.4}
-"""The numbers that are kept for each input and output of a matrix, by their bytes. Norms keep theirs in float32 in any case."""
+"""The values saved for backward per input and output feature of a matrix, by element size. Norms always save float32."""
 LOGIT_BYTES = 12
 """Backward holds a logit's log-probability and two gradients at a time, in float32."""
 CHANGE_LOGITS = ("final_logit_softcapping", "logit_scale", "logits_scaling")
-"""Settings of transformers with which a model changes its logits, so that they must all exist at once."""
+"""The settings of transformers with which a model transforms its logits. All logits must then be in memory at once."""
 
 
 class Matrix(NamedTuple):
+    """The shape of a weight matrix, and what else decides its memory."""
+
     inputs: int
     outputs: int
     weight_bytes: int = 4
-    """The size of an entry; 0 in 4 bits."""
+    """The element size; 0 for weights in 4 bits."""
     is_trained: bool = False
     uses: int = 1
-    """The number of experts that a token meets."""
+    """The number of experts that a token is routed to; 1 for a dense layer."""
 
 
 def is_language_model(module: nn.Module) -> bool:
@@ -39,7 +41,7 @@ def is_language_model(module: nn.Module) -> bool:
 
 
 def estimate(module: nn.Module, tokens: int, autocast: bool, device: torch.device, logit_copies: int = 1) -> int:
-    """Returns the most bytes that a pass over so many ``tokens`` needs, besides the parameters and their gradients."""
+    """Returns the peak bytes of a forward and backward pass over ``tokens`` tokens, without parameters and their gradients."""
     embedding = _embedding_of(module).weight
     vocabulary, width = embedding.shape
     stream_bytes = min(each.element_size() for each in module.parameters() if each.is_floating_point())
@@ -47,21 +49,21 @@ def estimate(module: nn.Module, tokens: int, autocast: bool, device: torch.devic
     matrices = dict(_matrices(module))
     kept = {name: _kept_bytes(name, each, tokens, entry_bytes, autocast) for name, each in matrices.items()}
     blocks = [name for name, part in module.named_modules() if recomputation.is_recomputed(part)]
-    lasting = sum(size for name, size in kept.items() if not towers.is_inside(name, blocks))
-    lasting += tokens * width * (len(blocks) * stream_bytes + 12)  # the blocks' inputs, and the last norm
-    lasting += 2 * embedding.numel() * (autocast and stream_bytes == 4)  # the output layer's copy in 16 bits
+    persistent = sum(size for name, size in kept.items() if not towers.is_inside(name, blocks))
+    persistent += tokens * width * (len(blocks) * stream_bytes + 12)  # the blocks' inputs, and the last norm
+    persistent += 2 * embedding.numel() * (autocast and stream_bytes == 4)  # the output layer's copy in 16 bits
     one_block = max((sum(size for name, size in kept.items() if towers.is_inside(name, [each])) for each in blocks), default=0)
-    passing = max((_passing_bytes(each, tokens, entry_bytes) for each in matrices.values()), default=0)
+    transient = max((_transient_bytes(each, tokens, entry_bytes) for each in matrices.values()), default=0)
     logits = LOGIT_BYTES * logit_copies * min(tokens * vocabulary, _logits_at_once(module, device))
-    logits += 4 * embedding.numel() * embedding.requires_grad  # its gradient, before that is added
-    return round(lasting + max(logits, one_block + passing))
+    logits += 4 * embedding.numel() * embedding.requires_grad  # the embedding's gradient, before it is accumulated
+    return round(persistent + max(logits, one_block + transient))
 
 
 def copied_bytes(module: nn.Module, blocks: Iterable[nn.Module]) -> int:
-    """Returns the bytes of autocast's copies of matrices, if of the ``blocks`` only one has them at a time."""
+    """Returns the bytes of autocast's 16-bit copies of the weights, if only one of ``blocks`` holds its copies at a time."""
     names = {part: name for name, part in module.named_modules()}
     copies = {name: _copy_bytes(each) for name, each in _matrices(module)}
-    if is_language_model(module):  # the output layer has the shape of the table of tokens, and often is that table
+    if is_language_model(module):  # the output layer has the shape of the embedding, and is often tied to it
         table = _embedding_of(module).weight
         copies[""] = _copy_bytes(Matrix(table.shape[1], table.shape[0], table.element_size()))
     inside = [sum(size for name, size in copies.items() if towers.is_inside(name, [names[each]])) for each in blocks]
@@ -73,14 +75,14 @@ def _copy_bytes(matrix: Matrix) -> int:
 
 
 def _embedding_of(module: Any) -> nn.Embedding:
-    """Returns the table of the tokens: the first one, unless the model names it. peft keeps a trained copy after the original."""
+    """Returns the token embedding: the first one, unless the model names it. peft keeps a trained copy after the original."""
     if not hasattr(module, "get_input_embeddings"):
         return next(part for part in module.modules() if isinstance(part, nn.Embedding))
     return [part for part in module.get_input_embeddings().modules() if isinstance(part, nn.Embedding)][-1]
 
 
 def _matrices(module: nn.Module) -> Iterator[tuple[str, Matrix]]:
-    """Yields the matrices that text passes on its way to the output layer."""
+    """Yields the weight matrices between the token embedding and the output layer, without towers that text does not use."""
     head, unused = output_layer(module), towers.towers_of(module)
     experts = _setting(module, "num_experts_per_tok") or 1
     for name, part in module.named_modules():
@@ -102,15 +104,15 @@ def _matrices(module: nn.Module) -> Iterator[tuple[str, Matrix]]:
 
 def _kept_bytes(name: str, matrix: Matrix, tokens: int, entry_bytes: int, autocast: bool) -> float:
     copy = _copy_bytes(matrix) * autocast
-    if ".lora_A." in name:  # on a base in 16 bits, it keeps a copy of its input, in place of the one that the base would keep
+    if ".lora_A." in name:  # on a 16-bit base, the adapter saves a copy of its input, in place of the base's copy
         return copy + tokens * matrix.inputs * (entry_bytes == 2) * (1 if autocast else 3)
     if ".lora_B." in name:
         return copy + tokens * matrix.inputs * 4
     return copy + tokens * matrix.uses * (matrix.inputs + matrix.outputs) * entry_bytes * KEPT[entry_bytes]
 
 
-def _passing_bytes(matrix: Matrix, tokens: int, entry_bytes: int) -> int:
-    """Backward through one matrix holds gradients of its results, and its own gradient or its values out of 4 bits."""
+def _transient_bytes(matrix: Matrix, tokens: int, entry_bytes: int) -> int:
+    """Returns the temporary bytes of backward through one matrix: activation gradients, and its gradient or dequantized copy."""
     entries = matrix.inputs * matrix.outputs
     own = 4 * entries if matrix.is_trained else entry_bytes * entries * (not matrix.weight_bytes)
     return own + 2 * 4 * tokens * matrix.uses * max(matrix.inputs, matrix.outputs)

@@ -1,7 +1,4 @@
-"""The lines of ``disttrain plan`` on a further worker, and on a coordinator.
-
-The line of ``disttrain plan`` on what a run takes of a bucket in a day.
-"""
+"""Three lines of advice in ``disttrain plan``: the daily use of a bucket, the gain of one more worker, and of a coordinator."""
 
 from disttrain.cli.planning.choice import LONGEST_REHEARSAL, Situation, forecast, rehearsal_of, rounds_that_gain
 from disttrain.compression.coordinator_mean import compressor_of_mean
@@ -20,12 +17,15 @@ REPORT_BYTES = 48
 """``auto``'s workers exchange their measurements once in a round."""
 
 
-def through_a_bucket(strategy: StrategyConfig, situation: Situation) -> str:
-    """Tells of the config's strategy if an elastic run can have it and its payloads are known, and otherwise of ``auto``."""
+def bucket_advice(strategy: StrategyConfig, situation: Situation) -> str:
+    """Returns the line on a run's daily use of a bucket.
+
+    The line is for the config's strategy, if an elastic run can use it and its payloads are known. Otherwise it is for ``auto``.
+    """
     if len(situation.workers) == 1:
         return ""
-    own = use_of(strategy, situation) if _can_be_planned(strategy) else None
-    how, use = use_of_auto(situation) if own is None else (strategy.name, own)
+    own = daily_use(strategy, situation) if _can_be_planned(strategy) else None
+    how, use = daily_use_of_auto(situation) if own is None else (strategy.name, own)
     return f"if the run goes through one, with {how}: {use}"
 
 
@@ -37,7 +37,7 @@ def _can_be_planned(strategy: StrategyConfig) -> bool:
     return isinstance(strategy, LocalUpdatesConfig | GossipConfig)
 
 
-def use_of_auto(situation: Situation) -> tuple[str, DailyUse]:
+def daily_use_of_auto(situation: Situation) -> tuple[str, DailyUse]:
     sites, step = len(situation.workers), max(1, round(situation.compute_seconds * SECOND))
     thrift = Thrift.for_a_bucket(situation.steps)
     load = Load.of(situation.layout, situation.entry_bytes, sites, elastic=True, thrift=thrift)
@@ -47,8 +47,8 @@ def use_of_auto(situation: Situation) -> tuple[str, DailyUse]:
     return f"auto's rounds of {rounds.period} steps", DailyUse.of(sites, sizes, rounds.period * situation.compute_seconds)
 
 
-def use_of(strategy: StrategyConfig, situation: Situation) -> DailyUse | None:
-    """Returns None if its first rounds have no exchange."""
+def daily_use(strategy: StrategyConfig, situation: Situation) -> DailyUse | None:
+    """Returns the strategy's daily use of a bucket, or None if its first rounds have no exchange."""
     sites, rehearsed = len(situation.workers), strategy
     if isinstance(strategy, ThinLinkConfig) and strategy.period > LONGEST_REHEARSAL:  # the same exchanges, in fewer steps
         rehearsed = strategy.model_copy(update={"period": LONGEST_REHEARSAL, "delay": 0})
@@ -63,14 +63,14 @@ def use_of(strategy: StrategyConfig, situation: Situation) -> DailyUse | None:
 
 
 def one_more(situation: Situation) -> str:
-    """Tells nothing unless ``auto`` would make rounds that beat one machine."""
+    """Returns the line on the gain of one more worker. It is empty unless ``auto`` would make rounds that beat one machine."""
     if (rounds := rounds_that_gain(situation)) is None:
         return ""
     return OneMore.beside(len(situation.workers), situation.speed, rounds.period, situation.optimizer, situation.steps).verdict
 
 
 def coordinator(situation: Situation) -> str:
-    """Tells nothing unless an elastic run would gain by one."""
+    """Returns the line on the bytes that a coordinator saves. It is empty unless an elastic run would gain by one."""
     signs = ThinLinkConfig().compressor
     sizes = [unit.numel for unit in situation.layout.units]
     payload, mean = (sum(map(each.payload_bytes, sizes)) for each in (signs, compressor_of_mean(signs)))

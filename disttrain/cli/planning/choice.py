@@ -1,7 +1,7 @@
-"""Compares strategies for a link, and with one machine alone, for ``disttrain plan``.
+"""Compares strategies on a given link with each other and with one machine alone, for ``disttrain plan``.
 
-A strategy that sends less makes more steps in the same time, and learns a little less in each. A forecast has both.
-Which strategy to take is decided in ``strategies/auto/decision.py``, as it is for ``auto``.
+A strategy that sends less makes more steps in the same time, but learns a little less in each step. A ``Forecast`` accounts for
+both effects. The choice itself is made in ``strategies/auto/decision.py``, as it is for ``auto``.
 """
 
 from collections.abc import Iterator
@@ -25,24 +25,26 @@ from disttrain.strategies.thin_link.strategy import ThinLinkConfig
 
 ALONE = "one machine alone"
 LONGEST_REHEARSAL = 256
-"""Longer rounds of thin_link are rehearsed with fewer steps, which are longer in turn."""
+"""The most steps of a round in a dry run. A longer round of thin_link is modelled by this many steps, each of them longer."""
 
 
 class Worker(NamedTuple):
     step_seconds: float
-    """The time in which it would compute an equal share of the batch."""
+    """The time in which this worker would compute an equal share of the batch."""
     link: Link
 
 
 class Situation(NamedTuple):
+    """The inputs of a forecast: the trained parameters, each worker's speed and link, the optimizer, and the run's steps."""
+
     layout: Layout
     workers: tuple[Worker, ...]
     optimizer: str = "muon"
     steps: int | None = None
     is_here: bool = False
-    """Whether workers compute on processors like this one, so that compression takes as long as it does here."""
+    """Whether the workers compute on CPUs like this machine's, so that compression takes as long as it does here."""
     entry_bytes: int = 4
-    """The size of a trained parameter."""
+    """The element size of the trained parameters."""
     is_sharded: bool = False
     """Whether workers shard their models, so that they make rounds on any link."""
 
@@ -58,7 +60,7 @@ class Situation(NamedTuple):
 
     @property
     def has_adam(self) -> bool:
-        """An imported optimizer is taken for one of its kin."""
+        """Whether the optimizer is AdamW. An imported optimizer is assumed to be like it."""
         return self.optimizer in ("adamw", "import")
 
     @property
@@ -69,13 +71,13 @@ class Situation(NamedTuple):
 
     @property
     def speed(self) -> float:
-        """The sum of the workers' speeds, over the fastest one's."""
+        """The sum of the workers' speeds, divided by the fastest worker's speed."""
         least = min(each.step_seconds for each in self.workers)
         return sum(least / each.step_seconds for each in self.workers)
 
     @property
     def link(self) -> Link:
-        """The slowest one. Every exchange waits for it."""
+        """The slowest link. Every exchange waits for it."""
         return min(each.link for each in self.workers)
 
     @property
@@ -88,12 +90,14 @@ class Situation(NamedTuple):
         return decide(self.load, self.link.speed, step, step, may_average_gradients and not self.is_sharded)
 
     def without(self, number: int) -> "Situation":
-        """Returns the situation in which the other workers divide the same batch."""
+        """Returns the situation without worker ``number``. The other workers divide the same batch."""
         others, longer = self.workers[:number] + self.workers[number + 1 :], len(self.workers) / (len(self.workers) - 1)
         return self._replace(workers=tuple(each._replace(step_seconds=each.step_seconds * longer) for each in others))
 
 
 class Forecast(NamedTuple):
+    """The predicted step time, traffic, memory and speedup of one strategy: a row of the plan's table."""
+
     strategy: StrategyConfig | None
     """None for the fastest machine alone."""
     step_seconds: float
@@ -101,9 +105,9 @@ class Forecast(NamedTuple):
     """The share of the time in which a worker waits for the others."""
     wire_bytes: float
     memory_bytes: int
-    """The strategy's state, and what an exchange needs for a time."""
+    """The strategy's state, and the temporary memory of an exchange."""
     worth: Speedup | None
-    """None if it was not measured how well this strategy learns."""
+    """The speedup over one machine in reaching a loss; None if this strategy's convergence was never measured."""
 
     @property
     def speedup(self) -> float:
@@ -141,10 +145,10 @@ def _changed(config: Config) -> Iterator[tuple[str, str]]:
 def rehearsal_of(
     config: StrategyConfig, layout: Layout, num_workers: int, has_adam: bool = False, is_sharded: bool = False
 ) -> Rehearsal:
-    """Rehearses a strategy for a model of any size, in little time and memory."""
+    """Dry-runs a strategy on a small stand-in for the model, and scales the result up. This needs little time and memory."""
     small = stand_in(layout)
     size = bytes_sent = layout.numel / small.numel
-    if isinstance(compressor := getattr(config, "compressor", None), PowerSGD):  # its bytes follow the matrices' sides
+    if isinstance(compressor := getattr(config, "compressor", None), PowerSGD):  # its bytes grow with rows + columns
         bytes_sent = compressor.wire_bytes(layout.units, 2) / compressor.wire_bytes(small.units, 2)
     rehearsal = rehearse(config.build(), torch.zeros(1, small.d), small, num_workers, size, has_adam, is_sharded)
     return rehearsal.scaled(size, bytes_sent)
@@ -181,7 +185,7 @@ def strategy_for(rounds: RoundSettings | None, steps: int | None = None) -> Stra
 
 
 def forecasts(situation: Situation) -> list[Forecast]:
-    """Returns the usual ones: of one machine alone, ddp, ddp_cast, and thin_link with the rounds that fit the link."""
+    """Returns the usual forecasts: one machine alone, ddp, ddp_cast, and thin_link with the rounds that fit the link."""
     alone = Forecast(None, situation.batch_seconds, 0.0, 0.0, 0, Speedup(1.0))
     if len(situation.workers) == 1:
         return [alone]
@@ -191,7 +195,7 @@ def forecasts(situation: Situation) -> list[Forecast]:
 
 
 def forecast_of_auto(situation: Situation) -> Forecast:
-    """Returns the forecast of what ``auto`` takes for several workers."""
+    """Returns the forecast of the strategy that ``auto`` chooses. The situation must have several workers."""
     return forecast(strategy_for(situation.decision(), situation.steps), situation)
 
 
@@ -203,9 +207,9 @@ def rounds_that_gain(situation: Situation) -> RoundSettings | None:
 
 
 def not_worth_adding(situation: Situation) -> dict[int, float]:
-    """Returns the workers without which the others learn nearly as fast or faster, and how many times as fast they do with it.
+    """Returns the workers that barely speed up learning, or slow it down, each with the factor by which it changes the speed.
 
-    They are left out one after another, the least useful first. The last one always stays.
+    Workers are left out one after another, the least useful first. The last one always stays.
     """
     numbers, found = list(range(len(situation.workers))), {}
     while len(set(situation.workers)) > 1:

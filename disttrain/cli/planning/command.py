@@ -1,4 +1,7 @@
-"""``disttrain plan``: predicts what strategies cost over a link. At most the time of a step is measured."""
+"""``disttrain plan``: prints what each strategy would cost over a link, and which one to take.
+
+Nothing is trained or sent. The time of a step is measured in this process, unless it is given. All else is predicted.
+"""
 
 import json
 from collections.abc import Callable, Sequence
@@ -10,7 +13,7 @@ from typing import NamedTuple, TypeVar
 import torch
 
 from disttrain.cli.planning import advice as many_sites
-from disttrain.cli.planning.advice import through_a_bucket
+from disttrain.cli.planning.advice import bucket_advice
 from disttrain.cli.planning.choice import (
     ALONE,
     Forecast,
@@ -24,7 +27,7 @@ from disttrain.cli.planning.choice import (
 )
 from disttrain.cli.planning.memory import MemoryEstimate, of_a_trial, of_an_outline, outline_of
 from disttrain.cli.planning.prediction import Link
-from disttrain.cli.planning.sharding import advice_on_sharding, is_plain_fsdp, to_be_sharded, workers_and_devices
+from disttrain.cli.planning.sharding import advice_on_sharding, is_plain_fsdp, memory_to_shard, workers_and_devices
 from disttrain.cli.planning.trial import Trial
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.import_path import preload
@@ -54,14 +57,14 @@ T = TypeVar("T")
 
 
 class PlannedModel(NamedTuple):
-    """The model that a plan is for, and its step."""
+    """The model that a plan is for: its trained parameters, its step time, and the output lines that describe it."""
 
     layout: Layout
     entry_bytes: int
     step_seconds: float
     lines: dict[str, str]
     memory: MemoryEstimate
-    """The needs of a worker without a strategy."""
+    """The memory of a worker, without the strategy's."""
     is_here: bool = False
 
 
@@ -128,11 +131,11 @@ def plan(
     among, own = compared(config, situation)
     rows = [row(each, subject.memory.total, each in own) for each in among + own]
     if config.is_sharded:
-        totals = (to_be_sharded(subject.memory, loaded, situation, each).sharded(devices).total for each in among + own)
+        totals = (memory_to_shard(subject.memory, loaded, situation, each).sharded(devices).total for each in among + own)
         rows = [(*cells[:4], readable_bytes(total), *cells[5:]) for cells, total in zip(rows, totals, strict=True)]
     display.table(COLUMNS, rows)
     _advise(display, strategy, situation, among)
-    _show_memory(display, loaded, situation, subject.memory, _to_be_run(loaded, situation, among + own), devices, capacity)
+    _show_memory(display, loaded, situation, subject.memory, _forecast_to_run(loaded, situation, among + own), devices, capacity)
 
 
 def _show_memory(
@@ -148,7 +151,7 @@ def _show_memory(
     config, num_workers = loaded.config, len(situation.workers)
     is_as_configured = taken.strategy == config.strategy and num_workers > 1
     name = str(taken).partition(" fragments=")[0] + ", as in the config" * is_as_configured
-    shared = to_be_sharded(memory, loaded, situation, taken)
+    shared = memory_to_shard(memory, loaded, situation, taken)
     needs = shared.sharded(devices) if config.is_sharded else memory.with_strategy(name, taken.memory_bytes)
     needs.show(display, capacity, num_workers, devices if config.is_sharded else None)
     if capacity is not None and needs.with_reserve > capacity:
@@ -159,7 +162,7 @@ def _advise(display: Display, strategy: StrategyConfig, situation: Situation, am
     display.announce({"learns": "an estimate of how many times as fast as one machine a loss is reached"} | advice(situation))
     display.announce({"or": better_row(situation, among), "rate": learning_rate(situation)})
     display.announce({"more": many_sites.one_more(situation), "hub": many_sites.coordinator(situation)})
-    display.announce({"bucket": through_a_bucket(strategy, situation)})
+    display.announce({"bucket": bucket_advice(strategy, situation)})
     for number, gain in not_worth_adding(situation).items():
         effect = f"makes the others learn only {gain - 1:.0%} faster" if gain >= 1 else f"slows the others down by {1 - gain:.0%}"
         display.announce({"leave out": f"worker {number} is not worth adding: it {effect}"})
@@ -172,8 +175,8 @@ def _sharded_line(devices: int, is_measured: bool) -> str:
     )
 
 
-def _to_be_run(loaded: LoadedConfig, situation: Situation, rows: list[Forecast]) -> Forecast:
-    """Returns the forecast of the strategy that the config names, or else of the one that ``auto`` takes."""
+def _forecast_to_run(loaded: LoadedConfig, situation: Situation, rows: list[Forecast]) -> Forecast:
+    """Returns the forecast of the strategy that the config names, or else of the one that ``auto`` chooses."""
     if len(situation.workers) == 1:
         return rows[0]
     is_named = loaded.origins.get("strategy.name", "default") != "default"
@@ -182,7 +185,7 @@ def _to_be_run(loaded: LoadedConfig, situation: Situation, rows: list[Forecast])
 
 
 def advice(situation: Situation) -> dict[str, str]:
-    """Advises what ``auto`` takes, unless that does not beat one machine alone."""
+    """Returns the lines that recommend ``auto``'s choice, or one machine alone if that choice does not beat it."""
     if len(situation.workers) == 1:
         return {"take": ALONE}
     taken = forecast_of_auto(situation)
@@ -197,7 +200,7 @@ def advice(situation: Situation) -> dict[str, str]:
 
 
 def learning_rate(situation: Situation) -> str:
-    """Tells nothing unless ``auto`` would make rounds that beat one machine."""
+    """Returns the advice on the learning rate. It is empty unless ``auto`` would make rounds that beat one machine."""
     if rounds_that_gain(situation) is None:
         return ""
     factors = RateFactors.of(situation.speed, situation.kind_of_steps, has_adapters(situation.layout))
@@ -217,6 +220,7 @@ def better_row(situation: Situation, rows: Sequence[Forecast]) -> str:
 
 
 def option(name: str, text: str, parse: Callable[[str], T]) -> T:
+    """Parses the value of a command-line option. A ValueError becomes a UserError that names the option."""
     try:
         return parse(text)
     except ValueError as error:
@@ -224,7 +228,10 @@ def option(name: str, text: str, parse: Callable[[str], T]) -> T:
 
 
 def link_of(strategy: StrategyConfig, bandwidth: str | None, latency: str | None, num_workers: int) -> tuple[list[Link], str]:
-    """Returns each worker's link in its slower direction, because a worker sends as much as it receives; and their origin."""
+    """Returns each worker's link, and a note on where the bandwidths come from.
+
+    A link counts with its slower direction, because a worker sends as much as it receives.
+    """
     own = strategy if isinstance(strategy, AutoConfig) else AutoConfig()
     rates = [own.link or ASSUMED_LINK] * num_workers
     origin = "as given" if bandwidth or own.link else "assumed: set --link"
@@ -252,7 +259,10 @@ def _capacity(text: str) -> int:
 
 
 def measured(config: RunConfig, num_workers: int, planned_for: torch.device | None = None) -> PlannedModel:
-    """Times a step here. The memory is for the device that it ran on, unless the plan is for another one."""
+    """Builds the model, and times a step on this machine.
+
+    The memory is estimated for ``planned_for``, or else for this device.
+    """
     config.check_world(num_workers)
     check_files(config)
     threads = start_cpu(config.launch.threads, local_world_size=1)
@@ -272,7 +282,7 @@ def measured(config: RunConfig, num_workers: int, planned_for: torch.device | No
 
 
 def outlined(config: RunConfig, num_workers: int, step_seconds: float, device: torch.device = GPU) -> PlannedModel:
-    """Counts the model's parameters without making or fetching them."""
+    """Counts the model's parameters on the meta device, without creating or downloading weights."""
     with users_mistakes("strategy: "):
         config.strategy.check_world(num_workers)
     task = cache(lambda: config.build_corpus().task)
@@ -297,7 +307,7 @@ def outlined(config: RunConfig, num_workers: int, step_seconds: float, device: t
 
 
 def compared(config: RunConfig, situation: Situation) -> tuple[list[Forecast], list[Forecast]]:
-    """Returns the forecasts of the usual strategies, and that of the config's own if it is none of them."""
+    """Returns two lists of forecasts: the usual strategies, and the config's own strategy if it is not among them."""
     among, own = forecasts(situation), config.strategy
     if isinstance(own, AutoConfig) or len(situation.workers) == 1 or own in [each.strategy for each in among]:
         return among, []
@@ -312,7 +322,7 @@ def compared(config: RunConfig, situation: Situation) -> tuple[list[Forecast], l
 
 
 def row(forecast: Forecast, worker_bytes: int | None, in_full: bool) -> tuple[str, ...]:
-    """Without ``worker_bytes``, the memory is what the strategy adds."""
+    """Returns a row of the table. Without ``worker_bytes``, the memory column shows only what the strategy adds."""
     worth = forecast.worth
     return (
         str(forecast) if in_full else str(forecast).partition(" fragments=")[0],

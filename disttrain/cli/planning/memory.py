@@ -1,4 +1,4 @@
-"""The memory that a worker needs, part by part, and whether it fits into a card."""
+"""Estimates the memory that a worker needs, part by part, and whether that fits into a GPU."""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -19,19 +19,20 @@ from disttrain.training.config import RunConfig
 from disttrain.training.simulation.memory import activation_bytes, state_bytes
 
 RESERVE_SHARE, RESERVE_BYTES = 0.1, 1_000_000_000
-"""Assumed for gaps between tensors, and for the libraries themselves, such as CUDA's context."""
+"""The reserve for fragmentation, and for the libraries themselves, such as CUDA's context."""
 MOST_DEVICES = 64
-"""The most that are advised for one worker."""
+"""The most devices that a plan recommends for one sharded worker."""
 
 
 class MemoryItem(NamedTuple):
     size: int | None
     """Bytes; None if they are not known."""
     origin: str
+    """The note in the table on how the size was found: measured, counted or estimated."""
 
 
 class MemoryEstimate(NamedTuple):
-    """The needs of one worker on a ``device``, and the settings that would lower them, the most harmless first."""
+    """The memory of one worker on ``device``. ``cures`` are the settings that would lower it, the most harmless first."""
 
     parts: dict[str, MemoryItem]
     device: torch.device
@@ -41,11 +42,11 @@ class MemoryEstimate(NamedTuple):
     gathered: int = 0
     """The bytes that each process would hold whole if the model were sharded."""
     kept: int = 0
-    """The bytes that a strategy would need more then."""
+    """The further bytes that a strategy would need if the model were sharded, for its copy of the trained parameters."""
     copies: int = 0
     """The bytes of the activations that are autocast's copies of weights. Fewer samples do not lower them."""
     sharded_copies: int = 0
-    """The same in each process, if the model were sharded."""
+    """The bytes of autocast's copies in each process, if the model were sharded."""
 
     @property
     def total(self) -> int:
@@ -56,7 +57,7 @@ class MemoryEstimate(NamedTuple):
         return round(self.total * (1 + RESERVE_SHARE)) + RESERVE_BYTES
 
     def sharded(self, devices: int) -> "MemoryEstimate":
-        """Returns the needs of each of the ``devices`` that share this worker's model and samples."""
+        """Returns the memory of each device, if ``devices`` of them divide this worker's model and samples."""
         parts = {
             name: MemoryItem(size and divided(size, devices), f"{origin}; 1/{devices} of it")
             for name, (size, origin) in self.parts.items()
@@ -110,7 +111,7 @@ class MemoryEstimate(NamedTuple):
 
 
 def outline_of(config: RunConfig, task: Callable[[], Task], device: torch.device) -> nn.Module:
-    """Returns the model as a worker on ``device`` would have it, without making or fetching its weights."""
+    """Returns the model's *outline*: the module as a worker on ``device`` would have it, but on the meta device."""
     with users_mistakes():
         module = config.model.outline_for(task, device)
         if config.training.trainable:
@@ -119,7 +120,10 @@ def outline_of(config: RunConfig, task: Callable[[], Task], device: torch.device
 
 
 def of_a_trial(trial: Trial, device: torch.device) -> MemoryEstimate:
-    """Returns the memory after some steps. On another ``device`` than the trial's, a pretrained model has other defaults."""
+    """Returns the memory estimate from a trial that has made some steps.
+
+    If ``device`` is of another type than the trial's, a pretrained model has other defaults there, so its outline is used.
+    """
     config, module = trial.config, trial.attached.module
     is_alike = device.type == trial.batch[0].device.type or not isinstance(config.model, HuggingFaceConfig)
     optimizer = MemoryItem(state_bytes(trial.attached.optimizer), "measured")
@@ -132,7 +136,10 @@ def of_a_trial(trial: Trial, device: torch.device) -> MemoryEstimate:
 def of_an_outline(
     config: RunConfig, module: nn.Module, task: Callable[[], Task], workers: int, device: torch.device
 ) -> MemoryEstimate:
-    """Returns the memory of a ``module`` without values. It calls ``task`` only if the config does not tell a sample's length."""
+    """Returns the memory estimate of a ``module`` on the meta device.
+
+    Calls ``task`` only if the config has no sequence length.
+    """
     rows = -(-config.training.batch_size // (workers * config.training.gradient_accumulation))
     length = getattr(config.data, "sequence_length", None)
     sizes = task() if length is None else (PairTask if config.objective.num_references else TokenTask)(1, length)
@@ -148,7 +155,7 @@ def _memory(
     optimizer: MemoryItem,
     kept: int | None = None,
 ) -> MemoryEstimate:
-    """``kept`` are the bytes that a forward pass has kept for backward, if that was measured."""
+    """Adds up the parts. ``kept`` is the number of bytes that a forward pass has saved for backward, if that was measured."""
     trained = sum(each.nbytes for each in module.parameters() if each.requires_grad)
     frozen = sum(each.nbytes for each in module.parameters() if not each.requires_grad)
     references = config.objective.num_references
@@ -162,7 +169,9 @@ def _memory(
         "activations": _activations_of(config, module, task, rows, device, kept),
     }
     parts = {name: part for name, part in parts.items() if part.size or name not in ("base", "reference")}
-    memory = MemoryEstimate(parts, device, _cures(config, module, rows, frozen), rows, gathered_bytes(module), kept_bytes(module))
+    memory = MemoryEstimate(
+        parts, device, _remedies(config, module, rows, frozen), rows, gathered_bytes(module), kept_bytes(module)
+    )
     if not _has_autocast(config, device):
         return memory
     copies = activations.copied_bytes(module, filter(recomputation.is_recomputed, module.modules()))
@@ -176,7 +185,7 @@ def _has_autocast(config: RunConfig, device: torch.device) -> bool:
 def _activations_of(
     config: RunConfig, module: nn.Module, task: Task, rows: int, device: torch.device, kept: int | None
 ) -> MemoryItem:
-    """Takes the estimate for full rows, unless the first batch has kept more already."""
+    """Returns the estimate for sequences of full length, or the measurement of the first batch if that is larger."""
     measured = MemoryItem(kept, f"measured: what a pass over {rows:,} sample{'s' * (rows > 1)} keeps for backward")
     if not isinstance(task, TokenTask) or not activations.is_language_model(module):
         return MemoryItem(None, "not known for this model: leave out --step-time to measure them") if kept is None else measured
@@ -190,7 +199,7 @@ def _activations_of(
 
 
 def _optimizer_of(config: RunConfig, module: nn.Module) -> MemoryItem:
-    """Counts the state's shapes. An optimizer that makes its state in its first step gets a step without values."""
+    """Counts the optimizer's state. An optimizer that creates its state lazily makes one step on the meta tensors."""
     trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
     try:
         optimizer = config.optimizer.build(module)
@@ -205,7 +214,7 @@ def _optimizer_of(config: RunConfig, module: nn.Module) -> MemoryItem:
     return MemoryItem(state_bytes(optimizer), "counted")
 
 
-def _cures(config: RunConfig, module: nn.Module, rows: int, frozen: int) -> list[str]:
+def _remedies(config: RunConfig, module: nn.Module, rows: int, frozen: int) -> list[str]:
     cures = ["raise training.gradient_accumulation"] * (rows > 1)
     if not isinstance(model := config.model, HuggingFaceConfig):
         return [*cures, "take a smaller model"]

@@ -1,11 +1,11 @@
 """Predicts how long a strategy's steps take over a slow link.
 
-:func:`rehearse` runs the strategy for a few rounds in this process, without computing gradients, and notes what it sends and when
-it waits. :func:`replay` adds up the times that these events take over a given link. So a prediction knows no strategy by name.
-A small :func:`stand_in` takes the place of a large model, and its bytes are scaled up.
+:func:`rehearse` makes a dry run: it runs the strategy for a few rounds in this process, without computing gradients, and records
+what the strategy sends and when it waits. :func:`replay` adds up the times that these events take over a given link. So the
+prediction needs no formula for each strategy. A small :func:`stand_in` replaces a large model, and its bytes are scaled up.
 
-Two things are left out: a run's last exchange, which nothing hides, and the time lost to workers that are slower than others.
-Gathers among four workers take up to 18 % longer than their bytes explain, most with small messages.
+Two things are left out: a run's last exchange, which no compute overlaps, and the time lost to stragglers. Gathers among four
+workers take up to 18 % longer than their bytes explain, most with small messages.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ BACKWARD_SHARE = 0.5
 """The share of a step's time in which gradients appear, one after another. The rest is forward and the optimizer."""
 ROUNDS = 3
 STAND_IN_LAYERS, STAND_IN_WIDTH = 64, 128
-"""A model with more parameters than so many square matrices have is rehearsed with those."""
+"""The number and width of the square matrices that replace a model in a dry run, if the model is larger than they are."""
 
 
 class Link(NamedTuple):
@@ -51,7 +51,7 @@ class Link(NamedTuple):
 
     @property
     def speed(self) -> LinkSpeed:
-        """The link as ``auto`` would know it."""
+        """The link as ``auto`` would measure it."""
         return LinkSpeed(round(self.bytes_per_second), round(self.latency_seconds * SECOND))
 
     def seconds(self, message: Send) -> float:
@@ -68,7 +68,7 @@ class ComputeEvent(NamedTuple):
 
 
 class Send(NamedTuple):
-    """A worker starts an exchange, in which it sends ``wire_bytes``, in ``hops`` messages that wait for each other."""
+    """A worker starts an exchange, in which it sends ``wire_bytes``. The exchange pays the link's latency ``hops`` times."""
 
     number: int
     wire_bytes: int
@@ -99,7 +99,10 @@ def replay(events: Sequence[Event], step_seconds: float, link: Link) -> float:
 
 
 class Rehearsal(NamedTuple):
-    """A worker's messages and waits in a run's first rounds, of which the first one is not typical."""
+    """The result of a dry run: one worker's compute, sends and waits in the first rounds of a run.
+
+    The first round is not typical, so all averages leave it out. It has ``first_events`` events and ``first_steps`` steps.
+    """
 
     events: tuple[Event, ...]
     steps: int
@@ -107,10 +110,10 @@ class Rehearsal(NamedTuple):
     first_steps: int
     state_bytes: int
     own_seconds: float
-    """The time in a step that this processor needs for the strategy itself, such as for compression."""
+    """The CPU time per step that the strategy itself takes on this machine, such as for compression."""
 
     def step_seconds(self, compute_seconds: float, link: Link) -> float:
-        """Returns the mean time of a step, once rounds follow each other."""
+        """Returns the mean time of a step, after the first round."""
         whole, first = (replay(events, compute_seconds, link) for events in (self.events, self.events[: self.first_events]))
         return (whole - first) / (self.steps - self.first_steps)
 
@@ -122,7 +125,7 @@ class Rehearsal(NamedTuple):
         return sum(message.wire_bytes for message in self.sent) / (self.steps - self.first_steps)
 
     def scaled(self, size: float, bytes_sent: float) -> Rehearsal:
-        """Returns that of a model which is ``size`` times as large, and sends ``bytes_sent`` times as much."""
+        """Returns the rehearsal of a model that is ``size`` times as large, and sends ``bytes_sent`` times as much."""
         events = (
             each._replace(wire_bytes=round(each.wire_bytes * bytes_sent)) if isinstance(each, Send) else each
             for each in self.events
@@ -137,7 +140,7 @@ class Rehearsal(NamedTuple):
 
 
 def stand_in(layout: Layout) -> Layout:
-    """Returns the layout with which to rehearse for a model: its own, if that is small."""
+    """Returns the layout for a model's dry run: its own if the model is small, else a few small square matrices."""
     numel = STAND_IN_WIDTH**2
     if layout.numel <= STAND_IN_LAYERS * numel:
         return layout
@@ -155,7 +158,7 @@ def rehearse(
     has_adam: bool = False,
     is_sharded: bool = False,
 ) -> Rehearsal:
-    """Runs a new strategy for a few rounds from the parameters ``x [1, d]``, which it moves at random.
+    """Dry-runs a new strategy for a few rounds from the parameters ``x [1, d]``, which are changed by random gradients.
 
     DDP's buckets are those of a model that is ``size`` times as large. A sharded worker exchanges its gradients after backward.
     """
@@ -164,7 +167,7 @@ def rehearse(
     if has_adam and isinstance(strategy, ThinLink):
         strategy.expect_adams_steps()
     gradients = torch.randn_like(x) * 1e-3
-    ends, clock = [], [time.thread_time()]  # which stands still while others use the processor
+    ends, clock = [], [time.thread_time()]  # this thread's CPU time, which other programs do not affect
     for _ in range(ROUNDS * strategy.period):
         if strategy.gradients_due:
             _reduce(strategy, gradients, stage, size, 0.0 if is_sharded else BACKWARD_SHARE)
@@ -183,7 +186,10 @@ def rehearse(
 
 
 def _reduce(strategy: Strategy, gradients: Tensor, stage: Stage, size: float, overlap: float) -> None:
-    """Exchanges gradients as DDP does: each bucket is sent while backward computes the next one, in ``overlap`` of a step."""
+    """Exchanges gradients as DDP does: each bucket is sent while backward computes the next one.
+
+    ``overlap`` is the share of a step in which that happens.
+    """
     stage.events.append(ComputeEvent(1 - overlap))
     lane = next((each for each in rounds_of(strategy).gradient_lanes if len(each.rows)), stage)
     flights = []
@@ -199,7 +205,7 @@ def _reduce(strategy: Strategy, gradients: Tensor, stage: Stage, size: float, ov
 
 
 def buckets(units: Sequence[Unit], size: float = 1.0) -> list[list[Unit]]:
-    """Divides parameters as DDP does, the last ones first."""
+    """Divides parameters into buckets as DDP does, the last parameters first."""
     found: list[list[Unit]] = [[]]
     for unit in reversed(units):
         full = 4 * size * sum(each.numel for each in found[-1]) >= (FIRST_BUCKET if len(found) == 1 else BUCKET)
@@ -212,11 +218,14 @@ HOPS: Mapping[str, Callable[[int], int]] = {
     "mean": lambda size: 2 * (size - 1),
     "broadcast": lambda size: (size - 1).bit_length(),
 }
-"""Messages of a primitive that wait for each other; one where it is not named."""
+"""The number of sequential messages of a collective, given the world size. Other collectives have one."""
 
 
 class Stage(AbsentLane):
-    """A world with one worker, whose peers are taken to do and to send the same. Every exchange becomes an event."""
+    """A fake world that records every exchange as an event. It has one worker, and assumes that all peers send the same.
+
+    Nothing runs in the background: ``start`` runs its job at once, in the caller's thread.
+    """
 
     exchange_by_rows = World.exchange_by_rows
 
@@ -252,7 +261,7 @@ class Stage(AbsentLane):
 
 
 class Noted(InFlight):
-    """An exchange that notes when its result is needed."""
+    """The handle of a recorded exchange. Taking its result records a ``Wait`` event."""
 
     number: int
     events: list[Event]

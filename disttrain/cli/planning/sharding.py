@@ -11,7 +11,10 @@ from disttrain.training.config import LoadedConfig, RunConfig
 
 
 def workers_and_devices(config: RunConfig, workers: int, devices: int | None) -> tuple[int, int]:
-    """Returns the workers on the link, and the devices of each. As for ``train``, ``--workers`` alone are on one host."""
+    """Returns the number of workers on the link, and of devices in each.
+
+    As for ``train``, ``--workers`` without ``--devices`` counts the processes of one host, which form one worker if sharded.
+    """
     if devices is None:
         return (1, workers) if config.is_sharded else (workers, 1)
     if not config.is_sharded:
@@ -27,18 +30,21 @@ def is_plain_fsdp(loaded: LoadedConfig, num_workers: int) -> bool:
     return isinstance(loaded.config.strategy, DDPConfig) and (is_named or num_workers == 1)
 
 
-def to_be_sharded(memory: MemoryEstimate, loaded: LoadedConfig, situation: Situation, taken: Forecast) -> MemoryEstimate:
-    """Returns all that a sharded worker divides among its devices. Unless it names a strategy, it makes rounds on any link."""
+def memory_to_shard(memory: MemoryEstimate, loaded: LoadedConfig, situation: Situation, taken: Forecast) -> MemoryEstimate:
+    """Returns the memory that a sharded worker divides among its devices, with the strategy's state.
+
+    Unless the config asks for plain FSDP, a sharded worker makes rounds on any link.
+    """
     if is_plain_fsdp(loaded, len(situation.workers)):
         return memory
     if taken.strategy is not None and (situation.is_sharded or isinstance(taken.strategy, LocalUpdatesConfig)):
-        kept = memory.kept * (1 + taken.strategy.build().reduces_gradients)  # gradients go to the keepers too
+        kept = memory.kept * (1 + taken.strategy.build().reduces_gradients)  # gradients go to the shard owners too
         return memory.with_strategy(taken.strategy.name, taken.memory_bytes + kept)
     return memory.with_strategy("rounds", state_bytes(True, False, situation.has_adam) * situation.layout.numel + memory.kept)
 
 
 def advice_on_sharding(memory: MemoryEstimate, capacity: int) -> str:
-    """Says how many devices a worker needs whose model does not fit."""
+    """Returns the line on how many devices a worker needs, for a model that does not fit into one."""
     if (devices := memory.devices_for(capacity)) is None:
         least = readable_bytes(memory.sharded(MOST_DEVICES).total)
         return f"training.sharding=fsdp alone is not enough: each of {MOST_DEVICES} devices would still need {least}"

@@ -20,11 +20,13 @@ from disttrain.worlds import StackedWorld
 
 WARM_UP_STEPS, SECONDS = 2, 1.0
 MOST_WITHOUT_A_CORE = 0.2
-"""A share of the measured time. Torch's threads wait for each other, so one busy core can make a step twenty times as long."""
+"""The share of the measured time that threads may wait for a core, before a warning. Torch's threads wait for each other, so one
+busy core can make a step twenty times as long.
+"""
 
 
 class Trial:
-    """One worker's training without the others, on the first samples of the data."""
+    """A single worker that trains on the first samples of the data, without communication, so that its steps can be timed."""
 
     def __init__(self, config: RunConfig, num_workers: int, device: torch.device) -> None:
         self.config = config
@@ -51,16 +53,16 @@ class Trial:
         self._passes, self.autocast = training.gradient_accumulation, partial(training.autocast, device.type)
 
     def step(self) -> None:
-        """Makes a step. On a GPU it ends when the gradients' norm is known."""
+        """Makes a step. On a GPU, computing the gradients' norm synchronizes with the device."""
         for _ in range(self._passes):
             with self.autocast():
                 loss = self.objective(self.attached.module, *self.batch)
             loss.backward()  # type: ignore[no-untyped-call]
         self.attached.optimizer.step()
-        self.attached.module.zero_grad()  # the optimizer's would import torch's compiler
+        self.attached.module.zero_grad()  # optimizer.zero_grad() would import torch's compiler
 
     def median_seconds(self) -> float:
-        """Returns the median time of a step, without the first ones. It measures for a second; half of that if times agree."""
+        """Returns the median time of a step, after warm-up. Measures for a second, or half a second if the times are stable."""
         seconds, waited_before = list[float](), seconds_without_a_core()
         while len(seconds) < 2 or sum(seconds) < (SECONDS / 2 if agree(seconds) else SECONDS):
             start = time.perf_counter()
@@ -78,7 +80,7 @@ def agree(seconds: Sequence[float]) -> bool:
 
 
 def seconds_without_a_core() -> float:
-    """Returns how long this process's threads have waited for a core. Only Linux tells; elsewhere it is 0."""
+    """Returns how long this process's threads have waited for a core. Only Linux reports it; elsewhere it is 0."""
     nanoseconds = 0
     for path in Path("/proc/self/task").glob("*/schedstat"):
         with suppress(OSError):  # the thread has ended

@@ -1,4 +1,8 @@
-"""The checks. Each trains on a device and on the CPU, and returns one line or raises. It may write into the working folder."""
+"""The checks of ``disttrain doctor --gpu``. Each trains on a device and on the CPU, and compares the results.
+
+A check returns one line for the report, or raises. It may write into the working folder. If it has several workers, each worker's
+process calls the same function.
+"""
 
 import json
 from collections.abc import Callable
@@ -26,11 +30,11 @@ from disttrain.worlds.process.start import start_world
 from disttrain.worlds.world import CPU
 
 THIN_LINK: dict[str, Any] = {"link": "1mbit", "step_time": "50ms", "adapts": False}
-"""Settings of ``auto`` under which it takes rounds, and no clock decides anything."""
+"""Settings under which ``auto`` chooses rounds, and no measured time decides anything."""
 LARGEST_DIFFERENCE = 1e-3
 """The limit for weights that SGD has trained on two devices, and for the results of two sites of one run."""
 LARGEST_ROUNDING = 2e-4
-"""The limit for one outer step. TF32 makes twenty times as much."""
+"""The limit for the rounding error of one outer step. TF32 would cause twenty times as much."""
 TOO_HIGH_A_SCALE = 2.0**26
 
 
@@ -39,16 +43,16 @@ class Check(NamedTuple):
     workers: int = 1
     packages: tuple[str, ...] = ()
     needs_nccl: bool = False
-    """Without it, workers may share a GPU."""
+    """Whether the check needs nccl, and so a GPU for each worker. Otherwise workers may share a GPU."""
     shards: bool = False
-    """If so, it needs nccl on GPUs, and has no more workers than there are GPUs."""
+    """Whether the check uses FSDP. On GPUs it then needs nccl, and has no more workers than there are GPUs."""
 
 
 def _connect(backend: str = "gloo") -> TorchWorld:
     return start_world(RankInfo.from_environment(), backend, True, None, 120.0)
 
 
-def _by_auto(device: torch.device, rank: int, scaler: torch.amp.GradScaler | None = None) -> tuple[float, dict[str, Any]]:
+def _train_with_auto(device: torch.device, rank: int, scaler: torch.amp.GradScaler | None = None) -> tuple[float, dict[str, Any]]:
     model = network(device)
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
     exchange = attach(model, optimizer, "auto", steps=STEPS, scaler=scaler, pace="equal", **THIN_LINK)
@@ -59,14 +63,14 @@ def _by_auto(device: torch.device, rank: int, scaler: torch.amp.GradScaler | Non
 
 def auto(device: torch.device) -> str:
     rank = _connect().rank
-    return f"two workers: {same_loss(_by_auto(device, rank)[0], _by_auto(CPU, rank)[0])}"
+    return f"two workers: {same_loss(_train_with_auto(device, rank)[0], _train_with_auto(CPU, rank)[0])}"
 
 
 def float16(device: torch.device) -> str:
     """Worker 0 computes in float16, and its scaler skips steps. Worker 1 computes in float32."""
     rank = _connect().rank
     scaler = torch.amp.GradScaler(device.type, init_scale=TOO_HIGH_A_SCALE, backoff_factor=0.125) if rank == 0 else None
-    (loss, summary), (expected, _) = _by_auto(device, rank, scaler), _by_auto(CPU, rank)
+    (loss, summary), (expected, _) = _train_with_auto(device, rank, scaler), _train_with_auto(CPU, rank)
     skipped = summary.get("non_finite_steps", 0)
     if scaler is not None and not skipped:
         raise Mismatch("no step has overflowed, so nothing was computed in float16")
@@ -74,7 +78,10 @@ def float16(device: torch.device) -> str:
 
 
 def _two_sites(device: torch.device, folder: Path) -> list[nn.Module]:
-    """Trains a site on ``device`` here, and one on the CPU in a thread."""
+    """Trains two sites of one elastic run: site 0 on ``device`` in this thread, and site 1 on the CPU in a second thread.
+
+    Site 1 waits until site 0's ``attach`` has returned. Each site has its own model, and they communicate only through the hub.
+    """
     has_started = Event()
 
     def site(line: str, number: int, device: torch.device) -> nn.Module:
@@ -97,7 +104,7 @@ def _two_sites(device: torch.device, folder: Path) -> list[nn.Module]:
 
 
 def _check_isotropic(device: torch.device) -> None:
-    """Matrices of this size take another way on a GPU than those of the small model."""
+    """Compares the isotropic outer step of a large matrix, which takes another code path on a GPU than the small model's."""
     matrix = torch.randn(2 * THIN, 2048, generator=torch.Generator().manual_seed(0))
     apart = problem.distance(isotropic(matrix.to(device)).cpu().flatten(), isotropic(matrix).flatten())
     if not apart <= LARGEST_ROUNDING:
@@ -105,6 +112,7 @@ def _check_isotropic(device: torch.device) -> None:
 
 
 def hub(device: torch.device) -> str:
+    """Checks that a site on the GPU and a site on the CPU of one elastic run end with the same weights."""
     torch.set_float32_matmul_precision("high")  # TF32, which the CPU does not have
     _check_isotropic(device)
     models, expected = _two_sites(device, Path("hub")), _two_sites(CPU, Path("hub-of-cpus"))
@@ -132,7 +140,7 @@ launch: {threads: 1}
 """
 
 
-def _by_config(device: torch.device, folder: str, *settings: str) -> None:
+def _train_from_config(device: torch.device, folder: str, *settings: str) -> None:
     outcome = work(["run.yaml", f"launch.device={device.type}", f"run.directory={folder}", *settings], StopRequest())
     if outcome.reason:
         raise Mismatch(outcome.reason)
@@ -141,14 +149,14 @@ def _by_config(device: torch.device, folder: str, *settings: str) -> None:
 def config(device: torch.device) -> str:
     """Runs disttrain's own loop in the precision that it chooses, stops it, and resumes it."""
     Path("run.yaml").write_text(CONFIG)
-    _by_config(device, "resumed", "training.stop_after=6")
-    _by_config(device, "resumed")
-    _by_config(CPU, "whole")
+    _train_from_config(device, "resumed", "training.stop_after=6")
+    _train_from_config(device, "resumed")
+    _train_from_config(CPU, "whole")
     here, on_the_cpu = (json.loads(Path(name, "summary.json").read_text())["validation_loss"] for name in ("resumed", "whole"))
     return f"Muon, stopped and resumed: {same_loss(here, on_the_cpu, tolerance=0.02)}"
 
 
-def _by_sgd(name: str, device: torch.device) -> Tensor:
+def _train_with_sgd(name: str, device: torch.device) -> Tensor:
     module, config = network(device), strategies[name]
     settings = {"period": 4} if "period" in config.model_fields else {}
     strategy = config.model_validate(settings | ({"fragments": 2} if name == "streaming_diloco" else {})).build()
@@ -165,7 +173,7 @@ def every_strategy(backend: str, device: torch.device) -> str:
     _connect(backend)
     ours = [name for name in strategies.names() if name not in ("auto", "one_byte")]  # these depend on clocks, or on last bits
     ours = [name for name in ours if strategies[name].__module__.startswith("disttrain.strategies.")]
-    distances = {name: problem.distance(_by_sgd(name, device), _by_sgd(name, CPU)) for name in ours}
+    distances = {name: problem.distance(_train_with_sgd(name, device), _train_with_sgd(name, CPU)) for name in ours}
     if wrong := [f"{name} by {each:.1e}" for name, each in distances.items() if not each <= 10 * LARGEST_DIFFERENCE]:
         raise Mismatch(f"the weights differ from those on the CPU: {', '.join(wrong)}")
     return f"{len(ours)} strategies, at most {max(distances.values()):.0e} from the weights on the CPU"

@@ -13,7 +13,7 @@ from disttrain.hub.store.joining import OwnHub, new_line, open_store
 
 WIDTH, STEPS = 32, 48
 LOSS_TOLERANCE = 0.1
-"""Signs and AdamW turn a last bit into other weights within some steps. So only the losses can be compared, by this ratio."""
+"""The relative tolerance for losses. Weights cannot be compared: sign compression and AdamW amplify rounding errors quickly."""
 
 
 class Mismatch(Exception):
@@ -39,7 +39,7 @@ def loss_of(model: nn.Module, inputs: Tensor) -> Tensor:
 
 
 def make_step(model: nn.Module, optimizer: Optimizer, seed: int, scaler: torch.amp.GradScaler | None = None) -> None:
-    """With a ``scaler``, it computes in float16."""
+    """Makes one optimizer step on the samples of ``seed``. With a ``scaler``, the forward pass computes in float16."""
     device = next(model.parameters()).device.type
     scaler = scaler or torch.amp.GradScaler(device, enabled=False)
     with torch.autocast(device, torch.float16, enabled=scaler.is_enabled()):
@@ -65,7 +65,7 @@ def distance(one: Tensor, other: Tensor) -> float:
 
 
 def same_loss(here: float, on_the_cpu: float, tolerance: float = LOSS_TOLERANCE) -> str:
-    """Returns the line of a check whose losses agree. Raises otherwise."""
+    """Returns the report's line if the two losses agree. Raises ``Mismatch`` otherwise."""
     line = f"loss {here:.4f}, on the CPU {on_the_cpu:.4f}"
     if not abs(here - on_the_cpu) <= tolerance * on_the_cpu:
         raise Mismatch(line)
@@ -74,7 +74,7 @@ def same_loss(here: float, on_the_cpu: float, tolerance: float = LOSS_TOLERANCE)
 
 @contextmanager
 def line_of_a_run(folder: Path, min_workers: int = 1) -> Iterator[str]:
-    """Serves a hub on the loopback, with one empty run."""
+    """Serves a hub on the loopback, and yields the join line of an empty run on it."""
     hub = OwnHub("127.0.0.1", folder)
     try:
         line = new_line(hub.address)

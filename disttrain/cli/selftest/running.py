@@ -1,4 +1,4 @@
-"""Runs each check in processes of its own, so that one that crashes or hangs costs only itself, and prints the report."""
+"""Runs each check in processes of its own, so that a crash or a hang fails only that check, and prints the report."""
 
 import json
 import os
@@ -27,7 +27,7 @@ from disttrain.worlds.process.start import has_nccl, num_gpus
 
 TIMEOUT_SECONDS = 180.0
 LAST_LINES = 12
-"""So many lines of a worker that has failed are shown."""
+"""The number of lines that the report shows of a failed worker's stderr."""
 PACKAGES = ("transformers", "accelerate", "peft", "trl", "bitsandbytes")
 
 
@@ -94,12 +94,12 @@ def _result(name: str, check: Check, device: str) -> CheckResult:
         if all(code == 0 for code in codes):
             return CheckResult(name, "ok", time.perf_counter() - start, _last_lines(folder / "0.out", 1))
         how = f"worker {failed[0]} ended with code {codes[failed[0]]}" if failed else f"no end within {TIMEOUT_SECONDS:.0f} s"
-        said = _last_lines(folder / f"{failed[0] if failed else 0}.err", LAST_LINES)
-        return CheckResult(name, "FAILED", time.perf_counter() - start, f"{how}\n{said}".strip())
+        stderr_tail = _last_lines(folder / f"{failed[0] if failed else 0}.err", LAST_LINES)
+        return CheckResult(name, "FAILED", time.perf_counter() - start, f"{how}\n{stderr_tail}".strip())
 
 
 def _run_workers(name: str, workers: int, device: str, folder: Path) -> list[int | None]:
-    """Returns the exit codes, once all have ended or one has failed. Those that still ran then have none."""
+    """Runs a check's workers until all have ended, one has failed, or the time is up. Returns the exit codes; None if killed."""
     store, processes = serve_store(one_host=True), []
     try:
         for rank in range(workers):
@@ -118,6 +118,6 @@ def _run_workers(name: str, workers: int, device: str, folder: Path) -> list[int
 
 
 def _last_lines(path: Path, number: int) -> str:
-    """The user's home is left out, because the report may become public."""
+    """Returns a file's last lines. The user's home folder is replaced by ``~``, because the report may become public."""
     lines = path.read_text(errors="replace").strip().splitlines()[-number:]
     return "\n".join(lines).replace(f"{Path.home()}{os.sep}", f"~{os.sep}")

@@ -15,7 +15,7 @@ from disttrain.worlds.world import CPU
 
 BLOCKS, STEPS = 12, 8
 MOST_KEPT_BYTES = 1.0
-"""For each parameter, after a forward pass over one sample. A copy of the model in bfloat16 has 2."""
+"""The most bytes per parameter that a forward pass over one sample may keep. A copy of the model in bfloat16 would be 2."""
 TIMEOUT = timedelta(seconds=120)
 
 
@@ -61,7 +61,7 @@ def _check_memory(model: nn.Module, precision: Precision, device: torch.device) 
 
 
 def check_sharded(device: torch.device) -> str:
-    """All processes take the same samples, so their result is that of one process with the whole model."""
+    """Compares FSDP with an unsharded model on the CPU. All processes take the same samples, so the results should agree."""
     precision = fastest_on(device, may_scale=False) if device.type == "cuda" else Precision("bf16")
     mesh = bound_mesh(device, TIMEOUT)
     model, whole = _Network(), _Network()

@@ -28,7 +28,7 @@ class TinyModel(nn.Module):
 
 
 class MemoryWatch(TrainerCallback):  # type: ignore[misc]
-    """Notes how much more memory of the GPU is in use during the first checkpoint than before it."""
+    """Measures how much GPU memory the first checkpoint adds at its peak."""
 
     added_bytes = _before = 0
 

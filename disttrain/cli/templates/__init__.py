@@ -1,4 +1,8 @@
-"""The files that ``disttrain init`` writes, so that nobody needs a checkout to begin."""
+"""The starter files that ``disttrain init`` writes, so that nobody needs a checkout to begin.
+
+Begin with ``TEMPLATES`` below, which lists them. The files themselves are in `files/`, and `example_data.py` generates the small
+data sets that go with them.
+"""
 
 import os
 import sys
@@ -16,27 +20,27 @@ FILES = Path(__file__).with_name("files")
 
 class StarterTemplate(NamedTuple):
     source: str
-    """The file or folder below :data:`FILES`; the copy has its last name."""
+    """The file or folder below :data:`FILES`. The copy is named after the last part of this path."""
     next_command: str
     data: tuple[str, ...] = ()
 
 
-OF_SITES = ("east.jsonl", "north.jsonl", "south.jsonl")
+SITE_FILES = ("east.jsonl", "north.jsonl", "south.jsonl")
 TEMPLATES = {
     "quickstart": StarterTemplate("configs/quickstart.yaml", "disttrain train quickstart.yaml --workers 2"),
     "finetune": StarterTemplate("finetune.yaml", "disttrain train finetune.yaml --workers 2", ("conversations.jsonl.gz",)),
     "preference": StarterTemplate("preference.yaml", "disttrain train preference.yaml --workers 2", ("pairs.jsonl.gz",)),
     "trainer": StarterTemplate("trainer.py", "torchrun --nproc-per-node 2 trainer.py", ("conversations.jsonl.gz",)),
-    "federated": StarterTemplate("study.yaml", "disttrain federated study.yaml", OF_SITES),
+    "federated": StarterTemplate("study.yaml", "disttrain federated study.yaml", SITE_FILES),
     "configs": StarterTemplate("configs", "disttrain train configs/quickstart.yaml --workers 2 strategy.name=auto"),
     "launchers": StarterTemplate("launchers", "edit the file for your cluster; its first lines say how to start it"),
 }
 DATA: dict[str, Callable[[], bytes]] = {"conversations.jsonl.gz": conversations, "pairs.jsonl.gz": pairs}
-DATA |= {name: partial(conversations_of, site, len(OF_SITES)) for site, name in enumerate(OF_SITES)}
+DATA |= {name: partial(conversations_of, site, len(SITE_FILES)) for site, name in enumerate(SITE_FILES)}
 
 
 def write_template(name: str, folder: Path) -> None:
-    """Writes a template into ``folder``, and its example of data unless a file of that name is there."""
+    """Writes a template and its example data into ``folder``. An existing data file is kept."""
     if name not in TEMPLATES:
         raise UserError(f"there is no template {name!r}; {did_you_mean(name, TEMPLATES)}there are: {', '.join(TEMPLATES)}")
     template = TEMPLATES[name]
@@ -73,7 +77,10 @@ def _write_data(path: Path) -> None:
 
 
 def own_or_example(path: str) -> str:
-    """Returns ``path``, or the installed example if it names one, as the docs' ``configs/ddp.yaml`` does, and is not here."""
+    """Returns ``path``, or the installed example of that name if the working folder has no ``configs/``.
+
+    So the docs' commands, which name files such as ``configs/ddp.yaml``, work without a checkout.
+    """
     example = FILES / path
     if not path.startswith("configs/") or os.path.lexists("configs") or not example.is_file():
         return path

@@ -1,4 +1,4 @@
-"""Made-up requests to a home's assistant, which is to answer each with a command in JSON.
+"""The example data of ``disttrain init``: made-up requests to a smart-home assistant, each answered by a command in JSON.
 
 A small model learns this in some dozens of steps, and one answer shows whether it has.
 """
@@ -51,7 +51,7 @@ def _answer(command: dict[str, str]) -> dict[str, str]:
 
 
 def _file(rows: Iterable[dict[str, Any]]) -> bytes:
-    """Returns the same bytes on every host, whose workers compare their data."""
+    """Returns the rows as shuffled, gzipped JSON lines. The bytes are equal on every host, because workers compare their data."""
     lines = [json.dumps(row) + "\n" for row in rows]
     random.Random(0).shuffle(lines)
     return gzip.compress("".join(lines).encode(), mtime=0)

@@ -1,4 +1,8 @@
-"""The config of a run: its schema, and how a file and the command line become one."""
+"""The config of a run: its schema, and how a YAML file and the command line's overrides become one.
+
+Begin with ``RunConfig`` in `schema.py` for the settings, and with ``load_config`` in `load.py` for the loading. `yaml.py` parses
+the file and remembers each value's line, so that `errors.py` can explain a mistake where it was written.
+"""
 
 from disttrain.training.config.errors import ConfigError
 from disttrain.training.config.load import LoadedConfig, dump, load_config, show

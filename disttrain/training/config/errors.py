@@ -1,4 +1,4 @@
-"""Messages for mistakes in a config: all at once, and in the reader's words rather than pydantic's.
+"""Messages for mistakes in a config: all at once, and in plain words rather than pydantic's. For example:
 
 quickstart.yaml:7: optimizer.lr: must be greater than 0 (got -1)
 command line: optimizer.name: unknown optimizer "adamww"; did you mean "adamw"? registered: adamw, muon, sgd
@@ -41,7 +41,7 @@ EXPECTED = {
     "model_type": "must be a section of keys and values",
     "missing": "required, but not given",
 }
-"""What pydantic's error types mean; for types that are not here its own words are taken."""
+"""The message for each of pydantic's error types. Other types keep pydantic's own message."""
 
 LONGEST_VALUE = 60
 
@@ -55,9 +55,9 @@ class ConfigError(UserError):
 
 
 def explain(errors: Sequence[ErrorDetails], tree: Mapping[str, Any], model: type[BaseModel]) -> Iterator[tuple[KeyPath, str]]:
-    """Path and message of every mistake that pydantic found when it validated ``tree`` as ``model``.
+    """Yields the path and message of every mistake that pydantic found when it validated ``tree`` as ``model``.
 
-    A value that fits none of several allowed types has one error for each; these become one message.
+    A value that fits none of several allowed types has one error for each type. These errors become one message.
     """
     found: dict[KeyPath, tuple[list[str], str]] = {}
     for error in errors:
@@ -107,7 +107,7 @@ def _message(error: ErrorDetails, path: KeyPath, tree: Mapping[str, Any], model:
 
 
 def _got(error: ErrorDetails) -> str:
-    """The value that was refused, where the message is about the value."""
+    """Returns the end of a message, which quotes the refused value. It is empty if the mistake is not about a value."""
     kind, value = error["type"], error["input"]
     is_about_a_key = kind in ("missing", "extra_forbidden", "unknown_name")
     if is_about_a_key or isinstance(value, BaseModel) or (isinstance(value, dict) and kind not in EXPECTED):
@@ -118,7 +118,7 @@ def _got(error: ErrorDetails) -> str:
 
 
 def _unknown_key(path: KeyPath, tree: Mapping[str, Any], model: type[BaseModel]) -> str:
-    """Message for a key that its section does not have: another component's, a typo, or at home in one other section."""
+    """Returns the message for an unknown key. The key may be a typo, or belong to another component or another section."""
     section, key = path[:-1], str(path[-1])
     if "." in key:
         return "keys with dots are for the command line; in a file, nest them"
@@ -127,24 +127,24 @@ def _unknown_key(path: KeyPath, tree: Mapping[str, Any], model: type[BaseModel])
         if issubclass(found, Config) and key in found.removed:
             return f"this setting no longer exists; {found.removed[key]}"
     allowed = sorted({name for found in classes for name in found.model_fields})
-    homes = list(_homes(key, tree, model))
+    locations = list(_locations_of(key, tree, model))
     if others := _others_with(key, classes):
         problem = f"{classes[0].model_fields['name'].default} has no {key}, unlike {', '.join(others)}; "
     else:
-        problem = "unknown key; " + (f"did you mean {homes[0]}? " if len(homes) == 1 else did_you_mean(key, allowed))
+        problem = "unknown key; " + (f"did you mean {locations[0]}? " if len(locations) == 1 else did_you_mean(key, allowed))
     return f"{problem}allowed: {', '.join(allowed)}"
 
 
 def _others_with(key: str, classes: Sequence[type[BaseModel]]) -> list[str]:
-    """The components that have such a setting and could stand in the place of the one that was chosen."""
+    """Returns the names of the components in the same registry that have the setting ``key``."""
     if len(classes) != 1 or not issubclass(classes[0], ComponentConfig):
         return []
     registry = classes[0].registry
     return [name for name in registry.names() if key in registry[name].model_fields]
 
 
-def _homes(key: str, tree: Mapping[str, Any], model: type[BaseModel]) -> Iterator[str]:
-    """Where a key of this name exists: at the top, or as ``section.key`` of a section that this config has."""
+def _locations_of(key: str, tree: Mapping[str, Any], model: type[BaseModel]) -> Iterator[str]:
+    """Yields the places where a key of this name exists: at the top level, or as ``section.key`` in a section of this config."""
     if key in model.model_fields:
         yield key
     for section in model.model_fields:

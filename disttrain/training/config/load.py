@@ -43,7 +43,7 @@ DEFAULT = Origin("default")
 STAMP = "# written by disttrain {release}, format {format}\n"
 STAMP_PATTERN = re.compile(r"(?:#.*\n)*?# written by disttrain (?P<release>\S+), format (?P<format>[0-9]{1,9})\n")
 UNSTAMPED = {"imports", "federated", "checkpoint", "recording", "run", "launch"}
-"""Before 0.2.0 a stored config had no stamp. It has all of these sections, which people do not write."""
+"""The sections by which a stored config from before 0.2.0 is recognised. It has no stamp, and people do not write them all."""
 
 
 @dataclass
@@ -58,10 +58,10 @@ class Settings:
     components: set[KeyPath] = field(default_factory=set)
     """The sections in which ``name`` chooses a class."""
     stamp: dict[str, Any] = field(default_factory=dict)
-    """The version of a config that a run has stored; empty if somebody wrote it."""
+    """The release and format of a config that a run has stored; empty for a config that a user has written."""
 
     def origin(self, path: KeyPath) -> Origin:
-        """Where the value at ``path`` was written, or the nearest section around it."""
+        """Returns the origin of the value at ``path``, or else that of the nearest section around it."""
         around = (path[:length] for length in range(len(path), -1, -1))
         return next((self.origins[each] for each in around if each in self.origins), DEFAULT)
 
@@ -71,23 +71,23 @@ class Settings:
             node = node.get(key) if isinstance(node, dict) else None
         return node
 
-    def complain(self, path: KeyPath, message: str, origin: Origin | None = None) -> None:
-        """Note a mistake about the value at ``path``; its origin, unless given, is that of the value."""
+    def add_problem(self, path: KeyPath, message: str, origin: Origin | None = None) -> None:
+        """Records a mistake in the value at ``path``. ``origin`` defaults to the value's origin."""
         self.problems.append(ConfigProblem(origin or self.origin(path), path, message))
 
 
 def read_file(path: str | os.PathLike[str], section: str = "") -> Settings:
-    """The settings in a YAML file, which may be those of one ``section``; whatever is wrong with it stands in ``problems``."""
+    """Reads the settings in a YAML file, which may hold just one ``section``. Mistakes are collected in ``problems``."""
     file = Origin(os.fspath(path))
     settings = Settings(origins={(): file})
     try:
         content = Path(path).read_bytes()
         text = content.decode("utf-16" if content.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig")
     except OSError as error:
-        settings.complain((), f"cannot be read: {(error.strerror or str(error)).lower()}")
+        settings.add_problem((), f"cannot be read: {(error.strerror or str(error)).lower()}")
         return settings
     except UnicodeDecodeError as error:
-        settings.complain((), f"not UTF-8 text, in line {error.object.count(10, 0, error.start) + 1}: save it as UTF-8")
+        settings.add_problem((), f"not UTF-8 text, in line {error.object.count(10, 0, error.start) + 1}: save it as UTF-8")
         return settings
     reading = read_yaml(text, (section,) if section else (), lambda line: file._replace(line=line))
     settings.origins, settings.problems = reading.origins | settings.origins, reading.problems
@@ -96,7 +96,7 @@ def read_file(path: str | os.PathLike[str], section: str = "") -> Settings:
         settings.stamp = _stamp(text, settings.tree)
     elif not reading.problems:
         is_empty = reading.value is None
-        settings.complain((), "empty; write {} to take every default" if is_empty else "must hold keys and values")
+        settings.add_problem((), "empty; write {} to take every default" if is_empty else "must hold keys and values")
     return settings
 
 
@@ -107,26 +107,26 @@ def _stamp(text: str, tree: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _upgrade(settings: Settings, path: str | os.PathLike[str]) -> None:
-    """Gives a stored config the values that mean today what it meant. Refuses that of a later release."""
+    """Migrates a stored config of an earlier format, so that it keeps its meaning. Refuses the format of a later release."""
     if settings.stamp and settings.stamp["format"] != CONFIG.version:
         own = {key: value for key, value in settings.tree.items() if key in CONFIG.stamp}  # mistakes, which are reported later
         settings.tree = CONFIG.upgraded(settings.tree | settings.stamp, path) | own
 
 
 def apply_overrides(settings: Settings, overrides: Sequence[str]) -> None:
-    """Set every ``a.b=value`` in ``settings``.
+    """Applies every override ``a.b=value`` to ``settings``.
 
-    An override of a component's name takes the new class's defaults: what the file says for the old class is dropped,
-    with a notice, unless both classes call it ``lasting``.
+    Overriding a component's ``name`` gives it the new class's defaults. The file's settings for the old class are dropped, with a
+    notice, except those that both classes list in ``lasting``.
     """
     given: dict[Keys, Reading] = {}
     for text in overrides:
         key, equals, value = text.partition("=")
         keys = tuple(key.split("."))
         if not (equals and all(keys) and key.isprintable()):
-            settings.complain((text,), "not an override; write section.key=value", COMMAND_LINE)
-        elif same := [other for other in given if all(a == b for a, b in zip(keys, other, strict=False))]:  # or one in the other
-            settings.complain(keys, f"given twice, first as {dotted(same[0])}", COMMAND_LINE)
+            settings.add_problem((text,), "not an override; write section.key=value", COMMAND_LINE)
+        elif same := [other for other in given if all(a == b for a, b in zip(keys, other, strict=False))]:  # or one inside it
+            settings.add_problem(keys, f"given twice, first as {dotted(same[0])}", COMMAND_LINE)
         else:
             given[keys] = read_yaml(value, keys, lambda line: COMMAND_LINE)
             settings.problems += given[keys].problems
@@ -173,7 +173,7 @@ def _set(settings: Settings, keys: Keys, reading: Reading) -> None:
             settings.origins[outer] = COMMAND_LINE
         section = section[key]
         if not isinstance(section, dict):
-            settings.complain(keys, f"{dotted(outer)} is not a section ({settings.origin(outer)})", COMMAND_LINE)
+            settings.add_problem(keys, f"{dotted(outer)} is not a section ({settings.origin(outer)})", COMMAND_LINE)
             return
     section[keys[-1]] = reading.value
     _forget_origins_inside(settings, keys)
@@ -187,11 +187,13 @@ def _forget_origins_inside(settings: Settings, section: Keys) -> None:
 
 @dataclass(frozen=True)
 class LoadedConfig:
+    """A validated config, with the file that it was loaded from and the origin of each value."""
+
     config: RunConfig
     origins: Mapping[str, str]
     """Each value's origin by its dotted key: "default", "command line", or file and line such as "quickstart.yaml:7"."""
     notices: tuple[str, ...]
-    """Adjustments to tell the user about."""
+    """Messages for the user about settings that were adjusted while loading."""
     path: Path
 
     @cached_property
@@ -201,11 +203,11 @@ class LoadedConfig:
         return {key: origin for key, origin in origins.items() if origin != str(DEFAULT)}
 
     def origin(self, section: str) -> str | None:
-        """Where a value in ``section`` that is not its default was written; None if all of them are defaults."""
+        """Returns the origin of a value in ``section`` that differs from its default, or None if there is no such value."""
         return next((origin for key, origin in self._changed.items() if f"{key}.".startswith(f"{section}.")), None)
 
     def print_notices(self) -> None:
-        """Prints what was adjusted, and which model is trained if the config names none, like that of a script with its own."""
+        """Logs the notices. If the config names no model, as that of a user's script does, also logs the default model."""
         for notice in self.notices:
             logger.info(f"note: {notice}")
         if all(origin == str(DEFAULT) for key, origin in self.origins.items() if key.startswith("model.")):
@@ -216,10 +218,16 @@ class LoadedConfig:
 
 
 def load_config(path: str | os.PathLike[str], overrides: Sequence[str] = ()) -> LoadedConfig:
-    """Reads a YAML file, applies ``overrides`` such as ``optimizer.lr=3e-4``, and validates the result.
+    """Reads a YAML file, applies overrides, and validates the result.
 
-    A ConfigError has every mistake that was found. The working directory and the file's own are added to the end of ``sys.path``,
-    for the user's own modules.
+    The working directory and the file's directory are appended to ``sys.path``, for the user's own modules.
+
+    Args:
+        path: The YAML file.
+        overrides: Settings that replace the file's, such as ``optimizer.lr=3e-4``.
+
+    Raises:
+        ConfigError: The config has mistakes. The error lists all that were found.
     """
     settings = read_file(path)
     _upgrade(settings, path)
@@ -248,7 +256,7 @@ def _read_recorded_shares(settings: Settings) -> None:
     try:
         recorded = read_shares(Path(os.path.expanduser(given)))
     except ValueError as error:
-        settings.complain(key, f'must be "auto", "equal", a ratio such as [3, 1], or the folder of a run; {error}')
+        settings.add_problem(key, f'must be "auto", "equal", a ratio such as [3, 1], or the folder of a run; {error}')
         return
     training = settings.tree["training"]
     training["shares"] = recorded["shares"]
@@ -294,15 +302,15 @@ def _import_modules(settings: Settings, file: Path) -> None:
             importlib.import_module(str(name))
         except (Exception, SystemExit) as error:  # a user's module may do anything while it is imported
             reason = " ".join(str(error).split())
-            settings.complain(("imports", index), f"{name} cannot be imported: {type(error).__name__}: {reason}")
+            settings.add_problem(("imports", index), f"{name} cannot be imported: {type(error).__name__}: {reason}")
     if len(settings.problems) > known:
         raise _error(settings)
 
 
 def _name_components(settings: Settings, path: KeyPath = ()) -> None:
-    """Give every component that was written without a name that of its field's default, with its settings, from ``path`` down.
+    """Fills in the ``name`` of each component that has none, from ``path`` down: that of the field's default, with its settings.
 
-    A section of which all keys are commented out is an empty one.
+    A section whose keys are all commented out counts as an empty section.
     """
     section = settings.get(path)
     if not isinstance(section, dict):
@@ -329,9 +337,10 @@ def _name(settings: Settings, path: KeyPath, name: str, defaults: Mapping[str, A
 
 
 def validate(settings: Settings, model: type[M], context: Mapping[str, Any] | None = None) -> M:
-    """The settings as ``model``, or every mistake in them; what has a problem already is not reported a second time.
+    """Returns the settings as an instance of ``model``, or raises a ConfigError with every mistake.
 
-    Names, keys and values of earlier releases are translated, with a notice each.
+    A value that has a problem already is not reported a second time. Names, keys and values of earlier releases are translated,
+    with a notice each.
     """
     try:
         config = model.model_validate_json(json.dumps(settings.tree), context=context)
@@ -343,14 +352,14 @@ def validate(settings: Settings, model: type[M], context: Mapping[str, Any] | No
         known = {problem.path for problem in settings.problems}
         for path, message in explain(error.errors(), settings.tree, model):
             if path not in known and () not in known:  # (): the whole file cannot be read
-                settings.complain(path, message)
+                settings.add_problem(path, message)
     if settings.problems:
         raise _error(settings)
     return config
 
 
 def _error(settings: Settings) -> ConfigError:
-    """Every problem, in the order of the file's lines; the command line's last."""
+    """Returns an error with every problem, in the order of the file's lines. The command line's problems come last."""
     in_order = sorted(settings.problems, key=lambda each: (each.origin == COMMAND_LINE, each.origin.line or 0))
     return ConfigError(map(str, in_order))
 

@@ -1,4 +1,4 @@
-"""The format in which forward and backward compute, for ``training.precision=auto``: the fastest one that a device has."""
+"""Chooses the dtype of forward and backward for ``training.precision=auto``: the fastest one that the device has."""
 
 from typing import NamedTuple
 
@@ -7,16 +7,16 @@ import torch
 from disttrain.optim.precision import FIRST_WITH_BFLOAT16
 
 FIRST_WITH_FLOAT16 = 7
-"""The major compute capability of the first GPUs with matrix units: V100, T4, RTX 20."""
+"""The major compute capability of the first GPUs with tensor cores: V100, T4, RTX 20."""
 WITHOUT_MATRIX_UNITS = ("GTX 16", "MX4", "MX5", " T400", " T500", " T550", " T600", " T1000", " T1200", " T2000")
-"""Parts of the names of GPUs that have that capability, and lack the units."""
+"""Parts of the names of GPUs that have that compute capability, but no tensor cores."""
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
 
 
 class Precision(NamedTuple):
     name: str
     reason: str = ""
-    """Why it was chosen; empty if the user has set it."""
+    """The reason for this choice; empty if the user has set the precision."""
 
     def autocast(self, device: str) -> torch.autocast:
         is_on = self.name != "fp32"
@@ -24,7 +24,10 @@ class Precision(NamedTuple):
 
 
 def fastest_on(device: torch.device, may_scale: bool = True) -> Precision:
-    """float16 needs a GradScaler. ``is_bf16_supported()`` is of no use here: it also says yes where that is emulated."""
+    """Returns the fastest precision on ``device``. float16 needs a GradScaler, so it is chosen only if ``may_scale``.
+
+    ``torch.cuda.is_bf16_supported()`` is of no use here: it is also true where bfloat16 is only emulated.
+    """
     if device.type != "cuda":
         return Precision("fp32", "this is a CPU")
     major = torch.cuda.get_device_capability(device)[0]

@@ -1,14 +1,14 @@
-"""The settings of a run.
+"""The schema of a run's config, as pydantic models, with the checks that span several sections.
 
-What ``optimizer`` and the other components may be is not fixed here: it is whatever has been registered when the file
-is loaded, which includes the modules that the file names under ``imports``.
+The choices for ``optimizer`` and the other components are not fixed here. They are whatever has been registered when the file is
+loaded, which includes the modules that the file names under ``imports``.
 
-A new key may also belong in one of these lists: what a script with its own loop decides itself (``OWN_SETTINGS`` in
-`training/script/run.py`), what a resumed run must keep (``ESSENTIAL`` in `training/checkpoint/resume.py`), in what hosts may
-differ (``OF_THE_HOST`` in `training/worker/handshake.py`), and what federated runs ignore
-(``UNUSED`` in `training/simulation/federated.py`).
+A new key may also belong in one of these lists:
 
-The settings that ``training.sharding=fsdp`` cannot be combined with.
+- ``OWN_SETTINGS`` in `training/script/run.py`: settings that a script with its own loop decides itself.
+- ``ESSENTIAL`` in `training/checkpoint/resume.py`: settings that a resumed run must keep.
+- ``OF_THE_HOST`` in `training/worker/handshake.py`: settings in which hosts may differ.
+- ``UNUSED`` in `training/simulation/federated.py`: settings that federated runs ignore.
 """
 
 import re
@@ -272,11 +272,11 @@ class RunConfig(Config):
     @field_validator("data")
     @classmethod
     def _with_the_default_tokenizer(cls, value: DataConfig, info: ValidationInfo) -> DataConfig:
-        """Gives a pretrained model its own tokenizer unless one is named: it would take bytes for the ids of other tokens."""
+        """Gives a pretrained model its own tokenizer unless one is named. The model would misread bytes as its token ids."""
         if not isinstance(value, FilesConfig) or "tokenizer" in value.model_fields_set or "model" not in info.data:
             return value
         fitted = value.model_copy(update={"tokenizer": None if _may_be_pretrained(info.data["model"]) else BYTES})
-        fitted.model_fields_set.discard("tokenizer")  # it is still a default, also beside another model
+        fitted.model_fields_set.discard("tokenizer")  # still a default, so that it is chosen anew for another model
         return fitted
 
     @field_validator("training")
@@ -290,7 +290,7 @@ class RunConfig(Config):
             raise ValueError("own_data=true leaves each host its own data, and partition divides common ones: remove one of them")
         if value.own_data and strategy is not None and not ((built := strategy.build()).replicated or built.one_result):
             raise ValueError(f"own_data=true counts hosts by their samples, which {strategy.name} cannot: take auto or thin_link")
-        counts_steps = "federated" in info.data and info.data["federated"] is None  # else rounds, of which that section knows
+        counts_steps = "federated" in info.data and info.data["federated"] is None  # a federated run counts rounds instead
         if counts_steps and value.stop_after is not None and value.stop_after > value.steps:
             raise ValueError(f"stop_after={value.stop_after} must be at most training.steps={value.steps}")
         return value
@@ -340,11 +340,11 @@ class RunConfig(Config):
         return self.is_sharded or getattr(self.strategy, "inner", None) == "fsdp"
 
     def workers_of(self, processes: int) -> int:
-        """Returns how many workers the processes of one host are."""
+        """Returns the number of workers that ``processes`` processes on one host form: one, if they shard a model."""
         return 1 if self.is_sharded else processes
 
     def check_world(self, world_size: int) -> None:
-        """Raises a UserError unless strategy and batch size are for ``world_size`` workers."""
+        """Raises a UserError unless the strategy and the batch size suit ``world_size`` workers."""
         if self.federated is not None:
             raise ConfigError(["federated: is for `disttrain federated`: remove it, or use that command"])
         with users_mistakes("strategy: "):
@@ -365,7 +365,7 @@ class RunConfig(Config):
         return partial(self.schedule.multiplier, total_updates=self.training.steps)
 
     def precision_on(self, device: torch.device) -> Precision:
-        """Returns the format in which a worker computes, if its model's values fit."""
+        """Returns the precision in which a worker computes on ``device``, provided that its model does not overflow in it."""
         if self.training.precision == "auto" and isinstance(self.strategy.build(), ForwardOnly):
             return Precision("fp32", "this strategy compares losses that 16 bits cannot tell apart")
         return self.training.precision_on(device, may_scale=not self.has_shards)
@@ -390,7 +390,7 @@ class RunConfig(Config):
             train_only(module, self.training.trainable)
 
     def pinned(self, earlier: "RunConfig | None" = None) -> "RunConfig":
-        """Returns the config with the commit of a model on Hugging Face: that of an ``earlier`` config, or the newest."""
+        """Returns the config with a Hugging Face model pinned to a commit: that of the ``earlier`` config, or the newest."""
         return self.model_copy(update={"model": self.model.pinned(None if earlier is None else earlier.model)})
 
     def data_for_model(self) -> DataConfig:

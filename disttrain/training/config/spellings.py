@@ -1,6 +1,6 @@
-"""Values as people type them, where YAML reads them as another type than their setting has: ``1_000``, ``yes``, ``None``.
+"""Accepts values that people type, but that YAML reads as the wrong type for their setting: ``1_000``, ``yes``, ``None``.
 
-A value is only read anew after its setting has refused it. So ``1_000`` and ``no`` stay text where text is wanted.
+A value is reinterpreted only after its setting has refused it. So ``1_000`` and ``no`` stay text where text is wanted.
 """
 
 import re
@@ -14,7 +14,7 @@ THOUSANDS = re.compile(r"([0-9]{1,9}) ?k", re.IGNORECASE)
 
 
 def meant(kind: str, value: Any) -> Any:
-    """Returns what ``value`` means to a setting that has refused it with pydantic's error ``kind``, or else ``value`` itself."""
+    """Returns what ``value`` was meant to be, after pydantic has refused it with the error type ``kind``; else ``value``."""
     if not isinstance(value, str):
         return value
     if kind in NUMBERS and GROUPED.fullmatch(value):

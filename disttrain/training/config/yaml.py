@@ -1,8 +1,8 @@
-"""YAML in and out, for plain values only: null, booleans, numbers, text, lists, and mappings with text as keys.
+"""Reads and writes YAML with plain values only: null, booleans, numbers, text, lists, and mappings with text as keys.
 
-What is read is YAML 1.2's core schema: ``3e-4`` and ``1e6`` are numbers; ``on``, ``yes`` and ``12:30`` are text. Tags
-are refused, and a key given twice is an error. Mistakes are collected, so that they can be reported together. What is written
-here reads back as the same values.
+The reader follows YAML 1.2's core schema: ``3e-4`` and ``1e6`` are numbers; ``on``, ``yes`` and ``12:30`` are text. Tags are
+refused, and a key given twice is an error. Each value's line is kept, and mistakes are collected, so that they can be reported
+together. The writer's output reads back as the same values.
 """
 
 import json
@@ -18,11 +18,11 @@ from ruamel.yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 from ruamel.yaml.scanner import Scanner
 
 KeyPath = tuple[str | int, ...]
-"""Where a value stands in a config: keys, and indices of lists."""
+"""The position of a value in a config: keys, and indices of lists."""
 
 
 class Origin(NamedTuple):
-    """Where a setting comes from: a file and its line, or a source without lines."""
+    """The source of a setting: a file and its line, or a source without lines, such as the command line."""
 
     source: str
     line: int | None = None
@@ -62,20 +62,22 @@ BLANKS = re.compile(r"[ \t]+")
 LARGEST_EXACT = 2**53  # beyond it, a float's last digits need not be those that were written
 KNOWN_TAG = re.compile("tag:yaml.org,2002:(str|int|float|bool|null|seq|map|timestamp|merge|value)")
 
-# What is written without quotes: text like this, unless it is a constant or a number, or was a boolean in YAML 1.1.
+# Text that matches is written without quotes, unless it is a constant or a number, or was a boolean in YAML 1.1.
 PLAIN = re.compile(r"(?!(y|yes|n|no|on|off)$)([a-z/][a-z0-9_./+-]*|[0-9.]+[a-z]{1,3})", re.IGNORECASE | re.ASCII)
 
 
 @dataclass
 class Reading:
+    """The result of parsing a YAML text: its plain ``value``, the origin of each part, and the mistakes that were found."""
+
     origin_of_line: Callable[[int], Origin]
     value: Any = None
     origins: dict[KeyPath, Origin] = field(default_factory=dict)
-    """Where each value inside ``value`` was written."""
+    """The origin of each value inside ``value``."""
     problems: list[ConfigProblem] = field(default_factory=list)
 
     def take(self, node: Node, path: KeyPath, origin: Origin) -> Any:
-        """The plain value of a node, which stands at ``path`` and was written at ``origin``."""
+        """Converts a node at ``path`` to a plain value, and records its ``origin`` and its mistakes."""
         if len(path) > MAX_DEPTH or len(self.origins) > MAX_VALUES:
             raise RecursionError
         self.origins[path] = origin
@@ -95,7 +97,7 @@ class Reading:
         return self.origin_of_line(node.start_mark.line + 1)
 
     def _mapping(self, node: MappingNode, path: KeyPath) -> dict[str, Any]:
-        """A mapping without the entries whose key is not usable, and with the first of two equal ones."""
+        """Converts a mapping. Entries with an unusable or repeated key are left out, and recorded as problems."""
         values: dict[str, Any] = {}
         for key_node, value_node in node.value:
             key, mistake = _key(key_node)
@@ -109,7 +111,7 @@ class Reading:
         return values
 
 
-class _TabsSeparate(Scanner):
+class _TabTolerantScanner(Scanner):
     """Skips tabs wherever they do not indent, as YAML allows and ruamel's scanner does not."""
 
     def scan_to_next_token(self) -> None:
@@ -128,7 +130,7 @@ def read_yaml(text: str, path: KeyPath, origin_of_line: Callable[[int], Origin])
     reading, line = Reading(origin_of_line), 1
     try:
         yaml = YAML(typ="safe", pure=True)
-        yaml.Scanner = _TabsSeparate
+        yaml.Scanner = _TabTolerantScanner
         node: Node | None = yaml.compose(text)
         if node is not None:
             reading.value = reading.take(node, path, origin_of_line(1))
@@ -164,7 +166,7 @@ def resolve_plain(text: str) -> Any:
 
 
 def write_yaml(tree: Mapping[str, Any], comment: Callable[[KeyPath], str] | None = None) -> str:
-    """``tree`` as YAML, one line for each leaf, with ``comment(path)`` behind it in a column."""
+    """Returns ``tree`` as YAML, one line for each leaf. With ``comment``, each such line ends in ``# comment(path)``."""
     rows = list(_rows(tree, ()))
     if comment is None:
         return "".join(f"{text}\n" for text, _ in rows)
@@ -182,9 +184,9 @@ def leaves(tree: Mapping[str, Any], path: KeyPath = ()) -> Iterator[tuple[KeyPat
 
 
 def difference(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[tuple[str, Any, Any]]:
-    """Dotted key, old and new value of everything that differs between configs as plain values.
+    """Returns the dotted key, old value and new value of each setting that differs between two configs of plain values.
 
-    None stands for a key that only the other has.
+    A key that one config lacks has the value None there.
     """
     before, after = dict(leaves(old)), dict(leaves(new))
     paths = dict.fromkeys([*before, *after])
@@ -212,7 +214,7 @@ def _flow(value: Any) -> str:
 
 
 def _key(node: Node) -> tuple[str, str | None]:
-    """The text of a key, and what is wrong with it."""
+    """Returns the text of a key, and an error message if the key is not usable."""
     if not isinstance(node, ScalarNode):
         return "?", "a key must be text"
     if node.value == "<<" and node.style is None:
