@@ -1,6 +1,6 @@
-"""Gives a process a site's name, which it holds by the lock of a file in ``.disttrain/`` below the working folder.
+"""Chooses and checks the name of a site. A process holds its name by a file lock in ``.disttrain/`` below the working folder.
 
-So living sites in one folder have different names, and a restart finds the one that has become free, also on another host.
+So sites that run in one folder have different names. A restart finds the name that has become free, also on another host.
 """
 
 import hashlib
@@ -28,10 +28,10 @@ _SITE_NAME = TypeAdapter(SiteName)
 
 
 class NameLock:
-    """A name that no other living process in this folder has. Raises BlockingIOError if one has.
+    """Holds a site's name against the other processes in this folder. Raises BlockingIOError if one of them holds it.
 
     Attributes:
-        token: equal only for claims of the same file on the same host. If the folder cannot hold a lock, it is random.
+        token: equal only for locks of the same file on the same host. If the folder cannot hold a lock, it is random.
     """
 
     def __init__(self, name: str, file: Path) -> None:
@@ -64,7 +64,7 @@ class NameLock:
             os.close(descriptor)
 
     def of_workers(self, number: int) -> list[str]:
-        """Returns the names of so many workers that share this claim."""
+        """Returns the site names of ``number`` workers that share this lock."""
         return [self.name, *(f"{self.name}.{place}" for place in range(2, number + 1))]
 
 
@@ -110,7 +110,11 @@ def _is_a_name(text: str) -> bool:
 
 
 def claims(given: str | None, known: Collection[str] = ()) -> Iterator[NameLock]:
-    """Yields the names that this process could have: the ``given`` one alone, or else first those that the run has ``known``."""
+    """Yields a lock for each name that this process could take, the best first.
+
+    A ``given`` name is the only candidate. Otherwise this folder's earlier names that are ``known`` to the run come first, and
+    then new ones of the form ``folder@host``.
+    """
     check_name(given)
     if given is not None:
         given = spelled_as_in(known, given)

@@ -1,10 +1,10 @@
-"""The causes for which a worker of an elastic run waits. A wait without one is for the network."""
+"""The reasons for which a worker of an elastic run waits. A wait without a reason counts as a wait for the network."""
 
 from enum import StrEnum
 
 
 class Cause(StrEnum):
-    """Its value is its key in a summary's ``waits``."""
+    """A reason to wait. The value is its key in the ``waits`` of a run's summary."""
 
     TOO_FEW = "too_few_sites"
     OTHER_SITE = "other_site"
@@ -24,4 +24,4 @@ WORDS: dict[str, str] = {
     Cause.MEETING: "for the other sites' figures",
     Cause.END: "for the last exchanges",
 }
-"""Each completes "3 % of the time …"."""
+"""The phrase for each cause. It completes "3 % of the time …"."""

@@ -1,6 +1,7 @@
 """Lets a private run go on in a new log: on a hub that has lost it, has an old backup of it, or has never had it.
 
-A run is its owner's secret and its members. So all lines and keys stay valid, and only the place in a line may change.
+Only the owner's secret and the list of members define a run. So all join lines and keys stay valid, and only the hub's address
+in a line may change.
 """
 
 import time
@@ -24,7 +25,7 @@ PAYLOADS = ("round/", "snapshot/", "result/")
 
 
 def is_on_its_hub(store: PrivateStore) -> bool:
-    def look() -> bool:
+    def has_member_list() -> bool:
         try:
             return store.roster.refresh().number >= 0
         except Refused as error:
@@ -33,11 +34,14 @@ def is_on_its_hub(store: PrivateStore) -> bool:
             return False
 
     with as_user_errors():
-        return Connection(store, BRIEF).repeat(look)
+        return Connection(store, BRIEF).repeat(has_member_list)
 
 
 def continue_scripts(line: OwnerLine, address: HubAddress) -> OwnerLine:
-    """Returns the line of a run of scripts at ``address``, where the first site to come begins the new log."""
+    """Continues a run of training scripts on the hub at ``address``, and returns the owner's new line.
+
+    The first site to come begins the new log.
+    """
     line, copy = replace(line, place=address.place), OwnersCopy(line.run)
     with open_as_owner(line) as store, as_user_errors():
         if is_on_its_hub(store):
@@ -84,20 +88,21 @@ def words_for_sites(before: OwnerLine, now: OwnerLine) -> str:
 
 
 def begin_a_new_log(line: OwnerLine, address: HubAddress, spec: RunSpec | None) -> None:
-    """Gives the hub the run and its members, and ends the log that it has. The next one has ``spec``, or its first site's."""
+    """Registers the run and its members on the hub, and ends the log there. The next has ``spec``, or its first site's spec."""
     with as_user_errors(), HubStore(line.place, line.secret) as hub:
         store = PrivateStore(hub, line, line.secret)
-        connection, keeper = Connection(store, BRIEF), ListKeeper(store)
+        connection, editor = Connection(store, BRIEF), ListKeeper(store)
         connection.repeat(partial(hub.register, address.secret, is_private=True))
         if connection.last("attempt/") is None:
             raise UserError(f"the hub at {line.place} is too old to continue a run: upgrade disttrain there, and start it again")
-        connection.repeat(partial(keeper.change, lambda members: members.model_copy(update={"is_over": False})))
+        connection.repeat(partial(editor.change, lambda members: members.model_copy(update={"is_over": False})))
         before = connection.first_free("attempt/", 0)
         for folder in PAYLOADS:
             connection.delete(name_of_spec(before).removesuffix("run") + folder)
-        # A signature holds for a name. By the time, no log has the names of one that the hub has lost, or says that it has.
+        # A signature is valid for an object's name. Numbering by the time keeps the new log from reusing the names of a log
+        # that the hub has lost, or claims to have lost.
         attempt = max(before, int(time.time()))
         if spec is not None:
             connection.create(name_of_spec(attempt + 1), spec.encode())
         connection.create(f"attempt/{attempt}", b"")
-        connection.create("terms", RunTerms(least=keeper.least).encode())
+        connection.create("terms", RunTerms(least=editor.least).encode())

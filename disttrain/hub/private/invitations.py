@@ -1,4 +1,4 @@
-"""A site's way into a private run: it makes a key of its own, claims its invitation with that, and waits for the owner."""
+"""Redeems a site's invitation: the site makes a key of its own, claims the invitation with it, and waits for the owner."""
 
 import json
 import os
@@ -30,7 +30,7 @@ TOO_LATE = "the run has ended before this site could join it: ask its owner for 
 
 
 class NotOnTheHub(UserError):
-    """The hub has neither a site's invitation nor its key. That may pass."""
+    """The hub has neither a site's invitation nor its key. This may be temporary."""
 
 
 def key_file(line: SiteLine) -> Path:
@@ -89,7 +89,7 @@ def _redeem(line: SiteLine, path: Path) -> None:
         if number is None:
             raise UserError("the run's list of members lacks this invitation: ask the owner for a new one")
         name = f"claim/{number}"
-        claim = signer.signed(name, identity_of(_kept_key(path), line.run).model_dump_json().encode())
+        claim = signer.signed(name, identity_of(_ensure_key(path), line.run).model_dump_json().encode())
         if not connection.create(name, claim) and connection.get(name) != claim:
             return
         logger.info(f"site {sites[number].name} keeps its key in {path}, and waits until the owner's process admits it")
@@ -108,7 +108,7 @@ def _await_admission(connection: Connection, roster: Roster, number: int) -> Non
         connection.repeat(lambda: roster.refresh(connection.timeouts.poll))
 
 
-def _kept_key(path: Path) -> Secret:
+def _ensure_key(path: Path) -> Secret:
     """Makes the key unless there is one. It is on disk before it is claimed, so a crash cannot use up the invitation."""
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -1,6 +1,7 @@
 """The keys of a private run. The owner derives all of them from its secret, and hands each site its own by HPKE (RFC 9180).
 
-A site shares its *pair key* with the owner alone. All members share the *run key* of an epoch.
+A site shares its *pair key* with the owner alone. All members share the *run key* of an epoch, which lasts
+until the next revocation.
 """
 
 import os
@@ -23,7 +24,7 @@ _NONCE_BYTES = 12
 
 @dataclass(frozen=True)
 class Keyring:
-    """The keys that the author ``number`` has under one list of ``members``."""
+    """The keys that the member ``number`` has under one version of the list of ``members``."""
 
     members: MemberList
     number: int
@@ -31,6 +32,7 @@ class Keyring:
     run_keys: list[bytes] = field(repr=False)
 
     def key_for(self, reader: int | None, epoch: int) -> bytes | None:
+        """Returns the pair key of ``reader``, if this member has it. Without a reader, returns the run key of ``epoch``."""
         return self.run_keys[epoch] if reader is None else self.pair_keys.get(reader)
 
 

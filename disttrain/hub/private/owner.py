@@ -1,4 +1,4 @@
-"""The owner's side of a private run: it invites, admits and revokes. That takes only its line, on any host."""
+"""The owner's side of a private run: inviting, admitting and revoking sites. That needs only the owner's line, on any host."""
 
 import math
 from collections.abc import Callable, Iterator
@@ -25,6 +25,7 @@ from disttrain.hub.store.secret import Secret, run_of
 from disttrain.hub.store.signing import Signer, body_of, is_signed_by
 
 BRIEF = Timeouts(unreachable=Timeouts.silence)
+"""Timeouts for commands, which give up soon if the hub cannot be reached."""
 Change = Callable[[MemberList], MemberList]
 
 
@@ -88,7 +89,7 @@ def revoke(line: OwnerLine, name: str) -> None:
 
 
 def declare_over(line: OwnerLine) -> None:
-    """Tells the sites that wait to be admitted, and those that come later. If the hub is gone, they learn that by themselves."""
+    """Marks the run as over, for the sites that await admission or come later. If the hub is gone, they notice that anyway."""
     with open_as_owner(line) as store, suppress(Cancelled):
         connection = Connection(store, BRIEF)
         connection.speaks = False
@@ -96,7 +97,7 @@ def declare_over(line: OwnerLine) -> None:
 
 
 class ListKeeper:
-    """Changes the list of members, both at the hub and in the owner's copy. ``least`` is that of the run's terms."""
+    """Changes the list of members, both at the hub and in the owner's copy. ``least`` is the run's ``--min-workers``."""
 
     def __init__(self, store: PrivateStore, least: int | None = None) -> None:
         self._store, self._copy, self._least = store, OwnersCopy(store.line.run), least
@@ -109,9 +110,10 @@ class ListKeeper:
         return self._least
 
     def change(self, change: Change = lambda members: members) -> RosterVersion:
-        """Publishes lists until the hub's has all that is kept, and ``change`` has nothing left to do. Returns the last one.
+        """Publishes new lists until the hub's has all of the owner's copy, and ``change`` alters nothing. Returns the last.
 
-        So it may race with the owner's other processes.
+        Each version can be created only once, and the loser of a race tries again. So the owner's other threads and processes may
+        call this at the same time, and ``change`` must be idempotent.
         """
         while True:
             kept = self._copy.read()
@@ -126,35 +128,38 @@ class ListKeeper:
 
 @contextmanager
 def admitting(store: Store) -> Iterator[None]:
-    """Admits the sites that redeem their invitations meanwhile, and keeps the owner's ``store`` aware of revocations."""
+    """Context that admits the sites that redeem their invitations, and keeps the owner's ``store`` aware of revocations.
+
+    One background thread follows the list of members, and starts another for each open invitation. All end with the context.
+    """
     assert isinstance(store, PrivateStore)
     connection = Connection(store.hub, Timeouts(unreachable=math.inf))
     connection.speaks = False
-    keeper = ListKeeper(store)
+    editor = ListKeeper(store)
     with as_user_errors():
-        Connection(store, BRIEF).repeat(keeper.change)  # before anything is sealed for a site that was revoked
-    connection.spawn(_follow_invitations, store, keeper, connection)
+        Connection(store, BRIEF).repeat(editor.change)  # before anything is sealed for a site that was revoked
+    connection.spawn(_follow_invitations, store, editor, connection)
     try:
         yield
     finally:
         connection.give_up("the owner's process has ended")
 
 
-def _follow_invitations(store: PrivateStore, keeper: ListKeeper, connection: Connection) -> None:
+def _follow_invitations(store: PrivateStore, editor: ListKeeper, connection: Connection) -> None:
     awaited: set[int] = set()
     while True:
-        seen = connection.repeat(keeper.change)
+        seen = connection.repeat(editor.change)
         for number, site in seen.members.current.items():
             if site.identity is None and number not in awaited:
                 awaited.add(number)
-                connection.spawn(_admit, store, keeper, connection, number, site.name)
+                connection.spawn(_admit, store, editor, connection, number, site.name)
         connection.await_object(f"members/{seen.number + 1}")
 
 
-def _admit(store: PrivateStore, keeper: ListKeeper, connection: Connection, number: int, name: str) -> None:
+def _admit(store: PrivateStore, editor: ListKeeper, connection: Connection, number: int, name: str) -> None:
     claim = connection.await_object(f"claim/{number}", unless=lambda: number in store.roster.known.members.revoked)
     try:
-        connection.repeat(partial(keeper.change, partial(with_claim, store.line.run, number, claim)))
+        connection.repeat(partial(editor.change, partial(with_claim, store.line.run, number, claim)))
     except ValueError:
         logger.warning(f"the invitation of site {name} was redeemed with a key that is not valid: revoke it, and invite it again")
     else:

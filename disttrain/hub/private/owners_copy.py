@@ -1,7 +1,7 @@
 """The owner's own copy of a private run's members and terms, in ``.disttrain/members/`` below its working folder.
 
-Every command of the owner adds to it what it sees, and gives the hub what that lacks. So a hub that was lost or put back from a
-backup neither forgets a site, nor lets a revoked one in again. The copy has no secret.
+Every command of the owner merges the hub's list into the copy, and the copy into the hub's list. So a hub that was lost, or
+restored from a backup, neither forgets a site nor lets a revoked one in again. The copy has no secret.
 """
 
 import json
@@ -20,6 +20,8 @@ from disttrain.hub.store.members import MemberList, SiteMember
 
 
 class Kept(NamedTuple):
+    """The content of the copy: the list of members, and the run's ``--min-workers``."""
+
     members: MemberList
     least: int
 
@@ -43,7 +45,7 @@ class OwnersCopy:
             raise UserError(f"{self.path} is damaged: restore it, or delete it if the hub has the run's newest members") from None
 
     def keep(self, members: MemberList, least: int) -> None:
-        """Adds a list to the copy. If that cannot be written, it warns once."""
+        """Merges a list into the copy, under a file lock against other threads and processes. If writing fails, it warns once."""
         import fcntl  # Windows has none
 
         try:
@@ -82,13 +84,13 @@ def joined(shown: MemberList, kept: MemberList) -> MemberList:
         number = numbers[site.invitation_key]
         identity = members.sites[number].identity if number in members.sites else None
         if number not in members.sites or (site.identity and not identity):
-            members = members.with_site(number, _under(site, keeps_its_number=number == own_number))
+            members = members.with_site(number, _renumbered(site, keeps_its_number=number == own_number))
         elif site.identity not in (None, identity):
             revoked.append(site.invitation_key)
     more = dict.fromkeys(number for key in revoked if (number := numbers[key]) not in shown.revoked)
     return members.model_copy(update={"revoked": (*shown.revoked, *more)})
 
 
-def _under(site: SiteMember, keeps_its_number: bool) -> SiteMember:
-    """Another site may have had the keys that follow from a number."""
+def _renumbered(site: SiteMember, keeps_its_number: bool) -> SiteMember:
+    """Returns a site's entry for its new number. Keys must not follow from that number, which another site may have had."""
     return site if keeps_its_number else site.model_copy(update={"has_keys_by_number": False})

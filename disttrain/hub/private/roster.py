@@ -15,7 +15,10 @@ class RosterVersion(NamedTuple):
 
 
 class Roster:
-    """Reads the lists in ``hub``, which does not seal. ``known`` is the newest so far, and never goes back."""
+    """Reads the lists of members from ``hub``, the plain store below the encryption. ``known`` is the newest list so far.
+
+    Any thread may call :meth:`refresh`. ``_lock`` guards the update of ``known``, so that it never goes back to an older list.
+    """
 
     def __init__(self, hub: Store, run: str, owners_key: str) -> None:
         self._hub = hub
@@ -25,7 +28,7 @@ class Roster:
         self.known = RosterVersion(-1, MemberList())
 
     def refresh(self, wait: float = 0.0) -> RosterVersion:
-        """Finds the newest list in few requests. Waits so long for one that is newer than the known one."""
+        """Finds the newest list in few requests. Waits up to ``wait`` seconds for one that is newer than ``known``."""
         taken, stride = self.known.number, 1
         while not self._is_missing(taken + stride, wait if stride == 1 else 0.0):
             taken += stride

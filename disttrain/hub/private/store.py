@@ -1,4 +1,4 @@
-"""The store of a private run. It signs and seals each object as `store/access.py` has it, and vets what sites have written."""
+"""The store of a private run. It signs and encrypts objects by the rules of `store/access.py`, and vets what sites write."""
 
 import builtins
 import json
@@ -21,7 +21,7 @@ from disttrain.hub.store.secret import Secret
 from disttrain.hub.store.signing import SIGNATURE_BYTES, Signer, context, is_signed_by
 
 _SUMMARY = re.compile(r"(?P<folder>(?:again/[0-9]+/)?)summary/[0-9]+")
-"""Here a summary begins with a line that has the number of each worker's site, which no notice tells."""
+"""In a private run, a summary begins with a line that has each worker's site number, which no notice contains."""
 
 
 class _Opened(NamedTuple):
@@ -31,7 +31,13 @@ class _Opened(NamedTuple):
 
 
 class PrivateStore(Store):
-    """The view of one member, whose own ``secret`` is the owner's or a site's. ``hub`` does not seal."""
+    """One member's view of a private run. ``secret`` is the owner's or a site's, and ``hub`` is the plain store below.
+
+    For each attempt it keeps a *ledger*, a ``WorkerAuthors``, which says to which site each worker belongs.
+
+    Threads: as with any store, many threads call at once. ``_lock`` guards the changes to a ledger and the vetting of notices,
+    and is never held during a request. The keyring is immutable, so two threads may both derive it without harm.
+    """
 
     is_private = True
 
@@ -79,7 +85,7 @@ class PrivateStore(Store):
         return Author(number, "" if number == OWNER else self.keyring().members.sites[number].name)
 
     def _ledger(self, folder: str, num_notices: int = 0, num_workers: int = 0) -> WorkerAuthors:
-        """Returns an attempt's ledger, after reading on until it has so many notices and workers."""
+        """Returns an attempt's ledger, after reading on until it has ``num_notices`` and ``num_workers``."""
         if folder not in self._ledgers and self.get(f"{folder}run") is None:
             raise Unreachable("the run has not begun")
         ledger = self._ledgers[folder]
@@ -160,7 +166,7 @@ class PrivateStore(Store):
         if opened.data is None:
             raise Damaged(f"{name} cannot be unsealed")
         if summary := _SUMMARY.fullmatch(name):
-            return self._summed_up(summary["folder"], opened.data)
+            return self._apply_summary(summary["folder"], opened.data)
         if match and (match["up"] or "").startswith("round/"):
             self._check_piece(match, opened.author, opened.data)
         return opened.data
@@ -197,7 +203,7 @@ class PrivateStore(Store):
         self._ledgers.setdefault(name["folder"], WorkerAuthors([author] * RunSpec.decode(data).founders))
         return data
 
-    def _summed_up(self, folder: str, data: bytes) -> bytes:
+    def _apply_summary(self, folder: str, data: bytes) -> bytes:
         line, _, summary = data.partition(b"\n")
         numbers, ledger = json.loads(line), self._ledger(folder)
         if not {*numbers} <= {OWNER, *self.keyring().members.sites}:

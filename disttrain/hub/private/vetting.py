@@ -1,4 +1,4 @@
-"""Decides what a site's spec and notices count for. It depends only on signed objects, so all readers decide alike."""
+"""Checks the run spec and the notices that a site has written. It depends only on signed objects, so all readers decide alike."""
 
 from bisect import bisect_left
 from contextlib import suppress
@@ -12,6 +12,8 @@ VOID = Notice(kind="void", nonce="")
 
 
 class Author(NamedTuple):
+    """The member that has signed an object: its number in the list of members, and its name."""
+
     number: int
     name: str
 
@@ -32,7 +34,7 @@ def is_head_of(worker: int, data: bytes) -> bool:
 
 
 class WorkerAuthors:
-    """The author behind each of an attempt's ``workers``, after so many notices (``count``)."""
+    """The author behind each of an attempt's ``workers``, after ``count`` notices. ``PrivateStore`` locks its changes."""
 
     def __init__(self, founders: list[Author]) -> None:
         self.workers = founders
@@ -46,7 +48,7 @@ class WorkerAuthors:
         self.count += 1
 
     def skip_to(self, summary: Summary, authors: list[Author]) -> None:
-        """Takes the owner's word for the notices of a summary. ``authors`` begins with those of its workers."""
+        """Skips the notices of a summary, which the owner has signed. ``authors`` begins with the authors of its workers."""
         if summary.count > self.count:
             hellos = [number for number, each in summary.kept.items() if each.kind == "hello"]
             self.workers = authors[: len(self.workers) - len(self._hellos) + len(hellos)]
@@ -60,7 +62,7 @@ class WorkerAuthors:
         earlier = len(self.workers) - len(self._hellos) + bisect_left(self._hellos, number)
         own = [worker for worker in self.workers_of(author.name) if worker < earlier]
         with suppress(Refused):
-            if _is_its_own_affair(author, own, notice := Notice.decode(data)):
+            if _concerns_only_author(author, own, notice := Notice.decode(data)):
                 return notice
         return VOID
 
@@ -68,7 +70,7 @@ class WorkerAuthors:
         return [worker for worker, author in enumerate(self.workers) if author.name == name]
 
 
-def _is_its_own_affair(author: Author, own: list[int], notice: Notice) -> bool:
+def _concerns_only_author(author: Author, own: list[int], notice: Notice) -> bool:
     if notice.kind == "hello":  # it must replace the site's last worker, or one site would count as several
         return (notice.worker, notice.name, notice.replaces) == (None, author.name, max(own, default=None))
     if notice.kind in ("call", "here"):

@@ -1,4 +1,4 @@
-"""Says what a record means for the user: who comes and goes, and whose work does not count."""
+"""Logs what each record means for the user: which sites join and leave, and whose updates do not count."""
 
 from disttrain.core.log import logger
 from disttrain.hub.protocol import rules
@@ -6,15 +6,20 @@ from disttrain.hub.protocol.messages import Record, printable
 from disttrain.hub.protocol.run_state import RunState
 
 STEPS_BETWEEN_REFUSALS = 100
-"""A site that goes wrong has several payloads under way. They are one event."""
+"""The fewest steps between two warnings of one worker's refused updates. A faulty site has several in flight."""
 WORTH_A_COORDINATOR = 1.5
-"""A run is told of it once gathering downloads so many times as much as a mean would."""
+"""A coordinator is suggested once a site downloads this many times the bytes that a mean would take."""
 FEWEST_TO_HIDE = 3
 """From a mean of fewer updates, a member can work out another site's."""
 
 
 class RoundAnnouncer:
-    """Every worker tells what concerns itself. Of those that share a terminal, one tells of the others. So does a coordinator."""
+    """Logs the changes from one record to the next. ``worker`` is None in a coordinator.
+
+    Every worker logs what concerns itself. News of other sites comes from a coordinator, and from one *reporter* among the
+    workers that share a terminal. The thread that receives a round calls the announcer, and the one that sends calls
+    :meth:`suggest_coordinator`. There is no lock.
+    """
 
     def __init__(self, run_state: RunState, worker: int | None) -> None:
         self._run_state, self._worker = run_state, worker
@@ -23,7 +28,7 @@ class RoundAnnouncer:
         self._non_finite: set[int] = set()
         self._late: set[int] = set()
         self._knows_of_coordinators = False
-        self._smallness = ""
+        self._small_mean_warning = ""
 
     def tell(self, previous: Record, record: Record) -> None:
         assert self._worker is not None
@@ -33,45 +38,45 @@ class RoundAnnouncer:
             what = "takes part" if is_in else f"{why}, and catches up"
             logger.info(f"step {record.step}: {self._run_state.site_slots[self._worker].own_label} {what}")
         self.was_in = is_in
-        if is_in and self._worker == self._speaker(record):
-            self._tell_of_the_coordinator(previous, record)
+        if is_in and self._worker == self._reporter(record):
+            self._announce_coordinator(previous, record)
             self.tell_of_others(previous, record)
-        if previous.stop_at is None and record.stop_at is not None and self._speaker(record) in (self._worker, None):
-            self._tell_of_a_stop(record)
+        if previous.stop_at is None and record.stop_at is not None and self._reporter(record) in (self._worker, None):
+            self._announce_stop(record)
 
     def tell_of_others(self, previous: Record, record: Record) -> None:
-        self._tell_changes(previous, record)
-        self._tell_faults(record)
+        self._announce_membership(previous, record)
+        self._warn_of_faults(record)
         if self._run_state.is_private and record.mean is not None and not self._run_state.spec.config:
-            self._tell_of_a_small_mean(record)
+            self._warn_of_small_mean(record)
         for worker in record.late.keys() - self._late:
             self._late.add(worker)
             label = self._run_state.label(worker)
             logger.info(f"step {record.step}: {label} has missed a round's deadline; such work goes with its next update")
 
-    def _tell_of_a_small_mean(self, record: Record) -> None:
-        count, smallness = len(record.contributions), ""
+    def _warn_of_small_mean(self, record: Record) -> None:
+        count, warning = len(record.contributions), ""
         if record.is_withheld:
-            smallness = f"the round has no mean, which needs the sound updates of --min-workers {self._run_state.spec.least}"
+            warning = f"the round has no mean, which needs the sound updates of --min-workers {self._run_state.spec.least}"
         elif count < FEWEST_TO_HIDE:
-            smallness = f"a mean of {count} hides no site's update from the others; `new-run --min-workers 3` prevents such means"
-        if smallness and smallness != self._smallness:
-            logger.warning(f"step {record.step}: {smallness}")
-        self._smallness = smallness
+            warning = f"a mean of {count} hides no site's update from the others; `new-run --min-workers 3` prevents such means"
+        if warning and warning != self._small_mean_warning:
+            logger.warning(f"step {record.step}: {warning}")
+        self._small_mean_warning = warning
 
-    def advise(self, payload_bytes: int, mean_bytes: int) -> None:
-        """Takes the sizes of a round that has no coordinator."""
+    def suggest_coordinator(self, payload_bytes: int, mean_bytes: int) -> None:
+        """Suggests a coordinator once, if the sizes of a round without one show that it would save downloads."""
         newest = self._run_state.newest
         gathered = (len(newest.members) - 1) * payload_bytes
         if not self._knows_of_coordinators and gathered >= WORTH_A_COORDINATOR * mean_bytes:
             self._knows_of_coordinators = True
-            if self._worker == self._speaker(newest):
+            if self._worker == self._reporter(newest):
                 logger.info(
                     f"each of the {len(newest.members)} sites downloads all others' updates, {gathered / mean_bytes:.1f} times "
                     "the bytes of their mean: to send them only that, start `disttrain coordinate LINE` on a host near the hub"
                 )
 
-    def _tell_of_the_coordinator(self, previous: Record, record: Record) -> None:
+    def _announce_coordinator(self, previous: Record, record: Record) -> None:
         if record.coordinator == previous.coordinator or self._run_state.is_private:
             return
         self._knows_of_coordinators = True
@@ -81,16 +86,17 @@ class RoundAnnouncer:
             host = self._run_state.host_of_coordinator(record.coordinator)
             logger.info(f"step {record.step}: a coordinator on {host} averages the updates, and sites download their mean")
 
-    def _tell_of_a_stop(self, record: Record) -> None:
+    def _announce_stop(self, record: Record) -> None:
         if not record.finished and (host := rules.stopper(self._run_state.notices.before(record.notices))) is not None:
             logger.info(f"step {record.step}: somebody on the host {host!r} has asked all sites to stop, by `disttrain stop`")
 
-    def _speaker(self, record: Record) -> int | None:
+    def _reporter(self, record: Record) -> int | None:
+        """Returns the longest-serving member that shares this worker's run folder, and so its terminal."""
         site_slots = self._run_state.site_slots
         place = None if self._worker is None else site_slots[self._worker].place
         return next((worker for worker in record.members if worker < len(site_slots) and site_slots[worker].place == place), None)
 
-    def _tell_changes(self, previous: Record, record: Record) -> None:
+    def _announce_membership(self, previous: Record, record: Record) -> None:
         site_slots = self._run_state.site_slots
         count = "1 takes part" if len(record.members) == 1 else f"{len(record.members)} take part"
         for worker in (*previous.members, *previous.paused):
@@ -106,7 +112,7 @@ class RoundAnnouncer:
                     what = "is awaited for the last exchanges"
                 logger.info(f"step {record.step}: {site_slots[worker].label} {what}; {count}")
 
-    def _tell_faults(self, record: Record) -> None:
+    def _warn_of_faults(self, record: Record) -> None:
         label = self._run_state.label
         for each in record.refused:
             is_news = record.step >= self._refused_at.get(each.worker, -STEPS_BETWEEN_REFUSALS) + STEPS_BETWEEN_REFUSALS

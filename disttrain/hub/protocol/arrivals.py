@@ -1,9 +1,10 @@
-"""The payloads of a round while they arrive, and who is still worth waiting for. Sites and coordinators close rounds by it.
+"""Downloads the payloads of an open round, and decides which members are still worth waiting for.
 
-A round waits for every member that shows life. Among many, somebody is always late. So there it has a deadline, which begins once
-a quorum has arrived. Whoever misses it stays a member, and the next round of that fragment waits for its work.
+A round waits for every member that shows life, by a heartbeat or a piece of its payload. Among many members, one is always late.
+So such a round has a deadline, which begins once a quorum has arrived. A worker that misses the deadline stays a member, and the
+next round of that fragment waits for its work.
 
-A round that lacks the least number of workers also waits for those that are catching up, unless they need it to close.
+A round with fewer than ``--min-workers`` also waits for workers that are catching up, unless their snapshot needs it to close.
 """
 
 from collections.abc import Callable, Sequence
@@ -21,17 +22,23 @@ from disttrain.hub.protocol.run_state import RunState
 from disttrain.hub.store.base import Damaged
 from disttrain.hub.waits import Cause
 
-LOOKS_BEFORE_TELLING = 2
-"""A single look may fall between two beats of a worker that is only slow."""
-GRACE, LEAST_GRACE = 0.5, 0.4
-"""The deadline comes after this share of the time that the quorum has taken, and at least after this share of a beat."""
+POLLS_BEFORE_SUSPECTING = 2
+"""After this many quiet polls, a silence is logged, or a spare coordinator takes over.
 
-Signs = tuple[int, int, int, int]
-"""What changes while a member lives, or while this process cannot tell."""
+A single poll may fall between two heartbeats of a process that is only slow.
+"""
+GRACE, LEAST_GRACE = 0.5, 0.4
+"""The time from the quorum to the deadline, as a share of the quorum's time; and its minimum, in heartbeat intervals."""
+
+LifeSigns = tuple[int, int, int, int]
+"""The round of a member's heartbeats, their count, its downloaded pieces, and this process's lasting store failures.
+
+A poll is *quiet* if none of them has changed. The failures count because an outage here says nothing about the member.
+"""
 
 
 class Upload:
-    """One worker's contribution and payload, while they arrive."""
+    """One worker's head and payload, while this process downloads them."""
 
     def __init__(self) -> None:
         self.head: Contribution | None = None
@@ -39,8 +46,8 @@ class Upload:
         self.payload = bytearray()
         self.transfer: Transfer | None = None
         self.will_not_come = False
-        self.quiet_looks = 0
-        self.looks: dict[int, PollSchedule] = {}  # by piece
+        self.quiet_polls = 0
+        self.schedules: dict[int, PollSchedule] = {}  # by piece
 
     @property
     def has_all_pieces(self) -> bool:
@@ -54,31 +61,36 @@ class Upload:
 
 
 class RoundArrivals:
-    """An open round. All calls to the store are made by other threads, so giving up the connection ends it at once.
+    """The base class of an open round, as a worker, a coordinator or a federated owner sees it.
+
+    Threads: one thread calls the subclass's ``run``, and waits there. Background threads fetch the heads and pieces, poll the
+    heartbeats of each overdue member, and watch the deadline. So giving up the connection ends the wait at once.
+    ``connection.changed`` guards the record, and additions to ``_uploads``. Background threads set the fields of an ``Upload``
+    without it, and then wake the waiting thread.
 
     Attributes:
-        late: the members without which this process has closed the round, at its deadline.
+        late: the members that this process has left out because they missed the deadline.
     """
 
     _terms: Terms
     held_up_by: Cause | None = None
-    """Why the round has been open for long, unless for the network."""
+    """Why the round has been open for long; None if the network is the cause."""
 
     def __init__(self, run_state: RunState, round_keys: RoundKeys, size: int | None, on_progress: Callable[[], None]) -> None:
-        """Without the payloads' ``size``, only their heads are fetched."""
+        """``size`` is that of every payload. If it is None, only heads are fetched at first."""
         self._run_state, self._connection, self.round_keys = run_state, run_state.connection, round_keys
         self._size, self._on_progress = size, on_progress
         self._uploads: dict[int, Upload] = {}
-        self._listened_to: set[int] = set()
+        self._monitored: set[int] = set()
         self._record: Record | None = None
         self._is_over = self._is_overdue = False
         self.late: list[int] = []
-        self._habits = round_keys.routes.habits_for_next(size or 0)
+        self._estimates = round_keys.routes.estimates_for_next(size or 0)
         self._opened_at = self._moved_at = self._connection.clock.monotonic()  # the second: when a piece has last moved
 
     @property
-    def _pattern(self) -> Contribution | None:
-        """The contribution that all must fit, once it is known."""
+    def _reference(self) -> Contribution | None:
+        """The contribution whose tick and size all others must have; None until it is known."""
         raise NotImplementedError
 
     @property
@@ -86,12 +98,12 @@ class RoundArrivals:
         return []
 
     @property
-    def _is_heard(self) -> bool:
+    def _is_visible(self) -> bool:
         """Whether the others can see that this process has come to the round."""
         return True
 
     def end(self) -> None:
-        """Stops all that is still under way."""
+        """Cancels the round's transfers and background threads."""
         self._is_over = True
 
     def _is_closed(self) -> bool:
@@ -104,7 +116,7 @@ class RoundArrivals:
     def _take_record(self, data: bytes) -> None:
         record = Record.decode(data)
         self._close(record)
-        self._run_state.note(record)  # which tells this worker the round to beat in
+        self._run_state.note(record)  # so this worker's heartbeats move on to the next round
 
     def _note_move(self) -> None:
         self._moved_at = self._connection.clock.monotonic()
@@ -112,60 +124,65 @@ class RoundArrivals:
 
     # --- who is waited for -------------------------------------------------------------------------------------------
 
-    def _signs(self, member: int | str, round: int = 0, heartbeats: int = 0) -> Signs:
+    def _life_signs(self, member: int | str, round: int = 0, heartbeats: int = 0) -> LifeSigns:
         upload = self._uploads.get(member) if isinstance(member, int) else None
         moved = upload.transfer.moved if upload and upload.transfer else 0
         return round if heartbeats else 0, heartbeats, moved, self._connection.lasting_failures
 
-    def _look_for_signs(self, member: int | str, seen: Signs) -> Signs:
+    def _poll_life_signs(self, member: int | str, seen: LifeSigns) -> LifeSigns:
         round = self._run_state.newest.number + 1
-        return self._signs(member, round, self._run_state.count_heartbeats(round, member, seen[1] if seen[0] == round else 0))
+        return self._life_signs(
+            member, round, self._run_state.count_heartbeats(round, member, seen[1] if seen[0] == round else 0)
+        )
 
-    def _listen_to(self, seen: dict[int, Signs]) -> None:
-        for worker in seen.keys() - self._listened_to:
-            self._listened_to.add(worker)
-            if not self._is_whole(worker):
-                self._connection.spawn(self._listen_for_heartbeats, worker, seen[worker])
+    def _monitor(self, seen: dict[int, LifeSigns]) -> None:
+        """Starts one thread that polls heartbeats for each worker in ``seen`` whose payload has not arrived."""
+        for worker in seen.keys() - self._monitored:
+            self._monitored.add(worker)
+            if not self._is_complete(worker):
+                self._connection.spawn(self._poll_heartbeats, worker, seen[worker])
 
-    def _listen_for_heartbeats(self, worker: int, seen: Signs) -> None:
-        """Counts the looks in a row that find nothing new. A clock would also count the time in which this worker slept."""
+    def _poll_heartbeats(self, worker: int, seen: LifeSigns) -> None:
+        """Counts a worker's quiet polls in a row. A timer would also count the time in which this process slept."""
         connection, upload = self._connection, self._uploads[worker]
-        pause, is_to_tell = 0.0, not self._terms.waits_for_silent
-        while not connection.wait_for(lambda: self._is_closed() or self._is_whole(worker), pause):
-            was_heard, now = self._is_heard, self._look_for_signs(worker, seen)
-            upload.quiet_looks = upload.quiet_looks + 1 if now == seen else 0
+        pause, should_log = 0.0, not self._terms.waits_for_silent
+        while not connection.wait_for(lambda: self._is_closed() or self._is_complete(worker), pause):
+            was_visible, now = self._is_visible, self._poll_life_signs(worker, seen)
+            upload.quiet_polls = upload.quiet_polls + 1 if now == seen else 0
             seen, pause = now, connection.timeouts.heartbeat
-            if is_to_tell and upload.quiet_looks == LOOKS_BEFORE_TELLING and worker in self._missing():
-                is_to_tell = False
-                self._tell_of_silence(self._run_state.label(worker))
-            if was_heard and upload.head is None and worker in self._missing():  # and the store has just answered
+            if should_log and upload.quiet_polls == POLLS_BEFORE_SUSPECTING and worker in self._missing():
+                should_log = False
+                self._log_silence(self._run_state.label(worker))
+            if was_visible and upload.head is None and worker in self._missing():  # and the store has just answered
                 self.held_up_by = Cause.OTHER_SITE
             if upload.head is None and self._terms.has_moved_on(worker):
                 upload.will_not_come = True
             connection.wake()
 
-    def _tell_of_silence(self, label: str) -> None:
+    def _log_silence(self, label: str) -> None:
         what = "training goes on without" if self._connection.trains_on and self.round_keys.number else "waiting for"
-        if self._pattern is not None:
-            logger.info(f"step {self._pattern.step}: {what} {label}, of which nothing is heard")
+        if self._reference is not None:
+            logger.info(f"step {self._reference.step}: {what} {label}, of which nothing is heard")
 
     def _fits(self, part: Contribution) -> bool:
-        pattern = self._pattern
-        return pattern is not None and (part.tick, part.size) == (pattern.tick, pattern.size)
+        reference = self._reference
+        return reference is not None and (part.tick, part.size) == (reference.tick, reference.size)
 
-    def _is_whole(self, worker: int) -> bool:
+    def _is_complete(self, worker: int) -> bool:
         upload = self._uploads[worker]
         return upload.head is not None and upload.has_all_pieces and self._fits(upload.head)
 
-    def _whole(self) -> dict[int, Contribution]:
-        """Returns the others' contributions whose payloads have arrived."""
-        heads = {worker: upload.head for worker, upload in list(self._uploads.items()) if self._is_whole(worker)}
+    def _complete_heads(self) -> dict[int, Contribution]:
+        """Returns the other workers' contributions whose payloads have fully arrived."""
+        heads = {worker: upload.head for worker, upload in list(self._uploads.items()) if self._is_complete(worker)}
         return {worker: head for worker, head in heads.items() if head is not None}
 
     def _missing(self) -> list[int]:
         """Returns the members that may still come."""
         awaited = rules.awaited(self._terms.previous, self._run_state.notices, also_paused=not self.round_keys.number)
-        return [worker for worker in awaited if worker in self._uploads and not self._is_whole(worker) and self._may_come(worker)]
+        return [
+            worker for worker in awaited if worker in self._uploads and not self._is_complete(worker) and self._may_come(worker)
+        ]
 
     def _is_of_no_use(self, worker: int) -> bool:
         upload = self._uploads[worker]
@@ -173,13 +190,16 @@ class RoundArrivals:
 
     def _may_come(self, worker: int) -> bool:
         return not self._is_of_no_use(worker) and (
-            self._terms.waits_for_silent or self._uploads[worker].quiet_looks < POLLS_PER_SILENCE
+            self._terms.waits_for_silent or self._uploads[worker].quiet_polls < POLLS_PER_SILENCE
         )
 
     def _headcount(self) -> int:
-        """Also counts a newcomer whose payload is of no use. Only a record can tell it so."""
-        previous, notices, whole = self._terms.previous, self._run_state.notices, self._whole()
-        heads = [*whole.values(), *([self._pattern] if self._pattern else [])]
+        """Counts the workers towards ``--min-workers``.
+
+        A newcomer whose payload is unusable counts too, because it can learn that only from a record.
+        """
+        previous, notices, whole = self._terms.previous, self._run_state.notices, self._complete_heads()
+        heads = [*whole.values(), *([self._reference] if self._reference else [])]
         taken = {order for head in heads for order in head.snapshots}
         loading = rules.needing_a_round(self._run_state.spec, previous, notices, taken)
         ready = rules.having_posted("ready", previous, notices)
@@ -194,7 +214,7 @@ class RoundArrivals:
         return unexpected if is_short else []
 
     def _wait_a_heartbeat_for(self, condition: Callable[[], bool]) -> bool:
-        """Returns whether ``condition`` has come true. Meanwhile it begins to fetch from newcomers that the round needs."""
+        """Waits up to one heartbeat interval for ``condition``. Meanwhile starts to fetch from newcomers that are needed."""
         connection = self._connection
         deadline = connection.clock.monotonic() + connection.timeouts.heartbeat
         while connection.wait_for(lambda: condition() or self._needed_newcomers(), deadline - connection.clock.monotonic()):
@@ -206,40 +226,40 @@ class RoundArrivals:
     @property
     def silent(self) -> list[int]:
         """The members that this process has waited for in vain."""
-        quiet = (worker for worker, upload in list(self._uploads.items()) if upload.quiet_looks >= POLLS_PER_SILENCE)
-        return [worker for worker in quiet if not self._is_whole(worker)]
+        quiet = (worker for worker, upload in list(self._uploads.items()) if upload.quiet_polls >= POLLS_PER_SILENCE)
+        return [worker for worker in quiet if not self._is_complete(worker)]
 
     def _lacks_workers(self) -> bool:
         return not self._missing() and self._headcount() < self._terms.least
 
     def _has_enough(self) -> bool:
         previous, missing = self._terms.previous, self._missing()
-        if self._is_overdue and self._pattern is not None:
-            missing = [worker for worker in missing if not rules.may_miss(previous, worker, self._pattern)]
+        if self._is_overdue and self._reference is not None:
+            missing = [worker for worker in missing if not rules.may_miss(previous, worker, self._reference)]
         return len(self._run_state.notices) >= previous.notices and not missing and self._headcount() >= self._terms.least
 
-    def _take_stock(self) -> tuple[list[Contribution], dict[int, Payload]]:
-        """Returns the others' contributions that have arrived, and their payloads. Notes who is late."""
+    def _collect_arrived(self) -> tuple[list[Contribution], dict[int, Payload]]:
+        """Returns the other workers' complete contributions and their payloads, and sets ``late``."""
         with self._connection.changed:
-            missing, whole = self._missing(), self._whole()
+            missing, whole = self._missing(), self._complete_heads()
         self.late = [worker for worker in missing if self._is_overdue and worker not in whole]
         return list(whole.values()), {worker: self._uploads[worker].payload or head.inline for worker, head in whole.items()}
 
     def _set_deadline(self) -> None:
-        if len(self._terms.previous.members) >= rules.MANY and self._pattern and self._pattern.progress.may_be_late:
-            self._connection.spawn(self._keep_deadline)
+        if len(self._terms.previous.members) >= rules.MANY and self._reference and self._reference.progress.may_be_late:
+            self._connection.spawn(self._watch_deadline)
 
-    def _keep_deadline(self) -> None:
+    def _watch_deadline(self) -> None:
         connection, quorum = self._connection, rules.quorum(len(self._terms.previous.members))
         began_at = connection.clock.monotonic()
-        connection.wait_for(lambda: self._is_closed() or len(self._own_workers) + len(self._whole()) >= quorum)
+        connection.wait_for(lambda: self._is_closed() or len(self._own_workers) + len(self._complete_heads()) >= quorum)
         grace = max(GRACE * (connection.clock.monotonic() - began_at), LEAST_GRACE * connection.timeouts.heartbeat)
         self._is_overdue = not connection.wait_for(self._is_closed, grace)
 
     # --- payloads ----------------------------------------------------------------------------------------------------
 
     def _expect(self, workers: Sequence[int]) -> None:
-        """Begins to fetch what these workers send, unless it has begun already."""
+        """Starts to download from each of ``workers``, unless that has begun already."""
         others = [worker for worker in workers if worker not in self._own_workers]
         with self._connection.changed:
             for worker in (each for each in others if each not in self._uploads):
@@ -252,7 +272,7 @@ class RoundArrivals:
     def _fetch_head(self, worker: int) -> None:
         upload, name = self._uploads[worker], self.round_keys.piece(worker, 0)
         try:
-            data = self._connection.await_object(name, self._is_closed, may_be_damaged=True, looks=self._looks(worker, 0))
+            data = self._connection.await_object(name, self._is_closed, may_be_damaged=True, schedule=self._schedule(worker, 0))
             self._note_move()
             head, upload.first_piece = Contribution.from_head(data)
             self._take_head(worker, head)
@@ -269,15 +289,17 @@ class RoundArrivals:
         streams, fetch = self.round_keys.routes.down(worker, senders), partial(self._fetch_piece, worker, upload)
         upload.transfer = Transfer(streams, size, fetch, self.round_keys.number)
 
-    def _looks(self, worker: int, piece: int) -> PollSchedule:
-        looks = self._uploads[worker].looks
-        if piece not in looks:
-            looks[piece] = PollSchedule(
-                self._opened_at, self._connection.timeouts.heartbeat, None if piece else self._habits[worker]
+    def _schedule(self, worker: int, piece: int) -> PollSchedule:
+        schedules = self._uploads[worker].schedules
+        if piece not in schedules:
+            schedules[piece] = PollSchedule(
+                self._opened_at, self._connection.timeouts.heartbeat, None if piece else self._estimates[worker]
             )
-        return looks[piece]
+        return schedules[piece]
 
     def _fetch_piece(self, worker: int, upload: Upload, number: int, place: slice) -> bool | None:
+        """Fetches one piece in a stream's thread. Returns whether it could, or None if the piece is not there yet."""
+
         def is_needless() -> bool:
             return self._is_over or (self._record is not None and worker not in self._record.senders)
 
@@ -285,21 +307,21 @@ class RoundArrivals:
             return connection.wait_for(lambda: upload.head or upload.failed or self._is_closed(), connection.timeouts.poll)
 
         connection, name = self._connection, self.round_keys.piece(worker, number)
-        if number and connection.store.bills_requests and not await_head():  # one look stands for all, until the upload shows
+        if number and connection.store.bills_requests and not await_head():  # poll only the head until it exists
             return None
-        is_last_look = self._record is not None  # a piece that a record names is there, or has been deleted
+        is_last_poll = self._record is not None  # a piece that a record names is there, or has been deleted
         is_head = number == 0 and upload.head is None
         try:
             if number == 0 and not is_head:
                 data: bytes | None = upload.first_piece
-            elif is_last_look:
+            elif is_last_poll:
                 data = connection.get(name, 0.0, is_needless, may_be_damaged=True)
             else:
-                data = connection.look(name, self._looks(worker, number), is_needless, True, is_there=self._is_closed)
+                data = connection.look(name, self._schedule(worker, number), is_needless, True, is_there=self._is_closed)
         except Damaged as error:
             logger.warning(f"{error}; it is not used")
             return False
-        if data is None and not is_last_look:
+        if data is None and not is_last_poll:
             return None
         if data is not None and is_head:
             upload.head, data = Contribution.from_head(data)

@@ -1,4 +1,4 @@
-"""The requests and bytes that a run takes of a bucket in a day, for ``disttrain plan`` and for a run's first lines."""
+"""Estimates a run's daily requests, downloads and price in a bucket, for ``disttrain plan`` and for a run's first lines."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -8,7 +8,7 @@ from disttrain.hub.protocol.pieces import LARGEST_PIECE_BYTES
 
 DAY = 86_400
 MISSES = 0.15
-"""The looks that find nothing, for each one that finds a payload or a record."""
+"""The number of polls that find nothing, for each poll that finds a payload or a record."""
 WRITE_DOLLARS, READ_DOLLARS, BYTE_DOLLARS = 5e-6, 0.4e-6, 0.09e-9
 """Usual prices at Amazon S3, for bytes that leave its network."""
 
@@ -23,19 +23,19 @@ class DailyUse(NamedTuple):
 
     @classmethod
     def of(cls, sites: int, sizes: Sequence[int], seconds: float, means: Sequence[int] = ()) -> "DailyUse":
-        """Estimates it for sites that make exchanges with payloads of these ``sizes``, again and again in so many ``seconds``.
+        """Estimates the use by sites that repeat a cycle of ``seconds``, with one exchange for each of the payload ``sizes``.
 
-        With a coordinator, they download ``means`` of these sizes. Sites that wait long for each other look more often
-        than this assumes.
+        With a coordinator, ``means`` has the sizes of the means that they download. Sites that wait long for each other poll more
+        often than this assumes.
         """
         timeouts, exchanges = Timeouts(), len(sizes)
         pieces, of_means = (sum(max(1, -(-size // LARGEST_PIECE_BYTES)) for size in each) for each in (sizes, means))
         heartbeats = exchanges * (seconds / exchanges // timeouts.heartbeat)
         writes = sites * (pieces + heartbeats) + of_means + exchanges  # one record closes each exchange
         finds = sites * (pieces + of_means + exchanges) if means else (sites - 1) * (sites * pieces + exchanges)
-        looks_for_news = sites * (seconds / timeouts.poll + heartbeats * timeouts.heartbeat / timeouts.silence)
+        polls_for_news = sites * (seconds / timeouts.poll + heartbeats * timeouts.heartbeat / timeouts.silence)
         downloaded = sites * (sum(sizes) + sum(means) if means else (sites - 1) * sum(sizes))
-        return cls(sites, *(DAY / seconds * each for each in (writes, (1 + MISSES) * finds + looks_for_news, downloaded)))
+        return cls(sites, *(DAY / seconds * each for each in (writes, (1 + MISSES) * finds + polls_for_news, downloaded)))
 
     @property
     def dollars(self) -> float:

@@ -1,9 +1,8 @@
-"""Deletes what nobody needs any more. Whoever has closed a round does that.
+"""Deletes the payloads, snapshots and records that nobody needs. The process that has closed a round does so in the background.
 
-Says which old records a hub keeps: a sample of a fixed size, from which ``disttrain status`` draws the run's curves.
-
-The past is cut into blocks, and one record stands for each. When a block is added, the two oldest narrow ones are joined. All of
-this follows from the numbers alone, so whoever deletes and whoever reads need not talk.
+A hub keeps the recent records, and a fixed-size sample of the older ones, *the past*. ``disttrain status`` draws its curves from
+that sample. The past is cut into blocks, and one record is kept of each. When a block is added, the two oldest narrow blocks are
+joined. The sample follows from the records' numbers alone, so deleters and readers need not communicate.
 """
 
 import hashlib
@@ -15,21 +14,21 @@ from disttrain.hub.protocol.messages import Record
 from disttrain.hub.protocol.run_state import RunState
 
 RECENT = 1024
-"""At least so many of the newest records are kept."""
+"""The minimum number of newest records that are kept."""
 SAMPLES = 512
-"""So many of the earlier ones are kept."""
+"""The number of older records that are kept."""
 BATCH = 64
-"""Records are deleted so many at a time."""
+"""The number of records that are deleted at a time."""
 
 
 def past_of(record: Record, start: int) -> int:
-    """Returns how many records are in the past, of a log that began after the round ``start``."""
+    """Returns the number of records in the past at the time of ``record``, in a log that began after round ``start``."""
     count = max(0, min(record.kept_from - 1, record.number - RECENT) - start)
     return count - count % BATCH
 
 
 def stand_in(index: int, past: int) -> int:
-    """Returns the record that is kept in place of another. Both are counted from the log's first, which is 0."""
+    """Returns the index of the record that is kept in place of record ``index``. The log's first record has index 0."""
     if index >= past or past <= SAMPLES:
         return index
     narrow = _narrow_width(past)
@@ -43,7 +42,7 @@ def stand_in(index: int, past: int) -> int:
 
 
 def needless(before: int, past: int) -> list[int]:
-    """Returns the records that are to be deleted when the past has grown from ``before``."""
+    """Returns the indices of the records to delete when the past has grown from ``before`` records to ``past``."""
     return sorted({*_sample(before), *range(before, past)} - _sample(past)) if past > before else []
 
 
@@ -57,11 +56,14 @@ def _narrow_width(past: int) -> int:
 
 
 ROUNDS_TO_SWEEP, HEAVY_BYTES = 32, 16 * 2**20
-"""A bucket bills a listing before each deletion. So it loses so many rounds at a time, unless a round has so many bytes."""
+"""A bucket bills a listing before each deletion. So rounds are deleted there in batches, unless they have ``HEAVY_BYTES``."""
 
 
 def clean_up(run_state: RunState, previous: Record, record: Record) -> None:
-    """Keeps all records in a bucket, where a worker that wakes up could create a deleted one anew."""
+    """Deletes what ``record`` has made needless.
+
+    A bucket keeps all its records, because a worker that wakes up could create a deleted one anew there.
+    """
     connection, start = run_state.connection, run_state.spec.start
     _delete_payloads(connection, previous, record)
     if previous.number == start and run_state.spec.least > run_state.spec.founders:
@@ -74,14 +76,14 @@ def clean_up(run_state: RunState, previous: Record, record: Record) -> None:
 
 
 def forget_meeting(connection: Connection, name: str) -> None:
-    """Deletes an old exchange aside. Whoever still comes to it hears only itself, as after skipping its step."""
+    """Deletes an old side-channel exchange. A latecomer then gets only its own payload, as after skipping a step."""
     if connection.store.has_series:
         connection.forget(f"agreed/{name}")
         connection.delete(f"aside/{name}/")
 
 
 def _delete_leftovers(connection: Connection, record: Record) -> None:
-    """Deletes what came after its round's cleanup, and what a process has left that died before it could clean up."""
+    """Deletes uploads that came after their round's cleanup, and rounds whose closing process died before it could clean up."""
     rounds = {name.split("/")[1] for name in connection.names("round/")}
     if folders := [f"round/{each}/" for each in sorted(rounds) if each.isdecimal() and int(each) < record.kept_from]:
         connection.delete_many(folders)

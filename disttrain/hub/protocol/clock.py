@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 
 class Clock:
-    """The system's time. Waits and threads start here too, so that a simulated clock knows when all threads wait."""
+    """The system's clock. Conditions and threads are made here too, so that a simulated clock knows when all threads wait."""
 
     def monotonic(self) -> float:
         return time.monotonic()

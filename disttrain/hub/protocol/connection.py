@@ -1,4 +1,4 @@
-"""A store with patience: calls are repeated until they succeed, and the user is told about long waits."""
+"""Wraps a store with retries and timeouts, logs outages, and runs the protocol's background threads."""
 
 import itertools
 import math
@@ -18,9 +18,9 @@ T = TypeVar("T")
 Condition = Callable[[], Any]
 READS_OF_DAMAGED = 3
 QUIET_ATTEMPTS = 4
-"""A call that fails while others succeed, as on a full disk, is reported after so many attempts."""
+"""A call that fails while others succeed, as on a full disk, is reported after this many attempts."""
 POLLS_PER_SILENCE = 4
-"""A member counts as silent after so many looks in a row that found nothing new."""
+"""A member counts as silent after this many polls in a row that found nothing new."""
 
 
 @dataclass(frozen=True)
@@ -28,27 +28,27 @@ class Timeouts:
     """How long a worker waits, in seconds. None of these decides whether workers agree."""
 
     silence: float = 10.0
-    """For a member of which there is neither a piece nor a beat. Then the round closes without it."""
+    """The wait for a member that sends neither a piece nor a heartbeat. Then the round closes without it."""
     stuck: float = 300.0
-    """For its own next step. Then it stops its beats, so that the others go on."""
+    """The wait for the worker's own next step. Then it stops its heartbeats, so that the others go on."""
     unreachable: float = 1800.0
-    """For the store. Then it gives up."""
+    """The wait for a store that does not answer. Then the worker gives up."""
     refused: float = math.inf
-    """For a hub that cannot come back, while its host refuses connections. Then it gives up."""
+    """The wait for a hub that cannot come back, while its host refuses connections. Then the worker gives up."""
 
     @classmethod
     def from_timeout(cls, seconds: float) -> Self:
-        """Derives all from ``launch.timeout``."""
+        """Derives the timeouts from ``launch.timeout``."""
         return cls(min(cls.silence, seconds / 3), seconds, 6 * seconds)
 
     @property
     def heartbeat(self) -> float:
-        """The time between two beats, between two looks for them, and at most between two attempts of a call."""
+        """The time between two heartbeats, between two polls for them, and at most between two attempts of a call."""
         return self.silence / POLLS_PER_SILENCE
 
     @property
     def poll(self) -> float:
-        """The wait of one ``get``; in a bucket, the time between two looks for a notice."""
+        """The timeout of one blocking ``get``; in a bucket, the time between two polls for a notice."""
         return self.silence / 2
 
 
@@ -74,15 +74,23 @@ def never() -> bool:
 
 
 class Connection:
-    """One process's access to a run. Threads that share it also share ``changed``, which guards all that they write.
+    """One process's access to a run's store. A call blocks, and is retried until it succeeds.
+
+    A call raises ``Cancelled`` once its condition ``unless`` holds, or once any thread has called :meth:`give_up`. That also ends
+    the threads of :meth:`spawn`, which are never joined.
+
+    Threads: any thread may call any method. All threads of the protocol wait on one reentrant condition, ``changed``.
+    :meth:`wait_for` evaluates its predicate with that lock held, so a predicate must not block. The lock guards ``given_up``, the
+    logging of outages, and the shared state of ``RunState``, transfers and rounds. Counters and simple flags are written without
+    it. A thread that changes what another waits for calls :meth:`wake`, or simply ends.
 
     Attributes:
         given_up: why this process has stopped using the store; empty while it does.
         failures: the number of failed calls so far.
-        lasting_failures: those of them in an outage, or of a call that keeps failing. They may also keep others from being heard.
-        speaks: whether the user is told about long waits.
-        trains_on: whether this process trains on meanwhile.
-        folder: stands before every name.
+        lasting_failures: the failures in an outage, or of a call that keeps failing. They may hide others' heartbeats.
+        speaks: whether outages are logged.
+        trains_on: whether this process goes on training while a round is late.
+        folder: the prefix of every object's name, which selects the run's attempt.
     """
 
     def __init__(self, store: Store, timeouts: Timeouts | None = None, clock: Clock | None = None) -> None:
@@ -95,13 +103,13 @@ class Connection:
         self.speaks = True
         self.trains_on = False
         self.folder = ""
-        self._is_out = False  # whether the user has been told of an outage that still lasts
+        self._has_logged_outage = False  # until that outage ends
         self._stuck_calls = self._answers = 0
         self._answered_at = self.clock.wall()
         self._refused_at: float | None = None
 
     def create(self, name: str, data: bytes, unless: Condition = never) -> bool:
-        """Returns False also if an earlier attempt of this call has created the object."""
+        """Returns whether it has created the object. False may also mean that an earlier attempt of this call has."""
         attempts = itertools.count()
 
         def attempt() -> bool:
@@ -119,23 +127,37 @@ class Connection:
             return True
 
     def get(self, name: str, wait: float = 0.0, unless: Condition = never, may_be_damaged: bool = False) -> bytes | None:
-        """With ``may_be_damaged``, raises ``Damaged`` after some attempts. Otherwise that is a failure like any other."""
+        """Returns an object, or None if it does not appear within ``wait`` seconds.
+
+        With ``may_be_damaged``, ``Damaged`` is raised after a few attempts. Otherwise it is retried like any other failure.
+        """
         return self.repeat(lambda: self.store.get(self.folder + name, wait), unless, may_be_damaged)
 
     def look(
-        self, name: str, looks: PollSchedule, unless: Condition = never, may_be_damaged: bool = False, is_there: Condition = never
+        self,
+        name: str,
+        schedule: PollSchedule,
+        unless: Condition = never,
+        may_be_damaged: bool = False,
+        is_there: Condition = never,
     ) -> bytes | None:
-        """Waits a while for an object. A bucket is asked once: when ``looks`` has that due, or on word that it ``is_there``."""
+        """Polls once for an object; returns None if it is not there yet.
+
+        A hub holds the request for up to ``timeouts.poll``. A bucket is asked when ``schedule`` is due, or sooner if ``is_there``
+        says that the object exists.
+        """
         if not self.store.bills_requests:
             return self.get(name, self.timeouts.poll, unless, may_be_damaged)
-        self.wait_for(lambda: unless() or (is_there() and not looks.was_hurried), max(0.0, looks.due - self.clock.monotonic()))
-        looks.was_hurried |= bool(is_there())
+        self.wait_for(
+            lambda: unless() or (is_there() and not schedule.was_hurried), max(0.0, schedule.due - self.clock.monotonic())
+        )
+        schedule.was_hurried |= bool(is_there())
         asked_at = self.clock.monotonic()
         data = self.get(name, 0.0, unless, may_be_damaged)
         if data is None:
-            looks.note_miss(self.clock.monotonic())
+            schedule.note_miss(self.clock.monotonic())
         else:
-            looks.note_find(asked_at)
+            schedule.note_find(asked_at)
         return data
 
     def await_object(
@@ -143,11 +165,11 @@ class Connection:
         name: str,
         unless: Condition = never,
         may_be_damaged: bool = False,
-        looks: PollSchedule | None = None,
+        schedule: PollSchedule | None = None,
         is_there: Condition = never,
     ) -> bytes:
-        looks = looks or PollSchedule(self.clock.monotonic(), self.timeouts.heartbeat)
-        while (data := self.look(name, looks, unless, may_be_damaged, is_there)) is None:
+        schedule = schedule or PollSchedule(self.clock.monotonic(), self.timeouts.heartbeat)
+        while (data := self.look(name, schedule, unless, may_be_damaged, is_there)) is None:
             pass
         return data
 
@@ -161,15 +183,17 @@ class Connection:
         return [name.removeprefix(self.folder) for name in self.repeat(lambda: self.store.list(self.folder + prefix))]
 
     def forget(self, name: str) -> None:
+        """Deletes one object of a numbered series for good. Only a hub can do that; other stores keep it."""
         if self.store.has_series:
             self.repeat(lambda: self.store.forget(self.folder + name))
 
     def last(self, series: str) -> int | None:
+        """Returns the highest number in a series; None if the store does not keep track of it."""
         is_series = self.store.has_series and SERIES.fullmatch(self.folder + series)
         return self.repeat(lambda: self.store.last(self.folder + series)) if is_series else None
 
     def first_free(self, prefix: str, start: int) -> int:
-        """Returns the first number from ``start`` on after which no object comes. Only a hub's series may have gaps."""
+        """Returns the number after the last object below ``prefix``, at least ``start``. Only a hub's series may have gaps."""
         if (last := self.last(prefix)) is not None:
             return max(start, last + 1)
         taken, stride = start - 1, 1
@@ -186,7 +210,7 @@ class Connection:
         return free
 
     def spawn(self, work: Callable[..., Any], *arguments: Any) -> None:
-        """Runs ``work`` in a thread, and wakes all who wait when it ends. If it fails, the connection is given up."""
+        """Runs ``work`` in a daemon thread, and wakes all waiting threads when it ends. An error gives up the connection."""
 
         def run() -> None:
             try:
@@ -213,12 +237,13 @@ class Connection:
         return False
 
     def give_up(self, reason: str) -> None:
+        """Cancels all present and later calls and waits of this connection. The first ``reason`` is kept."""
         with self.changed:
             self.given_up = self.given_up or reason
             self.changed.notify_all()
 
     def repeat(self, call: Callable[[], T], unless: Condition = never, may_be_damaged: bool = False) -> T:
-        """Makes a call to the store until it succeeds. Raises ``Cancelled`` if it is needless, or the connection given up."""
+        """Retries ``call`` with exponential backoff. Raises ``Cancelled`` if ``unless`` holds, or the connection is given up."""
         pause = self.timeouts.heartbeat / 32
         lone_failures = damages = 0  # the first counts the attempts that fail although other calls get answers
         failing_since: float | None = None
@@ -241,11 +266,11 @@ class Connection:
                         failing_since, answers_before = self.clock.monotonic(), self._answers
                     self._give_up_in_time(error, self.clock.monotonic() - failing_since)
                     if not self.is_in_touch:
-                        self._tell_outage(error)
+                        self._log_outage(error)
                     elif self._answers > answers_before:
                         lone_failures += 1
                         if lone_failures == QUIET_ATTEMPTS:
-                            self._tell_stuck_call(error, 1)
+                            self._log_stuck_call(error, 1)
                     self.lasting_failures += not self.is_in_touch or lone_failures >= QUIET_ATTEMPTS
                     self.wait_for(unless, _jittered(pause))
                     pause = min(2 * pause, self.timeouts.heartbeat)
@@ -255,7 +280,7 @@ class Connection:
             raise Cancelled(self.given_up)
         finally:
             if lone_failures >= QUIET_ATTEMPTS:
-                self._tell_stuck_call(None, -1)
+                self._log_stuck_call(None, -1)
 
     def _give_up_in_time(self, error: Unreachable, seconds: float) -> None:
         now = self.clock.monotonic()
@@ -267,32 +292,33 @@ class Connection:
 
     @property
     def is_in_touch(self) -> bool:
+        """Whether the store has answered any call lately."""
         return self.clock.wall() - self._answered_at < self.timeouts.poll + self.timeouts.heartbeat
 
     def _note_answer(self) -> None:
         self._answered_at, self._refused_at = self.clock.wall(), None
         self._answers += 1
-        if self._is_out:
-            self._tell_outage(None)
+        if self._has_logged_outage:
+            self._log_outage(None)
 
-    def _tell_outage(self, error: Unreachable | None) -> None:
-        """Tells of an outage once, and of its end at the first answer. Calls that began in it may fail much later."""
+    def _log_outage(self, error: Unreachable | None) -> None:
+        """Logs an outage once, and its end at the first answer. Calls that began during it may fail much later."""
         with self.changed:
-            is_news, self._is_out = self._is_out != (error is not None), error is not None
+            is_news, self._has_logged_outage = self._has_logged_outage != (error is not None), error is not None
             if is_news:
-                self._tell(error)
+                self._log_failure_or_recovery(error)
 
-    def _tell_stuck_call(self, error: Unreachable | None, more: int) -> None:
-        """Tells of the first call that fails although others succeed, and of the end of the last."""
+    def _log_stuck_call(self, error: Unreachable | None, more: int) -> None:
+        """Logs the first call that keeps failing although others succeed, and the end of the last such call."""
         with self.changed:
             self._stuck_calls += more
-            if self._stuck_calls == max(more, 0) and not self._is_out:
-                self._tell(error, "the store answers all requests again")
+            if self._stuck_calls == max(more, 0) and not self._has_logged_outage:
+                self._log_failure_or_recovery(error, "the store answers all requests again")
 
-    def _tell(self, error: Unreachable | None, relief: str = "the connection is back") -> None:
+    def _log_failure_or_recovery(self, error: Unreachable | None, recovery: str = "the connection is back") -> None:
         if self.speaks and not self.given_up:
             if error is None:
-                logger.info(relief)
+                logger.info(recovery)
             else:
                 logger.warning(f"{error}; this worker {'trains on' if self.trains_on else 'waits'}, and tries again")
 

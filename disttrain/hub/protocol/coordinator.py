@@ -1,10 +1,11 @@
-"""A coordinator: a member that does not train, and closes each round of deltas with one mean.
+"""A coordinator: a process that does not train, and closes each round of deltas with their mean, like a parameter server.
 
-Sites then download that mean, and not each other's payloads. They leave a round to the coordinator by an order in their heads.
-Its record is one more proposal, and the first record stands. So it may die, sleep or race with another at any time.
+Sites then download that mean, and not each other's payloads. A site asks for this by an ``AveragingRequest`` in its head. The
+coordinator's record is only one more proposal, and the first record wins. So a coordinator may die, sleep or race with another at
+any time.
 
-The last coordinator to post a notice acts. Any other is a spare, which posts its own notice if that one falls silent. It has less
-patience than the sites, so that they need not gather.
+The last coordinator to post a notice acts. Any other is a spare, which posts its own notice if the acting one falls silent. A
+spare's timeout is shorter than the sites', so that they need not fall back to downloading all payloads.
 """
 
 import math
@@ -18,7 +19,7 @@ from typing import Protocol
 from disttrain.core.log import logger
 from disttrain.hub.protocol import guards, rules
 from disttrain.hub.protocol.announcements import RoundAnnouncer
-from disttrain.hub.protocol.arrivals import LOOKS_BEFORE_TELLING, RoundArrivals
+from disttrain.hub.protocol.arrivals import POLLS_BEFORE_SUSPECTING, RoundArrivals
 from disttrain.hub.protocol.cleanup import clean_up
 from disttrain.hub.protocol.connection import Cancelled, Forgotten
 from disttrain.hub.protocol.guards import Guard, Payload
@@ -37,22 +38,25 @@ class Averager(Protocol):
     is_robust: bool
 
     def norm_of(self, payload: Payload) -> float:
-        """Returns the length of the delta in a payload; NaN if it cannot be decoded."""
+        """Returns the norm of the delta in a payload; NaN if it cannot be decoded."""
 
     def mean(self, payloads: Sequence[Payload]) -> tuple[Payload, Sequence[float] | None]:
-        """Returns the mean as sites download it, and the senders' work."""
+        """Returns the encoded mean that sites download, and the senders' weights in it."""
 
     def commit(self) -> None:
-        """Notes that the last mean stands."""
+        """Notes that the record of the last mean has won, so that its compression error is fed back."""
 
 
 class Coordinator:
-    """Serves one attempt of a run.
+    """Closes the rounds of one attempt of a run, or stands by as a spare.
+
+    Threads: the thread that calls :meth:`run` also averages, and calls ``on_record``. Background threads move pieces, send
+    heartbeats and clean up. If a notice dismisses this coordinator, the thread that reads the notice ends the open round.
 
     Attributes:
-        number: that of its latest notice; None before the first.
-        rounds: how many it has closed.
-        on_record: is called with each of their records.
+        number: the number of its latest notice, which identifies it; None before the first.
+        rounds: the number of rounds that it has closed.
+        on_record: is called with the record of each round that it has closed.
     """
 
     def __init__(self, run_state: RunState, averager_for: Callable[[CodecSpec], Averager]) -> None:
@@ -77,13 +81,13 @@ class Coordinator:
         return run_state.is_over or run_state.is_abandoned or (run_state.is_deserted(but=-1) and not run_state.may_begin_again)
 
     def run(self) -> None:
-        """Returns when it is needless. Raises ``Cancelled`` if its connection is given up."""
+        """Returns when no round can come any more. Raises ``Cancelled`` if the connection is given up."""
         run_state = self.run_state
         try:
             while not self.is_needless:
                 self.connection.wait_for(lambda: len(run_state.notices) >= run_state.newest.notices)
                 if self.is_acting:
-                    with suppress(Forgotten):  # it has slept for very long
+                    with suppress(Forgotten):  # this process has slept for very long
                         self._close_the_round_after(run_state.newest)
                 else:
                     self._stand_by()
@@ -97,28 +101,28 @@ class Coordinator:
         acting = self.run_state.coordinator
         if acting is not None:
             logger.info(f"the coordinator on {self.run_state.host_of_coordinator(acting)} acts; this one is a spare")
-            if not self._outlasts(acting):
+            if not self._wait_until_silent(acting):
                 return
-        self._averagers.clear()  # their errors belong to means that others have long made up for
+        self._averagers.clear()  # their error feedback is stale: others have closed rounds since
         self.number = self.run_state.post("coordinates", text=socket.gethostname())
         logger.info(f"step {self.run_state.newest.step}: this coordinator {'begins' if acting is None else 'takes over'}")
 
-    def _outlasts(self, acting: int) -> bool:
-        """Waits for as long as another coordinator acts. Returns whether that one has left sites waiting without a beat."""
+    def _wait_until_silent(self, acting: int) -> bool:
+        """Waits while the coordinator ``acting`` acts. Returns True if it has left sites waiting without a heartbeat."""
         run_state, connection = self.run_state, self.connection
-        seen, quiet_looks = (0, 0, 0), 0
+        seen, quiet_polls = (0, 0, 0), 0
         while not connection.wait_for(lambda: run_state.coordinator != acting or self.is_needless, connection.timeouts.heartbeat):
             round = run_state.newest.number + 1
-            if not any(self._has_ordered(round, worker) for worker in run_state.present or run_state.living):
+            if not any(self._has_requested_mean(round, worker) for worker in run_state.present or run_state.living):
                 continue
             heartbeats = run_state.count_heartbeats(round, heartbeat_name_of(acting), seen[1] if seen[0] == round else 0)
             now = round, heartbeats, connection.lasting_failures
-            seen, quiet_looks = now, quiet_looks + 1 if now == seen else 0
-            if quiet_looks >= LOOKS_BEFORE_TELLING:
+            seen, quiet_polls = now, quiet_polls + 1 if now == seen else 0
+            if quiet_polls >= POLLS_BEFORE_SUSPECTING:
                 return True
         return False
 
-    def _has_ordered(self, round: int, worker: int) -> bool:
+    def _has_requested_mean(self, round: int, worker: int) -> bool:
         with suppress(Damaged):
             head = self.connection.get(RoundKeys.of_round(round, self._routes).piece(worker, 0), may_be_damaged=True)
             return head is not None and Contribution.from_head(head)[0].order is not None
@@ -157,6 +161,7 @@ class Coordinator:
         return CoordinatorRound(self.run_state, round_keys, number)
 
     def _with_metrics(self, record: Record) -> Record:
+        """Returns a record with the sites' metrics, which only a private run stores apart."""
         return record
 
     def _propose(
@@ -188,35 +193,37 @@ class Coordinator:
             by=round.coordinator, size=len(data), work=None if work is None else tuple(work), is_robust=averager.is_robust
         )
 
-    def _recipe(self, digest: str) -> CodecSpec:
+    def _codec_spec(self, digest: str) -> CodecSpec:
         return CodecSpec.decode(self.connection.await_object(f"recipe/{digest}"))
 
     def _averager(self, fragment: int | None, order: AveragingRequest) -> Averager:
         if (fragment, order.recipe) not in self._averagers:
-            self._averagers[fragment, order.recipe] = self._averager_for(self._recipe(order.recipe))
+            self._averagers[fragment, order.recipe] = self._averager_for(self._codec_spec(order.recipe))
         return self._averagers[fragment, order.recipe]
 
 
 class CoordinatorRound(RoundArrivals):
-    """A round as its coordinator sees it. It fetches only heads, until one of them has an order.
+    """A round as its coordinator sees it. It fetches only heads, until one of them requests a mean.
+
+    The thread that fetches a head updates ``order`` and the reference head, under ``connection.changed``.
 
     Attributes:
-        order: that of the longest-serving member that has given one.
-        averager: the one that has judged its payloads.
+        order: the averaging request of the longest-serving member that has made one.
+        averager: the averager that has measured the round's payloads.
     """
 
     def __init__(self, run_state: RunState, round_keys: RoundKeys, coordinator: int) -> None:
         super().__init__(run_state, round_keys, None, lambda: None)
         self.coordinator = coordinator
         self.averager: Averager | None = None
-        self._habits = defaultdict(Habit)  # sites look into a bucket by habit, and two habits would lengthen each other
+        self._estimates = defaultdict(Habit)  # sites delay their polls too, and two delays would lengthen each other
         self._senior: Contribution | None = None
-        self._stock: tuple[list[Contribution], dict[int, Payload]] | None = None
+        self._arrived: tuple[list[Contribution], dict[int, Payload]] | None = None
         self.order: AveragingRequest | None = None
 
     @property
-    def _pattern(self) -> Contribution | None:
-        """The head of the longest-serving member that has come. As without a coordinator, it stays if two do not fit."""
+    def _reference(self) -> Contribution | None:
+        """The head of the longest-serving member so far. As without a coordinator, that member stays if two heads differ."""
         return self._senior
 
     def _is_closed(self) -> bool:
@@ -226,7 +233,7 @@ class CoordinatorRound(RoundArrivals):
         """Returns when the round has closed or was ended, with this coordinator's proposal if it has come to one."""
         self._terms, connection, proposal = terms, self._connection, None
         try:
-            if connection.store.bills_requests:  # one look stands for all, until the first upload shows
+            if connection.store.bills_requests:  # poll only one member until the first head appears
                 self._expect(terms.previous.members[:1])
                 connection.wait_for(lambda: self._is_closed() or self._senior is not None, connection.timeouts.heartbeat)
             self._expect([*terms.previous.members, *self._run_state.present])
@@ -234,10 +241,10 @@ class CoordinatorRound(RoundArrivals):
             if not self._is_closed():
                 connection.spawn(self._send_heartbeats)
                 self._set_deadline()
-                seen = {worker: self._signs(worker) for worker in terms.previous.members}
-                self._wait_for(self._has_stock, lambda: self._listen_to(seen))
-            if self._stock is not None:
-                proposal = terms.propose(*self._stock)
+                seen = {worker: self._life_signs(worker) for worker in terms.previous.members}
+                self._wait_for(self._has_collected, lambda: self._monitor(seen))
+            if self._arrived is not None:
+                proposal = terms.propose(*self._arrived)
                 if connection.create(self.round_keys.record_name, proposal.encode(), self._is_closed):
                     self._run_state.note(proposal)
                 else:
@@ -261,14 +268,14 @@ class CoordinatorRound(RoundArrivals):
         if upload.failed:
             raise Cancelled
 
-    def _has_stock(self) -> bool:
-        """Takes stock as soon as the round may close. A head that comes later changes nothing."""
-        if self._stock is None and self.order is not None and self._has_enough() and self._whole():
-            self._stock = self._take_stock()
-        return self._stock is not None
+    def _has_collected(self) -> bool:
+        """Fixes the round's contributions as soon as it may close. A head that comes later changes nothing."""
+        if self._arrived is None and self.order is not None and self._has_enough() and self._complete_heads():
+            self._arrived = self._collect_arrived()
+        return self._arrived is not None
 
     def _wait_for(self, condition: Callable[[], bool], after_a_heartbeat: Callable[[], None] = lambda: None) -> None:
-        """Also looks for workers that are no members, if the round is open for long. One of them may be all that is left."""
+        """Waits for ``condition``. After a heartbeat interval it also polls non-members, one of which may be the last worker."""
         while not self._wait_a_heartbeat_for(lambda: self._is_closed() or condition()):
             after_a_heartbeat()
             self._expect(self._run_state.living)
@@ -276,26 +283,26 @@ class CoordinatorRound(RoundArrivals):
     def _take_head(self, worker: int, head: Contribution) -> None:
         with self._connection.changed:
             super()._take_head(worker, head)
-            if self._stock is not None:
+            if self._arrived is not None:
                 return
             by_seniority = [each for each in (*self._terms.previous.members, *self._uploads) if each in self._uploads]
             heads = {each: said for each in by_seniority if (said := self._uploads[each].head) is not None}
-            self._senior = self._pattern_among(list(heads.values()))
+            self._senior = self._reference_among(list(heads.values()))
             fitting = {sender: head for sender, head in heads.items() if self._fits(head)}
             orders = [each.order for each in fitting.values() if each.order is not None]
-            self.order = self._order_among(orders) if orders else None
+            self.order = self._request_among(orders) if orders else None
             for sender, part in fitting.items() if self.order else ():
                 if self._uploads[sender].transfer is None and part.size > INLINE_BYTES:
                     self._fetch_payload(sender, part.size, len(self._uploads))
 
-    def _pattern_among(self, heads: Sequence[Contribution]) -> Contribution:
+    def _reference_among(self, heads: Sequence[Contribution]) -> Contribution:
         return heads[0]
 
-    def _order_among(self, orders: Sequence[AveragingRequest]) -> AveragingRequest:
+    def _request_among(self, orders: Sequence[AveragingRequest]) -> AveragingRequest:
         return orders[0]
 
     def _send_heartbeats(self) -> None:
-        """Is silent if it cannot read the payloads of those who wait for it. They then close the round themselves."""
+        """Sends heartbeats only while it can read a payload that awaits a mean. Otherwise the sites close the round."""
 
         def content() -> bytes | None:
             uploads = [each for each in list(self._uploads.values()) if each.transfer or each.has_all_pieces]

@@ -1,6 +1,6 @@
-"""Checks at a run's start that it fits on its hub's disk, and notices when it stands still for lack of room.
+"""Checks at a run's start that it fits on its hub's disk, and detects when a full disk stalls it.
 
-Only a hub tells its room. With a bucket, a folder or a hub of an earlier release, nothing here has any effect.
+Only a hub reports its free space. With a bucket, a folder or a hub of an earlier release, nothing here has any effect.
 """
 
 from collections.abc import Iterator
@@ -38,32 +38,35 @@ def has_halted(run_state: RunState) -> bool:
 
 @contextmanager
 def watching(run_state: RunState) -> Iterator[Condition]:
-    """Yields a condition that comes true once the hub has been full, and no round has closed, for the time of a silence."""
-    connection, looks, is_needless = run_state.connection, 0, False
+    """Yields a condition that comes true once the hub has been full, and no round has closed, for ``Timeouts.silence``.
+
+    A background thread polls the hub while the context is open.
+    """
+    connection, polls, is_needless = run_state.connection, 0, False
 
     def watch_the_hub() -> None:
-        nonlocal looks
+        nonlocal polls
         number = run_state.newest.number
-        while looks < POLLS_PER_SILENCE and not connection.wait_for(lambda: is_needless, connection.timeouts.heartbeat):
-            looks = looks + 1 if run_state.newest.number == number and is_full(connection) else 0
+        while polls < POLLS_PER_SILENCE and not connection.wait_for(lambda: is_needless, connection.timeouts.heartbeat):
+            polls = polls + 1 if run_state.newest.number == number and is_full(connection) else 0
             number = run_state.newest.number
 
     if connection.store.has_series:
         connection.spawn(watch_the_hub)
     try:
-        yield lambda: looks >= POLLS_PER_SILENCE
+        yield lambda: polls >= POLLS_PER_SILENCE
     finally:
         is_needless = True
         connection.wake()
 
 
 def stored_bytes(connection: Connection, size: int) -> int:
-    """Returns what a payload takes on a hub, in its pieces."""
+    """Returns the disk space that the pieces of a payload take on a hub."""
     return sum(on_disk(place.stop - place.start) for place in cut(size, connection.store))
 
 
 def log_bytes(rounds: int) -> int:
-    """Returns the least that the records of so many rounds of a private run take, with their figures."""
+    """Returns the minimum disk space for the records and metrics of a private run with this many ``rounds``."""
     return 2 * BLOCK_BYTES * min(rounds, cleanup.RECENT + cleanup.SAMPLES)
 
 
@@ -90,14 +93,14 @@ def _warn_if_short(room: Room, size: int, what: str, smaller: str) -> None:
 
 
 class Needs:
-    """Warns a worker of an elastic run that its rounds do not fit. It refuses nothing, since members come and go."""
+    """Warns if an elastic run's rounds do not fit on the hub. It refuses nothing, since members come and go."""
 
     def __init__(self, run_state: RunState, worker: int) -> None:
         self._run_state, self._worker = run_state, worker
         self._checked_bytes = 0
 
     def note_round(self, payload_bytes: int, mean_bytes: int | None, state_bytes: int) -> None:
-        """Takes the sizes of a round. Asks the hub in the background, and again only when the run has grown by half."""
+        """Checks the sizes of a round. A background thread asks the hub, and again only when the run has grown by half."""
         run_state, connection = self._run_state, self._run_state.connection
         members = max(len(run_state.newest.members), run_state.spec.least)
         if not connection.store.has_series or 2 * members * payload_bytes <= 3 * self._checked_bytes:
@@ -105,12 +108,12 @@ class Needs:
         self._checked_bytes = members * payload_bytes
         kept = rules.kept_rounds(state_bytes, mean_bytes or members * payload_bytes)
         payloads, mean = members * stored_bytes(connection, payload_bytes), stored_bytes(connection, mean_bytes or 0)
-        if self._speaks:
+        if self._is_reporter:
             what = f"{kept + 1} rounds of {members} site{'s' * (members > 1)}"
             connection.spawn(self._warn, kept * (mean or payloads) + payloads + mean, what)
 
     @property
-    def _speaks(self) -> bool:
+    def _is_reporter(self) -> bool:
         """Whether this worker warns. Of those that share a terminal, the first one does."""
         site_slots = self._run_state.site_slots
         earlier = (worker for worker in self._run_state.present if worker < self._worker)

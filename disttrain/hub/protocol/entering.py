@@ -1,4 +1,4 @@
-"""Gives new processes their places in a run: as new sites, or as those that they were before."""
+"""Enters a new process into a run: as a new site, or as the restart of a site that the run knows."""
 
 from collections.abc import Sequence
 
@@ -15,7 +15,10 @@ TOO_LATE = "the run has ended before this worker could join it, so nothing was t
 
 
 def enter(store: Store, timeouts: Timeouts, name: str | None) -> tuple[RunState, int]:
-    """Enters a run as one site, and returns the worker. It starts the run if nobody has, or if that attempt has failed early."""
+    """Enters a run as one site, and returns the run's state and the new worker's number.
+
+    It starts the run if nobody has, or if the last attempt has failed early.
+    """
     if store.is_private:
         name = _invited_name(store, name)
     claim = next(site_names.claims(name, _invited(store)))
@@ -62,7 +65,10 @@ def _invited_name(store: Store, given: str | None) -> str:
 
 
 def take_name(run_state: RunState, given: str | None, num_workers: int = 1) -> NameLock:
-    """Returns a name that no living site has, and ends the workers that have had it. Raises a UserError if ``given`` is taken."""
+    """Locks a name that no living site has, and posts that its earlier workers are gone.
+
+    Raises a UserError if the ``given`` name is taken.
+    """
     known = [*_invited(run_state.connection.store), *dict.fromkeys(site_slot.name for site_slot in run_state.site_slots)]
     for claim in site_names.claims(given, known):
         held = _holders_of(run_state, claim.of_workers(num_workers))

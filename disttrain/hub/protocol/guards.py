@@ -1,8 +1,8 @@
-"""Decides which deltas of a round are sound. Whoever closes the round does that, and all obey its record.
+"""The outlier filter: decides which deltas of a round count. The process that closes the round runs it, and all obey its record.
 
-A delta is left out if it is not finite, if it is beyond an absolute bound, or if it is far longer than both the run's recent ones
-and most others of its round. So a schedule that lengthens all deltas at once trips nothing, and a site whose deltas are too short
-cannot have a sound one left out. `docs/explanations/guards.md` has the reasons and the measurements.
+A delta is left out if it is not finite, or if its norm is beyond an absolute bound. It is also left out if it is far larger than
+both the run's recent deltas and most others of its round. So a schedule that enlarges all deltas at once trips nothing. And a
+site whose deltas are too small cannot get a good one left out. `docs/explanations/guards.md` has the reasons and measurements.
 """
 
 import math
@@ -17,20 +17,22 @@ from disttrain.hub.protocol.rules import SILENT
 Payload = bytes | bytearray | memoryview
 
 FAR, NEAR = 20.0, 4.0
-"""A delta may be so many times as long as the usual ones. The second factor is for one that is longer than the weights."""
+"""A delta's norm may be ``FAR`` times the usual one, or ``NEAR`` times if it exceeds the norm of the weights."""
 OVER_THE_PEAK = 2.0
-"""And so many times as long as they have ever been: a newcomer has much to learn, when the others have converged."""
+"""A norm may also be this many times the highest usual one: a newcomer has much to learn when others have converged."""
 FADING = 0.8
-"""The usual length falls by at most this factor in a round."""
+"""The usual norm falls by at most this factor in a round."""
 BOUND, DISPUTED_BOUND, BOUND_STEPS = 10.0, 0.4, 8
-"""The absolute bound, in units of :func:`scale_of`, for a delta of so many steps. The second one decides between two sites that
-disagree before there is a history."""
+"""The absolute bound, in units of :func:`scale_of`, for a delta of ``BOUND_STEPS`` steps.
+
+``DISPUTED_BOUND`` decides between two sites that disagree before there is a history.
+"""
 LEAST_ENTRY, LEAST_SCALE = 0.1, 3.0
 NOT_FINITE = "not finite"
 
 
 def scale_of(norm: float, entries: int) -> float:
-    """Returns the length of some weights, but at least a usual one. LoRA's begin at zero, and a tiny model's may go far."""
+    """Returns the norm of some weights, with a floor. LoRA's weights begin at zero, and a tiny model's may move far."""
     return max(norm, LEAST_ENTRY * math.sqrt(entries), LEAST_SCALE)
 
 
@@ -40,13 +42,13 @@ def bound_for(scale: float, steps: int, factor: float = BOUND) -> float:
 
 @dataclass(frozen=True)
 class Guard:
-    """The measures by which the deltas of a round are judged.
+    """The settings by which the deltas of a round are judged.
 
     Attributes:
-        fragment: whose history applies.
+        fragment: the fragment whose history applies.
         scale: see :func:`scale_of`. Infinite if only deltas that are not finite are to be left out.
-        norm_of: returns the length of a decoded payload. None: the payloads do not show it, and each sender says it.
-        leeway: a factor for the absolute bound, and for what counts as longer than the weights.
+        norm_of: returns the norm of a decoded payload. None: the payloads do not show it, and each sender reports it.
+        leeway: a factor for the absolute bound, and for what counts as larger than the weights.
     """
 
     fragment: int
@@ -61,13 +63,15 @@ class Verdict(NamedTuple):
 
 
 class Delta(NamedTuple):
+    """The norm of a delta, and the optimizer steps in it."""
+
     norm: float
     steps: int
     is_long: bool = False
-    """Whether it has the work of several rounds, and so says nothing about the usual length."""
+    """Whether the delta has the work of several rounds, and so says nothing about the usual norm."""
 
     def at(self, steps: int) -> float:
-        """Returns the length that so many steps could have. Fewer need not be shorter, for errors are fed back."""
+        """Extrapolates the norm to ``steps`` steps. With error feedback, fewer steps need not give a smaller norm."""
         return self.norm * max(1.0, steps / self.steps)
 
 
@@ -85,16 +89,16 @@ def judge(guard: Guard, previous: Record, parts: Sequence[Contribution], payload
 def judge_lengths(
     guard: Guard, deltas: Mapping[int, Delta], history: dict[int, Usual], is_alone: bool
 ) -> tuple[dict[int, str], dict[int, Usual]]:
-    """Returns the reasons by which senders are left out, and the ``history`` of all fragments with this round in it."""
+    """Returns the reason for each sender that is left out, and the ``history`` of all fragments with this round in it."""
     reasons = {worker: reason for worker, delta in deltas.items() if (reason := _beyond_the_bound(guard, delta))}
-    telling = {worker: delta for worker, delta in deltas.items() if worker not in reasons and delta.norm and delta.steps}
+    informative = {worker: delta for worker, delta in deltas.items() if worker not in reasons and delta.norm and delta.steps}
     usual = history.get(guard.fragment)
     if not is_alone and guard.scale < math.inf:  # a site that is alone has no schedule but its own
         for worker in deltas.keys() - reasons.keys():
-            others = [delta for other, delta in telling.items() if other != worker]
+            others = [delta for other, delta in informative.items() if other != worker]
             if reason := _beyond_the_others(guard, deltas[worker], others, usual):
                 reasons[worker] = reason
-    usual = _next_usual(usual, [delta for worker, delta in telling.items() if worker not in reasons and not delta.is_long])
+    usual = _next_usual(usual, [delta for worker, delta in informative.items() if worker not in reasons and not delta.is_long])
     return reasons, history | ({} if usual is None else {guard.fragment: usual})
 
 
@@ -125,7 +129,7 @@ def _beyond_the_others(guard: Guard, delta: Delta, others: Sequence[Delta], usua
 
 
 def _next_usual(usual: Usual | None, sound: Sequence[Delta]) -> Usual | None:
-    """A history begins with a round whose deltas agree. Otherwise it would take sides."""
+    """Updates a fragment's history. It begins only with a round whose deltas agree, or it would favour one site."""
     if not sound:
         return usual
     typical = median_high(sound)

@@ -14,9 +14,9 @@ def send_heartbeats(
     content: Callable[[], bytes | None],
     after_each: Callable[[int], None] = lambda sent: None,
 ) -> None:
-    """Sends heartbeats into a round's ``folder`` until it closes.
+    """Writes heartbeats into a round's ``folder``. It blocks until the round closes, so callers run it in a background thread.
 
-    ``content`` returns the next one, or None if the sender is stuck. The others then take it for lost.
+    ``content`` returns the next heartbeat, or None if the sender is stuck. The others then take the sender for lost.
     """
     sent = 0
     while not connection.wait_for(is_closed, connection.timeouts.heartbeat):

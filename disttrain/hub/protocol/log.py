@@ -1,4 +1,4 @@
-"""One worker's way through the log: round after round, also through those that have closed without it."""
+"""A worker's entry point to the protocol: it takes part in round after round, and replays rounds that closed without it."""
 
 import math
 from collections import deque
@@ -31,11 +31,14 @@ from disttrain.hub.store.base import Damaged
 from disttrain.hub.waits import Cause
 
 ROUNDS_TO_GAIN = 8
-"""A worker that has replayed so many rounds without coming nearer asks the others to wait for it."""
+"""A worker that has replayed this many rounds without reducing its lag asks the others to wait for it."""
 ROUNDS_AHEAD, BYTES_AHEAD = 8, 64 * 2**20
-"""A worker that replays fetches so much in advance. Otherwise every round would cost it two round trips."""
+"""The limits of prefetching during a replay. Without it, every round would cost two round trips."""
 STEPS_TO_PAUSE = 3
-"""A worker that trains on pauses if it has done nothing for the time of so many steps, and has held up a round for a beat."""
+"""A worker that trains through late rounds posts a pause once it has been idle for the time of this many steps.
+
+It must also have held up a round for a heartbeat interval.
+"""
 NEEDS_ALL_UPDATES = (
     "sites of a private run see only means, and this strategy or compressor needs the others' updates: take auto, thin_link, "
     "diloco or local_sgd, with one of disttrain's compressors other than power_sgd"
@@ -57,23 +60,30 @@ class Outcome:
 
 
 class Log:
-    """One worker's place in a run.
+    """One worker's position in a run's log, and its exchanges with the other workers.
 
-    Rounds are opened in order by :meth:`send`, and closed in that order by :meth:`receive`. One thread at a time may be in each
-    of these, and another in :meth:`exchange_on_side_channel`.
+    All workers must open the same rounds in the same order, with payloads of equal size. Otherwise ``OutOfStep`` is raised.
+
+    Threads: the log has no lock of its own.
+
+    - Jobs of the lane (`worlds/round_lane.py`) open rounds by :meth:`send`, and close them in the same order by :meth:`receive`.
+      One thread at a time may be in each of the two. ``on_record`` runs inside :meth:`receive`.
+    - One more thread, usually the training loop's, may be in :meth:`exchange_on_side_channel`.
+    - The training loop's thread writes and loads snapshots, through `snapshots.py`.
+    - A background thread sends heartbeats, and posts this worker's pauses.
 
     Attributes:
         last: the record of the last round that this worker has been through.
         has_lost_track: whether it has missed payloads, so that only a snapshot can bring it back.
         has_strayed: whether that is because its anchor has drifted away. Its own model is then not to be trusted.
         last_sent: the last round for which it has begun an upload. It can never send another payload for that round.
-        orders: the rounds that have ordered a snapshot from this worker, which is still to be written.
+        orders: the snapshots that this worker has yet to write. An order is the number of the record that asks for one.
         snapshots_taken: the orders that it has carried out, as long as somebody may load them.
-        last_order: the order of the last snapshot that it has tried to load, until it has been in a round again.
+        last_order: the order of the last snapshot that it has tried to load; None once it has been in a round again.
         state_bytes: about the size of a snapshot.
         total_steps: the length of the run, for ``disttrain status``; 0 if it is unknown.
         step_seconds: the usual time of a step, if this worker trains on while rounds are late.
-        next_meeting: the earliest exchange aside to which it may still come.
+        next_meeting: the earliest side-channel exchange to which it may still come.
         on_record: is called with every record that this worker goes through.
     """
 
@@ -96,11 +106,11 @@ class Log:
         self.on_record: Callable[[Record], None] = lambda _: None
         self._progress_at = self.connection.clock.monotonic()
         self._ready_notice: float = -1  # the number of this worker's last "ready"; infinite while that is under way
-        self._long_open = 0  # the last round in which every living worker has had the time to beat
+        self._long_open = 0  # the last round in which every living worker has had the time to send heartbeats
         self._lags: deque[int] = deque(maxlen=ROUNDS_TO_GAIN)
-        self._agreed: deque[tuple[int, str]] = deque()  # its own records of exchanges aside, with the round of their time
+        self._side_channel_records: deque[tuple[int, str]] = deque()  # (round, name) of each that this worker has written
         self._announcer = RoundAnnouncer(run_state, worker)
-        self._needs = disk_space.Needs(run_state, worker)
+        self._space_check = disk_space.Needs(run_state, worker)
         run_state.is_far_behind = lambda: run_state.newest.number > self.last.number + 1
         run_state.answers_for = run_state.answers_for | {worker}
         run_state.worker = worker
@@ -114,7 +124,7 @@ class Log:
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether rounds have no outcome now."""
+        """Whether this worker gets no outcomes now, because it needs a snapshot or has given up its connection."""
         return self.has_lost_track or bool(self.connection.given_up)
 
     @property
@@ -124,9 +134,11 @@ class Log:
         return run_state.spec.least > 1 and rules.are_too_few(run_state.spec, run_state.newest, run_state.notices)
 
     def note_progress(self) -> None:
+        """Notes that this worker is not stuck, so that its heartbeats go on. Any thread may call this."""
         self._progress_at = self.connection.clock.monotonic()
 
     def _stop_if_ended(self) -> None:
+        """Gives up the connection if a notice has ended this worker's part. Runs in the thread that has read the notice."""
         if self.run_state.is_abandoned:
             self.connection.give_up("the run's first host is lost, and its hub with it")
         if (ending := self.run_state.ended.get(self.worker)) and ending.text == rules.REPLACED:
@@ -149,11 +161,12 @@ class Log:
         progress: Progress | None = None,
         late: int = 0,
         guard: Guard | None = None,
-        recipe: CodecSpec | None = None,
+        codec_spec: CodecSpec | None = None,
     ) -> WorkerRound | None:
         """Opens the next round, without waiting. ``payload`` must stay as it is until the round has been received.
 
-        With the ``guard`` and the ``recipe`` of a delta, a coordinator may close the round with a mean.
+        With the ``guard`` and the ``codec_spec`` of a delta, a coordinator may close the round with a mean. ``late`` counts
+        the steps that this worker has made while rounds were late. Returns None if this worker is cut off.
         """
         number, newest = self._last_opened + 1, self.run_state.newest
         self._last_opened = number
@@ -164,9 +177,15 @@ class Log:
         own = self._contribution(step, payload, progress or Progress(), late)
         if newest.number < number:
             self.last_sent = number
-            own = own.model_copy(update={"order": self._order(len(payload), guard, recipe), "snapshots": self._on_offer()})
-            self._needs.note_round(len(payload), recipe.mean_bytes if own.order and recipe else None, self.state_bytes)
-            return WorkerRound(self.run_state, RoundKeys.of_round(number, self._routes), own, payload, self.note_progress, recipe)
+            own = own.model_copy(
+                update={"order": self._averaging_request(len(payload), guard, codec_spec), "snapshots": self._wanted_snapshots()}
+            )
+            self._space_check.note_round(
+                len(payload), codec_spec.mean_bytes if own.order and codec_spec else None, self.state_bytes
+            )
+            return WorkerRound(
+                self.run_state, RoundKeys.of_round(number, self._routes), own, payload, self.note_progress, codec_spec
+            )
         round_bytes = len(payload) * len(newest.members) if newest.mean is None else newest.mean.size
         rounds = min(ROUNDS_AHEAD, BYTES_AHEAD // max(1, round_bytes))
         for later in range(number, min(number + rounds, newest.number) + 1):
@@ -177,7 +196,7 @@ class Log:
         round.own = own
         return round
 
-    def _on_offer(self) -> tuple[int, ...]:
+    def _wanted_snapshots(self) -> tuple[int, ...]:
         return tuple(order for order in self.snapshots_taken if self.is_wanted(order))
 
     def is_wanted(self, order: int) -> bool:
@@ -186,21 +205,21 @@ class Log:
         return order in newest.loading.values() or order == newest.number == self.run_state.spec.start
 
     def note_snapshot(self, order: int) -> None:
-        self.snapshots_taken = (*self._on_offer(), order)
+        self.snapshots_taken = (*self._wanted_snapshots(), order)
 
-    def _order(self, size: int, guard: Guard | None, recipe: CodecSpec | None) -> AveragingRequest | None:
+    def _averaging_request(self, size: int, guard: Guard | None, codec_spec: CodecSpec | None) -> AveragingRequest | None:
         is_private = self.run_state.is_private
-        if guard is None or recipe is None:
-            if is_private and (guard or recipe or size > INLINE_BYTES):
+        if guard is None or codec_spec is None:
+            if is_private and (guard or codec_spec or size > INLINE_BYTES):
                 raise UserError(NEEDS_ALL_UPDATES)
             return AveragingRequest(recipe="", state_bytes=self.state_bytes, steps=self.total_steps) if is_private else None
         if size <= INLINE_BYTES and not is_private:
             return None
         if self.run_state.coordinator is None and not is_private:
-            self._announcer.advise(size, recipe.mean_bytes)
+            self._announcer.suggest_coordinator(size, codec_spec.mean_bytes)
             return None
         return AveragingRequest(
-            recipe=recipe.digest,
+            recipe=codec_spec.digest,
             scale=guard.scale if math.isfinite(guard.scale) else None,
             leeway=guard.leeway,
             shows_norm=guard.norm_of is not None,
@@ -241,7 +260,7 @@ class Log:
             self._await_notices(record)
         except Cancelled:
             return None
-        self._pass(previous, record)
+        self._advance(previous, record)
         if (senior := rules.stray_from(previous, record, round.own)) is not None:
             logger.warning(
                 f"step {record.step}: this site's model has drifted away from that of {run_state.label(senior)}, and is "
@@ -262,9 +281,10 @@ class Log:
     def exchange_on_side_channel(
         self, name: str, step: int, payload: Payload, needs_all: bool = False, may_miss: bool = False
     ) -> Outcome | None:
-        """Exchanges what does not enter the model, such as a validation loss. Workers that skip ``step`` may skip this.
+        """All-gathers data that does not enter the model, such as a validation loss. Workers that skip ``step`` may skip this.
 
-        One that ``may_miss`` it gets None, as soon as the store is found not to answer. In a private run, all get None.
+        With ``needs_all``, it also waits for silent workers. With ``may_miss``, it returns None as soon as the store is found not
+        to answer. In a private run, it always returns None.
         """
         if self.is_cut_off or self.run_state.is_private or (may_miss and not self.connection.is_in_touch):
             return None
@@ -278,33 +298,36 @@ class Log:
         if not needs_all:
             terms = replace(terms, has_moved_on=partial(self._is_beyond, step))
         own = self._contribution(step, payload, Progress())
-        meeting = WorkerRound(self.run_state, round_keys, own, payload, self.note_progress)
+        exchange = WorkerRound(self.run_state, round_keys, own, payload, self.note_progress)
         if may_miss:
-            self.connection.spawn(meeting.end_in_an_outage)
-        record, payloads = self._gather(meeting, terms)
+            self.connection.spawn(exchange.end_in_an_outage)
+        record, payloads = self._gather(exchange, terms)
         if record is not None and record.author == self.worker:
-            self._agreed.append((newest.number, name))
-            for worker in () if needs_all else meeting.silent:
+            self._side_channel_records.append((newest.number, name))
+            for worker in () if needs_all else exchange.silent:
                 self.connection.spawn(self._report_silence, worker)
             if len(payload) <= INLINE_BYTES:
                 self.connection.spawn(self.connection.delete, round_keys.folder)
         return None if record is None or payloads is None else Outcome(record.contributors, payloads)
 
     def _report_silence(self, worker: int) -> None:
-        """Spares later exchanges, and the open round, the wait for a worker. While rounds close quickly, nobody beats."""
+        """Posts that a worker is silent, so that later exchanges and the open round do not wait for it.
+
+        While rounds close quickly, nobody sends heartbeats. So silence counts only if a round has been open for long.
+        """
         newest = self.run_state.newest
         is_awaited = worker in rules.awaited(_with_the_paused(newest), self.run_state.notices, also_paused=True)
         if is_awaited and self._long_open == newest.number + 1:
             self.run_state.post("silent", worker)
 
     def _is_beyond(self, step: int, worker: int) -> bool:
+        """Returns whether ``worker`` has passed the side-channel exchange at ``step``, and so will never come to it."""
         newest = self.run_state.newest
         round = newest.number + 1
         if newest.step > step or self._step_in(round, worker) > step:
             return True
-        heartbeats = (
-            self.run_state.count_heartbeats(round, worker) if self.connection.trains_on else 0
-        )  # it may have opened no round
+        # A worker that trains on may have opened no round. Its last heartbeat then says where it is.
+        heartbeats = self.run_state.count_heartbeats(round, worker) if self.connection.trains_on else 0
         heartbeat = self.connection.get(f"round/{round}/alive/{worker}/{heartbeats - 1}") if heartbeats else None
         return bool(heartbeat and Meeting.decode(heartbeat).follows(self.next_meeting))
 
@@ -327,21 +350,22 @@ class Log:
             return None, None
         self.note_progress()
         if self.worker not in record.contributors:
-            self._take_back(round.round_keys)
+            self._delete_own_upload(round.round_keys)
         return record, payloads
 
     def _drop(self, round: WorkerRound | None) -> None:
         if round is not None:
             round.end()
             if round.round_keys.number < self.run_state.newest.kept_from:
-                self._take_back(round.round_keys)
+                self._delete_own_upload(round.round_keys)
 
-    def _take_back(self, round_keys: RoundKeys) -> None:
+    def _delete_own_upload(self, round_keys: RoundKeys) -> None:
         """Deletes an upload that nobody needs, because the round's cleanup may be over."""
         if not round_keys.is_closed and not self.run_state.is_private:
             self.connection.spawn(self.connection.delete, f"{round_keys.folder}from/{self.worker}/")
 
-    def _pass(self, previous: Record, record: Record) -> None:
+    def _advance(self, previous: Record, record: Record) -> None:
+        """Moves this worker past ``record``, and starts the cleanup if this worker wrote it."""
         self.last = record
         if self.worker in record.contributors or record.refusal_of(self.worker):
             self.last_order, self._is_too_slow = None, False
@@ -349,20 +373,21 @@ class Log:
             self.orders.append(record.number)
         if record.author == self.worker:
             self.connection.spawn(clean_up, self.run_state, previous, record)
-        while self._agreed and self._agreed[0][0] < cleanup.past_of(record, 0):
-            self.connection.spawn(forget_meeting, self.connection, self._agreed.popleft()[1])
+        while self._side_channel_records and self._side_channel_records[0][0] < cleanup.past_of(record, 0):
+            self.connection.spawn(forget_meeting, self.connection, self._side_channel_records.popleft()[1])
         self._announcer.tell(previous, record)
         self.on_record(record)
         self._ask_to_be_awaited()
 
     def is_neighbour(self, worker: int) -> bool:
+        """Returns whether ``worker`` writes to the same run folder as this one."""
         places = rules.places(self.run_state.spec, self.run_state.notices)
         return worker < len(places) and places[worker] == places[self.worker]
 
     # --- coming back -------------------------------------------------------------------------------------------------
 
     def go_on_after(self, record: Record) -> None:
-        """Continues after a round that this worker has not been through, because it has the state after it."""
+        """Continues after the round of ``record``. This worker has not been through that round, but has the state after it."""
         self._await_notices(record)
         self.last = record
         self.has_lost_track = self.has_strayed = self._announcer.was_in = False
@@ -376,6 +401,7 @@ class Log:
         self._ask_to_be_awaited()
 
     def _ask_to_be_awaited(self) -> None:
+        """Posts the notice "ready" once this worker has nearly caught up, or is too slow ever to do so."""
         newest = self.run_state.newest
         if self.worker in self.run_state.present or self._ready_notice >= newest.notices:
             self._lags.clear()
@@ -388,11 +414,11 @@ class Log:
             self.connection.spawn(self._post_ready)
 
     def ask_for_a_snapshot(self) -> int:
-        """Returns the number of the notice. Nobody waits for this worker from then on."""
+        """Posts the notice "load", and returns its number. Nobody waits for this worker from then on."""
         self._is_too_slow = False
         return self.run_state.post("load", self.worker)
 
-    def hold_the_run(self) -> None:
+    def make_rounds_wait(self) -> None:
         """Lets rounds wait for this worker while it loads a snapshot that has been taken, and replays what follows."""
         logger.info(
             f"{self.run_state.site_slots[self.worker].own_label} is too slow to catch up, so the others' rounds wait for it"
@@ -410,19 +436,19 @@ class Log:
             self._send_heartbeats_in(self.run_state.newest.number + 1)
 
     def _send_heartbeats_in(self, round: int) -> None:
-        looks = 0
+        polls = 0
 
         def is_closed() -> bool:
             return self.run_state.newest.number >= round
 
         def after_each(sent: int) -> None:
-            nonlocal looks
+            nonlocal polls
             if sent == POLLS_PER_SILENCE - 1:
                 self._long_open = round
             if self._is_taken_for_silent(round):
                 self._post_ready()
-            looks = looks + 1 if self._may_pause(round) and self._holds_up(round) else 0
-            if looks > 1:
+            polls = polls + 1 if self._may_pause(round) and self._holds_up(round) else 0
+            if polls > 1:
                 self.run_state.post("pause", self.worker)
                 self._ready_notice = -1
 
@@ -435,12 +461,12 @@ class Log:
         return self.next_meeting.encode() if connection.trains_on else b""
 
     def _is_taken_for_silent(self, round: int) -> bool:
-        """Returns whether an exchange aside has given up on this worker, which can still come to the open round."""
+        """Returns whether a side-channel exchange has given up on this worker, which can still come to the open round."""
         silent = rules.having_posted("silent", self.run_state.newest, self.run_state.notices)
         return self.worker in silent and round == self.run_state.newest.number + 1
 
     def _may_pause(self, round: int) -> bool:
-        """A pause would put a slow worker further behind. And some rounds must not close with fewer than the least."""
+        """A pause would put a slow worker further behind. And some rounds must not close with fewer than ``--min-workers``."""
         run_state, spec = self.run_state, self.run_state.spec
         needs_the_least = spec.least > 1 and (run_state.is_private or round == spec.start + 1)
         is_needed = needs_the_least and len(run_state.present) <= spec.least
@@ -453,7 +479,7 @@ class Log:
             return False
         if connection.clock.monotonic() - self._progress_at < STEPS_TO_PAUSE * self.step_seconds:
             return False
-        if self.run_state.is_private:  # it cannot read the others' heads, but the coordinator beats once it has one
+        if self.run_state.is_private:  # it cannot read the others' heads, but the coordinator's heartbeats show one
             acting = self.run_state.coordinator
             return acting is not None and self.run_state.count_heartbeats(round, heartbeat_name_of(acting)) > 0
         steps = (self._step_in(round, worker) for worker in present if worker != self.worker)
@@ -461,5 +487,5 @@ class Log:
 
 
 def _with_the_paused(record: Record) -> Record:
-    """Returns a record whose members are those of an exchange aside. A worker may have paused for that very exchange."""
+    """Returns a copy in which paused workers are members, for a side-channel exchange. They may have paused for just that."""
     return record.model_copy(update={"members": (*record.members, *record.paused)})

@@ -1,26 +1,26 @@
-"""Every object that workers write into the store, and its name. All but pieces are JSON.
+"""The wire format: every object that workers write into the store, and its name. All but the pieces are JSON.
 
 ::
 
     terms                       RunTerms       what `disttrain new-run` was told, for whoever starts the run
     attempt/K                   empty          K grows: the log has ended; all below is in again/K/ from now on
     run                         RunSpec        once, by whoever starts the run
-    start/TOPIC                 Facts          what the first workers told each other, for newcomers to compare
+    start/TOPIC                 SharedMetadata the metadata that the first workers have exchanged, for newcomers to compare
     notice/K                    Notice         K = 0, 1, 2, ...: a worker comes, is ready, or has gone
     summary/J                   Summary        stands for at least the first 32 (J + 1) notices
     successor                   text           the join line of the heir that continues an abandoned run
     round/R/from/W/head         Contribution   R = 1, 2, 3, ...: worker W's part in round R; then a newline and piece 0
     round/R/from/W/I            bytes          I = 1, 2, 3, ...: piece I of its payload
-    round/R/alive/W/K           Meeting        a beat of worker W, while round R is open for long; empty if W waits for rounds
-    round/R/alive/cC/K          empty          a beat of coordinator C, which has the number of its notice
+    round/R/alive/W/K           Meeting        a heartbeat of worker W while round R stays open; empty if W waits for rounds
+    round/R/alive/cC/K          empty          a heartbeat of coordinator C, which has the number of its notice
     round/R/mean/C/I            bytes          I = 0, 1, 2, ...: piece I of the mean that coordinator C has made
-    recipe/DIGEST               Recipe         how a coordinator reads the payloads whose orders name it
+    recipe/DIGEST               CodecSpec      how a coordinator decodes the payloads whose averaging requests name it
     record/R                    Record         closes round R; a hub keeps only a sample of the old ones
-    aside/NAME/from/W/...                      as in a round, for numbers that do not enter the model
+    aside/NAME/from/W/...                      a side-channel exchange: as a round, for numbers that do not enter the model
     agreed/NAME                 Record         closes that exchange
     snapshot/R/head             SnapshotHead   the state that record R has ordered; R = 0: the one before the first round
     snapshot/R/I                bytes          its piece I; deflated if that is shorter
-    figures/R-DIGEST            Figures        in a private run, what its record R leaves out
+    figures/R-DIGEST            PrivateMetrics in a private run, the sites' metrics that record R leaves out
 
 ``compression/robust_means.py`` adds ``averaging/``, and a federated run the objects of ``training/consortium/messages.py``.
 In a private run, what a site writes into start/, recipe/ and snapshot/R/ has from/W/ before its last part.
@@ -40,17 +40,17 @@ READABLE = (2, 3, 4, 5, 6, PROTOCOL)
 NAME = r"[\p{L}\p{N}_][\p{L}\p{M}\p{N}_.@-]{0,63}"
 """The form of a site's name: letters, marks and digits of any alphabet. Only pydantic reads this syntax, and ``re`` does not."""
 INLINE_BYTES = 512
-"""A payload up to this size has no pieces. It stands in its contribution, and so in the record."""
+"""A payload up to this size has no pieces. It is inlined in its contribution, and so in the record."""
 
 
 def printable(text: str) -> str:
-    """Returns another host's words, with spaces for the characters that could steer a terminal or turn the line around."""
+    """Returns text from another host, with spaces in place of terminal control and text direction characters."""
     return text if text.isprintable() else "".join(each if each.isprintable() else " " for each in text)
 
 
 SiteName = Annotated[str, Field(pattern=f"^({NAME})?$")]
 PlainText = Annotated[str, AfterValidator(printable)]
-"""Not for a record's fields, since cleaning them would change its digest."""
+"""Sanitized text. A record's fields must not use it, since cleaning them would change the record's digest."""
 
 
 class WireMessage(BaseModel):
@@ -73,11 +73,16 @@ class WireMessage(BaseModel):
 
 
 class RunTerms(WireMessage):
+    """The options of ``disttrain new-run``. ``least`` is ``--min-workers``."""
+
     least: PositiveInt = 1
 
 
 class RunSpec(WireMessage):
-    """The terms of a run. Its first workers, the founders, have the numbers from 0 and write to the folder ``place``."""
+    """The fixed settings of a run. Its first workers, the *founders*, have the numbers from 0, and share one ``place``.
+
+    A place is a random token that is equal for workers that write to the same run folder.
+    """
 
     protocol: int
     founders: NonNegativeInt
@@ -86,7 +91,7 @@ class RunSpec(WireMessage):
     config: str = ""
     """The YAML that ``disttrain join`` runs; empty if every site has a script of its own."""
     least: PositiveInt = 1
-    """No round closes with fewer workers. Those that pause count, and those whose snapshot needs the round."""
+    """``--min-workers``: no round closes with fewer. Paused workers count, as do those whose snapshot needs the round."""
     stops: bool = False
     """Whether the run stops once no worker of the first host is left."""
     serves_hub: bool = False
@@ -94,7 +99,7 @@ class RunSpec(WireMessage):
     names: tuple[SiteName, ...] = ()
     """The founders' names as sites."""
     claim: str = ""
-    """As in a hello."""
+    """The token of the founders' name lock: see ``Notice.claim``."""
     start: NonNegativeInt = 0
     """The rounds that a federated run has made in earlier logs. This log's first record has the next number."""
 
@@ -111,7 +116,7 @@ class Notice(WireMessage):
     - load: it needs a snapshot, and nobody should wait for it.
     - pause: its loop makes no steps for now, because it evaluates, say. Nobody should wait for it.
     - ready: it has caught up, and the others should wait for it again.
-    - silent: an exchange aside has waited for it in vain, so nobody should do so again. Another worker posts this.
+    - silent: a side-channel exchange has waited for it in vain, so nobody should do so again. Another worker posts this.
     - gone: its process has ended before the run, for the reason in ``text``.
     - done: it has reached the run's end, or the step at which all have agreed to stop.
     - halt: it has stopped the whole run, without time to agree on a step.
@@ -129,7 +134,7 @@ class Notice(WireMessage):
         "stop", "coordinates", "resigns", "void", "silent",
     ]  # fmt: skip
     nonce: str
-    """Tells its author that it is its own, after a lost answer."""
+    """Lets the author recognize its own notice, if the store's answer was lost."""
     worker: NonNegativeInt | None = None
     text: PlainText = ""
     """A hello's host, or a reason. That is never an error's own text, which may quote a site's data."""
@@ -142,14 +147,14 @@ class Notice(WireMessage):
 
 
 class Summary(WireMessage):
-    """Stands for a run's first ``count`` notices. It has those that still matter, by their numbers and in their order."""
+    """Replaces a run's first ``count`` notices. ``kept`` has the notices that still matter, by number and in order."""
 
     count: NonNegativeInt = 0
     kept: dict[int, Notice] = {}
 
 
 class Meeting(WireMessage):
-    """The place of an exchange that does not enter the model: in or after a step, and after so many others there."""
+    """The position of a side-channel exchange: in or after ``step``, and after ``call`` earlier exchanges there."""
 
     step: NonNegativeInt = 0
     is_after: bool = False
@@ -160,76 +165,75 @@ class Meeting(WireMessage):
 
 
 class Validation(WireMessage):
-    """A site's latest figure on its own held-out data. Before the first, and on data that all share, it has no samples."""
+    """A site's latest loss on its own held-out data. ``samples`` is 0 before the first, and on data that all sites share."""
 
     step: NonNegativeInt
     samples: NonNegativeInt
     loss: float | None = None
     is_enough: bool = False
-    """Whether the site would stop early by it."""
+    """Whether the site would stop early, given this loss."""
 
 
 class Progress(WireMessage):
-    """A worker's progress since the last round. It rides with the payload."""
+    """A worker's progress since the last round. It is piggybacked on the payload."""
 
     steps: NonNegativeInt = 0
     tokens: NonNegativeInt = 0
     loss: float | None = None
     wish: Literal["stop", "finish"] | None = None
     lag: NonNegativeInt = 0
-    """So many ticks after this round, every worker has read its record."""
+    """The number of ticks after this round by which every worker has read the round's record."""
     anchor: tuple[float, float] | None = None
-    """The norm and the sum of some entries of its anchor, which are the same entries for all."""
+    """A checksum of the worker's anchor: the norm and the sum of some entries, which are the same entries for all."""
     effort: Annotated[tuple[NonNegativeInt, ...], Field(max_length=6)] | None = None
-    """A measurement of its speed, in some rounds: see ``worlds/timer.py``."""
+    """A measurement of the worker's speed, in some rounds: see ``worlds/timer.py``."""
     fragment: NonNegativeInt | None = None
-    """That of its delta, if the payload is one."""
+    """The fragment of the delta, if the payload is a delta."""
     is_long: bool = False
-    """Whether that delta has the steps of several rounds: see ``strategies/backlog.py``."""
+    """Whether the delta has the steps of several rounds: see ``strategies/backlog.py``."""
     has_changed: bool = False
-    """Whether its payload does not continue its last one: see ``compression/estimates.py``."""
+    """Whether the payload does not continue the worker's last one: see ``compression/estimates.py``."""
     may_be_late: bool = False
     """Whether the next delta has this one's work too, if the round closes without it."""
     span: NonNegativeInt = 0
     """The optimizer's steps that are in this payload."""
     norm: float | None = None
-    """The length of its delta, if the payload does not show that and it is finite."""
+    """The norm of the delta, if the payload does not show that and it is finite."""
     non_finite: NonNegativeInt = 0
-    """Its steps so far that have changed nothing, because their gradients were not finite."""
+    """The worker's steps so far that have changed nothing, because their gradients were not finite."""
     epochs: float | None = None
-    """How often it goes through its own data in the whole run."""
+    """How often the worker goes through its own data in the whole run."""
     rates: tuple[FiniteFloat, ...] | None = None
-    """The learning rates and momenta of its next step, if the payload is a gradient: see
-    ``driver/optimizers/learning_rates.py``."""
+    """The next step's learning rates and momenta, if the payload is a gradient: see ``driver/optimizers/learning_rates.py``."""
     validation: Validation | None = None
 
 
 class CodecSpec(WireMessage):
-    """The form of a payload, for a coordinator: see `compression/coordinator_mean.py`."""
+    """The layout of a payload, by which a coordinator decodes it: see `compression/coordinator_mean.py`."""
 
     compressor: dict[str, Any] | None = None
-    """The config of what has encoded the vectors. None: they are plain floats."""
+    """The config of the compressor that has encoded the vectors. None: they are plain floats."""
     mean_compressor: dict[str, Any] | None = None
-    """That of what is to encode their mean; None for plain floats."""
+    """The config of the compressor for their mean; None for plain floats."""
     dtype: Literal["float16", "bfloat16", "float32", "float64"] = "float32"
-    """That of plain floats, and of the sum."""
+    """The dtype of plain floats, and of the sum."""
     vectors: tuple[tuple[PositiveInt, NonNegativeInt], ...]
-    """In the payload's order: so many vectors in a row, of so many entries each."""
+    """Pairs of (number of vectors, entries in each), in the payload's order."""
     has_work: bool = False
-    """Whether the sender's work follows, as a float64."""
+    """Whether the sender's weight in the mean follows the vectors, as a float64."""
     mean_bytes: NonNegativeInt
 
 
 class AveragingRequest(WireMessage):
-    """Leaves a round to the coordinator, and tells it what only sites know."""
+    """Asks the coordinator to close a round with a mean, and gives it the settings that only sites know."""
 
     recipe: Annotated[str, Field(pattern="^([0-9a-f]{32})?$")]
-    """The digest of the payload's recipe. Empty in a private run for a few bytes on the timetable, which all are to see."""
+    """The digest of the payload's codec spec. In a private run, it is empty for the timetable's few bytes, which all may see."""
     scale: float | None = None
-    """The guards' measure of the weights; None: infinite."""
+    """The guards' scale of the weights; None: infinite."""
     leeway: float = 1.0
     shows_norm: bool = True
-    """Whether the guards can measure the payload. Otherwise each sender says its delta's length."""
+    """Whether the guards can measure the payload. Otherwise each sender reports its delta's norm."""
     state_bytes: NonNegativeInt = 0
     steps: NonNegativeInt = 0
     """The length of the whole run; 0 if it is unknown."""
@@ -251,18 +255,20 @@ class Mean(WireMessage):
 
 
 class Contribution(WireMessage):
+    """One worker's part in a round: the metadata of its payload, and the payload itself if that is tiny."""
+
     worker: NonNegativeInt
     step: NonNegativeInt
     """The run's step, as far as this worker has come."""
     late: NonNegativeInt = 0
-    """The steps that it has made while rounds were late."""
+    """The steps that the worker has made while rounds were late."""
     size: NonNegativeInt
     inline: bytes = b""
     progress: Progress = Progress()
     order: AveragingRequest | None = None
-    """Only in a head, never in a record."""
+    """The request to a coordinator. It is only in a head, never in a record."""
     snapshots: tuple[NonNegativeInt, ...] = ()
-    """Only in a head: the orders for which this worker has taken a snapshot before this round, which may so wait for them."""
+    """Only in a head: the snapshot orders that this worker has carried out. The round may wait for the workers that load them."""
 
     @property
     def tick(self) -> int:
@@ -270,7 +276,7 @@ class Contribution(WireMessage):
         return self.step - self.late
 
     def head(self, first_piece: bytes = b"") -> bytes:
-        """Returns the object that begins a payload. So a small payload takes one request."""
+        """Returns a payload's first object: this contribution and the first piece. So a small payload takes one request."""
         return b"\n".join([self.encode(), first_piece])
 
     @classmethod
@@ -290,7 +296,7 @@ class RefusedPayload(WireMessage):
 
 
 class Usual(NamedTuple):
-    """The length of recent sound deltas of so many steps, and the greatest that it has had."""
+    """The guards' history of a fragment: the typical ``norm`` of recent deltas of ``steps`` steps, and its ``peak`` so far."""
 
     norm: float
     steps: int
@@ -305,11 +311,11 @@ class Discarded(NamedTuple):
 
 
 class Record(WireMessage):
-    """Closes a round. The first one that is created stands."""
+    """The commit of a round, which names its contributors. The first record that is created for a round wins."""
 
     number: NonNegativeInt
     author: NonNegativeInt | None = 0
-    """None: a coordinator."""
+    """The worker that has written the record; None for a coordinator."""
     time: float = 0.0
     """Seconds since 1970 by the author's clock, for those who watch the run; 0 if unknown."""
     previous: str = ""
@@ -318,7 +324,7 @@ class Record(WireMessage):
     """The payloads that count, by their workers' numbers."""
     mean: Mean | None = None
     coordinator: NonNegativeInt | None = None
-    """The one to which sites leave the next round."""
+    """The coordinator that is to close the next round."""
     refused: tuple[RefusedPayload, ...] = ()
     """The payloads that a guard has left out. Their workers stay members."""
     usual: dict[int, Usual] = {}
@@ -336,18 +342,19 @@ class Record(WireMessage):
     paused: dict[int, int] = {}
     """The workers that make no steps for now, with the first round that has not waited for them."""
     snapshot_by: NonNegativeInt | None = None
+    """The worker that is to write a snapshot, if this record orders one."""
     kept_from: PositiveInt = 1
     """The payloads of earlier rounds may have been deleted."""
     tokens: NonNegativeInt = 0
     """The tokens of all contributions so far."""
     discarded: Discarded = Discarded()
-    """Of all rounds so far."""
+    """The total over all rounds so far."""
     held_out: dict[int, int] = {}
     """The validation samples of every site that has had some, by the site's number."""
     steps: NonNegativeInt = 0
     """The length of the whole run, if its author knows it."""
     stop_at: NonNegativeInt | None = None
-    """The last tick."""
+    """The tick at which all workers stop."""
     finished: bool = False
     """Whether the run counts as finished at ``stop_at``."""
 
@@ -397,7 +404,7 @@ class Record(WireMessage):
 
 
 class PrivateMetrics(WireMessage):
-    """Sealed records: the ``whole`` one for the owner, and each worker's part for its site."""
+    """Encrypted records: the ``whole`` one for the owner, and each worker's part for its site."""
 
     whole: bytes
     sites: dict[int, bytes]

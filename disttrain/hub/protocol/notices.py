@@ -6,14 +6,14 @@ from disttrain.hub.protocol.messages import Notice, Summary
 
 
 def _topic(notice: Notice) -> Hashable | None:
-    """Returns what is equal for notices that repeat each other; None for one that is always kept."""
+    """Returns a key that is equal for notices that repeat each other; None for a notice that is always kept."""
     if notice.kind in ("load", "pause", "ready", "silent"):
         return notice.kind, notice.worker
     return (notice.kind, notice.text) if notice.kind in ("call", "here", "void") else None
 
 
 class Notices:
-    """Keeps the first and the last notice of each topic, under their numbers. It never changes, so readers need no lock.
+    """Keeps the first and the last notice of each topic, under their numbers. It is immutable, so readers need no lock.
 
     ``len`` counts all notices that the run has had. Iterating yields those that are kept, in order.
     """
@@ -39,7 +39,7 @@ class Notices:
         return self.summary.kept.get(number)
 
     def since(self, first: int) -> dict[int, Notice]:
-        """Returns those from the number ``first`` on, by their numbers."""
+        """Returns the kept notices from the number ``first`` on, by their numbers."""
         return {number: each for number, each in self.summary.kept.items() if number >= first}
 
     def before(self, stop: int) -> list[Notice]:

@@ -1,4 +1,4 @@
-"""Moves a large object in pieces, several at a time.
+"""Uploads and downloads a large object in pieces, several at a time.
 
 A receiver fetches each piece as soon as it is there, so an upload and its downloads overlap. And many connections fill a long
 link that loses packets, which one does not. Objects that share their streams follow each other without a gap.
@@ -17,9 +17,9 @@ from disttrain.hub.store.base import MAX_OBJECT_BYTES, Store
 STREAMS = 16
 """The most pieces that are under way at a time in one direction, between a worker and the store."""
 BUCKET_STREAMS = 8
-"""The same for a bucket. Its pieces are large, and on a thin link too many of them would hold each other up for minutes."""
+"""The limit for a bucket. Its pieces are large, and on a thin link too many of them would hold each other up for minutes."""
 WAVES = 4
-"""An object has so many times as many pieces, if it is large enough. Its download ends one wave after its upload."""
+"""A large object has ``STREAMS * WAVES`` pieces. Its download ends one wave of pieces after its upload."""
 SMALLEST_PIECE_BYTES = 2**16
 SMALLEST_PIECE_OF_A_MEAN = 4 * SMALLEST_PIECE_BYTES
 """All sites ask for a mean at once. It then takes no more connections than their payloads, which are a quarter of its size."""
@@ -27,11 +27,11 @@ LARGEST_PIECE_BYTES = MAX_OBJECT_BYTES - 2**13
 """Leaves room for the head that stands before a payload's first piece."""
 
 Move = Callable[[int, slice], bool | None]
-"""Moves the piece with a number and a place. Returns whether it could, or None if the piece is not there yet."""
+"""Moves one piece, given its number and its slice. Returns whether it could, or None if the piece is not there yet."""
 
 
 def cut(size: int, store: Store, smallest: int = SMALLEST_PIECE_BYTES) -> list[slice]:
-    """Returns the places of the pieces in an object of ``size`` bytes."""
+    """Returns the slices of the pieces in an object of ``size`` bytes."""
     length = min(store.piece_bytes, LARGEST_PIECE_BYTES)
     if not store.bills_requests:
         length = min(length, max(-(-size // (STREAMS * WAVES)), smallest))
@@ -39,7 +39,11 @@ def cut(size: int, store: Store, smallest: int = SMALLEST_PIECE_BYTES) -> list[s
 
 
 class Streams:
-    """At most ``count`` threads that move pieces. Of those that wait, the one with the lowest turn goes first."""
+    """A pool of at most ``count`` threads that move pieces. The waiting piece with the lowest ``turn`` goes first.
+
+    Any thread may add pieces. Threads start on demand, and end when the queue is empty. ``_lock`` guards the queue and the number
+    of threads, and is never held during a move.
+    """
 
     def __init__(self, connection: Connection, count: int = STREAMS) -> None:
         self.connection, self.count = connection, count
@@ -62,7 +66,7 @@ class Streams:
         again = None
         while True:
             with self._lock:
-                if again is not None:  # it lets a piece of an earlier turn pass, which has come meanwhile
+                if again is not None:  # requeued, so that a piece of an earlier turn can overtake it
                     heapq.heappush(self._waiting, again)
                 if not self._waiting:
                     self._threads -= 1
@@ -73,7 +77,10 @@ class Streams:
 
 
 class Transfer:
-    """Calls ``move`` for every piece of an object. ``moved`` counts the calls that have returned True."""
+    """The upload or download of one object. It starts at once: the threads of ``streams`` call ``move`` for every piece.
+
+    ``moved`` counts the calls that have returned True. ``connection.changed`` guards ``moved`` and ``failed``.
+    """
 
     def __init__(self, streams: Streams, size: int, move: Move, turn: int = 0, smallest: int = SMALLEST_PIECE_BYTES) -> None:
         self._connection, self._move = streams.connection, move
@@ -117,7 +124,7 @@ def upload(
     head: bytes = b"",
     pack: Callable[[bytes], bytes] = bytes,
 ) -> Transfer:
-    """Starts to store the pieces of ``data`` under their numbers. A ``head`` stands before the first, and gives it its name."""
+    """Starts to store the pieces of ``data`` under their numbers. With a ``head``, the first begins with it and is named so."""
 
     def send(number: int, place: slice) -> bool:
         name, before = ("head", head) if head and not number else (number, b"")

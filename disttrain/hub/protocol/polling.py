@@ -1,20 +1,20 @@
-"""When to look for an object in a bucket, which cannot tell that one has come, and bills every look.
+"""Decides when to poll a bucket for an object. A bucket cannot notify a reader, and bills every request.
 
-The first look is made when such objects have lately been there. After a miss, the pause is a share of the time waited so far.
-So a long wait takes few looks, and ends at most that share too late. No time here decides whether workers agree.
+The first poll comes after the time that such objects have lately taken. After a miss, the pause is a share of the time waited so
+far. So a long wait takes few polls, and ends at most that share too late. No time here decides whether workers agree.
 """
 
 import math
 
 PAUSE_SHARE = 1 / 3
 SHORTEST_PAUSE = 1 / 32
-"""As a share of the longest."""
-DARING = 0.003
-"""A habit shrinks by this share for each hit in a row. About one first look in fifteen then misses."""
+"""The shortest pause, as a share of the longest."""
+SHRINK_PER_HIT = 0.003
+"""An estimate shrinks by this share for each hit in a row. About one first poll in fifteen then misses."""
 
 
 class Habit:
-    """The ``seconds`` after which objects of one kind have lately been there."""
+    """An estimate of the ``seconds`` until an object of some kind appears. A *hit* is a first poll that finds the object."""
 
     def __init__(self) -> None:
         self.seconds = 0.0
@@ -22,7 +22,7 @@ class Habit:
 
     def note_hit(self) -> None:
         self._hits += 1
-        self.seconds *= max(0.5, 1 - DARING * self._hits)
+        self.seconds *= max(0.5, 1 - SHRINK_PER_HIT * self._hits)
 
     def note_miss(self, found_after: float, longest: float) -> None:
         """Grows at most twofold, so that one late object does not delay many later ones."""
@@ -31,19 +31,19 @@ class Habit:
 
 
 class PollSchedule:
-    """The looks for one object, which may have come ``since`` some time. No pause is longer than ``longest``.
+    """The times of the polls for one object, which may appear from the time ``since`` on. No pause is longer than ``longest``.
 
     Attributes:
-        due: the time of the next look.
-        found_at: the time at which the look began that has found the object.
-        was_hurried: whether a look was made early, on word that the object is there. That happens only once.
+        due: the time of the next poll.
+        found_at: the time at which the successful poll began.
+        was_hurried: whether a poll was made early, because the object was said to exist. That happens only once.
     """
 
-    def __init__(self, since: float, longest: float, habit: Habit | None = None, shortest: float | None = None) -> None:
-        self._since, self._longest, self._habit = since, longest, habit or Habit()
+    def __init__(self, since: float, longest: float, estimate: Habit | None = None, shortest: float | None = None) -> None:
+        self._since, self._longest, self._estimate = since, longest, estimate or Habit()
         self._shortest = SHORTEST_PAUSE * longest if shortest is None else shortest
         self._has_missed = self.was_hurried = False
-        self.due = since + self._habit.seconds
+        self.due = since + self._estimate.seconds
         self.found_at = math.inf
 
     def note_miss(self, now: float) -> None:
@@ -53,9 +53,9 @@ class PollSchedule:
     def note_find(self, asked_at: float) -> None:
         self.found_at = asked_at
         if self._has_missed:
-            self._habit.note_miss(asked_at - self._since, self._longest)
+            self._estimate.note_miss(asked_at - self._since, self._longest)
         else:
-            self._habit.note_hit()
+            self._estimate.note_hit()
 
 
 def pause_after(waited: float, shortest: float, longest: float) -> float:

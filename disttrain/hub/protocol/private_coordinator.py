@@ -1,6 +1,6 @@
-"""The coordinator of a private run. It closes every round, keeps the sites' figures out of the records, and ends the run.
+"""The coordinator of a private run. It closes every round, keeps the sites' metrics out of the records, and ends the run.
 
-How far the coordinator of a private run believes a site's head. One site among several must not be able to end the run.
+It distrusts the sites' heads: it validates each, and follows the majority. So one site among several cannot end the run.
 """
 
 import math
@@ -19,7 +19,7 @@ from disttrain.hub.protocol.round_keys import RoundKeys
 from disttrain.hub.protocol.run_state import RunState
 from disttrain.hub.store.base import Damaged, Refused
 
-LARGEST_COUNT, LARGEST_FIGURE = 2**62, 1e100
+LARGEST_COUNT, LARGEST_FLOAT = 2**62, 1e100
 
 
 def is_well_formed(head: Contribution) -> bool:
@@ -36,7 +36,7 @@ def _are_in_range(value: Any) -> Iterator[bool]:
         for each in value.values() if isinstance(value, dict) else value:
             yield from _are_in_range(each)
     elif isinstance(value, int | float):
-        yield abs(value) < (LARGEST_COUNT if isinstance(value, int) else LARGEST_FIGURE)
+        yield abs(value) < (LARGEST_COUNT if isinstance(value, int) else LARGEST_FLOAT)
 
 
 def form_of(head: Contribution) -> tuple[object, ...]:
@@ -46,19 +46,22 @@ def form_of(head: Contribution) -> tuple[object, ...]:
 
 
 def believed(parts: Sequence[Contribution], num_sites: int) -> list[Contribution]:
-    """Returns a round's contributions without a wish to end that most sites do not share, or a step that no second has made."""
+    """Returns a round's contributions, corrected so that no single site can end the run.
+
+    A wish to end counts only if most sites share it. The step is capped at the second highest, and the lag is the second highest.
+    """
     step = _second_highest([each.step for each in parts])
     lag = _second_highest([each.progress.lag for each in parts])
     most_wish = 2 * sum(each.progress.wish is not None for each in parts) > num_sites
-    figures = [each.progress.validation for each in parts]
-    most_have_enough = 2 * sum(each is not None and each.is_enough for each in figures) > num_sites
+    validations = [each.progress.validation for each in parts]
+    most_have_enough = 2 * sum(each is not None and each.is_enough for each in validations) > num_sites
 
     def believe(part: Contribution) -> Contribution:
         said, ahead = part.progress, max(0, part.step - step)
-        figure = said.validation
-        if figure is not None and not most_have_enough:
-            figure = figure.model_copy(update={"is_enough": False})
-        progress = said.model_copy(update={"wish": said.wish if most_wish else None, "lag": lag, "validation": figure})
+        validation = said.validation
+        if validation is not None and not most_have_enough:
+            validation = validation.model_copy(update={"is_enough": False})
+        progress = said.model_copy(update={"wish": said.wish if most_wish else None, "lag": lag, "validation": validation})
         return part.model_copy(update={"step": part.step - ahead, "late": part.late - ahead, "progress": progress})
 
     return [believe(each) for each in parts]
@@ -69,22 +72,26 @@ def _second_highest(values: list[int]) -> int:
 
 
 SILENCES_AT_THE_END = 3
-"""Once a site is done, the run ends without those that are silent for so long."""
+"""Once a site is done, the run ends without the sites that are silent for this many times ``Timeouts.silence``."""
 UNDECODABLE = (ArithmeticError, LookupError, RuntimeError, ValueError)
 
 
 class PrivateCoordinator(Coordinator):
-    """``can_average`` says whether a recipe describes payloads of a size, and whether this host can hold them."""
+    """The owner's coordinator. ``can_average`` says whether a codec spec fits a payload's size, and this host's memory.
+
+    Threads: besides those of a ``Coordinator``, one thread waits to end the run, and one to end a failed attempt. ``_accepts``
+    runs in the threads that fetch heads. They only add to ``_codec_specs`` and ``_checked``, without a lock.
+    """
 
     def __init__(
         self, run_state: RunState, averager_for: Callable[[CodecSpec], Averager], can_average: Callable[[CodecSpec, int], bool]
     ) -> None:
         super().__init__(run_state, averager_for)
         self._can_average = can_average
-        self._recipes: dict[str, CodecSpec] = {}
+        self._codec_specs: dict[str, CodecSpec] = {}
         self._checked: set[tuple[str, int]] = set()
         first = rules.first_record(run_state.spec)
-        self._latest = first, first  # a public record, and the same with its figures
+        self._latest = first, first  # a public record, and the same with its metrics
 
     # --- the end of the run, and of an attempt -----------------------------------------------------------------------
 
@@ -120,14 +127,14 @@ class PrivateCoordinator(Coordinator):
             return True
         with suppress(Refused):
             data = self.connection.get(self.run_state.folder_of("recipe", head.worker) + digest, may_be_damaged=True)
-            recipe = CodecSpec.decode(data or b"")
-            if recipe.digest == digest and self._can_average(recipe, head.size):
-                self._recipes[digest] = recipe
+            codec_spec = CodecSpec.decode(data or b"")
+            if codec_spec.digest == digest and self._can_average(codec_spec, head.size):
+                self._codec_specs[digest] = codec_spec
                 self._checked.add((digest, head.size))
         return (digest, head.size) in self._checked
 
-    def _recipe(self, digest: str) -> CodecSpec:
-        return self._recipes[digest]
+    def _codec_spec(self, digest: str) -> CodecSpec:
+        return self._codec_specs[digest]
 
     def _propose(
         self, round: CoordinatorRound, previous: Record, parts: Sequence[Contribution], payloads: Mapping[int, Payload]
@@ -157,7 +164,7 @@ class PrivateCoordinator(Coordinator):
             return guards.Verdict((), previous.usual), Mean(by=round.coordinator, size=0)
 
     def _mean(self, round: CoordinatorRound, averager: Averager, payloads: Sequence[Payload]) -> Mean:
-        """Withholds a mean of fewer updates than the run's least. Such a round has refused some, or a snapshot needs it."""
+        """Withholds a mean of fewer updates than ``--min-workers``. Such a round has refused some, or a snapshot needs it."""
         data, work = averager.mean(payloads)
         if (sum(map(bool, work or ())) or len(payloads)) < self.run_state.spec.least:
             return Mean(by=round.coordinator, size=0)
@@ -172,7 +179,7 @@ def _effective_number(work: Sequence[float]) -> float:
 
 
 class _PrivateRound(CoordinatorRound):
-    """Follows the form that most heads have, and their median measures. Seniority only breaks a tie."""
+    """A round that follows the form that most heads have, and their median guard settings. Seniority only breaks a tie."""
 
     def __init__(
         self, run_state: RunState, round_keys: RoundKeys, coordinator: int, accepts: Callable[[Contribution], bool]
@@ -185,18 +192,18 @@ class _PrivateRound(CoordinatorRound):
             raise Damaged("an update is malformed, is too large for this host's memory, or has a compressor that it lacks")
         super()._take_head(worker, head)
 
-    def _whole(self) -> dict[int, Contribution]:
+    def _complete_heads(self) -> dict[int, Contribution]:
         """Leaves out what a site has sent just before its revocation."""
         news = rules.news(self._terms.previous, self._run_state.notices)
         revoked = {worker for worker, notice in news.items() if notice.text == rules.REVOKED}
-        return {worker: head for worker, head in super()._whole().items() if worker not in revoked}
+        return {worker: head for worker, head in super()._complete_heads().items() if worker not in revoked}
 
-    def _pattern_among(self, heads: Sequence[Contribution]) -> Contribution:
+    def _reference_among(self, heads: Sequence[Contribution]) -> Contribution:
         counts = Counter(map(form_of, heads))
         return max(heads, key=lambda head: counts[form_of(head)])
 
-    def _order_among(self, orders: Sequence[AveragingRequest]) -> AveragingRequest:
+    def _request_among(self, orders: Sequence[AveragingRequest]) -> AveragingRequest:
         return sorted(orders, key=lambda each: (each.scale or math.inf, each.leeway))[len(orders) // 2]
 
     def _fits(self, part: Contribution) -> bool:
-        return self._pattern is not None and form_of(part) == form_of(self._pattern)
+        return self._reference is not None and form_of(part) == form_of(self._reference)

@@ -1,7 +1,7 @@
-"""Keeps the sites' figures out of a private run's records.
+"""Keeps the sites' metrics, such as losses and token counts, out of a private run's records.
 
-They stand beside the record, in boxes: one for the owner with the whole record, and one for each site with its own part. The
-object's name has the digest of the public record alone, since a loss could be guessed from a digest that covers it.
+The metrics are in a separate object, in encrypted *boxes*. The owner's box has the whole record, and each site's box its own
+part. The object's name has the digest of the public record alone, since a loss could be guessed from a digest that covers it.
 """
 
 from disttrain.hub.protocol.connection import Connection
@@ -11,7 +11,7 @@ PUBLIC = {"lag", "anchor", "fragment", "is_long", "has_changed"}
 """The fields of a site's progress that all need. They describe the timetable and the common model."""
 NOT_SOUND = "not sound"
 PADDED_BYTES = 1024
-"""A box has a multiple of this length, which hides the number of digits in its figures."""
+"""A box has a multiple of this length, which hides the number of digits in its metrics."""
 
 
 def public(record: Record, keeps_inline: bool = False) -> Record:
@@ -30,7 +30,7 @@ def public(record: Record, keeps_inline: bool = False) -> Record:
 
 
 def set_apart(connection: Connection, record: Record, keeps_inline: bool = False) -> Record:
-    """Stores a record's figures, and returns the record that is to be created. That of an ordinary run stays whole."""
+    """Stores a record's metrics apart, and returns the public record. The record of a run that is not private stays whole."""
     if (boxes := connection.store.boxes) is None:
         return record
     shown = public(record, keeps_inline)
@@ -50,18 +50,18 @@ def set_apart(connection: Connection, record: Record, keeps_inline: bool = False
 
 
 def restored(connection: Connection, record: Record) -> Record:
-    """Returns a record with the figures that this member can read. The next record follows the public one, not this."""
+    """Returns a record with the metrics that this member can decrypt. The next record has the digest of the public one."""
     if (boxes := connection.store.boxes) is None or (data := connection.get(name := name_of(record))) is None:
         return record
-    figures = PrivateMetrics.decode(data)
+    metrics = PrivateMetrics.decode(data)
 
     def unbox(reader: str, box: bytes) -> Record | None:
         content = connection.repeat(lambda: boxes.unbox(f"{connection.folder}{reader}/{name}", box))
         return None if content is None else Record.decode(content)
 
-    if whole := unbox("owner", figures.whole):
+    if whole := unbox("owner", metrics.whole):
         return whole
-    own = {worker: part for worker, box in figures.sites.items() if (part := unbox(f"site/to/{worker}", box))}
+    own = {worker: part for worker, box in metrics.sites.items() if (part := unbox(f"site/to/{worker}", box))}
     parts = tuple(own[each.worker].contributions[0] if each.worker in own else each for each in record.contributions)
     refused = tuple(own[each.worker].refused[0] if each.worker in own else each for each in record.refused)
     return record.model_copy(update={"contributions": parts, "refused": refused})

@@ -1,4 +1,4 @@
-"""Where a round takes place, and on which terms it closes."""
+"""The parameters of one round: the names of its objects, the threads that move them, and the terms on which it closes."""
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
@@ -13,22 +13,22 @@ from disttrain.hub.protocol.polling import Habit
 DOWNLOADS = 2 * STREAMS
 """The most pieces that a worker fetches at a time, from all others together."""
 
-Habits = Mapping[int | None, Habit]
-"""When a bucket has had each worker's payload; under None, the record."""
+ArrivalEstimates = Mapping[int | None, Habit]
+"""The usual delay until each worker's payload appears in a bucket. The key None is for the record."""
 
 
 class Routes:
-    """The streams for a process's uploads and downloads. Rounds that share them take turns.
+    """A process's thread pools for uploads and downloads. Rounds that share them are served in the order of their numbers.
 
     Attributes:
-        recipes: the digests of those that this process has uploaded.
+        uploaded_specs: the digests of the codec specs that this process has uploaded.
     """
 
     def __init__(self, connection: Connection) -> None:
         self.up, self.means = Streams(connection), Streams(connection)
-        self.recipes: set[str] = set()
+        self.uploaded_specs: set[str] = set()
         self._down: dict[int, Streams] = {}
-        self._habits: dict[tuple[int, bool], Habits] = {}
+        self._estimates: dict[tuple[int, bool], ArrivalEstimates] = {}
         self._last_size = 0
 
     def down(self, worker: int, senders: int) -> Streams:
@@ -36,16 +36,19 @@ class Routes:
         streams.count = min(STREAMS, max(2, DOWNLOADS // senders))
         return streams
 
-    def habits_for_next(self, size: int) -> Habits:
-        """Returns those of rounds like the next. Workers wait for an exchange of a few bytes, so they begin the next together."""
+    def estimates_for_next(self, size: int) -> ArrivalEstimates:
+        """Returns the estimates of earlier rounds that were like the next one, in size and in the round before them.
+
+        Workers wait for an exchange of a few bytes, so they begin the round after it together.
+        """
         kind = size.bit_length(), self._last_size <= INLINE_BYTES
         self._last_size = size
-        return self._habits.setdefault(kind, defaultdict(Habit))
+        return self._estimates.setdefault(kind, defaultdict(Habit))
 
 
 @dataclass(frozen=True)
 class RoundKeys:
-    """Where a round takes place."""
+    """The names of a round's objects in the store, and the pools that move them. ``number`` is 0 for a side-channel exchange."""
 
     folder: str
     record_name: str
@@ -67,12 +70,12 @@ class RoundKeys:
 
 @dataclass(frozen=True)
 class Terms:
-    """When a round may close, and with what record."""
+    """The conditions under which a round may close, and the function that makes its record."""
 
     previous: Record
-    """Names the members."""
+    """The record before the round, which names the members."""
     propose: Callable[[Sequence[Contribution], Mapping[int, Payload]], Record]
-    """Takes the contributions that have arrived, and their payloads by worker."""
+    """Makes the record from the contributions that have arrived, and their payloads by worker."""
     least: int = 1
     waits_for_silent: bool = False
     has_moved_on: Callable[[int], bool] = lambda worker: False

@@ -1,6 +1,6 @@
-"""The content of the next record, as plain functions of the last one, the contributions and the notices.
+"""Computes the next record, by pure functions of the previous record, the contributions and the notices.
 
-Workers may propose different records, because they have seen different things. Only the first one counts.
+Workers may propose different records, because they have seen different things. Only the first one that is created counts.
 """
 
 import sys
@@ -24,13 +24,13 @@ from disttrain.hub.protocol.notices import Notices
 FEWEST_KEPT, MOST_KEPT = 8, 512
 """Bounds for the number of rounds whose payloads are kept."""
 LOADING_FACTOR = 16
-"""So many times as many rounds are kept for a worker that loads a snapshot, or pauses."""
+"""This many times as many rounds are kept for a worker that loads a snapshot, or pauses."""
 MANY = 8
-"""From so many members on, a round has a deadline, and one of them closes the rounds of a few bytes for all."""
+"""From this many members on, a round has a deadline, and one member closes the rounds of a few bytes for all."""
 ANCHOR_TOLERANCE = 1e-3
-"""Unlike GPUs round differently, so anchors may differ by this share of their norm."""
+"""Different GPUs round differently, so anchors may differ by this share of their norm."""
 MOST_LOST = 8
-"""A record names at most so many workers that were lost in earlier rounds."""
+"""A record names at most this many workers that were lost in earlier rounds."""
 SILENT = "it fell silent"
 REPLACED = "it was started again"
 REVOKED = "the owner has revoked it"
@@ -47,7 +47,7 @@ def first_record(spec: RunSpec) -> Record:
 
 
 def places(spec: RunSpec, notices: Iterable[Notice]) -> list[str]:
-    """Returns the place of every worker so far, by its number."""
+    """Returns the place of every worker so far, by its number. Workers with equal places write to the same run folder."""
     return [spec.place] * spec.founders + [each.place for each in notices if each.kind == "hello"]
 
 
@@ -57,12 +57,12 @@ def hosts(spec: RunSpec, notices: Notices) -> list[str]:
 
 
 def news(previous: Record, notices: Notices) -> dict[int, Notice]:
-    """Returns each worker's last notice, of those that ``previous`` has not taken into account."""
+    """Returns each worker's last notice among the notices that ``previous`` has not taken into account."""
     return {each.worker: each for each in notices.since(previous.notices).values() if each.worker is not None}
 
 
 def awaited(previous: Record, notices: Notices, also_paused: bool = False) -> list[int]:
-    """Returns the members that have not excused themselves since ``previous``."""
+    """Returns the members that the round after ``previous`` waits for: all whose last notice since, if any, is "ready"."""
     last = news(previous, notices)
     staying = ("ready", "pause") if also_paused else ("ready",)
     return [worker for worker in previous.members if worker not in last or last[worker].kind in staying]
@@ -96,7 +96,7 @@ def lost(spec: RunSpec, record: Record, notices: Notices) -> dict[int, str]:
 
 
 def _lately_lost(previous: Record, notices: Notices, absent: Mapping[int, str], members: Collection[int]) -> dict[int, str]:
-    """Returns the ``lost`` of the record after ``previous``, whose round has done without those that are ``absent``."""
+    """Returns the ``lost`` of the record after ``previous``, whose round has closed without the ``absent`` workers."""
     ended = {each.worker for each in notices if each.kind == "gone"}  # their notices have the reason
     earlier = [(worker, reason) for worker, reason in previous.lost.items() if worker not in ended]
     gone = {worker: notice.text for worker, notice in news(previous, notices).items() if notice.kind == "gone"}
@@ -122,7 +122,8 @@ def having_posted(kind: str, previous: Record, notices: Notices) -> list[int]:
 def needing_a_round(spec: RunSpec, previous: Record, notices: Notices, taken: Collection[int]) -> list[int]:
     """Returns the workers that get no snapshot unless the open round closes. ``taken`` has the orders that are carried out.
 
-    A record orders a snapshot, and its writer needs the rounds that it has begun. Only the first state needs no order.
+    Only a record can order a snapshot, and the writer must first finish the rounds that it has begun. Only the state before the
+    first round needs no order.
     """
     last = news(previous, notices)
     asking = having_posted("load", previous, notices)
@@ -137,13 +138,13 @@ def _is_first_try(worker: int, notices: Notices) -> bool:
 
 
 def are_too_few(spec: RunSpec, previous: Record, notices: Notices) -> bool:
-    """Returns whether fewer workers than the least have the run's state."""
+    """Returns whether fewer than ``--min-workers`` have the run's state."""
     there = [*awaited(previous, notices), *having_posted("ready", previous, notices)]
     return headcount(previous, notices, there) < spec.least
 
 
 def headcount(previous: Record, notices: Notices, workers: Sequence[int]) -> int:
-    """Counts ``workers``, and those that pause.
+    """Counts ``workers`` and the paused workers, for comparison with ``--min-workers``.
 
     A run that is asked to stop has enough workers, however few they are: it needs some rounds to agree on its last step.
     """
@@ -155,7 +156,7 @@ def headcount(previous: Record, notices: Notices, workers: Sequence[int]) -> int
 
 
 def stray_from(previous: Record, record: Record, own: Contribution) -> int | None:
-    """Returns the longest-serving contributor, if its anchor is not the one of ``own``."""
+    """Returns the longest-serving contributor if the anchor of ``own`` has drifted from that worker's, and otherwise None."""
     theirs = {each.worker: each.progress.anchor for each in record.contributions}
     senior = next((worker for worker in previous.members if worker in theirs), None)
     if senior is None or (there := theirs[senior]) is None or (here := own.progress.anchor) is None:
@@ -164,7 +165,7 @@ def stray_from(previous: Record, record: Record, own: Contribution) -> int | Non
 
 
 def kept_rounds(state_bytes: int, round_bytes: int, fewest: int = FEWEST_KEPT) -> int:
-    """Returns the number of rounds that weigh as much as a snapshot. Replaying more would not pay."""
+    """Returns the number of rounds whose payloads are as large as a snapshot. Replaying more would not pay."""
     return min(max(state_bytes // max(1, round_bytes), fewest), MOST_KEPT)
 
 
@@ -183,7 +184,7 @@ def next_record(
     """Returns the record that ``author`` proposes for the round after ``previous``, with the contributions ``parts``.
 
     ``refused`` and ``usual`` are the guards' verdict on them, if the round has deltas. The ``late`` members have missed its
-    deadline. A coordinator is no ``author``, and has made a ``mean``.
+    deadline. A coordinator passes None as ``author``, and its ``mean``.
     """
     number, last = previous.number + 1, news(previous, notices)
     parts = sorted((each.model_copy(update={"order": None, "snapshots": ()}) for each in parts), key=lambda each: each.worker)
@@ -199,9 +200,9 @@ def next_record(
     loading |= asking
     writer = next((worker for worker in members if worker not in late), contributors[0] if author is None else author)
 
-    figures = _figures(spec, notices, parts)
-    held_out = previous.held_out | {site: each.samples for site, each in figures.items() if each.samples}
-    stop_at, finished = _ending(spec, previous, notices, parts, [*members, *paused], _has_learned_enough(figures, held_out))
+    validations = _validations(spec, notices, parts)
+    held_out = previous.held_out | {site: each.samples for site, each in validations.items() if each.samples}
+    stop_at, finished = _ending(spec, previous, notices, parts, [*members, *paused], _has_learned_enough(validations, held_out))
     sound = [each for each in parts if each.worker not in {refusal.worker for refusal in refused}]
     is_withheld = mean is not None and not mean.size
     is_discarded = not sound or (is_withheld and not all(each.progress.may_be_late for each in sound))
@@ -272,7 +273,7 @@ def _with_discarded(before: Discarded, parts: Sequence[Contribution]) -> Discard
 
 
 def _snapshot_for(worker: int, spec: RunSpec, previous: Record, notices: Notices, kept: int) -> int:
-    """Returns the round that orders it. A newcomer shares a recent one that others still load, unless it has tried one before."""
+    """Returns the round that orders a worker's snapshot. On its first try, a newcomer shares a recent one that others load."""
     number, shared = previous.number + 1, max(previous.loading.values(), default=None)
     is_new = worker >= spec.founders and worker not in {*previous.members, *previous.lost, *previous.paused}
     return shared if shared is not None and number - shared < kept and is_new and _is_first_try(worker, notices) else number
@@ -312,16 +313,16 @@ def _ending(
     return parts[0].tick + max(each.progress.lag for each in parts), "finish" in wishes
 
 
-def _figures(spec: RunSpec, notices: Notices, parts: Sequence[Contribution]) -> dict[int, Validation]:
+def _validations(spec: RunSpec, notices: Notices, parts: Sequence[Contribution]) -> dict[int, Validation]:
     """Returns the contributors' validations, by their sites' numbers."""
     by_worker = {each.worker: each.progress.validation for each in parts if each.progress.validation is not None}
     site_slots = sites.site_slots(spec, notices) if by_worker else []
-    return {site_slots[worker].number: figure for worker, figure in by_worker.items()}
+    return {site_slots[worker].number: validation for worker, validation in by_worker.items()}
 
 
-def _has_learned_enough(figures: Mapping[int, Validation], held_out: Mapping[int, int]) -> bool:
+def _has_learned_enough(validations: Mapping[int, Validation], held_out: Mapping[int, int]) -> bool:
     """Returns whether sites with more than half of all held-out samples would stop early. Absent ones would not."""
-    if any(site not in held_out and not figure.is_enough for site, figure in figures.items()):
+    if any(site not in held_out and not validation.is_enough for site, validation in validations.items()):
         return False  # it has yet to validate, and may have most samples
-    weights = dict.fromkeys(figures, 1) | dict(held_out)
-    return 2 * sum(weights[site] for site, figure in figures.items() if figure.is_enough) > sum(weights.values())
+    weights = dict.fromkeys(validations, 1) | dict(held_out)
+    return 2 * sum(weights[site] for site, validation in validations.items() if validation.is_enough) > sum(weights.values())

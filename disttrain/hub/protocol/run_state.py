@@ -1,4 +1,4 @@
-"""The public state of a run: its spec, the notices, and the newest record. Workers and launchers both read it."""
+"""Follows the public state of a run: its spec, the notices, and the newest record. Workers and launchers both read it."""
 
 import secrets
 import socket
@@ -25,13 +25,13 @@ from disttrain.hub.protocol.polling import PollSchedule, pause_after
 from disttrain.hub.store.base import MAX_OBJECT_BYTES, Store
 
 EARLY_STEPS = 32
-"""A run whose sites have all ended within so many steps begins again with the next one that comes."""
-SILENCES_BETWEEN_LOOKS = 3
-"""A process that does not train, such as a launcher, looks for a bucket's new records so seldom, unless a notice has come."""
+"""A run whose sites have all ended within this many steps begins again with the next site that comes."""
+SILENCES_BETWEEN_POLLS = 3
+"""A process that does not train, such as a launcher, polls a bucket for records this seldom, unless a notice has come."""
 NOTICES_IN_A_SUMMARY = 32
-"""A summary follows so many more notices, so nobody who enters reads more than that."""
+"""A summary is written after this many more notices, so no process that enters reads more than that."""
 SUMMARIES_KEPT = 8
-"""A hub keeps so many summaries, and their notices."""
+"""A hub keeps this many summaries, and their notices."""
 HAS_A_GAP = "the hub has lost a part of this run, as it may if its folder was copied while it ran"
 
 
@@ -50,7 +50,7 @@ def read_spec(
 ) -> tuple[RunSpec, int]:
     """Returns the run's spec, which follows ``proposal`` if it has had none, and the number of attempts that have failed.
 
-    It is that of the newest attempt, unless the number of an ``attempt`` is given. Raises a UserError soon if that fails.
+    It reads the newest attempt, unless an ``attempt`` is given. An unreachable store raises a UserError after a short timeout.
     """
     connection = Connection(store, Timeouts(timeouts.silence, timeouts.stuck, unreachable=timeouts.silence), clock)
     with as_user_errors():
@@ -92,7 +92,7 @@ def name_of_spec(failed_attempts: int) -> str:
 
 
 def heartbeat_name_of(coordinator: int) -> str:
-    """Returns the name under which a coordinator beats, as a worker does under its number."""
+    """Returns the name under which a coordinator sends heartbeats, as a worker does under its number."""
     return f"c{coordinator}"
 
 
@@ -101,15 +101,21 @@ def _folder_after(failed_attempts: int) -> str:
 
 
 class RunState:
-    """Follows a run in two threads.
+    """One process's view of a run, which background threads keep up to date.
+
+    Threads: :meth:`open` starts one thread that follows the notices, and one that follows the records. A third writes summaries,
+    except at a site of a private run. Any thread may post a notice or note a record. ``notices`` and ``newest`` are immutable,
+    and are replaced under ``connection.changed``, so readers need no lock.
 
     Attributes:
-        notices: those so far.
+        notices: the notices so far.
         newest: the newest record that is known. Records before it may have been skipped.
         answers_for: the workers that this process is, or has started.
-        worker: the one that goes through the rounds in this process, if there is one.
+        worker: the worker that goes through the rounds in this process, if there is one.
         coordinates: whether this process is a coordinator, which must soon learn of the rounds that sites have closed.
-        closing: what :meth:`close` lets go of.
+        closing: the resources that :meth:`close` releases.
+        is_far_behind: says whether the thread that follows records may skip to the newest.
+        on_notice: is called in the thread that has added a notice, with the lock held. It must not block.
     """
 
     def __init__(self, connection: Connection, spec: RunSpec, failed_attempts: int = 0) -> None:
@@ -120,7 +126,7 @@ class RunState:
         self.answers_for: set[int] = set()
         self.worker: int | None = None
         self.coordinates = False
-        self._site_slots = (0, sites.site_slots(spec, []))  # after so many notices
+        self._site_slots = (0, sites.site_slots(spec, []))  # a cache, with the number of notices that it covers
         self.notices = Notices()
         self.newest = rules.first_record(spec)
         self.is_far_behind: Callable[[], bool] = lambda: True
@@ -136,16 +142,16 @@ class RunState:
         only_reads: bool = False,
         attempt: int | None = None,
     ) -> Self:
-        """Reads all that there is, and goes on reading. With a ``proposal``, starts the run unless somebody else has."""
+        """Reads the run's state, and starts to follow it. With a ``proposal``, starts the run unless somebody else has."""
         connection = Connection(store, timeouts, clock)
         run_state = cls(connection, *read_spec(store, connection.timeouts, proposal, clock, only_reads, attempt))
         run_state.set_timeouts(connection.timeouts)
         with as_user_errors():
             run_state._skip_to_newest()
-            summed_up = run_state.follow_notices()
-        if run_state.spec.protocol == PROTOCOL and store.site_name is None:  # no private site is trusted with that
-            connection.spawn(run_state._keep_summing_up, summed_up)
-        connection.spawn(run_state._look_for_records if store.bills_requests else run_state._follow_records)
+            num_summaries = run_state.follow_notices()
+        if run_state.spec.protocol == PROTOCOL and store.site_name is None:  # no private site may write summaries
+            connection.spawn(run_state._write_summaries, num_summaries)
+        connection.spawn(run_state._poll_records if store.bills_requests else run_state._follow_records)
         return run_state
 
     @property
@@ -169,7 +175,7 @@ class RunState:
         return f"{topic}/from/{worker}/" if self.is_private else f"{topic}/"
 
     def set_timeouts(self, timeouts: Timeouts) -> None:
-        """Sets the connection's patience. A hub that the first host serves cannot come back, so refusals get a limit."""
+        """Sets the connection's timeouts. A hub that the first host serves cannot come back, so refusals get a limit."""
         self.connection.timeouts = replace(timeouts, refused=timeouts.stuck) if self.spec.serves_hub else timeouts
 
     def close(self) -> None:
@@ -183,7 +189,7 @@ class RunState:
 
     @property
     def may_begin_again(self) -> bool:
-        """Whether so little would be lost that the line may serve another attempt. A launcher makes a new line instead."""
+        """Whether so little would be lost that the join line may serve another attempt. A launcher makes a new line instead."""
         is_early = self.newest.step <= EARLY_STEPS or (bool(self.newest.refused) and not (self.newest.usual or self.is_private))
         return is_early and not self.is_over and not self.spec.config
 
@@ -203,16 +209,18 @@ class RunState:
         return False
 
     def end_attempt(self) -> None:
+        """Ends this attempt's log, so that the run can begin again in a new one."""
         self._at_the_root().create(f"attempt/{self.failed_attempts}", b"")
 
     def await_next_attempt(self) -> None:
         """Waits until the run begins again. Raises ``Cancelled`` if this view of it ends before."""
         connection = self.connection
-        looks = PollSchedule(connection.clock.monotonic(), connection.timeouts.silence, shortest=connection.timeouts.heartbeat)
+        schedule = PollSchedule(connection.clock.monotonic(), connection.timeouts.silence, shortest=connection.timeouts.heartbeat)
         with suppress(Forgotten):  # a continued run leaves out numbers
-            self._at_the_root().await_object(f"attempt/{self.failed_attempts}", lambda: connection.given_up, looks=looks)
+            self._at_the_root().await_object(f"attempt/{self.failed_attempts}", lambda: connection.given_up, schedule=schedule)
 
     def _at_the_root(self) -> Connection:
+        """Returns a connection whose names lack the prefix of this attempt."""
         at_the_root = Connection(self.connection.store, self.connection.timeouts, self.connection.clock)
         at_the_root.speaks = False
         return at_the_root
@@ -235,7 +243,7 @@ class RunState:
                 return number
 
     def post_briefly(self, kind: Any, worker: int | None, text: str = "") -> None:
-        """Appends a notice, but does not wait long for that. The others do without it, only more slowly."""
+        """Appends a notice, but waits at most ``timeouts.poll``. If it is lost, the others find out by their timeouts."""
         posted: list[int] = []
         self.connection.spawn(lambda: posted.append(self.post(kind, worker, text)))
         with self.connection.changed:
@@ -293,12 +301,12 @@ class RunState:
 
     @property
     def _end(self) -> str | None:
-        """Only the owner ends a private run. No site can post a notice of these kinds without a worker."""
+        """The kind of the notice that has ended the run. A private run ends only by the owner's, which names no worker."""
         counting = (each for each in self.notices if each.worker is None or not self.is_private)
         return next((each.kind for each in counting if each.kind in ("done", "halt", "abandoned")), None)
 
     def is_deserted(self, but: int) -> bool:
-        """Whether all workers have ended, except one."""
+        """Returns whether all workers have ended, except the worker ``but``."""
         ended = self.ended
         return all(worker in ended or worker == but for worker in range(len(self.site_slots)))
 
@@ -309,7 +317,7 @@ class RunState:
 
     @property
     def coordinator(self) -> int | None:
-        """The one to which sites leave the open round."""
+        """The coordinator that is to close the open round."""
         return rules.coordinator(self.newest, self.notices)
 
     def host_of_coordinator(self, number: int) -> str:
@@ -317,7 +325,7 @@ class RunState:
         return host if host.isprintable() and host else "another host"
 
     def follow_notices(self) -> int:
-        """Reads all that there are, and goes on reading. Returns how many summaries it has found."""
+        """Reads all notices so far, and starts the thread that follows them. Returns the number of summaries."""
         found = self._read_the_summary()
         while self._read_notice(len(self.notices), 0.0):
             pass
@@ -329,15 +337,17 @@ class RunState:
             self._await_notice(len(self.notices))
 
     def _await_notice(self, number: int) -> None:
-        """Looks into a bucket more often at first, because one notice often answers another."""
+        """Waits for a notice. A bucket is polled more often at first, because one notice often answers another."""
         connection = self.connection
-        looks = PollSchedule(connection.clock.monotonic(), connection.timeouts.poll, shortest=connection.timeouts.heartbeat / 4)
+        schedule = PollSchedule(
+            connection.clock.monotonic(), connection.timeouts.poll, shortest=connection.timeouts.heartbeat / 4
+        )
 
         def is_there() -> bool:
             return max(len(self.notices), self.newest.notices) > number
 
         while len(self.notices) <= number:
-            self._take_notice(number, lambda name: connection.look(name, looks, is_there=is_there))
+            self._take_notice(number, lambda name: connection.look(name, schedule, is_there=is_there))
 
     def _read_notice(self, number: int, wait: float) -> bool:
         return self._take_notice(number, lambda name: self.connection.get(name, wait))
@@ -359,11 +369,11 @@ class RunState:
     def _add(self, number: int, notice: Notice) -> None:
         with self.connection.changed:
             if len(self.notices) == number:
-                self._know(self.notices.with_next(notice))
+                self._set_notices(self.notices.with_next(notice))
                 if notice.kind == "call" and notice.text in map(str, self.answers_for - self.ended.keys()):
                     self.connection.spawn(self.post, "here", None, notice.text)
 
-    def _know(self, notices: Notices) -> None:
+    def _set_notices(self, notices: Notices) -> None:
         with self.connection.changed:
             if len(notices) > len(self.notices):
                 self.notices = notices
@@ -371,21 +381,21 @@ class RunState:
                 self.on_notice()
 
     def _read_the_summary(self) -> int:
-        """Reads the last one, if that has news. Returns how many there are."""
+        """Reads the last summary, if it has new notices. Returns the number of summaries."""
         known = len(self.notices) // NOTICES_IN_A_SUMMARY
         while (count := self.connection.first_free("summary/", known)) > known:
             with suppress(Forgotten):
-                self._know(Notices(Summary.decode(self.connection.await_object(f"summary/{count - 1}"))))
+                self._set_notices(Notices(Summary.decode(self.connection.await_object(f"summary/{count - 1}"))))
                 break
         return count
 
-    def _keep_summing_up(self, number: int) -> None:
+    def _write_summaries(self, number: int) -> None:
         while True:
-            self._sum_up(number)
+            self._write_summary(number)
             number += 1
 
-    def _sum_up(self, number: int) -> None:
-        """Everybody tries, so any of them may die. The first one also deletes what is old."""
+    def _write_summary(self, number: int) -> None:
+        """Writes a summary once it is due. All processes try, so any may die. The winner also deletes old notices."""
         connection = self.connection
         connection.wait_for(lambda: len(self.notices) >= (number + 1) * NOTICES_IN_A_SUMMARY)
         data = self.notices.summary.encode()
@@ -416,7 +426,7 @@ class RunState:
         return self.connection.first_free(f"round/{round}/alive/{worker}/", known)
 
     def is_answered_by(self, workers: Sequence[int]) -> bool:
-        """Calls some workers, and returns whether one answers within the time after which it would be lost."""
+        """Pings ``workers`` by notices, and returns whether one answers within the time after which it would be lost."""
         first = min(self.post("call", text=str(worker)) for worker in workers)
 
         def has_answer() -> bool:
@@ -426,10 +436,10 @@ class RunState:
         return self.connection.wait_for(has_answer, timeouts.silence + timeouts.poll * self.connection.store.bills_requests)
 
     def wait_while_anybody_lives(self, condition: Condition, silences: int) -> bool:
-        """Returns True once ``condition`` holds, or False if no member has shown life for so many times the grace."""
+        """Returns True once ``condition`` holds, or False if no member has shown life for ``silences`` × ``Timeouts.silence``."""
         connection = self.connection
         seen: tuple[int, int, dict[int, int]] = (0, 0, {})
-        quiet_looks = 0
+        quiet_polls = 0
         while not connection.wait_for(condition, connection.timeouts.heartbeat):
             round = self.newest.number + 1
             known = seen[2] if seen[0] == round else {}
@@ -438,9 +448,9 @@ class RunState:
                 for worker in (*self.present, *self.newest.paused)
             }
             now = (round, connection.lasting_failures, heartbeats)
-            quiet_looks = quiet_looks + 1 if now == seen else 0
+            quiet_polls = quiet_polls + 1 if now == seen else 0
             seen = now
-            if quiet_looks >= silences * POLLS_PER_SILENCE:
+            if quiet_polls >= silences * POLLS_PER_SILENCE:
                 return False
         return True
 
@@ -452,8 +462,8 @@ class RunState:
                     continue
             self._skip_to_newest()
 
-    def _look_for_records(self) -> None:
-        """Follows the records in a bucket. A member reads them in its rounds anyway, and looks only if none comes for long."""
+    def _poll_records(self) -> None:
+        """Follows the records in a bucket. A member reads them in its rounds anyway, and polls only if none comes for long."""
         clock = self.connection.clock
         noticed_at = known_at = clock.monotonic()
         while True:
@@ -473,7 +483,7 @@ class RunState:
         if self.coordinates:
             return timeouts.heartbeat / 4
         if self.worker is None:
-            return SILENCES_BETWEEN_LOOKS * timeouts.silence if self.newest.number else timeouts.heartbeat
+            return SILENCES_BETWEEN_POLLS * timeouts.silence if self.newest.number else timeouts.heartbeat
         return timeouts.silence if self.worker in self.newest.members else timeouts.heartbeat / 2
 
     def _await_news(self, number: int, notices: int, seconds: float) -> bool:
@@ -483,5 +493,5 @@ class RunState:
         known = self.newest.number
         newest = self.connection.first_free("record/", known + 1) - 1
         if newest > known:
-            with suppress(Forgotten):  # this process has slept meanwhile, and looks again
+            with suppress(Forgotten):  # this process has slept meanwhile, and polls again
                 self.record(newest)

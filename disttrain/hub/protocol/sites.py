@@ -1,7 +1,7 @@
-"""The sites of a run's workers. A site is a name, and outlives its processes.
+"""Maps a run's workers to its sites. A site is a name, and outlives its processes.
 
 Every process that enters a run is a new worker of the log, so nothing that a dead one has uploaded can be taken for its own. But
-if it replaces an earlier worker, it is the same site, with the same name and number. Training knows sites alone.
+if it replaces an earlier worker, it is the same site, with the same name and number. Training sees only sites.
 """
 
 from collections.abc import Iterable, Sequence
@@ -31,7 +31,7 @@ class SiteSlot(NamedTuple):
 
 
 def site_slots(spec: RunSpec, notices: Iterable[Notice]) -> list[SiteSlot]:
-    """Returns the seat of every worker so far, by its number in the log."""
+    """Returns the site slot of every worker so far, by its number in the log."""
     names = [*spec.names, *[""] * spec.founders]
     found = [SiteSlot(worker, names[worker], spec.host, spec.place, spec.claim) for worker in range(spec.founders)]
     latest, taken = holders(found), {site_slot.name for site_slot in found}

@@ -1,10 +1,12 @@
-"""Brings a worker into a run from the state of a member, while nobody waits for it.
+"""Brings a new or lagging worker into a run from a snapshot of a member's state, while the run goes on.
 
-The worker posts a notice. The next record orders a snapshot from the longest-serving member, and keeps all later payloads. The
+The worker posts a notice. The next record *orders* a snapshot from the longest-serving member, and keeps all later payloads. The
 worker fetches the snapshot while it is uploaded, and replays the rounds since. Newcomers that ask meanwhile get the same one.
 
-If the first round waits for newcomers, no record can order anything. So the first worker keeps its first state ready for them.
-A worker that the run has outrun once makes the rounds wait for it in its next try.
+If the first round waits for newcomers, no record can order anything. So the first worker keeps its first state ready for them. If
+the payloads after a worker's snapshot were deleted before it caught up, rounds wait for it during its next try.
+
+The training loop's thread calls the public functions. Background threads make all transfers, and only :func:`load` waits.
 """
 
 import zlib
@@ -73,7 +75,7 @@ def _upload(log: Log, order: int, head: SnapshotHead, state: bytes) -> None:
 
 
 def _packed(piece: bytes) -> bytes:
-    """Deflates a piece if its ends show that to pay, as it does for zeros and for the mean of a few workers' signs."""
+    """Deflates a piece if samples from its ends compress well, as zeros do, and the mean of a few workers' signs."""
     sample = piece[:SAMPLE_BYTES] + piece[-SAMPLE_BYTES:]
     if len(zlib.compress(sample, 1)) > 0.8 * len(sample):
         return piece
@@ -102,7 +104,7 @@ def load(log: Log) -> bytearray:
     def fetch_snapshot() -> None:
         try:
             while not loaded:
-                with suppress(Forgotten):  # it has slept for very long meanwhile
+                with suppress(Forgotten):  # this process has slept for very long meanwhile
                     if found := _try_to_load(log):
                         loaded.append(found)
         except NobodyLeft as error:
@@ -126,14 +128,17 @@ def _try_to_load(log: Log) -> tuple[Record, bytearray] | None:
         found = _download(log, rules.first_record(run_state.spec).model_copy(update={"snapshot_by": 0}))
         if found or awaits_newcomers(log):  # only a second request lets that round close
             return found
-    order = _order(log, record, notice)
+    order = _await_order(log, record, notice)
     log.last_order = order.number
     was_outrun = tried is not None and record.loading.get(log.worker) != tried and record.kept_from > tried + 1
-    return _download(log, order, holds_the_run=was_outrun)
+    return _download(log, order, makes_rounds_wait=was_outrun)
 
 
-def _order(log: Log, record: Record, notice: int) -> Record:
-    """Returns the record that answers a request, which came after ``record``. It may have ordered a snapshot for others."""
+def _await_order(log: Log, record: Record, notice: int) -> Record:
+    """Returns the record that orders the snapshot for the request ``notice``, which was posted after ``record``.
+
+    That may be an earlier record, whose snapshot other newcomers load too.
+    """
     run_state = log.run_state
     while record.notices <= notice:
         _await_round(log, record.number + 1)
@@ -155,7 +160,7 @@ def _await_round(log: Log, number: int) -> None:
         raise NobodyLeft("the run has ended" if run_state.is_over else FAILED_EARLY if run_state.may_begin_again else deserted)
 
 
-def _download(log: Log, order: Record, holds_the_run: bool = False) -> tuple[Record, bytearray] | None:
+def _download(log: Log, order: Record, makes_rounds_wait: bool = False) -> tuple[Record, bytearray] | None:
     """Returns the snapshot, and the record after which it was taken; None if it will not come."""
     data = _await_part(log, order, "head")
     if data is None:
@@ -163,8 +168,8 @@ def _download(log: Log, order: Record, holds_the_run: bool = False) -> tuple[Rec
     head = SnapshotHead.decode(data)
     if head.after_round < log.last_sent:
         return None  # the worker would go through a round again in which the others may count its old payload
-    if holds_the_run:
-        log.hold_the_run()
+    if makes_rounds_wait:
+        log.make_rounds_wait()
     state = download(Streams(log.connection), head.size, partial(_fetch_piece, log, order))
     return None if state is None else (log.run_state.record(head.after_round), state)
 
@@ -180,9 +185,9 @@ def _fetch_piece(log: Log, order: Record, number: int, size: int) -> bytes | Non
 def _await_part(log: Log, order: Record, part: int | str) -> bytes | None:
     """Returns a part of a snapshot; None if it is damaged, or its writer has failed."""
     run_state, connection = log.run_state, log.connection
-    signs, quiet_looks = None, 0
+    signs, quiet_polls = None, 0
     folder = run_state.folder_of(f"snapshot/{order.number}", order.snapshot_by or 0)
-    while quiet_looks < SILENCES_UNTIL_DESERTED * POLLS_PER_SILENCE:
+    while quiet_polls < SILENCES_UNTIL_DESERTED * POLLS_PER_SILENCE:
         try:
             data = connection.get(f"{folder}{part}", connection.timeouts.heartbeat, may_be_damaged=True)
         except Damaged:
@@ -195,6 +200,6 @@ def _await_part(log: Log, order: Record, part: int | str) -> bytes | None:
         if writer is None or writer not in newest.members or writer in excused or not is_kept:
             return None
         now = (newest.number, run_state.count_heartbeats(newest.number + 1, writer), connection.lasting_failures)
-        quiet_looks = quiet_looks + 1 if now == signs else 0
+        quiet_polls = quiet_polls + 1 if now == signs else 0
         signs = now
     return None

@@ -18,7 +18,7 @@ from disttrain.hub.protocol.run_state import RunState, has_begun
 from disttrain.hub.store.base import NobodyListens, Store, Unreachable
 
 SILENCES_TO_WAIT = 2
-"""The command ends if no site shows life for so many times ``Timeouts.silence``."""
+"""The command ends if no site shows life for this many times ``Timeouts.silence``."""
 REQUEST_STAYS = "The request stays: a site that is starting, asleep or cut off stops when it comes."
 
 
@@ -91,7 +91,7 @@ def _ask(run_state: RunState) -> None:
 
 
 def _wait(run_state: RunState) -> Stopped | None:
-    """Waits until the sites have ended, or fall silent. Returns what there is to say if the store is lost meanwhile."""
+    """Waits until the sites have ended, or fall silent. Returns an outcome only if the hub fills up or is lost meanwhile."""
     connection = run_state.connection
     if run_state.spec.serves_hub:  # that hub ends with the last site, perhaps before its notice has arrived here
         connection.timeouts = replace(connection.timeouts, refused=connection.timeouts.heartbeat / 4)

@@ -1,10 +1,11 @@
 """One round, as one worker sees it: upload the payload, fetch the others', and close the round unless somebody else does.
 
-A worker proposes a record once it holds the payloads of all members that still show life. So a record names only payloads that
-are whole, and a sender's death no longer matters. Whoever loses the race, or gets no answer, reads the record that stands.
+A worker proposes a record once it holds the payloads of all members that still show life. So a record names only complete
+payloads, and a sender's death no longer matters. A worker that loses the race, or gets no answer, reads the winning record.
 
-All would then fetch from all. So a worker leaves a round of deltas to the coordinator, if there is one. Among many, it leaves a
-round of a few bytes to the longest-serving member. It gathers only if that one falls silent, and never in a private run.
+If every worker did that, all would fetch from all. So a round may have a *closer*, which gathers for all. That is the coordinator
+for a round of deltas, or, among many members, the longest-serving one for a round of a few bytes. A worker then gathers only if
+the closer falls silent, and never in a private run.
 
 Payloads travel from the moment a round is opened, also while earlier rounds are still open. Only the records follow each other.
 
@@ -29,8 +30,8 @@ from disttrain.hub.protocol.run_state import RunState, heartbeat_name_of
 from disttrain.hub.store.base import Damaged
 from disttrain.hub.waits import Cause
 
-LOOKS_BEFORE_PROPOSING = 2
-"""So often a worker looks for another one's record in a bucket."""
+POLLS_BEFORE_PROPOSING = 2
+"""The number of times that a worker polls a bucket for another worker's record, before it proposes its own."""
 
 
 class OutOfStep(RuntimeError):
@@ -38,13 +39,17 @@ class OutOfStep(RuntimeError):
 
 
 class WorkerRound(RoundArrivals):
-    """Opens a round. If ``own`` has an order, ``recipe`` is the one that it names.
+    """An open round of a worker, whose contribution is ``own``. ``codec_spec`` belongs to its averaging request, if any.
 
     A round that has closed can be fetched before this worker comes to it. ``own`` is then set later, to be checked against it.
 
+    Threads: the constructor starts the transfers, and a thread that waits for the record. It does not block. :meth:`run` blocks,
+    and runs the guards; a background thread then tries to create the record. The thread that first has the record closes the
+    round under ``connection.changed``, and starts the downloads that are still missing.
+
     Attributes:
         given_up_on: the coordinator that has fallen silent in this round, if any.
-        is_forgotten: whether it has ended because its record is long past, and deleted.
+        is_forgotten: whether the round has ended because its record is long past, and deleted.
     """
 
     def __init__(
@@ -54,15 +59,15 @@ class WorkerRound(RoundArrivals):
         own: Contribution,
         payload: Payload,
         on_progress: Callable[[], None],
-        recipe: CodecSpec | None = None,
+        codec_spec: CodecSpec | None = None,
     ) -> None:
         super().__init__(run_state, round_keys, own.size, on_progress)
-        self.own, self._payload, self._recipe = own, payload, recipe
+        self.own, self._payload, self._codec_spec = own, payload, codec_spec
         self.given_up_on: int | None = None
         self.is_forgotten = False
         self._upload: Transfer | None = None
         self._mean: tuple[bytearray, Transfer] | None = None
-        self._head_is_up = self._has_told_of_too_few = False
+        self._head_is_up = self._has_logged_too_few = False
         self._sent_at = -math.inf  # when the latest of its own pieces was up
         if not round_keys.is_closed:
             if own.size > INLINE_BYTES:
@@ -74,7 +79,7 @@ class WorkerRound(RoundArrivals):
         self._connection.spawn(self._await_record)
 
     @property
-    def _pattern(self) -> Contribution:
+    def _reference(self) -> Contribution:
         return self.own
 
     @property
@@ -82,7 +87,7 @@ class WorkerRound(RoundArrivals):
         return [self.own.worker]
 
     @property
-    def _is_heard(self) -> bool:
+    def _is_visible(self) -> bool:
         return self._head_is_up
 
     @property
@@ -90,7 +95,7 @@ class WorkerRound(RoundArrivals):
         return self._head_is_up and (self._upload is None or self._upload.complete)
 
     def run(self, terms: Terms) -> tuple[Record, list[Payload] | None]:
-        """Returns the record, and its payloads or their mean; None if one is not to be had.
+        """Returns the record, and its payloads or their mean; None if one of them cannot be fetched.
 
         Raises ``Cancelled`` if the worker gives up.
         """
@@ -99,7 +104,7 @@ class WorkerRound(RoundArrivals):
             if self._run_state.is_private:
                 self._await_the_coordinator()
             elif not self.round_keys.is_closed:
-                self._leave_it_to_the_closer()
+                self._defer_to_closer()
                 if not self._is_closed():
                     self._take_part()
             self._connection.wait_for(self._is_closed)
@@ -110,6 +115,7 @@ class WorkerRound(RoundArrivals):
             self.end()
 
     def end_in_an_outage(self) -> None:
+        """Ends the round once the store stops answering. It blocks until the round has closed, so it needs a thread."""
         while not self._connection.wait_for(self._is_closed, self._connection.timeouts.heartbeat / 4):
             if not self._connection.is_in_touch:
                 self.end()
@@ -132,21 +138,23 @@ class WorkerRound(RoundArrivals):
                 self._mean = mean, transfer
 
     def _await_record(self) -> None:
-        """Looks into a bucket seldom if :meth:`_propose` gets the record, unless others close the round sooner."""
+        """Waits for the record. It polls a bucket seldom if :meth:`_propose` is expected to get the record anyway."""
         heartbeat = self._connection.timeouts.heartbeat
-        is_aside = not self.round_keys.number  # its heads are deleted once it has closed
-        if is_aside:
-            looks = PollSchedule(self._opened_at, heartbeat)
+        is_side_channel = not self.round_keys.number  # its heads are deleted once it has closed
+        if is_side_channel:
+            schedule = PollSchedule(self._opened_at, heartbeat)
         elif self._closer() is None:
-            looks = PollSchedule(self._opened_at + heartbeat, heartbeat, shortest=heartbeat)
+            schedule = PollSchedule(self._opened_at + heartbeat, heartbeat, shortest=heartbeat)
         else:
-            looks = PollSchedule(self._opened_at, heartbeat, self._habits[None])
+            schedule = PollSchedule(self._opened_at, heartbeat, self._estimates[None])
 
         def is_there() -> bool:
-            return not is_aside and self.round_keys.number <= self._run_state.newest.number
+            return not is_side_channel and self.round_keys.number <= self._run_state.newest.number
 
         try:
-            data = self._connection.await_object(self.round_keys.record_name, self._is_closed, looks=looks, is_there=is_there)
+            data = self._connection.await_object(
+                self.round_keys.record_name, self._is_closed, schedule=schedule, is_there=is_there
+            )
         except Forgotten:
             self.is_forgotten = True
             self.end()
@@ -156,7 +164,10 @@ class WorkerRound(RoundArrivals):
     # --- while somebody else is to close the round -------------------------------------------------------------------
 
     def _closer(self) -> int | str | None:
-        """Returns the name under which that one beats."""
+        """Returns the heartbeat name of the round's closer: a worker's number, or a string for a coordinator.
+
+        None means that this worker gathers by itself.
+        """
         run_state = self._run_state
         if self.own.order is not None:
             return None if (coordinator := run_state.coordinator) is None else heartbeat_name_of(coordinator)
@@ -164,26 +175,26 @@ class WorkerRound(RoundArrivals):
             return None
         return None if present[0] == self.own.worker else present[0]
 
-    def _leave_it_to_the_closer(self) -> None:
+    def _defer_to_closer(self) -> None:
         """Returns when the round has closed, or has no closer that shows life."""
         while not self._is_closed() and (closer := self._closer()) is not None:
             coordinator = self._run_state.coordinator
-            if not self._outlasts(closer):
+            if not self._wait_until_silent(closer):
                 continue
             if isinstance(closer, str):
                 self.given_up_on = coordinator
             else:  # it need not be waited for a second time
                 self._expect([closer])
-                self._uploads[closer].quiet_looks = POLLS_PER_SILENCE
+                self._uploads[closer].quiet_polls = POLLS_PER_SILENCE
             return
 
-    def _outlasts(self, closer: int | str) -> bool:
-        """Waits for as long as ``closer`` is to close the round. Returns whether it will not."""
-        connection, seen, quiet_looks = self._connection, self._signs(closer), 0
+    def _wait_until_silent(self, closer: int | str) -> bool:
+        """Waits while ``closer`` is to close the round. Returns True if it falls silent, or has moved on."""
+        connection, seen, quiet_polls = self._connection, self._life_signs(closer), 0
         while not connection.wait_for(lambda: self._is_closed() or self._closer() != closer, connection.timeouts.heartbeat):
-            was_heard, was_up, now = self._is_heard, self._is_up, self._look_for_signs(closer, seen)
-            seen, quiet_looks = now, quiet_looks + 1 if was_heard and now == seen else 0
-            if quiet_looks >= POLLS_PER_SILENCE or (isinstance(closer, int) and self._terms.has_moved_on(closer)):
+            was_visible, was_up, now = self._is_visible, self._is_up, self._poll_life_signs(closer, seen)
+            seen, quiet_polls = now, quiet_polls + 1 if was_visible and now == seen else 0
+            if quiet_polls >= POLLS_PER_SILENCE or (isinstance(closer, int) and self._terms.has_moved_on(closer)):
                 return True
             if self._are_too_few():
                 self._wait_for_more_workers()
@@ -197,54 +208,55 @@ class WorkerRound(RoundArrivals):
     def _await_the_coordinator(self) -> None:
         """Returns when the round has closed. A site of a private run cannot gather, so it waits for as long as that takes."""
         connection, run_state = self._connection, self._run_state
-        seen, quiet_looks = self._signs(""), 0
+        seen, quiet_polls = self._life_signs(""), 0
         while not connection.wait_for(self._is_closed, connection.timeouts.heartbeat):
             if run_state.is_over and connection.get(self.round_keys.record_name) is None:
                 connection.give_up("the run has ended")
-            now = seen if (closer := self._closer()) is None else self._look_for_signs(closer, seen)
-            seen, quiet_looks = now, quiet_looks + 1 if self._is_heard and now == seen else 0
-            if quiet_looks == POLLS_PER_SILENCE:
+            now = seen if (closer := self._closer()) is None else self._poll_life_signs(closer, seen)
+            seen, quiet_polls = now, quiet_polls + 1 if self._is_visible and now == seen else 0
+            if quiet_polls == POLLS_PER_SILENCE:
                 logger.warning(f"step {self.own.step}: no round closes until the owner runs `disttrain coordinate OWNER` again")
             if self._are_too_few():
                 self._wait_for_more_workers()
             elif self._is_up:
                 self.held_up_by = Cause.OTHER_SITE
-                self._on_progress()  # it is not stuck, and so goes on beating
+                self._on_progress()  # this worker is not stuck, so its heartbeats go on
 
     # --- while this worker may close it ------------------------------------------------------------------------------
 
     def _take_part(self) -> None:
+        """Gathers the members' payloads, and proposes a record unless another has closed the round by then."""
         connection, members = self._connection, self._terms.previous.members
         self._expect(members)
         self._set_deadline()
-        seen = {worker: self._signs(worker) for worker in members if worker != self.own.worker}
+        seen = {worker: self._life_signs(worker) for worker in members if worker != self.own.worker}
         if self._lacks_workers():
             self.held_up_by = Cause.TOO_FEW
         if not self._wait_a_heartbeat_for(self._may_close):
-            self._listen_to(seen)
+            self._monitor(seen)
             while not self._wait_a_heartbeat_for(self._may_close):
                 if self._lacks_workers():
                     self._wait_for_more_workers()
                 elif self._headcount() < self._terms.least:
                     self._on_progress()
         if not self._is_closed():
-            self._refuse_to_overrule()
-            parts, payloads = self._take_stock()
+            self._check_against_seniors()
+            parts, payloads = self._collect_arrived()
             record = self._terms.propose([self.own, *parts], {self.own.worker: self._payload, **payloads})
             connection.spawn(self._propose, record, [self.own.worker, *payloads])
 
     def _wait_for_more_workers(self) -> None:
         self.held_up_by = Cause.TOO_FEW
-        self._on_progress()  # it is not stuck, and so goes on beating
-        if not self._has_told_of_too_few:
-            self._has_told_of_too_few = True
+        self._on_progress()  # this worker is not stuck, so its heartbeats go on
+        if not self._has_logged_too_few:
+            self._has_logged_too_few = True
             logger.info(f"step {self.own.step}: training waits until --min-workers {self._terms.least} are there")
 
     def _may_close(self) -> bool:
         return self._is_closed() or (self._is_up and self._has_enough())
 
-    def _refuse_to_overrule(self) -> None:
-        """Lets the worker that has served longer stay, if two do not fit together."""
+    def _check_against_seniors(self) -> None:
+        """Raises ``OutOfStep`` if this worker does not fit one that has served longer. So the senior worker stays."""
         for worker in self._terms.previous.members:
             if worker == self.own.worker:
                 return
@@ -260,19 +272,19 @@ class WorkerRound(RoundArrivals):
     def _propose(self, record: Record, arrived: Sequence[int]) -> None:
         connection, name = self._connection, self.round_keys.record_name
         yields = connection.store.bills_requests and not self._proposes_first(arrived)
-        looks = PollSchedule(self._moved_at, connection.timeouts.heartbeat, self._habits[None] if yields else None)
-        for _ in range(LOOKS_BEFORE_PROPOSING * yields):
-            if (data := connection.look(name, looks, self._is_closed)) is not None:
+        schedule = PollSchedule(self._moved_at, connection.timeouts.heartbeat, self._estimates[None] if yields else None)
+        for _ in range(POLLS_BEFORE_PROPOSING * yields):
+            if (data := connection.look(name, schedule, self._is_closed)) is not None:
                 self._take_record(data)
                 return
         if connection.create(name, record.encode(), self._is_closed):
             self._close(record)
         elif connection.store.bills_requests:
-            self._take_record(connection.await_object(name, self._is_closed, looks=looks, is_there=lambda: True))
+            self._take_record(connection.await_object(name, self._is_closed, schedule=schedule, is_there=lambda: True))
 
     def _proposes_first(self, arrived: Sequence[int]) -> bool:
         others = (self._uploads[worker] for worker in arrived if worker != self.own.worker)
-        is_last = all(0 in each.looks and each.looks[0].found_at < self._sent_at for each in others)
+        is_last = all(0 in each.schedules and each.schedules[0].found_at < self._sent_at for each in others)
         author = self._terms.previous.author
         return is_last or self.own.worker == (author if author in arrived else min(arrived))
 
@@ -280,10 +292,10 @@ class WorkerRound(RoundArrivals):
 
     def _send_piece(self, number: int, place: slice) -> bool:
         piece, order, routes = bytes(self._payload[place]), self.own.order, self.round_keys.routes
-        if number == 0 and order is not None and self._recipe is not None and order.recipe not in routes.recipes:
+        if number == 0 and order is not None and self._codec_spec is not None and order.recipe not in routes.uploaded_specs:
             folder = self._run_state.folder_of("recipe", self.own.worker)
-            self._connection.create(folder + order.recipe, self._recipe.encode(), self._is_closed)
-            routes.recipes.add(order.recipe)
+            self._connection.create(folder + order.recipe, self._codec_spec.encode(), self._is_closed)
+            routes.uploaded_specs.add(order.recipe)
         name = self.round_keys.piece(self.own.worker, number)
         self._connection.create(name, piece if number else self.own.head(piece), self._is_closed)
         self._sent_at = self._connection.clock.monotonic()

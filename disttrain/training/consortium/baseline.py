@@ -1,4 +1,4 @@
-"""Trains a site by itself, to show what it has gained by the others. Nothing of this leaves the site."""
+"""Trains a site on its own data alone, to show what it has gained from the other sites. Nothing of this leaves the site."""
 
 import math
 from functools import partial
@@ -16,9 +16,9 @@ LOCAL_SETTINGS = ("rounds", "local_steps", "batch_size", "lr", "momentum", "weig
 
 
 def train_alone(config: RunConfig, problem: OwnDataProblem, corpus: Corpus, rounds: int) -> float:
-    """Returns the lowest validation loss in so many rounds, since a site with few samples would stop early.
+    """Returns the lowest validation loss within ``rounds`` rounds, since a site with few samples would stop early.
 
-    It has the run's first weights and local steps, and a server's optimizer if the run has one. Nothing is compressed.
+    The training uses the run's first weights and local steps, and the server's optimizer if any. Nothing is compressed.
     """
     together, every = config.federated, config.training.validate_every
     assert together is not None

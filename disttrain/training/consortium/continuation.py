@@ -1,7 +1,7 @@
-"""Decides from which state an owner goes on, and whether the hub's log still serves it.
+"""Decides from which saved state a restarted owner continues, and whether the hub's log is still usable.
 
-The owner's folder is the run. If the hub lacks the round of its state, the owner begins a new log there. Only the round that was
-in progress is made again.
+The owner's folder is the source of truth. If the hub lacks the round of the saved state, the owner begins a new log there. Only
+the round that was in progress is repeated.
 """
 
 from contextlib import closing
@@ -20,25 +20,28 @@ from disttrain.training.consortium.states import States, StateVersion
 NOT_THERE = "the hub does not have this run"
 
 
-def rounds_of(facts: dict[str, Any]) -> int:
-    return int(facts["counts"]["round"])
+def rounds_of(metadata: dict[str, Any]) -> int:
+    return int(metadata["counts"]["round"])
 
 
 def standing(states: States, spec: RunSpec, newest: Record) -> StateVersion | None:
-    """Returns the state that a log's newest record names, or with which the log has begun."""
+    """Returns the committed state: the one that the log's newest record names, or with which the log has begun."""
     for version in states.versions():
-        facts = states.facts(version)
-        if facts.get("log") == spec.place:
+        metadata = states.facts(version)
+        if metadata.get("log") == spec.place:
             if version == (newest.number, newest.coordinator):
                 return version
-        elif newest.number == spec.start == rounds_of(facts):
+        elif newest.number == spec.start == rounds_of(metadata):
             return version
     return None
 
 
 @dataclass(frozen=True)
 class Continuation:
-    """``fault`` says why a new log must begin, and is empty if none must. ``config`` is the one that the hub has, if any."""
+    """The result of :func:`examine`.
+
+    ``fault`` says why a new log must begin, and is empty if none must. ``config`` is the config that the hub has, if any.
+    """
 
     fault: str
     config: str = ""
@@ -51,12 +54,12 @@ class _Seen(NamedTuple):
 
 
 def examine(store: PrivateStore, states: States) -> Continuation:
-    """Compares the hub's newest log with the owner's states. Raises a UserError if the states are the older."""
+    """Compares the hub's newest log with the owner's states. Raises a UserError if the states are older than the log."""
     if not is_on_its_hub(store):
         return Continuation(NOT_THERE)
     versions = states.versions()
     try:
-        seen = _look(store)
+        seen = _read_newest_log(store)
     except UserError as error:
         if HAS_A_GAP not in str(error):
             raise
@@ -79,7 +82,7 @@ def examine(store: PrivateStore, states: States) -> Continuation:
     return Continuation("", spec.config)
 
 
-def _look(store: PrivateStore) -> _Seen | None:
+def _read_newest_log(store: PrivateStore) -> _Seen | None:
     connection = Connection(store, BRIEF)
     with as_user_errors():
         connection.repeat(ListKeeper(store).change)  # the log may have authors that the hub's list lacks

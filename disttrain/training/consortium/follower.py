@@ -1,4 +1,4 @@
-"""A site's place in the log: it beats, hears the owner's calls, and keeps the server's vectors up to date."""
+"""Keeps a federated site in the run: sends heartbeats, receives the owner's calls, and updates its copy of the global model."""
 
 from contextlib import suppress
 
@@ -19,11 +19,14 @@ from disttrain.training.consortium.messages import Call, SiteOffer, digest_of, d
 class Follower:
     """Follows a run for one worker, from the initial model ``x [d]`` on.
 
+    Threads: :meth:`start` starts one thread that replaces ``call``, and one that sends heartbeats and reads ``busy_since``. The
+    site's main thread calls all public methods, and alone changes the other attributes. No lock is needed.
+
     Attributes:
-        held: the vectors that sites hold after so many ``rounds``.
-        call: the newest one.
+        held: the server's broadcast vectors, such as the model, after ``rounds`` rounds.
+        call: the owner's newest call.
         busy_since: when the site's present pass through the model began; None while it does not compute.
-        received_bytes: those of all payloads.
+        received_bytes: the bytes of the downloaded payloads, since the site last reset this count.
     """
 
     def __init__(self, run_state: RunState, worker: int, downlink: Downlink, x: torch.Tensor, offer: SiteOffer) -> None:
@@ -58,7 +61,7 @@ class Follower:
             number = max(number + 1, connection.first_free("call/", number + 1) - 1 if is_old else 0)
 
     def _send_heartbeats(self) -> None:
-        """Beats in a round that is open for long, unless the model hangs."""
+        """Sends heartbeats in a round that is open for long, unless the model hangs."""
         while not self._run_state.is_over:
             self._send_heartbeats_in(self._run_state.newest.number + 1)
 
@@ -74,21 +77,21 @@ class Follower:
 
         send_heartbeats(connection, f"round/{round}/", self._worker, is_closed, content)
 
-    def be_a_member(self) -> None:
-        """Asks to be called, unless the newest record has this worker, or the next one will."""
+    def ensure_membership(self) -> None:
+        """Posts the notice "ready", unless the newest record has this worker as a member, or the next one will."""
         newest = self._run_state.newest
         if (end := self._run_state.ended.get(self._worker)) is not None and end.text != rules.LEFT:
             raise UserError(f"this process is no longer the site in the run: {end.text}")
         if self._worker not in newest.members and self._ready_notice < newest.notices:
             if self._worker in newest.lost:
                 logger.info(f"round {newest.number}: the run has gone on without this site, which takes part again")
-            self._say_ready()
+            self._post_ready()
 
-    def _say_ready(self) -> None:
+    def _post_ready(self) -> None:
         self._ready_notice = self._run_state.post("ready", self._worker, self._offer.encode().decode())
 
     def catch_up(self) -> None:
-        """Applies the rounds that have closed. Whole vectors need only the newest one."""
+        """Applies the rounds that have closed to ``held``. Uncompressed broadcasts need only the newest round."""
         while self.rounds < (newest := self._run_state.newest).number and not self.has_ended:
             if newest.number == self._run_state.spec.start:  # the rounds so far are in another log
                 has_applied = False
@@ -109,21 +112,21 @@ class Follower:
         return True
 
     def load_snapshot(self) -> None:
-        """Changes nothing if the run ends meanwhile."""
+        """Asks the owner for the present vectors, and replaces ``held``. Changes nothing if the run ends meanwhile."""
         folder, x = f"snapshot/{self._run_state.post('load', self._worker)}/", self.held["x"]
         clock, timeouts = self._connection.clock, self._connection.timeouts
-        tell_at = clock.monotonic() + timeouts.silence
+        log_at = clock.monotonic() + timeouts.silence
         while (data := self._connection.get(f"{folder}head", timeouts.heartbeat)) is None:
             if self.has_ended:
                 return
-            if clock.monotonic() > tell_at:
-                tell_at = clock.monotonic() + timeouts.stuck
+            if clock.monotonic() > log_at:
+                log_at = clock.monotonic() + timeouts.stuck
                 logger.info("this site waits for the run's model, which the owner's process sends")
         rounds = SnapshotHead.decode(data).after_round
         if (payload := self._download(f"{folder}{rounds}/", len(self.held) * x.nbytes)) is not None:
             self.held = dict(zip(self.held, payload.view(x.dtype).view(len(self.held), -1), strict=True))
             self.rounds = rounds
-        self._say_ready()
+        self._post_ready()
 
     def result(self) -> tuple[int, torch.Tensor] | None:
         """Returns the number of rounds and the model of a run that has ended; None if its owner has written no last record."""

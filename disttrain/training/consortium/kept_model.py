@@ -1,4 +1,4 @@
-"""The model in an owner's or a site's folder while the run goes on, as ``export``, ``evaluate`` and new runs take it."""
+"""Keeps the weights file of an owner or a site up to date during the run, for ``export``, ``evaluate`` and new runs."""
 
 import time
 from collections.abc import Callable
@@ -10,7 +10,7 @@ from disttrain.core.log import logger
 from disttrain.recording.weights import export_weights
 
 PAUSE_FACTOR = 19
-"""After writing, so many times as long passes before the next time. So writing takes at most a twentieth of the run."""
+"""The pause after a write, as a multiple of its duration. So writing takes at most a twentieth of the run."""
 
 
 class KeptModel:

@@ -1,8 +1,8 @@
-"""The objects that a federated run has beside those of ``hub/protocol/messages.py``. Only the owner writes them.
+"""The objects that a federated run has in addition to those of ``hub/protocol/messages.py``. Only the owner writes them.
 
 ::
 
-    model                 Model          what sites compare theirs with
+    model                 ModelSpec      hashes of the owner's model, with which sites compare theirs
     call/K                Call           K = 0, 1, 2, ...: asks sites for their replies. A round may have several
     round/R/mean/C-TAG/I  bytes          what ``Downlink`` makes of round R
     snapshot/N/head       SnapshotHead   answers notice N, of a site that cannot replay the rounds that it has missed
@@ -68,26 +68,28 @@ class ModelSpec(WireMessage):
 
 
 class Call(WireMessage):
+    """The owner's request to some sites to train for a round, and to reply."""
+
     round: PositiveInt
-    """The number of the record that will close it."""
+    """The number of the record that will close the round."""
     asked: tuple[NonNegativeInt, ...]
-    """Workers of the log."""
+    """The workers that are to reply, by their numbers in the log."""
     sites: tuple[SiteName, ...]
-    """A site's place here is its number as a client: first the founders by name, then the others as they came."""
+    """A site's index here is its number as a client: first the founders by name, then the others as they came."""
     counted: dict[int, int] = Field(default_factory=dict)
     """The last round in which each client has counted."""
     authors: dict[int, int] = Field(default_factory=dict)
-    """The worker that each of them was then, as far as that is known."""
+    """The worker that each client was in that round, as far as that is known."""
     held: str
     """The digest of the vectors that sites must hold now."""
     is_last: bool = False
-    """Whether it only asks for validations."""
+    """Whether the call only asks for validations."""
     lone_rounds: NonNegativeInt = 0
     """In the last call, the rounds that one site has made alone."""
 
     @property
     def step(self) -> int:
-        """The federated rounds that are made once it has closed."""
+        """The number of federated rounds that are complete once the call's round has closed."""
         return self.round - self.is_last
 
 

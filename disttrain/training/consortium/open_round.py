@@ -1,6 +1,6 @@
-"""An open round at the owner: it asks a cohort of those who are there, and closes by the quorum and the deadline.
+"""An open round at the owner: it calls a cohort of the present sites, and waits for the quorum and the deadline.
 
-A round without its quorum stays open. It draws again without those who have failed, and asks whoever comes.
+A round without its quorum stays open. It draws a new cohort without the sites that have failed, and calls sites that arrive.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from disttrain.core.log import logger
 from disttrain.hub.private.store import PrivateStore
 from disttrain.hub.protocol import rules
-from disttrain.hub.protocol.arrivals import RoundArrivals, Signs
+from disttrain.hub.protocol.arrivals import LifeSigns, RoundArrivals
 from disttrain.hub.protocol.connection import POLLS_PER_SILENCE
 from disttrain.hub.protocol.guards import Payload
 from disttrain.hub.protocol.messages import Contribution, Record
@@ -27,12 +27,12 @@ def present(previous: Record, notices: Notices) -> list[int]:
 
 @dataclass(frozen=True)
 class Calling:
-    """The terms of a round."""
+    """The limits of a federated round, and the owner's callbacks that draw and call its cohort."""
 
     step: int
     quorum: int
     seconds: float
-    """From the call to the deadline."""
+    """The time from the call to the deadline."""
     most_bytes: int
     draw: Callable[[Sequence[int]], list[int]]
     """Returns the cohort, given the workers that can be asked."""
@@ -41,14 +41,17 @@ class Calling:
 
 
 class OpenRound(RoundArrivals):
-    """``asked`` are the workers that it has called."""
+    """Collects the replies to one round. ``asked`` has the workers that it has called.
 
-    def __init__(self, run_state: RunState, round_keys: RoundKeys, previous: Record, calling: Calling) -> None:
+    The owner's main thread calls :meth:`run`, in which all callbacks run. ``RoundArrivals`` describes the background threads.
+    """
+
+    def __init__(self, run_state: RunState, round_keys: RoundKeys, previous: Record, policy: Calling) -> None:
         super().__init__(run_state, round_keys, None, lambda: None)
         self._terms = Terms(previous, lambda parts, payloads: previous)
-        self._calling = calling
-        self._seen: dict[int, Signs] = {}
-        self._has_told = False
+        self._policy = policy
+        self._seen: dict[int, LifeSigns] = {}
+        self._has_logged_wait = False
         self.asked: list[int] = []
 
     def run(self) -> Mapping[int, tuple[Contribution, Payload]]:
@@ -56,16 +59,16 @@ class OpenRound(RoundArrivals):
         connection, clock = self._connection, self._connection.clock
         try:
             self._ask_more()
-            deadline = clock.monotonic() + self._calling.seconds
+            deadline = clock.monotonic() + self._policy.seconds
             while not self._may_close():
-                self._calling.on_notices()
+                self._policy.on_notices()
                 if self._is_short():
                     self._ask_more()
                 if not self._await_news(connection.timeouts.heartbeat if self._is_overdue else deadline - clock.monotonic()):
-                    self._listen_to(self._seen)
+                    self._monitor(self._seen)
                 self._is_overdue = clock.monotonic() >= deadline
             self.late = self._missing()
-            return {worker: (head, self._uploads[worker].payload) for worker, head in self._whole().items()}
+            return {worker: (head, self._uploads[worker].payload) for worker, head in self._complete_heads().items()}
         finally:
             self.end()
 
@@ -74,7 +77,7 @@ class OpenRound(RoundArrivals):
         return [
             worker
             for worker in self.asked
-            if self._uploads[worker].quiet_looks >= POLLS_PER_SILENCE and not self._is_whole(worker)
+            if self._uploads[worker].quiet_polls >= POLLS_PER_SILENCE and not self._is_complete(worker)
         ]
 
     def _await_news(self, seconds: float) -> bool:
@@ -82,45 +85,47 @@ class OpenRound(RoundArrivals):
         return self._connection.wait_for(lambda: self._may_close() or len(self._run_state.notices) > known, seconds)
 
     def _may_close(self) -> bool:
-        is_enough = len(self._whole()) >= self._calling.quorum or rules.stopper(self._run_state.notices) is not None
+        is_enough = len(self._complete_heads()) >= self._policy.quorum or rules.stopper(self._run_state.notices) is not None
         return self._run_state.is_over or (is_enough and (self._is_overdue or not self._missing()))
 
     def _is_short(self) -> bool:
-        return len(self._whole().keys() | self._missing()) < self._calling.quorum
+        return len(self._complete_heads().keys() | self._missing()) < self._policy.quorum
 
     def _ask_more(self) -> None:
         there = present(self._terms.previous, self._run_state.notices)
-        able = [worker for worker in there if worker not in self._uploads or self._is_whole(worker) or self._may_come(worker)]
-        if new := [worker for worker in self._calling.draw(able) if worker not in self.asked]:
+        able = [worker for worker in there if worker not in self._uploads or self._is_complete(worker) or self._may_come(worker)]
+        if new := [worker for worker in self._policy.draw(able) if worker not in self.asked]:
             self._expect(new)
             self.asked = [*self.asked, *new]
-            self._seen |= {worker: self._signs(worker) for worker in new}
-            self._calling.call(self.asked)
-        if self._is_short() and not self._has_told:
-            self._has_told = True
-            logger.info(f"round {self._calling.step} needs {self._calling.quorum} of the sites, and waits until they are there")
+            self._seen |= {worker: self._life_signs(worker) for worker in new}
+            self._policy.call(self.asked)
+        if self._is_short() and not self._has_logged_wait:
+            self._has_logged_wait = True
+            logger.info(f"round {self._policy.step} needs {self._policy.quorum} of the sites, and waits until they are there")
 
     @property
-    def _pattern(self) -> None:
-        """Replies differ in size."""
+    def _reference(self) -> None:
+        """None, because replies differ in size."""
 
     def _fits(self, part: Contribution) -> bool:
-        return (part.step, part.late, part.inline) == (self._calling.step, 0, b"") and 0 < part.size <= self._calling.most_bytes
+        return (part.step, part.late, part.inline) == (self._policy.step, 0, b"") and 0 < part.size <= self._policy.most_bytes
 
-    def _is_whole(self, worker: int) -> bool:
-        return self._uploads[worker].transfer is not None and super()._is_whole(worker)
+    def _is_complete(self, worker: int) -> bool:
+        return self._uploads[worker].transfer is not None and super()._is_complete(worker)
 
-    def _whole(self) -> dict[int, Contribution]:
-        """A site that was started again may have sent two replies. A revoked site's reply does not count."""
+    def _complete_heads(self) -> dict[int, Contribution]:
+        """Returns one reply for each site, although a restarted site may have sent two. A revoked site's reply does not count."""
         store, site_slots = self._connection.store, self._run_state.site_slots
         assert isinstance(store, PrivateStore)
         revoked = store.revoked_workers(self._connection.folder)
-        by_site = {site_slots[worker].name: (worker, head) for worker, head in super()._whole().items() if worker not in revoked}
+        by_site = {
+            site_slots[worker].name: (worker, head) for worker, head in super()._complete_heads().items() if worker not in revoked
+        }
         return dict(by_site.values())
 
     def _missing(self) -> list[int]:
         there = present(self._terms.previous, self._run_state.notices)
-        return [worker for worker in self.asked if worker in there and not self._is_whole(worker) and self._may_come(worker)]
+        return [worker for worker in self.asked if worker in there and not self._is_complete(worker) and self._may_come(worker)]
 
     def _fetch_head(self, worker: int) -> None:
         super()._fetch_head(worker)

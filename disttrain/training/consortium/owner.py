@@ -1,4 +1,4 @@
-"""The owner of a federated run, who has no data: calls each round, makes the server's step, and writes the record."""
+"""The server's loop of a federated run. The owner has no data: it calls each round, aggregates, and writes the record."""
 
 import math
 import secrets
@@ -39,7 +39,7 @@ from disttrain.training.simulation.in_process import Diverged
 from disttrain.training.simulation.own_data import first_model
 
 FEWEST_KEPT = 2
-"""The hub keeps the means of so many rounds. A site may still fetch the one before the newest."""
+"""The hub keeps the means of at least this many rounds. A site may still fetch the one before the newest."""
 CALLS_KEPT = 64
 NO_QUORUM = "in a round without a quorum of sound updates"
 
@@ -49,14 +49,18 @@ class _Halted(Exception):
 
 
 class Owner:
-    """Begins the run, or continues it from its folder, in a log that `continuation.py` has found fit."""
+    """Begins the run, or continues it from its folder, in a log that `continuation.py` has found usable.
+
+    Threads: the main thread calls :meth:`run`, and alone touches the server's state. Background threads move pieces, upload
+    copies of the model as snapshots, and delete old objects.
+    """
 
     def __init__(self, config: RunConfig, folder: RunFolder, run_state: RunState) -> None:
         assert config.federated is not None
         self._config, self._section, self._folder = config, config.federated, folder
         self._run_state, self._connection = run_state, run_state.connection
         self._routes, self._states = Routes(self._connection), States(folder.checkpoints)
-        self._announcer, self._roll = RoundAnnouncer(run_state, None), SiteList(run_state)
+        self._announcer, self._site_list = RoundAnnouncer(run_state, None), SiteList(run_state)
         self._kept_model = KeptModel(folder.weights, self._module_at)
         self._authors: dict[int, int] = {}  # the worker that each client was when it last counted
         self._late: set[int] = set()  # the workers that have missed their last deadline
@@ -72,8 +76,8 @@ class Owner:
         version = standing(self._states, run_state.spec, record)
         if version is None and self._states.versions():
             raise UserError("the hub has lost rounds while this command started: give it again")
-        facts = {} if version is None else self._states.facts(version)
-        if (offer := self._meet(facts)) is None:
+        metadata = {} if version is None else self._states.facts(version)
+        if (offer := self._await_founders(metadata)) is None:
             logger.info("the run was stopped before its first round")
             run_state.post("halt")
             return False
@@ -81,7 +85,7 @@ class Owner:
         self._connection.delete("snapshot/")  # an earlier process may have left some
         try:
             if version is not None and not self._calls:
-                self._roll.await_return(facts.get("present", self._roll.names))
+                self._site_list.await_return(metadata.get("present", self._site_list.names))
             while record.stop_at is None:
                 record = self._close_the_round_after(record)
         except _Halted:
@@ -96,18 +100,20 @@ class Owner:
 
     # --- before the first round --------------------------------------------------------------------------------------
 
-    def _meet(self, facts: Mapping[str, Any]) -> SiteOffer | None:
-        """Waits for the founders, unless an earlier process has. Returns the task of most of them; None at a stop."""
-        connection, roll = self._connection, self._roll
-        if not facts:
-            return roll.meet(self._section.clients)
-        roll.names = facts.get("sites") or self._names_in_the_records()
+    def _await_founders(self, metadata: Mapping[str, Any]) -> SiteOffer | None:
+        """Waits for the founders, unless an earlier process has. Returns their most common task; None if stopped."""
+        connection, site_list = self._connection, self._site_list
+        if not metadata:
+            return site_list.await_founders(self._section.clients)
+        site_list.names = metadata.get("sites") or self._names_in_the_records()
         if self._calls:  # the open round may have admitted further sites
-            roll.names = max(roll.names, list(Call.decode(connection.await_object(f"call/{self._calls - 1}")).sites), key=len)
-        if "offer" in facts:
-            return SiteOffer.decode(facts["offer"].encode())
+            site_list.names = max(
+                site_list.names, list(Call.decode(connection.await_object(f"call/{self._calls - 1}")).sites), key=len
+            )
+        if "offer" in metadata:
+            return SiteOffer.decode(metadata["offer"].encode())
         first_log = Connection(connection.store, connection.timeouts)  # version 0.2 has kept the task only there
-        return ModelSpec.decode(data).offer if (data := first_log.get("model")) else roll.meet(1)
+        return ModelSpec.decode(data).offer if (data := first_log.get("model")) else site_list.await_founders(1)
 
     def _names_in_the_records(self) -> list[str]:
         lines = read_metrics(self._folder.rounds) if self._folder.rounds.is_file() else ()
@@ -125,30 +131,30 @@ class Owner:
         self._server = server = Server(self._config, self._flat.x[0].clone())
         self._format = ReplyFormat(self._section, server.x)
         if version is None:
-            self._save(StateVersion(0, self._number), self._roll.names, log="")
+            self._save(StateVersion(0, self._number), self._site_list.names, log="")
         else:
-            vectors, facts = self._states.load(version)
+            vectors, metadata = self._states.load(version)
             with users_mistakes(f"the state in {self._states.folder} is not of this model: "):
-                server.load(vectors, facts)
-            self._authors = {int(client): worker for client, worker in facts.get("authors", {}).items()}
+                server.load(vectors, metadata)
+            self._authors = {int(client): worker for client, worker in metadata.get("authors", {}).items()}
             self._states.keep_only(version, version.round)
             logger.info(f"continuing after round {server.round}")
         if not self._folder.weights.exists():
             self._kept_model.note(server.x.clone())
             self._kept_model.write()
-        self._check_the_hubs_room()
+        self._check_hub_space()
         unit = self._config.objective.unit("sample" if isinstance(task, ClassificationTask) else "token")
         self._run_writer = RunWriter(self._config, self._folder, server.round, self._units, unit)
         self._run_writer.display.announce({
-            "sites": ", ".join(self._roll.names),
+            "sites": ", ".join(self._site_list.names),
             "model": f"{self._config.model.description}, {len(server.x):,} trainable parameters",
             "algorithm": f"{self._section.algorithm.name}, with {self._section.mean} and a quorum of {self._section.quorum}",
         })  # fmt: skip
 
-    def _check_the_hubs_room(self) -> None:
-        """A round's replies are deleted only once its mean is up, and so is the oldest of the kept means."""
+    def _check_hub_space(self) -> None:
+        """Checks that the run fits on the hub. A round's replies and the oldest kept mean go only once its mean is uploaded."""
         server, cohort, rounds = self._server, self._section.cohort_size, self._section.rounds - self._server.round
-        if rounds <= 0 or self._roll.is_to_stop:
+        if rounds <= 0 or self._site_list.is_to_stop:
             return
         stored, means = partial(disk_space.stored_bytes, self._connection), min(self._kept_rounds + 1, rounds)
         mean = stored(server.downlink.payload_bytes(server.held))
@@ -168,11 +174,11 @@ class Owner:
     # --- sites -------------------------------------------------------------------------------------------------------
 
     def _draw(self, is_last: bool, workers: Sequence[int]) -> list[int]:
-        """Admits new sites, unless the server keeps a mean over a fixed number of clients' states."""
-        roll = self._roll
+        """Draws the cohort from ``workers``. Admits new sites, unless the algorithm averages a fixed set of clients' states."""
+        site_list = self._site_list
         if not self._section.algorithm.client_vectors:
-            roll.admit(workers)
-        by_client = {roll.client_of(worker): worker for worker in workers if roll.name_of(worker) in roll.names}
+            site_list.admit(workers)
+        by_client = {site_list.client_of(worker): worker for worker in workers if site_list.name_of(worker) in site_list.names}
         return [by_client[client] for client in (by_client if is_last else self._server.cohort(list(by_client)))]
 
     def _call(self, is_last: bool, asked: Sequence[int]) -> None:
@@ -180,7 +186,7 @@ class Owner:
         call = Call(
             round=server.round + 1,
             asked=tuple(asked),
-            sites=tuple(self._roll.names),
+            sites=tuple(self._site_list.names),
             counted=server.counted,
             authors=self._authors,
             held=digest_of(server.held),
@@ -194,7 +200,7 @@ class Owner:
         self._calls += 1
 
     def _serve_snapshots(self) -> None:
-        """Uploads one for each worker whose last notice asks for it, and deletes those that have been loaded."""
+        """Uploads a snapshot for each worker whose last notice asks for one, and deletes the snapshots that were loaded."""
         notices = self._run_state.notices.since(0)
         last = {each.worker: number for number, each in notices.items()}
         wanted = {number for number in last.values() if notices[number].kind == "load"}
@@ -212,17 +218,15 @@ class Owner:
 
     def _close_the_round_after(self, previous: Record) -> Record:
         server = self._server
-        is_last = server.round >= self._section.rounds or self._roll.is_to_stop
-        round = OpenRound(
-            self._run_state, RoundKeys.of_round(previous.number + 1, self._routes), previous, self._calling(is_last)
-        )
+        is_last = server.round >= self._section.rounds or self._site_list.is_to_stop
+        round = OpenRound(self._run_state, RoundKeys.of_round(previous.number + 1, self._routes), previous, self._policy(is_last))
         arrived = round.run()
         heads = {worker: head for worker, (head, _) in arrived.items()}
         answers = {worker: self._format.decode(payload) for worker, (_, payload) in arrived.items()}
-        self._note_figures(heads, answers)
+        self._note_validations(heads, answers)
         self._run_writer.log(server.round, server.loss, server.totals, server.validation())
         if is_last:
-            loss = statistics.median_low([each["loss"] for each in server.present_figures] or [server.loss])
+            loss = statistics.median_low([each["loss"] for each in server.current_validations] or [server.loss])
             if server.losses.is_far_too_high(loss):
                 self._end_as_diverged(loss)
             self._publish_the_result()
@@ -236,7 +240,7 @@ class Owner:
         return self._commit(previous, self._record(previous, round, heads, reasons, self._publish(round.round_keys)))
 
     def _go_back_to(self, record: Record) -> None:
-        """Takes back the step of a round that has no record."""
+        """Undoes the server's step of a round that has no record."""
         version = standing(self._states, self._run_state.spec, record)
         assert version is not None
         self._server.load(*self._states.load(version))
@@ -247,7 +251,7 @@ class Owner:
         self._run_state.post("halt", text=words)
         raise Diverged(f"{words}. {cure(self._folder.weights)}")
 
-    def _calling(self, is_last: bool) -> Calling:
+    def _policy(self, is_last: bool) -> Calling:
         return Calling(
             step=self._server.round + (not is_last),
             quorum=0 if is_last else self._server.awaited,
@@ -258,30 +262,45 @@ class Owner:
             on_notices=self._serve_snapshots,
         )
 
-    def _note_figures(self, heads: Mapping[int, Contribution], answers: Mapping[int, SiteReply | None]) -> None:
+    def _note_validations(self, heads: Mapping[int, Contribution], answers: Mapping[int, SiteReply | None]) -> None:
         for worker, head in heads.items():
-            figure, answer = head.progress.validation, answers[worker]
-            if answer and figure and 0 < figure.samples < 2**53 and figure.loss is not None and math.isfinite(figure.loss):
-                own = {"step": figure.step, "loss": figure.loss, "samples": figure.samples, "accuracy": answer.accuracy}
-                self._server.figures[self._roll.client_of(worker)] = own
+            validation, answer = head.progress.validation, answers[worker]
+            if (
+                answer
+                and validation
+                and 0 < validation.samples < 2**53
+                and validation.loss is not None
+                and math.isfinite(validation.loss)
+            ):
+                own = {
+                    "step": validation.step,
+                    "loss": validation.loss,
+                    "samples": validation.samples,
+                    "accuracy": answer.accuracy,
+                }
+                self._server.validations[self._site_list.client_of(worker)] = own
         if self._server.round == 0:
-            self._server.losses.first = max((each["loss"] for each in self._server.present_figures), default=None)
+            self._server.losses.first = max((each["loss"] for each in self._server.current_validations), default=None)
 
     def _step(self, answers: Mapping[int, SiteReply | None], asked: Sequence[int]) -> dict[int, str]:
-        """Returns the workers whose replies do not count, with the reason."""
-        server, cohort = self._server, self._in_order(map(self._roll.client_of, asked))
-        by_client = {self._roll.client_of(worker): each for worker, each in answers.items()}
+        """Makes the server's step. Returns the workers whose replies do not count, with the reason."""
+        server, cohort = self._server, self._in_order(map(self._site_list.client_of, asked))
+        by_client = {self._site_list.client_of(worker): each for worker, each in answers.items()}
         refused = server.take({client: by_client[client] for client in cohort if client in by_client}, cohort)
-        self._authors |= {client: worker for worker in answers if (client := self._roll.client_of(worker)) in server.used}
+        self._authors |= {client: worker for worker in answers if (client := self._site_list.client_of(worker)) in server.used}
         if server.sound is not None:
             self._kept_model.note(server.sound)
-        self._run_writer.note_round(server.round, list(server.used), dict(enumerate(self._roll.names)), asked=cohort)
-        return {w: refused.get(self._roll.client_of(w), NO_QUORUM) for w in answers if self._roll.client_of(w) not in server.used}
+        self._run_writer.note_round(server.round, list(server.used), dict(enumerate(self._site_list.names)), asked=cohort)
+        return {
+            w: refused.get(self._site_list.client_of(w), NO_QUORUM)
+            for w in answers
+            if self._site_list.client_of(w) not in server.used
+        }
 
     def _in_order(self, clients: Iterable[int]) -> list[int]:
-        """Orders them as a round without faults does. So the sum's last bits do not depend on which site has come back first."""
+        """Orders clients as a round without faults does. So the sum's last bits do not depend on which site came back first."""
         asked = dict.fromkeys(clients)
-        usual = [client for client in self._server.cohort(range(len(self._roll.names))) if client in asked]
+        usual = [client for client in self._server.cohort(range(len(self._site_list.names))) if client in asked]
         return list(dict.fromkeys([*usual, *asked]))
 
     def _publish(self, round_keys: RoundKeys) -> Mean | None:
@@ -297,7 +316,7 @@ class Owner:
         return mean
 
     def _publish_the_result(self) -> None:
-        """Waits for room on the hub only if the sites hold a compressed copy, and so lack the result."""
+        """Uploads the final model. On a full hub, it waits only if the sites' copy is compressed, and so is not the result."""
         server, run_state, folder = self._server, self._run_state, f"result/{self._server.round}/"
         self._kept_model.note(server.x)
         self._kept_model.write()
@@ -312,7 +331,7 @@ class Owner:
         logger.warning(f"the hub has no room for the result: give {self._folder.weights} to the sites that lack it")
 
     def _absent(self, round: OpenRound) -> dict[int, str]:
-        """Returns whom later rounds do not ask. A deadline may be too short to tell a dead site from a slow one."""
+        """Returns the workers that later rounds do not call. A deadline may be too short to tell a dead site from a slow one."""
         twice = self._late & {*round.late}
         self._late = (self._late - {*round.asked}) | ({*round.late} - twice)
         return dict.fromkeys(twice, "it has missed two deadlines") | dict.fromkeys(round.silent, rules.SILENT)
@@ -343,7 +362,7 @@ class Owner:
 
     @property
     def _kept_rounds(self) -> int:
-        """Whole vectors are never replayed. Compressed changes are, as long as they weigh less than a snapshot."""
+        """The number of means that the hub keeps. Only compressed ones are replayed, while they are smaller than a snapshot."""
         server = self._server
         if not compresses(self._section.down):
             return FEWEST_KEPT
@@ -351,15 +370,20 @@ class Owner:
         return kept * (rules.LOADING_FACTOR if self._served else 1)
 
     def _save(self, version: StateVersion, present: Sequence[str], log: str) -> None:
-        """Stores all that the run needs to go on without its hub. ``log`` is the one that has this round."""
-        vectors, facts = self._server.saved()
-        more = {"sites": self._roll.names, "present": present, "authors": self._authors, "offer": self._offer.encode().decode()}
-        self._states.save(version, vectors, facts | more | {"log": log})
+        """Stores all that the run needs to go on without its hub. ``log`` identifies the log that has this round."""
+        vectors, metadata = self._server.saved()
+        more = {
+            "sites": self._site_list.names,
+            "present": present,
+            "authors": self._authors,
+            "offer": self._offer.encode().decode(),
+        }
+        self._states.save(version, vectors, metadata | more | {"log": log})
 
     def _commit(self, previous: Record, full: Record) -> Record:
-        """Stores the server's state, and then the record that makes it stand."""
+        """Stores the server's state, and then the record that commits it."""
         connection, version = self._connection, StateVersion(full.number, self._number)
-        self._save(version, [self._roll.name_of(worker) for worker in full.members], self._run_state.spec.place)
+        self._save(version, [self._site_list.name_of(worker) for worker in full.members], self._run_state.spec.place)
         record = private_metrics.set_apart(connection, full)
         if not connection.create(f"record/{record.number}", record.encode()) and self._run_state.record(record.number) != record:
             raise UserError(f"another process of the owner has closed round {record.number}: let only one run")
@@ -375,10 +399,10 @@ class Owner:
         server = self._server
         self._kept_model.write_the_result(server.x)
         more = {
-            "clients": len(self._roll.names),
-            "sites": dict(enumerate(self._roll.names)),
-            "site_validation": dict(sorted(server.figures.items())),
-            "validating_sites": len(server.present_figures),
+            "clients": len(self._site_list.names),
+            "sites": dict(enumerate(self._site_list.names)),
+            "site_validation": dict(sorted(server.validations.items())),
+            "validating_sites": len(server.current_validations),
             "lone_rounds": server.lone_rounds,
         }
         self._run_writer.finish(server.round, self._module, server.totals, more)

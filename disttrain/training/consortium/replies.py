@@ -1,10 +1,10 @@
-"""A site's payload: a few float64, and then each vector of its reply that has a weight.
+"""Encodes and decodes a site's reply: a few float64, and then each vector that has a weight.
 
 ::
 
     gradients, scored samples, losses, their sum, validation accuracy | a weight for each vector | the vectors
 
-Its length shows only which vectors it has. A reply to the last call has none.
+The length of a reply shows only which vectors it has. A reply to the last call has none.
 """
 
 import math
@@ -22,7 +22,7 @@ from disttrain.federated.link_compression import compresses
 from disttrain.federated.work import AlgorithmConfig, Ledger, Part, Reply
 from disttrain.hub.protocol.guards import Payload
 
-NUM_FIGURES = 5
+NUM_METRICS = 5
 LEAST_WEIGHT, LARGEST_NUMBER = 2.0**-20, 2.0**40
 """Beyond these, a weighted sum in float32 could vanish or overflow."""
 
@@ -36,13 +36,13 @@ class SiteReply(NamedTuple):
 
 
 class ReplyFormat:
-    """Encodes and decodes the answers for a model like ``x [d]``."""
+    """Encodes and decodes the replies for a model like ``x [d]``."""
 
     def __init__(self, section: FederatedConfig, x: Tensor) -> None:
         self.names, self._size, self._dtype = section.algorithm.replied, len(x), x.dtype
         compressor: Compressor = getattr(section.algorithm, "compressor", section.up)
         self._compressor = compressor if compresses(compressor) else None
-        self._numbers = struct.Struct(f"<{NUM_FIGURES + len(self.names)}d")
+        self._numbers = struct.Struct(f"<{NUM_METRICS + len(self.names)}d")
         self._vector_bytes = compressor.payload_bytes(len(x)) if self._compressor else x.nbytes
         self.least_bytes = self._numbers.size + self._vector_bytes
         self.most_bytes = self._numbers.size + len(self.names) * self._vector_bytes
@@ -52,8 +52,8 @@ class ReplyFormat:
         if reply:
             AlgorithmConfig.check_reply(reply, self.names)
         weights = [float(reply[name].weights) if reply else 0.0 for name in self.names]
-        figures = [*map(float, (ledger.evaluations, ledger.scored, ledger.losses, ledger.loss_sums)), answer.accuracy]
-        numbers = torch.frombuffer(bytearray(self._numbers.pack(*figures, *weights)), dtype=torch.uint8)
+        metrics = [*map(float, (ledger.evaluations, ledger.scored, ledger.losses, ledger.loss_sums)), answer.accuracy]
+        numbers = torch.frombuffer(bytearray(self._numbers.pack(*metrics, *weights)), dtype=torch.uint8)
         return torch.cat(
             [numbers, *(self._encoded(reply[name]) for name, weight in zip(self.names, weights, strict=True) if weight)]
         )
@@ -66,7 +66,7 @@ class ReplyFormat:
         return part.payload[0]
 
     def decode(self, payload: Payload) -> SiteReply | None:
-        """Returns None for bytes that no site makes. Vectors need not be finite."""
+        """Returns None for a malformed payload. The vectors need not be finite."""
         if len(payload) < self._numbers.size:
             return None
         evaluations, scored, losses, loss_sum, accuracy, *weights = self._numbers.unpack_from(payload)

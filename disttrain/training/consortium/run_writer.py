@@ -1,4 +1,4 @@
-"""The screen and the run folder of an owner or a site. They have the same files and keys as a simulation's."""
+"""Writes the progress of an owner or a site to the screen and the run folder, with the same files and keys as a simulation."""
 
 import math
 import time
@@ -22,11 +22,11 @@ from disttrain.training.config import RunConfig
 KEYS = {"evaluations": "gradient_evaluations", "scored": "samples_scored"} | {
     name: name for name in ("bytes_up", "bytes_down", "clients_used", "clients_lost", "clients_refused", "void_rounds")
 }
-"""The keys of a record, by the fields of :class:`Counts`."""
+"""The keys in the run's metrics, by the fields of :class:`Counts`."""
 
 
 class RunWriter:
-    """Continues the records after ``step``. Its clock goes on from the last of them."""
+    """Continues the run's metrics after ``step``. The elapsed time goes on from the last line of metrics."""
 
     def __init__(self, config: RunConfig, folder: RunFolder, step: int, units_per_sample: int, unit: str | None = None) -> None:
         assert config.federated is not None
@@ -51,7 +51,7 @@ class RunWriter:
         return Counts(**{name: self.last.get(key) or 0 for name, key in KEYS.items()})
 
     def log(self, step: int, loss: float, totals: Counts, measured: Mapping[str, float]) -> None:
-        """Writes a record if one is due. Without a loss, it repeats the last one."""
+        """Writes a line of metrics if one is due. If ``loss`` is NaN, the last loss is repeated."""
         self.display.advance(step)
         if step > self.last.get("step", 0) and (measured or step % self._config.recording.log_every == 0):
             record = {"step": step, "loss": self.last.get("loss") if math.isnan(loss) else loss, **self._numbers(totals)}
@@ -68,7 +68,7 @@ class RunWriter:
         self._recorder.guard(self._folder.rounds.name, self._rounds.note_federated, line, names)
 
     def warn_if_few(self, record: Record) -> None:
-        """Says once that a mean does not hide its sites' updates."""
+        """Warns once that a mean does not hide its sites' updates."""
         if 0 < (count := len(record.contributions)) <= 2 and record.mean is not None and not self._has_warned:
             self._has_warned = True
             what = (

@@ -1,4 +1,4 @@
-"""The owner's mathematics: the simulator's Federation, with an engine that hands it the sites' replies."""
+"""Aggregates the sites' replies at the owner, by the simulator's Federation with an engine that returns these replies."""
 
 import math
 import statistics
@@ -23,7 +23,7 @@ from disttrain.training.simulation.in_process import Diverged
 
 MALFORMED = "not in the run's format"
 GRADIENTS_LEEWAY = 1e6
-"""The weights' length says little about a gradient's, so the guards compare gradients only with each other."""
+"""The weights' norm says little about a gradient's, so the guards compare gradients only with each other."""
 
 
 class _Delivered:
@@ -37,11 +37,11 @@ class _Delivered:
 
 
 class Server(ObedientFederation):
-    """Holds nothing of any client's state.
+    """The server's state and step, with the guards. It holds no client's state.
 
     Attributes:
         counted: the last round in which each client has counted, from 1.
-        figures: each client's latest validation.
+        validations: each client's latest validation.
         lone_rounds: the rounds that one client has made alone, although more were to take part.
         sound: the model with which the last round began, unless that round's losses were too high.
     """
@@ -53,7 +53,7 @@ class Server(ObedientFederation):
         sizes = torch.ones(section.clients, dtype=torch.int64)
         super().__init__(section, section.algorithm, self._delivered, x, sizes, config.training.seed, partial(local_lr, config))
         self.counted: dict[int, int] = {}
-        self.figures: dict[int, dict[str, Any]] = {}
+        self.validations: dict[int, dict[str, Any]] = {}
         self.lone_rounds = 0
         self.losses = LossWatch()
         self.sound: Tensor | None = None
@@ -65,13 +65,13 @@ class Server(ObedientFederation):
 
     @property
     def awaited(self) -> int:
-        """The replies without which the next round does not close."""
+        """The number of replies without which the next round does not close."""
         if self.algorithm.meets_everybody and self.round == 0:
             return self.config.clients
         return max(self.config.quorum, self.config.mean.least_sites)
 
     def cohort(self, there: Sequence[int]) -> list[int]:
-        """Draws as the simulator does if all are there. A cohort of all founders also has every later site."""
+        """Draws a cohort, as the simulator does if all sites are there. Full participation also takes every later site."""
         config, clients = self.config, torch.tensor(sorted(there), dtype=torch.int64)
         if not there or (self.algorithm.meets_everybody and self.round == 0):
             return sorted(there)
@@ -100,7 +100,7 @@ class Server(ObedientFederation):
         return reasons
 
     def _median_loss(self, answers: Mapping[int, SiteReply]) -> float:
-        """Takes the median, so that no single site can end the run by its figure."""
+        """Takes the median, so that no single site can end the run by the loss that it reports."""
         losses = [float(answers[client].ledger.loss_sums / answers[client].ledger.losses) for client in self.used]
         return statistics.median_low([each for each in losses if math.isfinite(each)] or [math.nan])
 
@@ -118,16 +118,16 @@ class Server(ObedientFederation):
         return reasons
 
     @property
-    def present_figures(self) -> list[dict[str, Any]]:
+    def current_validations(self) -> list[dict[str, Any]]:
         """The validations of the present model. An absent site's last one says nothing about it."""
-        return [each for _, each in sorted(self.figures.items()) if each["step"] == self.round]
+        return [each for _, each in sorted(self.validations.items()) if each["step"] == self.round]
 
     def validation(self) -> dict[str, float]:
-        """Returns the means of the present figures by their samples."""
-        if not (figures := self.present_figures):
+        """Returns the means of the current validations, weighted by their samples."""
+        if not (validations := self.current_validations):
             return {}
-        total = sum(each["samples"] for each in figures)
-        means = {name: sum(each["samples"] * each[name] for each in figures) / total for name in ("loss", "accuracy")}
+        total = sum(each["samples"] for each in validations)
+        means = {name: sum(each["samples"] * each[name] for each in validations) / total for name in ("loss", "accuracy")}
         return {f"validation_{name}": mean for name, mean in means.items() if math.isfinite(mean)}
 
     def saved(self) -> tuple[Vectors, dict[str, Any]]:
@@ -136,17 +136,17 @@ class Server(ObedientFederation):
             "counts": counts,
             "loss": self.loss,
             "counted": self.counted,
-            "figures": self.figures,
+            "figures": self.validations,
             "usual": self._usual,
             "lone_rounds": self.lone_rounds,
             "losses": asdict(self.losses),
         }
 
-    def load(self, vectors: Vectors, facts: Mapping[str, Any]) -> None:
-        self.restore(vectors, {}, facts["counts"])
-        self.loss = facts["loss"]
-        self.lone_rounds = facts.get("lone_rounds", 0)
-        self.losses = LossWatch(**facts.get("losses", {}))
-        self.counted = {int(client): each for client, each in facts["counted"].items()}
-        self.figures = {int(client): each for client, each in facts["figures"].items()}
-        self._usual = {int(fragment): Usual(*each) for fragment, each in facts["usual"].items()}
+    def load(self, vectors: Vectors, metadata: Mapping[str, Any]) -> None:
+        self.restore(vectors, {}, metadata["counts"])
+        self.loss = metadata["loss"]
+        self.lone_rounds = metadata.get("lone_rounds", 0)
+        self.losses = LossWatch(**metadata.get("losses", {}))
+        self.counted = {int(client): each for client, each in metadata["counted"].items()}
+        self.validations = {int(client): each for client, each in metadata["figures"].items()}
+        self._usual = {int(fragment): Usual(*each) for fragment, each in metadata["usual"].items()}

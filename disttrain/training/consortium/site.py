@@ -1,4 +1,4 @@
-"""A site of a federated run: one client of the algorithm, with data and a state that never leave it."""
+"""The client's loop of a federated run. The site's data and its algorithm's state never leave it."""
 
 import math
 from contextlib import suppress
@@ -37,10 +37,12 @@ class _TooLate(Exception):
 
 
 class FederatedSite:
-    """Loads its data and the model before it enters the run, so that nobody waits for a mistake.
+    """One client. It loads its data and the model before it enters the run, so that nobody waits for a site that fails there.
 
-    It may go through several logs, if the hub loses one. Only the owner's calls say which of its states stands. ``rounds`` are
-    those that the run has made so far.
+    :meth:`run` is called again for each new log, if the hub loses one. Only the owner's calls say which of the site's saved
+    states is committed. ``rounds`` is the number of rounds that the run has made so far.
+
+    Threads: all methods run in the main thread. The ``Follower`` has the background threads.
     """
 
     def __init__(self, config: RunConfig, folder: RunFolder, name: str, device: torch.device, rounds: int) -> None:
@@ -79,7 +81,7 @@ class FederatedSite:
             logger.info(f"the run begins when {self._section.clients} sites are there")
         try:
             while not follower.has_ended:
-                self._take_a_turn()
+                self._handle_news()
         except Cancelled:
             self._kept_model.write()  # the owner's folder may have been lost with the hub
             raise
@@ -87,13 +89,14 @@ class FederatedSite:
             self._run_writer.display.close()
         return self._finish(also_alone)
 
-    def _take_a_turn(self) -> None:
+    def _handle_news(self) -> None:
+        """Catches up with the log, answers the newest call if it is open, and waits for the next call or record."""
         follower, connection = self._follower, self._connection
         if (call := follower.call) is not None:
             self._compare(call)
             follower.catch_up()  # before its first call, an owner may have no model yet
         self._note_the_records()
-        follower.be_a_member()
+        follower.ensure_membership()
         if call is not None and call.round == follower.rounds + 1 and call.round > self._asked_in:
             if call.held != digest_of(follower.held):  # such as initial weights that this host has drawn differently
                 follower.load_snapshot()
@@ -122,10 +125,10 @@ class FederatedSite:
         self._has_compared = True
         self._run_writer.start_clock()
 
-    # --- what it keeps -----------------------------------------------------------------------------------------------
+    # --- saved states ------------------------------------------------------------------------------------------------
 
     def _note_the_model(self, call: Call) -> None:
-        """Takes the model that a call has confirmed. A call of this worker is from a living owner, and not from a backup."""
+        """Keeps the model that a call has confirmed. A call to this worker is from a living owner, and not from a backup."""
         rounds, path = self._follower.rounds, self._kept_model.path
         if rounds < self._furthest and self._worker in call.asked:
             kept = ""
@@ -139,7 +142,7 @@ class FederatedSite:
             self._kept_model.note(self._follower.held["x"])
 
     def _state_for(self, call: Call, client: int) -> Vectors:
-        """Returns the state of the last round in which this site has counted, and deletes those that have not counted."""
+        """Returns the state of the last round in which this site has counted, and deletes the states that have not counted."""
         last, author = call.counted.get(client), call.authors.get(client)
         version = next((each for each in self._states.versions() if each.round == last and author in (None, each.author)), None)
         if version is None and last and self._section.algorithm.client_vectors:
@@ -196,6 +199,7 @@ class FederatedSite:
         self._follower.busy_since = None
 
     def _before_a_pass(self, round: float = math.inf) -> None:
+        """Runs before each pass through the model. Notes that the site is not stuck, and aborts work that is too late."""
         self._follower.busy_since = self._connection.clock.monotonic()
         if self._connection.given_up:
             raise Cancelled(self._connection.given_up)
@@ -229,13 +233,13 @@ class FederatedSite:
         return list(self._section.algorithm.broadcast(self._section.algorithm.init(torch.zeros(1))))
 
     def _send(self, call: Call, answer: SiteReply) -> None:
-        figure = None
+        validation = None
         if self._measured is not None:
             rounds, measured = self._measured
-            figure = Validation(step=rounds, samples=len(self._corpus.validation), loss=measured["loss"])
+            validation = Validation(step=rounds, samples=len(self._corpus.validation), loss=measured["loss"])
             answer = answer._replace(accuracy=measured.get("accuracy", math.nan))
         payload, tokens = self._format.encode(answer), int(answer.ledger.evaluations) * self._corpus.task.units_per_sample
-        progress = Progress(tokens=tokens, loss=self._loss, validation=figure)  # JSON has null for what is not finite
+        progress = Progress(tokens=tokens, loss=self._loss, validation=validation)  # JSON has null for what is not finite
         head = Contribution(worker=self._worker, step=call.step, size=len(payload), progress=progress).head()
         folder = f"round/{call.round}/from/{self._worker}/"
         upload(
@@ -253,7 +257,7 @@ class FederatedSite:
     def _finish(self, also_alone: bool) -> bool:
         run_state, self._problem.on_pass = self._run_state, self._before_a_pass
         result = self._follower.result()
-        self._connection.wait_for(lambda: run_state.is_over, self._connection.timeouts.poll)  # `stop` looks for that first
+        self._connection.wait_for(lambda: run_state.is_over, self._connection.timeouts.poll)  # `stop` checks that first
         run_state.post_briefly("done", self._worker)
         if result is None:
             reason = next((each.text for each in run_state.notices if each.kind == "halt"), "")
@@ -262,11 +266,15 @@ class FederatedSite:
         rounds, x = result
         measured = self._validate(rounds, x)
         self._log(rounds, measured)
-        figure: dict[str, Any] = {"step": rounds, "loss": measured["validation_loss"], "samples": len(self._corpus.validation)}
+        validation: dict[str, Any] = {
+            "step": rounds,
+            "loss": measured["validation_loss"],
+            "samples": len(self._corpus.validation),
+        }
         self._kept_model.write_the_result(x)
         if also_alone and rounds:
-            figure["alone"] = train_alone(self._config, self._problem, self._corpus, rounds)
-        more: dict[str, Any] = {"sites": {0: self._name}, "site_validation": {0: figure}, **measured}
+            validation["alone"] = train_alone(self._config, self._problem, self._corpus, rounds)
+        more: dict[str, Any] = {"sites": {0: self._name}, "site_validation": {0: validation}, **measured}
         more["lone_rounds"] = self._follower.call.lone_rounds if self._follower.call else 0
         self._run_writer.finish(rounds, self._problem.module_at(x), self._totals, more)
         return rounds >= self._section.rounds

@@ -15,7 +15,7 @@ from disttrain.training.consortium.open_round import present
 
 
 class SiteList:
-    """A site's place in ``names`` is its number as a client."""
+    """The sites of a federated run. A site's index in ``names`` is its number as a client."""
 
     def __init__(self, run_state: RunState) -> None:
         self._run_state, self._connection = run_state, run_state.connection
@@ -34,8 +34,11 @@ class SiteList:
     def admit(self, workers: Sequence[int]) -> None:
         self.names += sorted({self.name_of(worker) for worker in workers} - {*self.names})
 
-    def meet(self, wanted: int) -> SiteOffer | None:
-        """Waits for so many sites, which are the founders unless the run has some. Returns the task of most; None at a stop."""
+    def await_founders(self, wanted: int) -> SiteOffer | None:
+        """Waits for ``wanted`` sites, which become the founders unless the run has some.
+
+        Returns their most common task, or None if the run is stopped.
+        """
         while len(offers := self._offers()) < wanted:
             logger.info(f"waiting for {wanted} sites; so far: {', '.join(offers) or 'none'}")
             self._connection.wait_for(lambda: self.is_to_stop or self._offers() != offers)
@@ -45,9 +48,9 @@ class SiteList:
         return Counter(offers.values()).most_common(1)[0][0]
 
     def await_return(self, names: Collection[str]) -> None:
-        """Waits for these sites, so that the first one back does not go on alone. Then the others have ``timeouts.stuck``."""
+        """Waits for the sites ``names``, so that the first one back does not go on alone. The rest get ``timeouts.stuck``."""
         clock, seconds = self._connection.clock, self._connection.timeouts.stuck
-        deadline, told = math.inf, None
+        deadline, logged = math.inf, None
         while not self.is_to_stop and clock.monotonic() < deadline:
             known = len(self._run_state.notices)
             there = self._offers().keys()
@@ -55,7 +58,7 @@ class SiteList:
                 return
             if there:
                 deadline = min(deadline, clock.monotonic() + seconds)
-            if told != (told := absent):
+            if logged != (logged := absent):
                 logger.info(f"waiting for {', '.join(absent)} to come back; after the first site, for at most {seconds:.0f} s")
             self._await_a_notice(known, min(deadline - clock.monotonic(), seconds))
 

@@ -1,7 +1,7 @@
-"""The states that survive a restart: the server's, or one client's.
+"""The checkpoints of a federated run: the server's state, or one client's, in one file for each version.
 
-A process stores its next state before it lets anybody act on it. The round's record then says whether the server's stands, and
-the next call whether a client's does. So a crash at any moment leaves the right one.
+A process stores its next state before it lets anybody act on it. The round's record then says whether the server's state is
+committed, and the next call whether a client's is. So a crash at any moment leaves the right state.
 """
 
 import json
@@ -36,22 +36,22 @@ class States:
         folder.mkdir(exist_ok=True)
 
     def versions(self) -> list[StateVersion]:
-        """Returns all that are stored, the newest first."""
+        """Returns all stored versions, the newest first."""
         found = (NAME.fullmatch(path.name) for path in self.folder.iterdir())
         return sorted((StateVersion(int(each[1]), int(each[2])) for each in found if each), reverse=True)
 
-    def save(self, version: StateVersion, vectors: Vectors, facts: Mapping[str, Any]) -> None:
-        stored = {**facts, "digest": digest_of(vectors), **FEDERATED_STATE.stamp}
+    def save(self, version: StateVersion, vectors: Vectors, metadata: Mapping[str, Any]) -> None:
+        stored = {**metadata, "digest": digest_of(vectors), **FEDERATED_STATE.stamp}
         write_tensors(vectors, self._path(version), {"facts": json.dumps(stored)})
         sync_folder(self.folder)
 
     def load(self, version: StateVersion) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        facts = self.facts(version)
+        metadata = self.facts(version)
         with self._opened(version) as file:
             vectors = {name: file.get_tensor(name).clone() for name in file.keys()}  # noqa: SIM118 - it is no dict
-            if facts["digest"] != digest_of(vectors):
+            if metadata["digest"] != digest_of(vectors):
                 raise ValueError
-        return vectors, facts
+        return vectors, metadata
 
     def facts(self, version: StateVersion) -> dict[str, Any]:
         with self._opened(version) as file:
@@ -67,7 +67,7 @@ class States:
             raise UserError(f"{path} is missing or damaged, and the run needs it: restore it") from None
 
     def keep_only(self, kept: StateVersion | None, up_to: int) -> None:
-        """Deletes the other versions of rounds that have closed."""
+        """Deletes all versions up to the round ``up_to``, except ``kept``."""
         for version in self.versions():
             if version != kept and version.round <= up_to:
                 self._path(version).unlink()

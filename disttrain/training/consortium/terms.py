@@ -1,6 +1,7 @@
-"""The settings that the owner decides for all, and those that only a site decides.
+"""Splits a federated config into the settings that the owner decides for all, and those that only a site decides.
 
-A site takes nothing from the owner's config but :data:`SHARED`. So the owner cannot choose where it writes, or what it logs to.
+A site takes nothing from the owner's config but :data:`SHARED`. So the owner cannot choose where a site writes, or what it logs
+to.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -21,9 +22,9 @@ SHARED = (
     "training.seed", "training.trainable", "training.validate_every", "training.initial_weights",
 )  # fmt: skip
 OWNERS_OWN = ("data.paths", "data.folders", "data.validation", "federated.waiting", "federated.min_completion")
-"""Sites are not told these, so the owner may change them at a restart."""
+"""The settings that are not published, so that the owner may change them at a restart."""
 FIXED = ("federated", "objective", "schedule", "training.seed", "training.trainable", "model.lora.rank", "model.lora.alpha")
-"""A site cannot change these."""
+"""The settings that a site cannot override."""
 FILES: Mapping[str, tuple[str, ...]] = {
     "data.paths": (), "data.folders": (), "data.validation": (), "data.tokenizer": ("bytes",),
     "data.chat_template": ("own", "plain"), "model.path": (), "training.initial_weights": (),
@@ -84,7 +85,10 @@ def is_federated(published: str) -> bool:
 
 
 def at_a_site(published: str, overrides: Sequence[str]) -> RunConfig:
-    """Returns a site's config, or refuses a file that only the owner names. It imports the owner's modules, so ask first."""
+    """Returns a site's config, and refuses a file that only the owner names.
+
+    It imports the modules that the owner's config names, so the user must have approved them.
+    """
     named, tree = [each.partition("=")[0] for each in overrides], _shared(_tree(published))
     if fixed := [key for key in named if _is_in(key, FIXED) or key == "training"]:
         raise UserError(f"{fixed[0]} is the same at all sites, and the run's owner decides it: leave it out")
@@ -105,13 +109,13 @@ def at_a_site(published: str, overrides: Sequence[str]) -> RunConfig:
 
 
 def _refuse_files(settings: Mapping[str, Any], named: Sequence[str]) -> None:
-    for key in _reaching_out(settings):
+    for key in _keys_naming_files(settings):
         if not _is_in(key, named):
             raise UserError(f"the run's config has {key!a:.80} = {settings[key]!a:.200}, and a site uses no files that it has "
                             "not named itself: give that setting after the line, with your own value")  # fmt: skip
 
 
-def _reaching_out(settings: Mapping[str, Any]) -> Iterator[str]:
+def _keys_naming_files(settings: Mapping[str, Any]) -> Iterator[str]:
     """Yields the keys that name local files, or kernels that transformers would fetch."""
     for key, value in settings.items():
         is_published = key in MAY_BE_PUBLISHED and isinstance(value, str) and is_name(value)
