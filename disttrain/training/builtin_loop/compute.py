@@ -1,4 +1,4 @@
-"""Builds the model of disttrain's own loop, makes its passes and steps, and measures it."""
+"""The built-in loop's operations on the model: building it, forward and backward, the optimizer step, and evaluation."""
 
 from collections.abc import Callable, Iterable
 
@@ -28,13 +28,13 @@ def loss_of(objective: Objective, precision: Precision, device: torch.device) ->
 
 
 class Compute:
-    """Serves a worker whose process has the whole model. `sharded_compute.py` serves one of several processes."""
+    """Computes for a worker whose one process has the whole model. `sharded_compute.py` has the subclass for FSDP."""
 
     def __init__(self, device: torch.device) -> None:
         self.device = device
 
     def check(self, corpus: Corpus) -> None:
-        """Raises a UserError unless all of the worker's processes have these data."""
+        """Raises a UserError unless all of the worker's processes have the same data."""
 
     def build(self, config: RunConfig, task: Task) -> nn.Module:
         return config.model.build_for(task, self.device)
@@ -54,7 +54,7 @@ class Compute:
         return Backward(attached, loss_of(objective, precision, self.device), objective.weight, size, scaler.scale)
 
     def probed_loss(self, objective: Objective, precision: Precision) -> Loss:
-        """Returns the loss for a strategy that needs no gradients. The driver takes the mean over a worker's processes."""
+        """Returns the loss function for a strategy that needs no gradients. The driver averages it over a worker's processes."""
         return loss_of(objective, precision, self.device)
 
     def step(self, attached: Attachment, scaler: torch.amp.GradScaler) -> None:

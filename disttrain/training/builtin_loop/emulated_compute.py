@@ -1,6 +1,6 @@
 """Emulated compute: steps that take time, but no processor.
 
-Forward and backward can take a given time but no processor, while the exchange is real and has real sizes.
+Forward and backward sleep for a given time, while the exchange is real and has real sizes.
 More workers than cores cannot compute at full speed, but they can sleep for the right time. Forward sleeps a third of the time
 and backward two thirds (the usual ratio of their FLOPs), spread over the parameters in proportion to their size. Backward goes
 through the parameters from the last to the first and returns each gradient when its time has come. DDP's buckets therefore fill,
@@ -30,7 +30,7 @@ FORWARD_SHARE = 1 / 3
 def emulate_compute(module: nn.Module, seconds: float, samples: int | None = None) -> None:
     """Replaces the forward pass of ``module`` by one that takes ``seconds``, together with its backward.
 
-    With ``samples``, that is the time for so many, and other batches take theirs in proportion.
+    With ``samples``, ``seconds`` is the time for a batch of that size, and other batches take time in proportion.
     """
     if not any(p.requires_grad for p in module.parameters()):
         raise ValueError("the module has no trainable parameter")
@@ -47,7 +47,7 @@ class EmulatedCompute:
         self._backward_ends = [backward * numel for numel in itertools.accumulate(reversed(numels))][::-1]
 
     def __call__(self, *args: Any, **kwargs: Any) -> Tensor:
-        """Sleeps through forward and returns a scalar NaN loss, whose backward sleeps too. Only the inputs' number counts."""
+        """Sleeps through forward and returns a scalar NaN loss, whose backward sleeps too. Only the batch's size matters."""
         started = time.perf_counter()
         self._stretch = len(args[0]) / self._samples if self._samples else 1.0
         loss = torch.full((), float("nan"), device=self._parameters[0].device)
@@ -88,7 +88,7 @@ class EmulatedObjective(Objective):
 
 @contextmanager
 def lasting(seconds: float, traffic: Traffic) -> Iterator[None]:
-    """Sleeps at the context's end until it has taken ``seconds``, besides its waiting for other workers."""
+    """Pads the context by sleeping until it has taken ``seconds``, not counting its waiting for other workers."""
     started = time.perf_counter() - traffic.exposed_seconds
     yield
     _sleep_until(started + traffic.exposed_seconds + seconds)

@@ -1,4 +1,7 @@
-"""The training loop: it feeds batches to the model and drives the session's steps. Its steps have no collective of their own."""
+"""The training loop of ``disttrain train``, and the lines that it prints at the start.
+
+It feeds batches to the model, and drives a ``Session``. Its steps call no collective themselves: the strategy does that.
+"""
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
@@ -27,7 +30,7 @@ from disttrain.training.builtin_loop.reading import BatchReader, slot_of, to_dev
 from disttrain.training.builtin_loop.validation import validate
 from disttrain.training.worker.assembly import expect_samples
 from disttrain.training.worker.handshake import refuse_other_data
-from disttrain.training.worker.model_function import data_facts, refuse_other_function
+from disttrain.training.worker.model_function import data_metadata, refuse_other_function
 from disttrain.training.worker.own_data import OwnOrder, count_by_samples, own_seed
 from disttrain.training.worker.session import Session
 from disttrain.worlds import World
@@ -79,7 +82,7 @@ def fit(session: Session) -> dict[str, Any]:
 def _order(session: Session, corpus: Corpus) -> Order:
     config, world = session.config, session.world
     if config.training.own_data:
-        refuse_other_function(world, data_facts(config.data_for_model()), "tokenizer")
+        refuse_other_function(world, data_metadata(config.data_for_model()), "tokenizer")
         return OwnOrder(corpus.train, world.size, own_seed(config.training.seed, world.rank))
     order = make_order(config.partition, corpus.train, world.size, config.training.seed)
     refuse_other_data(world, corpus, order)
@@ -87,6 +90,7 @@ def _order(session: Session, corpus: Corpus) -> Order:
 
 
 def steps(session: Session, corpus: Corpus, objective: Objective, order: Order) -> Iterator[int]:
+    """Trains, validates and records until the session should stop. Yields the step's number after each step."""
     training = session.config.training
     validate_every = 0 if session.emulated else training.validate_every
     reader, probed = (
@@ -121,7 +125,7 @@ def _step(session: Session, reader: BatchReader, backward: AddPass, probed: Loss
 
 
 def strategy_lines(session: Session) -> dict[str, str]:
-    """Returns what a run says about its strategy when it begins."""
+    """Returns the lines about the strategy that a run prints when it begins, by their labels."""
     strategy, workers, threads = session.config.strategy, _num_workers(session.world), torch.get_num_threads()
     now = " so far, here" * session.world.elastic
     each = f", {threads} thread{'s' * (threads > 1)} each" if session.device.type == "cpu" else ""
@@ -144,7 +148,7 @@ def _sharding_line(session: Session) -> str:
 
 
 def _why_not_auto(session: Session) -> str:
-    """Explains a choice that surprises the user who has started several processes."""
+    """Explains why ``auto`` was replaced, for a user who has started several processes that form one worker."""
     name = session.config.strategy.name
     if session.asked_strategy == name or session.world.size > 1 or session.num_processes == 1:
         return ""
@@ -152,7 +156,7 @@ def _why_not_auto(session: Session) -> str:
 
 
 def _num_workers(world: World) -> int:
-    """Counts those that an elastic run has now, or waits for."""
+    """Returns the number of workers. For an elastic run, it counts the workers that it has now, or waits for."""
     if (hub := hub_of(world)) is None:
         return world.size
     return max(hub.log.run_state.spec.least, len(hub.site_slots.keys() - hub.lost.keys()))
@@ -200,7 +204,7 @@ def _forward_backward(session: Session, reader: BatchReader, backward: AddPass) 
 
 
 def _probe(session: Session, reader: BatchReader, loss: Loss) -> Callable[[], Tensor]:
-    """Returns a function that computes the loss of this worker's present batch, with the parameters of the moment."""
+    """Returns a closure that computes the loss of this worker's present batch, with the parameters at the time of each call."""
     inputs, targets = reader.take(reader.indices(session.step, session.attached.balancer.row))
 
     def probe() -> Tensor:

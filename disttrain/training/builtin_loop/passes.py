@@ -1,7 +1,7 @@
-"""The forward and backward passes of a worker's step, and what happens if one does not fit into memory.
+"""The forward and backward passes (micro-batches) of a worker's step, and the recovery when one runs out of memory.
 
-No pass has more samples than with equal shares: a larger share takes more passes. A pass that runs out of memory is made again in
-smaller pieces, and so are all later ones. The gradient stays the same, to rounding.
+No pass has more samples than with equal shares: a larger share takes more passes. A pass that runs out of memory is repeated in
+smaller pieces, and all later passes are cut likewise. The gradient stays the same, up to rounding.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -18,7 +18,7 @@ from disttrain.tasks.data import Dataset
 from disttrain.tasks.objectives.base import Objective
 
 Weigh = Callable[[Tensor], float]
-"""Returns the number of things over which the loss of some samples is the mean, given their indices."""
+"""Takes the indices of samples, and returns the number of terms, such as tokens, over which their loss is the mean."""
 Loss = Callable[[nn.Module, Tensor, Tensor], Tensor]
 
 
@@ -29,7 +29,7 @@ class Pass(NamedTuple):
 
 
 def weigher(objective: Objective, dataset: Dataset) -> Weigh:
-    """Reads the samples only if the objective counts something else than them."""
+    """Returns the objective's :data:`Weigh`. It reads the samples only if the objective's mean is not simply over samples."""
     if type(objective).weight is Objective.weight:
         return len
     return lambda indices: objective.weight(dataset.batch(indices)[1])
@@ -49,7 +49,7 @@ def passes_of(indices: Tensor, size: int, weigh: Weigh | None = None, least: int
 
 
 def _divisors(weights: Sequence[float]) -> list[tuple[int, float]]:
-    """Returns the numbers of the parts that count, with their divisors. The mean of nothing would be NaN."""
+    """Returns the index and divisor of each part with a weight above 0. The mean loss of any other part would be NaN."""
     total = sum(weights)
     return [(number, total / weight) for number, weight in enumerate(weights) if weight] or [(0, 1.0)]
 
@@ -60,18 +60,18 @@ def is_out_of_memory(error: BaseException) -> bool:
 
 
 def gradient_marks(parameters: Sequence[Tensor]) -> list[tuple[int, int] | None]:
-    """Returns something for each parameter that changes when backward adds to its gradient."""
+    """Returns a mark for each parameter, which changes when backward adds to the parameter's gradient."""
     return [None if (g := p.grad) is None else (0 if g.is_sparse else g.data_ptr(), g._version) for p in parameters]
 
 
 class PassSize:
-    """The most samples that this worker's memory takes in a pass; 0 as long as nothing has failed."""
+    """The limit on the samples in a pass that this worker's memory sets. ``most`` is 0 until a pass has run out of memory."""
 
     def __init__(self) -> None:
         self.most = 0
 
     def shrink(self, error: BaseException, samples: int, worker: int) -> bool:
-        """Halves it if ``error`` is a lack of memory for so many ``samples``. Returns whether it is worth trying again."""
+        """Sets the limit to half of ``samples`` if ``error`` is an out-of-memory error. Returns whether to try again."""
         if not is_out_of_memory(error) or samples < 2:
             return False
         self.most = (samples + 1) // 2
@@ -83,10 +83,11 @@ class PassSize:
 
 
 class Backward:
-    """Adds the gradients of passes to the module's.
+    """Runs forward and backward on one pass, and adds its gradients to the module's.
 
-    Backward may fail after some parameters have got their gradient, which DDP may have sent already. Then the gradients of the
-    others are computed aside, and handed to them at once. So every worker still takes part in each exchange exactly once.
+    Backward may run out of memory after some parameters have got their gradient, which DDP may have sent already. The remaining
+    gradients are then computed piece by piece outside DDP, and accumulated in one call. So every worker still takes part in each
+    exchange exactly once.
     """
 
     def __init__(
@@ -136,13 +137,14 @@ class Backward:
             yield *pieces[number], divisor * own
 
     def _complete(self, missing: Sequence[Tensor], inputs: Tensor, targets: Tensor, divisor: float) -> Tensor:
+        """Computes the gradients of the ``missing`` parameters after a failed backward. Returns the pass's part of the loss."""
         sums: dict[Tensor, Tensor] = {}
         total = torch.zeros((), device=inputs.device)
         pieces = list(self._pieces(inputs, targets, divisor))
         while pieces:
             piece = pieces.pop(0)
             try:
-                total += self._add_aside(sums, missing, *piece)
+                total += self._add_to_sums(sums, missing, *piece)
             except (RuntimeError, MemoryError) as error:
                 if not self._size.shrink(error, len(piece[0]), self._world.rank):
                     raise
@@ -150,7 +152,7 @@ class Backward:
         torch.autograd.backward(list(sums), list(sums.values()))
         return total
 
-    def _add_aside(
+    def _add_to_sums(
         self, sums: dict[Tensor, Tensor], missing: Sequence[Tensor], inputs: Tensor, targets: Tensor, divisor: float
     ) -> Tensor:
         loss = self._loss(self._attached.module, inputs, targets) / divisor

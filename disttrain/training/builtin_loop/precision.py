@@ -1,4 +1,4 @@
-"""Settles the format in which disttrain's own loop computes on this worker, and says it."""
+"""Checks the floating-point format in which the built-in loop computes on this worker, and describes it for the user."""
 
 import torch
 from torch import nn
@@ -10,7 +10,10 @@ from disttrain.training.config.precision import Precision
 
 
 def safe_precision(precision: Precision, module: nn.Module, objective: Objective, samples: Dataset) -> Precision:
-    """Tries float16 before it is chosen. Models that were trained in bfloat16 may have values beyond its 65,504."""
+    """Falls back to fp32 if fp16 was chosen automatically and overflows on one sample.
+
+    Models that were trained in bfloat16 may have values beyond 65,504, the largest float16.
+    """
     if precision.name != "fp16" or not precision.reason:
         return precision
     device = next(module.parameters()).device
@@ -21,7 +24,7 @@ def safe_precision(precision: Precision, module: nn.Module, objective: Objective
 
 
 def precision_line(precision: Precision, device: torch.device) -> str:
-    """Returns nothing for a CPU in float32, where there is nothing to choose."""
+    """Returns the start-up line on the precision; empty for a CPU in float32, where there is nothing to choose."""
     if device.type == "cpu" and precision.name == "fp32":
         return ""
     scaler = " with a GradScaler" * (precision.name == "fp16")

@@ -1,4 +1,4 @@
-"""Reads a worker's samples for disttrain's own loop."""
+"""Reads a worker's samples for the built-in loop. A worker's *slot* is its equal share of a step's samples."""
 
 from collections.abc import Sequence
 from functools import partial
@@ -17,7 +17,7 @@ from disttrain.training.worker.session import Session
 
 
 class BatchReader:
-    """Reads this worker's samples for each pass of a step; for a GPU one pass ahead, while it computes."""
+    """Reads this worker's samples for each pass of a step. While a GPU computes, the loop's thread prefetches the next pass."""
 
     def __init__(self, session: Session, dataset: Dataset, order: Order, objective: Objective) -> None:
         self._session, self._dataset, self._order = session, dataset, order
@@ -27,12 +27,12 @@ class BatchReader:
         self._ahead: tuple[Tensor, tuple[Tensor, Tensor]] | None = None
 
     def indices(self, steps_made: int, row: Row, worker: int | None = None) -> Tensor:
-        """Returns the samples of a worker, by default this one, in the step after so many."""
+        """Returns the sample indices of a worker, by default this one, for the step after ``steps_made`` steps."""
         worker = self._session.world.rank if worker is None else worker
         return row.indices(worker, partial(slot_of, self._session, self._order, steps_made))
 
     def size_of(self, worker: int) -> float:
-        """Returns the number over which a worker's loss of the next step is the mean."""
+        """Returns the number of terms, such as tokens, over which a worker's loss in the next step is the mean."""
         return self._weigh(self.indices(self._session.step, self._balancer.row, worker))
 
     def passes(self) -> list[Pass]:
@@ -45,13 +45,13 @@ class BatchReader:
         return passes_of(self.indices(steps_made, row), size, self._weigh if weighs else None, self._balancer.rules.least)
 
     def take(self, indices: Tensor) -> tuple[Tensor, Tensor]:
-        ahead, self._ahead = self._ahead, None  # it is in vain if steps were skipped, or shares have changed
+        ahead, self._ahead = self._ahead, None  # the prefetch is useless if steps were skipped, or shares have changed
         batch = ahead[1] if ahead is not None and torch.equal(ahead[0], indices) else self._dataset.batch(indices)
         self._targets.append(batch[1])
         return to_device(self._session.device, batch)
 
     def read_ahead(self, left: Sequence[Pass]) -> None:
-        """Reads the first of the passes ``left``, or of the next step, into memory from which a GPU copies without waiting."""
+        """Prefetches the first of the passes ``left``, or else of the next step, into pinned memory. Does nothing on a CPU."""
         session = self._session
         if session.device.type == "cuda":
             following = (left or self._passes(session.step + 1, self._balancer.table.usual(session.step + 2), weighs=False))[0]
@@ -73,9 +73,10 @@ def slot_of(session: Session, order: Order, steps_made: int, worker: int) -> Ten
 def slot_among(
     order: Order, training: TrainingConfig, founders: int, lacks_founders: bool, steps_made: int, worker: int
 ) -> Tensor:
-    """A worker's equal share of a step. A newcomer takes a founder's place, and samples that this one would see after the end.
+    """Returns the sample indices of a worker's equal share of a step. The ``founders`` are the workers that started the run.
 
-    Once a founder is lost, workers move on to the next place in every step, so that its part of the data is still trained on.
+    A newcomer to an elastic run reads a founder's part of the data, from where that founder would be after the run's last step.
+    Once a founder is lost, workers rotate through the parts step by step, so that its part of the data is still trained on.
     """
     later, place = divmod(worker, founders)
     if lacks_founders:

@@ -1,8 +1,8 @@
-"""Divides the passes of disttrain's own loop among the processes of a sharded worker.
+"""Divides the passes of the built-in loop among the processes of a sharded worker.
 
-Every process reads a pass's samples, and takes some of them. Each loss counts by its weight, so the gradient is that of one
-process with all samples, to rounding. FSDP needs every process in every pass: one without a sample repeats another's, which
-counts for nothing.
+Every process reads all samples of a pass, and takes its part. Each loss is weighted by its part's size, so the gradient equals
+that of one process with all samples, up to rounding. FSDP needs every process in every pass. So a process without a sample
+repeats another's part, with weight 0.
 """
 
 from collections.abc import Iterable
@@ -25,7 +25,7 @@ from disttrain.worlds.site_group import ShardGroup
 
 
 class ShardedCompute(Compute):
-    """Serves one of the processes of a ``site``, over whose ``mesh`` the model is sharded."""
+    """Computes in one process of a ``site``, over whose ``mesh`` the model is sharded. All processes must make the same calls."""
 
     def __init__(self, device: torch.device, site: ShardGroup, mesh: Any) -> None:
         super().__init__(device)
@@ -75,7 +75,7 @@ class ShardedCompute(Compute):
         return {name: sum(each[name] for _, each in sums) / total for name in sums[0][1]}
 
     def _own_rows(self, objective: Objective, inputs: Tensor, targets: Tensor) -> tuple[Batch, float, float]:
-        """Returns this process's part of a batch, its weight, and that of all parts."""
+        """Returns this process's part of a batch, the weight of that part, and the weight of the whole batch."""
         parts = list(zip(inputs.tensor_split(self._site.size), targets.tensor_split(self._site.size), strict=True))
         weights = [objective.weight(each) if len(each) else 0 for _, each in parts]
         own = weights[self._site.rank]
@@ -84,7 +84,7 @@ class ShardedCompute(Compute):
     def _measure(
         self, objective: Objective, module: nn.Module, precision: Precision, batch: Batch
     ) -> tuple[float, dict[str, float]]:
-        """Returns the batch's weight, and its measurements times that."""
+        """Returns the batch's weight, and its metrics multiplied by that weight."""
         rows, weight, total = self._own_rows(objective, *batch)
         with precision.autocast(self.device.type):
             measured = objective.evaluate(module, *rows)

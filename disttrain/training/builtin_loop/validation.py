@@ -1,4 +1,7 @@
-"""Validates the model that the strategy would export now, for disttrain's own loop."""
+"""Validates the model that the strategy would export now, for the built-in loop.
+
+Workers exchange their results as a *row* ``[1, k]``: the weighted sum of each metric, followed by the weight.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 
@@ -15,16 +18,16 @@ from disttrain.worlds.weighing import rank_ordered_mean
 
 
 def validate(session: Session, dataset: Dataset, objective: Objective) -> dict[str, float]:
-    """Returns the means of the objective's measurements, such as ``validation_loss``, over the first validation batches.
+    """Returns the objective's metrics, such as ``validation_loss``, over the first validation batches. All workers must call it.
 
-    A worker's samples count by their number of tokens, or of whatever the loss is the mean over. If a site is lost with its
-    share, the others measure all samples themselves.
+    A worker's samples are weighted by their number of tokens, or of whatever the loss is the mean over. If a site is lost with
+    its share, the others measure all samples themselves.
     """
     whole, members = _batches(session, len(dataset)), session.world.once(lambda world: world.members)
     own = _own_shares(session, whole, members)
     measured, row = _measure(session, dataset, objective, own or whole)
     if session.config.training.own_data:
-        totals = of_all_sites(session, row, measured["loss"], sum(map(len, whole)))
+        totals = sum_over_sites(session, row, measured["loss"], sum(map(len, whole)))
         session.scores = _metrics(measured, _sum_of(session.site_rows)) if totals.isfinite().all() else {}
     elif _validates_alone(session):
         totals = row[0]
@@ -69,7 +72,10 @@ def _measure(session: Session, dataset: Dataset, objective: Objective, batches: 
 
 
 def _validates_alone(session: Session) -> bool:
-    """Workers that train on while rounds are late do not meet before the end, and may have the anchors of different rounds."""
+    """Returns whether workers validate independently, as they do while rounds may be late.
+
+    Such workers do not wait for each other before the end, and may have the anchors of different rounds.
+    """
     return session.attached.ticks is not None and not session.completed
 
 
@@ -84,7 +90,10 @@ def _batches(session: Session, num_samples: int) -> list[Tensor]:
 
 
 def _own_shares(session: Session, batches: list[Tensor], members: Sequence[int]) -> list[Tensor] | None:
-    """If all workers hold the same model and data, each takes its share of every batch, as in training, if that is possible."""
+    """Returns this worker's share of every batch, divided as in training; None if it must validate on whole batches.
+
+    Workers can divide the batches only if all hold the same model and the same data.
+    """
     batch_size, shares = len(batches[0]), session.attached.balancer.table.usual(session.step)
     divides = batch_size % len(members) == 0 if shares.is_even else batch_size >= len(members)
     are_alike = (session.strategy.replicated or session.strategy.one_result) and not session.config.training.own_data
@@ -94,11 +103,11 @@ def _own_shares(session: Session, batches: list[Tensor], members: Sequence[int])
     return [indices.split(sizes)[members.index(session.world.rank)] for indices in batches]
 
 
-def of_all_sites(session: Session, row: Tensor, loss: float, samples: int) -> Tensor:
-    """Tells every site's figure, and returns the sum of the rows ``[1, k]`` of those that are there and finite.
+def sum_over_sites(session: Session, row: Tensor, loss: float, samples: int) -> Tensor:
+    """Exchanges and prints the sites' losses on their own data. Returns the sum of the finite rows of the sites that answered.
 
-    The search for the best weights needs sums that can be compared. Only there an absent site counts, with its last row, and a
-    new one begins it anew.
+    It also updates ``session.site_rows``, which chooses the best weights and so must be comparable between validations. There, an
+    absent site counts with its last row, and a new site restarts the search for the best weights.
     """
     account, world = session.account, session.world
     account.note_validation(loss, samples)
@@ -108,8 +117,8 @@ def of_all_sites(session: Session, row: Tensor, loss: float, samples: int) -> Te
     for site, its_loss, its_samples in everybody[:, -3:].tolist():
         account.figures[int(site)] = {"step": session.step, "loss": its_loss, "samples": int(its_samples)}
     if not session.completed:
-        figures = {int(site): account.figures[int(site)] for site in everybody[:, -3].tolist()}
-        session.display.say(f"step {session.step}: validation loss {figures_text(figures, world.label)}")
+        validations = {int(site): account.figures[int(site)] for site in everybody[:, -3].tolist()}
+        session.display.say(f"step {session.step}: validation loss {figures_text(validations, world.label)}")
     received = {int(each[-3]): each[:-3] for each in everybody if each.isfinite().all()}
     if session.site_rows and received.keys() - session.site_rows.keys():
         session.forget_the_best()

@@ -11,7 +11,7 @@ from disttrain.training.config.load import with_defaults
 from disttrain.worlds import World
 
 FREE = ("run", "launch", "recording", "training.resume", "training.stop_after")
-"""Settings that may change without a word."""
+"""Settings that a resumed run may change without a notice."""
 ESSENTIAL = {
     "optimizer": ("name", "target", "rank"),
     "strategy": ("name", "period", "fragments", "delay", "group_size", "inner", "warmup_steps", "warmup_rounds"),
@@ -23,16 +23,16 @@ ESSENTIAL = {
 }
 """Settings that a resumed run cannot change, besides the sections ``model``, ``data``, ``partition`` and ``objective``."""
 HARMLESS = ("model.gradient_checkpointing", "model.lora.base_dtype")
-"""Settings inside these sections that may change."""
+"""Settings inside the essential sections that a resumed run may change all the same."""
 
 
 def newest_agreed(store: CheckpointStore, world: World, report: Callable[[str], None]) -> int | None:
-    """The step to resume from; None if there is no checkpoint at all.
+    """Returns the step to resume from; None if there is no checkpoint at all. All workers must call it.
 
     Reading a large checkpoint takes minutes. An older one is therefore read only if all newer ones are damaged, which is
     reported. If none is complete, every worker raises a UserError.
     """
-    everybody = [set(facts["steps"]) for facts in world.exchange_metadata({"steps": store.steps()})]
+    everybody = [set(each["steps"]) for each in world.exchange_metadata({"steps": store.steps()})]
     common: set[int] = set.intersection(*everybody)
     for step in sorted(common, reverse=True):
         verdicts = world.exchange_metadata(_verdict(store, step))
@@ -59,7 +59,7 @@ def _verdict(store: CheckpointStore, step: int) -> dict[str, str | None]:
 def refuse_other_run(
     old: dict[str, Any], new: dict[str, Any], strategy: StrategyConfig, elastic: bool = False
 ) -> list[tuple[str, Any, Any]]:
-    """Returns the differences between the checkpoint's settings and the present ones. Refuses those that a user may not make."""
+    """Returns the settings that differ from the checkpoint's, as (key, old, new). Raises a UserError if one is essential."""
     changed = difference(with_defaults(old), new)
     essential = ["model", "data", "partition", "objective", *(f"strategy.{key}" for key in strategy.state_depends_on)]
     essential += [f"{section}.{key}" for section, keys in ESSENTIAL.items() for key in keys]
@@ -79,7 +79,7 @@ def _is_in(key: str, sections: Sequence[str]) -> bool:
 
 
 def keeps_its_own(snapshot: Snapshot, settings: dict[str, Any], strategy: Strategy, num_workers: int) -> bool:
-    """Whether a worker resumes from its own saved state, instead of from its share of all workers' states."""
+    """Returns whether a worker resumes from its own saved state, instead of from its share of all workers' states."""
     if not strategy.replicated or not strategy.local or strategy.world.elastic:  # there, states follow whoever comes and goes
         return True
     saved = snapshot.shared

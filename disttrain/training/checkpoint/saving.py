@@ -1,4 +1,4 @@
-"""Decides when a run's workers save, and waits for the workers that save together."""
+"""Decides when a checkpoint is due, and completes it in a background thread while training goes on."""
 
 import time
 from collections.abc import Callable
@@ -12,8 +12,10 @@ from disttrain.training.checkpoint.store import CheckpointError, CheckpointStore
 class Saving:
     """Saves checkpoints during the run and at its end.
 
-    Training waits only while the state is copied into files. A thread brings them to the disk, waits for the other workers' parts
-    and completes the checkpoint. The next checkpoint, and the end of the run, wait for this thread.
+    The loop's thread calls all methods, and waits only while the state is copied into files. The thread "checkpoint" then runs
+    the function that ``CheckpointStore.begin`` has returned: it syncs the files, waits for the other workers' parts, and
+    completes the checkpoint. Its outcome comes back through a future, so there is no lock. The next checkpoint, and the end of
+    the run, wait for that future.
 
     Attributes:
         not_until: no checkpoint is due up to this step, because other workers have theirs already.
@@ -32,18 +34,18 @@ class Saving:
         self._store, self._stopping, self._every, self._timeout = store, stopping, every, timeout
         self._capture, self._warn = capture, warn
         self._thread = ThreadPoolExecutor(1, "checkpoint")
-        self._under_way: Future[None] | None = None
+        self._pending: Future[None] | None = None
         self.not_until, self.last = 0, -1
 
     def due(self, step: int) -> bool:
-        on_the_way = self._every > 0 and step % self._every == 0 and step > self.not_until
-        return on_the_way or step >= self._stopping.at
+        is_periodic = self._every > 0 and step % self._every == 0 and step > self.not_until
+        return is_periodic or step >= self._stopping.at
 
     def save(self, step: int) -> None:
         """Saves together with the other workers. A failure ends the run if it is the last checkpoint, else it is a warning."""
         self.finish()
         if step < self._stopping.at:
-            self._tell(self._begin(step))
+            self._warn_of_fault(self._begin(step))
         elif fault := self._save_now(step):
             raise RuntimeError(fault)
 
@@ -57,32 +59,32 @@ class Saving:
             self._warn(fault)
 
     def settle(self) -> None:
-        """Runs between steps: reports a checkpoint that has failed since."""
-        if self._under_way is None or self._under_way.done():
+        """Warns if the pending checkpoint has failed. The loop calls it between steps, and it does not wait."""
+        if self._pending is None or self._pending.done():
             self.finish()
 
     def _begin(self, step: int) -> str:
-        """Copies the state and leaves the rest to the thread; returns what went wrong."""
+        """Copies the state into files, and leaves the rest to the thread. Returns an error message, or ""."""
         stopping, self.last = self._stopping, step
-        meeting_place, keeps_waiting = "stop" if stopping.apart else None, stopping.keeps_waiting(self._timeout)
+        common_name, keeps_waiting = "stop" if stopping.apart else None, stopping.keeps_waiting(self._timeout)
         try:
-            self._under_way = self._thread.submit(self._store.begin(step, self._capture(), keeps_waiting, meeting_place))
+            self._pending = self._thread.submit(self._store.begin(step, self._capture(), keeps_waiting, common_name))
         except (CheckpointError, UserError) as error:  # UserError: the optimizer now holds a value that cannot be saved
-            return self._described(error)
+            return self._message_for(error)
         return ""
 
     def _outcome(self) -> str:
-        """Waits for the thread; returns what went wrong."""
-        under_way, self._under_way = self._under_way, None
+        """Waits for the thread. Returns an error message, or ""."""
+        pending, self._pending = self._pending, None
         try:
-            if under_way is not None:
-                under_way.result()
+            if pending is not None:
+                pending.result()
         except CheckpointError as error:
-            return self._described(error)
+            return self._message_for(error)
         return ""
 
     def _save_now(self, step: int) -> str:
-        """Saves and waits for the thread; returns what went wrong."""
+        """Saves, and waits for the thread. Returns an error message, or ""."""
         stopping, fault = self._stopping, self._begin(step) or self._outcome()
         if fault and self._others_stop and not stopping.interrupted:
             stopping.interrupt(step)
@@ -90,10 +92,10 @@ class Saving:
         return fault
 
     def finish(self) -> None:
-        """Waits until the checkpoint that is under way is complete, or has failed."""
-        self._tell(self._outcome())
+        """Waits until the pending checkpoint is complete, or has failed."""
+        self._warn_of_fault(self._outcome())
 
-    def _tell(self, fault: str) -> None:
+    def _warn_of_fault(self, fault: str) -> None:
         if fault and not self._others_stop:  # otherwise all save together at once
             self._warn(f"{fault}; training goes on")
 
@@ -102,7 +104,7 @@ class Saving:
         """Whether the other workers are asked to stop, perhaps before they reach a step that this worker has saved."""
         return not self._stopping.lockstep and self._stopping.asked()
 
-    def _described(self, error: Exception) -> str:
+    def _message_for(self, error: Exception) -> str:
         older = self._store.steps()
         return f"{error}; {f'the one of step {older[0]} is whole' if older else 'there is no older one'}"
 

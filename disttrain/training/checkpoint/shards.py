@@ -1,8 +1,8 @@
-"""The checkpoint of a worker whose model is sharded. Each of its processes writes a part, and any number can read them.
+"""The checkpoint of a sharded worker. Each of its processes writes a part, and any number of processes can resume from them.
 
-A part has the process's rows of the parameters and of the optimizer's state, and the strategy's state of the parameters that it
-keeps. A reader maps all parts, and touches only what it needs. torch's own distributed checkpoints would do that too, but their
-metadata are pickled.
+A part has the process's rows of the parameters and of the optimizer's state. It also has the strategy's state for the parameters
+that the process owns. A reader memory-maps all parts, and touches only what it needs. torch's own distributed checkpoints would
+do that too, but their metadata are pickled.
 """
 
 from collections.abc import Callable, Sequence
@@ -36,14 +36,14 @@ Part = dict[str, Any]
 
 
 class CheckpointParts:
-    """Writes and reads the part of one process of a ``site``."""
+    """Writes and reads one process's part of a checkpoint. All processes of the ``site`` must make the same calls."""
 
     def __init__(self, attached: Sharded, site: ShardGroup) -> None:
         self._attached, self._module, self._site = attached, attached.module, site
         self._optimizer = OptimizerState(attached)
 
     def write(self, paths: Sequence[Path]) -> None:
-        """Raises the first OSError of any process, in the leader."""
+        """Writes this process's part. If any process fails, the leader raises the first OSError."""
         part, path, failure = self._capture(), paths[self._site.rank], []
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -87,7 +87,7 @@ class CheckpointParts:
         if different := (live.keys() - stands_for(self._module, stored, parts[0][BASE])) ^ stored:
             raise UserError(f"the checkpoint is {OTHER_MODEL}: only one of the two has the parameter {min(different)}")
         for name in stored:
-            saved = self._placed([part["model"][name] for part in parts], live[name], name)
+            saved = self._resharded([part["model"][name] for part in parts], live[name], name)
             before_loading(self._module, {name: saved})
             shard_of(live[name]).copy_(shard_of(saved))
 
@@ -102,12 +102,12 @@ class CheckpointParts:
                 if isinstance(value, Tensor):
                     having = parts if key in parts[0]["sharded"][number] else parts[:1]
                     like = likes.get(key, parameters[number] if key in parts[0]["sharded"][number] else value)
-                    value = self._placed([part["optimizer"]["state_dict"]["state"][number][key] for part in having], like, key)
+                    value = self._resharded([part["optimizer"]["state_dict"]["state"][number][key] for part in having], like, key)
                 states[number][key] = value
         self._optimizer.restore(saved | {"state_dict": saved["state_dict"] | {"state": states}}, is_placed=True)
 
-    def _placed(self, shards: Sequence[Tensor], like: Tensor, name: str) -> Tensor:
-        """Returns a copy of the tensor whose rows are in the ``shards``, divided as ``like`` is."""
+    def _resharded(self, shards: Sequence[Tensor], like: Tensor, name: str) -> Tensor:
+        """Returns a copy of the saved tensor whose rows are in ``shards``, divided among the processes as ``like`` is."""
         if not like.dim():
             return shards[0].clone()
         if (shape := [sum(map(len, shards)), *shards[0].shape[1:]]) != list(like.shape):
@@ -123,7 +123,7 @@ class CheckpointParts:
 
 
 class ShardedState(TrainingState):
-    """The state of a sharded worker, in one of its processes. Its snapshots have only what is small, and name the parts."""
+    """The state of a sharded worker, in one of its processes. Its snapshots hold the small state, and name the part files."""
 
     _attached: Sharded
 
@@ -158,15 +158,15 @@ class ShardedState(TrainingState):
 
 
 class FollowersStore(CheckpointStore):
-    """Writes only this process's part of a checkpoint. Its leader does the rest."""
+    """The store of a follower process. It writes only this process's part, and the worker's leader writes all other files."""
 
     @property
     def leads(self) -> bool:
         return False
 
     def begin(
-        self, step: int, snapshot: Snapshot, keeps_waiting: KeepsWaiting, meeting_place: str | None = None
+        self, step: int, snapshot: Snapshot, keeps_waiting: KeepsWaiting, common_name: str | None = None
     ) -> Callable[[], None]:
         assert snapshot.write_parts is not None
-        snapshot.write_parts(self._partial(step, meeting_place))
+        snapshot.write_parts(self._partial(step, common_name))
         return lambda: None

@@ -1,9 +1,9 @@
-"""Collects and restores the state of model, optimizer, strategy and random generators. ``Session`` adds the run's totals.
+"""Collects and restores the state of model, optimizer, strategy and random generators. `worker/checkpoints.py` adds the rest.
 
 Under a replicated strategy, the live parameters and the optimizer's state are equal on all workers and saved once. If optimizer
 state is divided among the workers, each saves its part. Under other strategies, each worker saves its own. Buffers and random
 generators always belong to one worker. A worker that the saved run did not have starts with another worker's buffers and fresh
-generators of its own. Of a frozen base, only the hash is saved.
+generators of its own. A frozen base model is left out, and only its hash is saved.
 """
 
 import copy
@@ -57,7 +57,7 @@ OTHER_MODEL, OTHER_STRATEGY = "of another model", "of a strategy with other sett
 
 
 class KeptObjects:
-    """Objects with a ``state_dict``, by name. They may be added before a checkpoint is restored, or after."""
+    """Further objects with a ``state_dict`` that checkpoints hold, as by ``run.keep()``. They may be added after a restore."""
 
     def __init__(self) -> None:
         self._objects, self._saved, self._groups = dict[str, Any](), dict[str, Any](), list[tuple[Any, Any]]()
@@ -66,7 +66,7 @@ class KeptObjects:
     def add(self, objects: dict[str, Any]) -> None:
         self._objects |= objects
         self.capture()  # refuses what cannot be saved
-        self._give_back()
+        self._load_saved()
 
     def capture(self) -> dict[str, Any]:
         try:
@@ -75,19 +75,19 @@ class KeptObjects:
             raise UserError(f"run.keep({', '.join(self._objects)}): a checkpoint cannot hold this: {error}") from None
 
     def capture_schedules(self) -> dict[str, Any]:
-        """Returns the states that follow from the step alone, and so tell nothing of this worker's data."""
+        """Returns the states of the schedulers that depend on the step alone, and so reveal nothing about this worker's data."""
         names = [name for name, each in self._objects.items() if isinstance(each, LRScheduler)]
         timed = [name for name in names if not isinstance(self._objects[name], ReduceLROnPlateau)]
         return {name: plain(self._objects[name].state_dict(), name) for name in timed}
 
     def restore(self, saved: dict[str, Any], optimizer: Optimizer) -> None:
-        """Gives saved states back to their objects, now or when they are added. ``optimizer`` is restored already."""
+        """Loads the saved states into their objects, now or when those are added. ``optimizer`` must be restored already."""
         self._saved = dict(saved)
         self.schedulers.forget()
         self._groups = [(group, copy.deepcopy({**group, "params": None})) for group in optimizer.param_groups]
-        self._give_back()
+        self._load_saved()
 
-    def _give_back(self) -> None:
+    def _load_saved(self) -> None:
         for name in self._objects.keys() & self._saved.keys():
             self._objects[name].load_state_dict(self._saved.pop(name))
             for group, settings in self._groups:  # a scheduler that was built after the restore has changed the learning rate
@@ -95,7 +95,7 @@ class KeptObjects:
 
 
 class TrainingState:
-    """The state of a worker whose process has all of it."""
+    """Captures and restores the state of a worker of one process. `shards.py` has the subclass for a sharded worker."""
 
     def __init__(self, attached: Attachment, worker: int, kept: KeptObjects | None = None) -> None:
         self._kept = kept or KeptObjects()
@@ -105,11 +105,11 @@ class TrainingState:
             raise UserError(f"the module keeps something other than tensors in {extra[0]}, which a checkpoint cannot hold")
 
     def check_the_optimizer(self) -> None:
-        """Raises a UserError if no checkpoint could hold its state."""
+        """Raises a UserError if no checkpoint could hold the optimizer's state."""
         self.optimizer_state.capture()
 
     def capture(self, shared: dict[str, Any], own: dict[str, Any]) -> Snapshot:
-        """The present state, together with further entries of either kind. Its tensors are the live ones."""
+        """Returns the present state, with the further entries ``shared`` and ``own``. Its tensors are live, not copies."""
         self._attached.settle()
         model, buffers = parameters_and_buffers(self._module)
         base = left_out(self._module)
@@ -133,15 +133,15 @@ class TrainingState:
         return Snapshot(shared | replica, own) if self._strategy.replicated else Snapshot(shared, own | replica)
 
     def load(self, store: CheckpointStore, step: int, snapshot: Snapshot, adopts: bool) -> None:
-        """Restores the snapshot of a checkpoint, with whatever it needs from the other files there."""
-        dealt_anew = self._strategy.replicated and self.optimizer_state.has_other_owners(snapshot.shared["optimizer"])
-        self.restore(snapshot, store.load_everybody(step) if adopts or dealt_anew else (), adopts)
+        """Restores a checkpoint's ``snapshot``. It also reads the other workers' files, if their states are divided anew."""
+        has_new_owners = self._strategy.replicated and self.optimizer_state.has_other_owners(snapshot.shared["optimizer"])
+        self.restore(snapshot, store.load_everybody(step) if adopts or has_new_owners else (), adopts)
 
     def restore(self, snapshot: Snapshot, everybody: Sequence[dict[str, Any]] = (), adopts: bool = False) -> None:
         """Restores a snapshot, bitwise identically.
 
-        ``everybody`` is each worker's own state, needed if the number of workers has changed, or the settings of strategy or
-        optimizer. With ``adopts``, the strategy takes its share of all of it, in place of this worker's own.
+        ``everybody`` has each worker's own state. It is needed if the number of workers has changed, or the settings of strategy
+        or optimizer. With ``adopts``, the strategy takes its share of all workers' states, in place of this worker's own.
         """
         strategy, own = self._strategy, snapshot.own
         self._attached.make_room(own.get("driver", {}))
@@ -181,7 +181,7 @@ def copy_into(live: Tensors, saved: Tensors, what: str, otherwise: str) -> None:
 
 
 class OptimizerState:
-    """Captures and restores an optimizer's state. Its groups' present settings count as the config's."""
+    """Captures and restores an optimizer's state. The settings that its groups have at construction count as the config's."""
 
     def __init__(self, attached: Attachment) -> None:
         self._optimizer, self._keeper, self._kind = attached.optimizer, attached.keeper, type(attached.keeper).__name__
@@ -205,7 +205,7 @@ class OptimizerState:
         return self._first_settings + [{} for _ in self._optimizer.param_groups[len(self._first_settings) :]]
 
     def capture(self, state_dict: dict[str, Any] | None = None) -> dict[str, Any]:
-        """Returns the state, of which the caller may have the ``state_dict``. Raises a UserError if no checkpoint can hold it."""
+        """Returns the state, reusing a ``state_dict`` that the caller has. Raises a UserError if no checkpoint can hold it."""
         state_dict = self._plain(state_dict or self._keeper.state_dict())
         settings = {"configured": self._configured, "settings": self._settings(), "owners": self.owners}
         return {"kind": self._kind, "names": self._names(), "state_dict": state_dict} | settings
@@ -217,7 +217,7 @@ class OptimizerState:
         return [owners.get(parameter, []) for parameter in self._parameters]
 
     def split_off(self, captured: dict[str, Any]) -> dict[int, Any]:
-        """Takes out of a captured state what no other worker has; returns it by the parameters' numbers."""
+        """Removes from ``captured`` the state that is sharded over workers, and returns it by parameter index."""
         state = captured["state_dict"]["state"]
         return {number: state.pop(number) for number, owners in enumerate(self.owners) if owners}
 
@@ -226,10 +226,10 @@ class OptimizerState:
         return any(saved["owners"]) and saved["owners"] != self.owners
 
     def restore(self, saved: dict[str, Any], split_off: Sequence[dict[int, Any]] = (), is_placed: bool = False) -> None:
-        """Restores the state, every tensor in the dtype in which it was saved. Refuses that of another optimizer.
+        """Restores the state, every tensor in the dtype in which it was saved. Refuses the state of another optimizer.
 
         ``split_off`` has the results of :meth:`split_off`: this worker's own, or all of them if matrices have other owners now.
-        Unless the state ``is_placed`` already, that of a sharded parameter has this worker's shards.
+        With ``is_placed``, the state of sharded parameters has DTensors already. Otherwise it has this worker's local shards.
         """
         self.refuse_other(saved["kind"], saved["names"])
         keeper, parameters, state_dict = self._keeper, self._parameters, saved["state_dict"]
@@ -303,17 +303,17 @@ def plain(value: Any, place: str = "") -> Any:
 
 
 def _text(setting: Any) -> str:
-    """Equal for equal settings, tensors included."""
+    """Returns a text that is equal for equal settings, tensors included."""
     return json.dumps(setting, default=lambda tensor: [tensor.tolist(), str(tensor.dtype)])
 
 
 def _shard(value: Any, like: Tensor) -> Any:
-    """A saved part of a sharded parameter's state. What has no dimensions, such as a step count, was never sharded."""
+    """Wraps a saved local shard like the DTensor ``like``. A scalar, such as a step count, was never sharded."""
     return as_shard(value, like) if isinstance(value, Tensor) and value.dim() and is_sharded(like) else value
 
 
 def _as_saved(held: Any, saved: Any) -> Any:
-    """The value that ``load_state_dict`` made of a saved one, in the saved dtype. It casts tensors to the parameter's dtype."""
+    """Undoes the cast of ``load_state_dict``, which gives tensors the parameter's dtype: returns ``held`` in the saved dtypes."""
     if isinstance(held, Tensor) and isinstance(saved, Tensor):
         return held if held.dtype == saved.dtype else saved.to(held.device)
     if isinstance(held, dict) and isinstance(saved, dict):
@@ -330,7 +330,7 @@ class Best:
         self.metric, self.found = metric, dict[str, Any]()
 
     def beaten_by(self, value: Any, step: int) -> bool:
-        """Whether ``value`` is better than all before; it is remembered then."""
+        """Returns whether ``value`` is the best so far, and remembers it if so."""
         sign = -1 if "accuracy" in self.metric else 1
         better = isinstance(value, int | float) and sign * value < sign * self.found.get("value", sign * math.inf)
         if better:

@@ -1,8 +1,8 @@
-"""Checkpoints that are either complete or absent.
+"""Writes, verifies and reads the files of checkpoints. A checkpoint is atomic: either complete or absent.
 
-A checkpoint is written beside its final place and renamed when every file is on disk. Workers that share the folder coordinate
-through it, not over the network, so a strategy without communication can save too. Hosts with separate folders each hold a
-checkpoint of their own. Files are read by ``torch.load(weights_only=True)``, which runs no code from them.
+A checkpoint is written into a temporary folder, which is renamed when every file is on disk. Workers that share the run folder
+coordinate through it, not over the network, so a strategy without communication can save too. Hosts with separate folders each
+hold a checkpoint of their own. Files are read by ``torch.load(weights_only=True)``, which runs no code from them.
 
 ::
 
@@ -13,7 +13,7 @@ checkpoint of their own. Files are read by ``torch.load(weights_only=True)``, wh
 
 The checkpoint of an earlier release is upgraded in memory while it is read. Its files stay as they are.
 
-Training waits only for :func:`write`, which copies the live tensors into the page cache. If it went on meanwhile, weights,
+Training waits only for :func:`write`, which copies the live tensors into the page cache. If training went on meanwhile, weights,
 buffers and error feedback in the file could be of different steps. :func:`seal`, which takes longer, can run in a thread. If the
 kernel has no room for unwritten pages (``vm.dirty_ratio``), :func:`write` is as slow as the disk.
 """
@@ -38,7 +38,7 @@ from disttrain.core.versions import CHECKPOINT, Fresh, Stored
 from disttrain.recording.run_folder import step_folder, write_atomically
 
 PIECE_BYTES = 2**25
-"""The memory that a checkpoint needs, whatever the state's size."""
+"""Tensors are written in pieces of this size. It bounds the extra memory that a checkpoint needs."""
 
 
 class CheckpointError(RuntimeError):
@@ -116,7 +116,7 @@ def verify(path: Path, expected: dict[str, Any]) -> None:
 
 
 KeepsWaiting = Callable[[float], bool]
-"""Tells whether to keep waiting, given the seconds waited so far."""
+"""Takes the seconds waited so far, and returns whether to keep waiting."""
 
 MANIFEST, SHARED = "manifest.json", "shared.pt"
 
@@ -146,12 +146,16 @@ def part_file(rank: int, process: str) -> str:
 
 
 class CheckpointStore:
-    """The checkpoints of a run, as one worker sees them.
+    """The checkpoints in one run folder, as one worker sees them.
+
+    The loop's thread calls the methods. Only the function that :meth:`begin` returns may run in another thread, from which it
+    also calls ``members``. The store has no state that changes, and so no lock.
 
     Args:
         members: returns the workers that share the folder. The first is the leader: it writes the shared state and the manifest.
             A worker that is lost meanwhile has no part in a checkpoint.
         token: equal on all workers and different in every start of the run, so that files left by a crashed start are not used.
+        keep: the number of checkpoints to keep.
     """
 
     def __init__(self, directory: Path, rank: int, members: Callable[[], Sequence[int]], token: str, keep: int = 2) -> None:
@@ -164,28 +168,28 @@ class CheckpointStore:
     # --- writing -----------------------------------------------------------------------------------------------------
 
     def save(self, step: int, snapshot: Snapshot, keeps_waiting: KeepsWaiting) -> None:
-        """Saves at once: :meth:`begin` and the rest. On the leader, it returns when the checkpoint has its final name."""
+        """Saves without a background thread. On the leader, it returns when the checkpoint has its final name."""
         self.begin(step, snapshot, keeps_waiting)()
 
     def begin(
-        self, step: int, snapshot: Snapshot, keeps_waiting: KeepsWaiting, meeting_place: str | None = None
+        self, step: int, snapshot: Snapshot, keeps_waiting: KeepsWaiting, common_name: str | None = None
     ) -> Callable[[], None]:
         """Copies this worker's part into files; returns the rest of the work, which a thread may do while training goes on.
 
-        The snapshot's tensors may change as soon as this method returns. ``keeps_waiting`` tells the leader whether to keep
-        waiting for the other members' parts. Members at different steps save together under a common ``meeting_place``. Raises a
-        CheckpointError if a file cannot be written, here or in the rest; older checkpoints stay intact.
+        The snapshot's tensors may change as soon as this method returns. ``keeps_waiting`` decides how long the leader waits for
+        the other members' parts. Members at different steps save together by giving the temporary folder a ``common_name``. This
+        method and the returned function raise a CheckpointError if a file cannot be written; older checkpoints stay intact.
         """
-        partial, members = self._partial(step, meeting_place), self.members()
+        partial, members = self._partial(step, common_name), self.members()
         names = [rank_file(self.rank), *snapshot.own.get("parts", ())]
 
         def rest() -> None:
-            with self._giving_up(partial, step):
-                write_atomically(_note(partial, self.rank), json.dumps({name: seal(partial / name) for name in names}))
+            with self._cleanup_on_failure(partial, step):
+                write_atomically(_done_marker(partial, self.rank), json.dumps({name: seal(partial / name) for name in names}))
                 if members[0] == self.rank:
                     self._complete(partial, step, members, keeps_waiting)
 
-        with self._giving_up(partial, step):
+        with self._cleanup_on_failure(partial, step):
             if snapshot.write_parts is not None:  # first, for the worker's other processes write theirs whatever fails here
                 snapshot.write_parts(partial)
             partial.mkdir(parents=True, exist_ok=True)
@@ -194,8 +198,8 @@ class CheckpointStore:
                 write(partial / SHARED, snapshot.shared)
         return rest
 
-    def _partial(self, step: int, meeting_place: str | None) -> Path:
-        return self.directory / f"{meeting_place or step_folder(step)}.partial-{self.token}"
+    def _partial(self, step: int, common_name: str | None) -> Path:
+        return self.directory / f"{common_name or step_folder(step)}.partial-{self.token}"
 
     def forget_leftovers(self) -> None:
         """Removes the files of a save that crashed. The leader calls it before any worker saves."""
@@ -203,11 +207,12 @@ class CheckpointStore:
             shutil.rmtree(path, ignore_errors=True)
 
     def _complete(self, partial: Path, step: int, members: Sequence[int], keeps_waiting: KeepsWaiting) -> None:
+        """Runs in the leader: waits for all parts, writes the manifest, renames the folder, and removes old checkpoints."""
         files = {SHARED: seal(partial / SHARED)}
         for rank in members:
-            if self._arrives(partial, rank, keeps_waiting):
-                files |= json.loads(_note(partial, rank).read_text())
-                _note(partial, rank).unlink()
+            if self._wait_for_part(partial, rank, keeps_waiting):
+                files |= json.loads(_done_marker(partial, rank).read_text())
+                _done_marker(partial, rank).unlink()
             elif rank in self.members():
                 raise OSError(0, f"worker {rank} has not written its part", str(partial / rank_file(rank)))
         manifest = CHECKPOINT.stamp | {"files": files}
@@ -224,22 +229,22 @@ class CheckpointStore:
                 shutil.rmtree(stray, ignore_errors=True)
 
     def _remove(self, step: int) -> None:
-        """Removes a checkpoint if it can. Its name goes first, so that half of it is never taken for a whole one."""
+        """Removes a checkpoint if it can. The folder is renamed first, so that half of it is never taken for a checkpoint."""
         with suppress(OSError):
             shutil.rmtree(self.path(step).rename(self.directory / f"{step}.partial-{self.token}"))
 
-    def _arrives(self, partial: Path, rank: int, keeps_waiting: KeepsWaiting) -> bool:
+    def _wait_for_part(self, partial: Path, rank: int, keeps_waiting: KeepsWaiting) -> bool:
         """Waits until a member's part is on disk. Returns False if it cannot be expected any more."""
         started = time.monotonic()
-        while not _note(partial, rank).exists():
-            failed = _note(partial, rank).with_suffix(".failed").exists()
+        while not _done_marker(partial, rank).exists():
+            failed = _done_marker(partial, rank).with_suffix(".failed").exists()
             if failed or rank not in self.members() or not keeps_waiting(time.monotonic() - started):
                 return False
             time.sleep(0.005)
         return True
 
     @contextmanager
-    def _giving_up(self, partial: Path, step: int) -> Iterator[None]:
+    def _cleanup_on_failure(self, partial: Path, step: int) -> Iterator[None]:
         """Context that removes this worker's part if it cannot be written."""
         try:
             yield
@@ -249,19 +254,19 @@ class CheckpointStore:
             else:
                 for own in (partial / rank_file(self.rank), *partial.glob(part_file(self.rank, "*"))):
                     own.unlink(missing_ok=True)  # on a full disk, the next file needs this space
-                with suppress(OSError):  # the leader stops waiting when its patience ends
-                    _note(partial, self.rank).with_suffix(".failed").touch()
+                with suppress(OSError):  # the leader stops waiting at its timeout anyway
+                    _done_marker(partial, self.rank).with_suffix(".failed").touch()
             raise CheckpointError(f"checkpoint of step {step} not saved: {error.strerror or error} ({error.filename})") from None
 
     # --- reading -----------------------------------------------------------------------------------------------------
 
     def steps(self) -> list[int]:
-        """The steps of all checkpoints that look complete, the newest first."""
+        """Returns the steps of all checkpoints that have their final names, the newest first."""
         names = [path.name.removeprefix("step_") for path in self.directory.glob("step_*")]
         return sorted((int(name) for name in names if name.isdecimal()), reverse=True)
 
     def fault(self, step: int) -> str | None:
-        """The fault of a checkpoint, naming the file; None if it verifies. That of a later release raises a UserError.
+        """Returns what is wrong with a checkpoint, naming the file; None if it verifies. A later release's raises a UserError.
 
         Every worker checks the files that it loads. The leader also checks the files that nobody loads.
         """
@@ -290,7 +295,7 @@ class CheckpointStore:
         return manifest.upgraded({"shared": manifest.content(SHARED)})["shared"]
 
     def load_everybody(self, step: int) -> list[dict[str, Any]]:
-        """Each worker's own state, in the order of the workers. Tensors are read when used."""
+        """Returns each worker's own state, in the order of the workers. Tensors are memory-mapped."""
         manifest = Manifest.read(self.path(step))
         shared = manifest.content(SHARED, lazily=True)
         everybody = []
@@ -348,8 +353,8 @@ class Manifest:
         return CHECKPOINT.upgraded(parts | {"format": self.format}, self.folder, fresh)
 
 
-def _note(partial: Path, rank: int) -> Path:
-    """The file in which a worker says that its part is on disk."""
+def _done_marker(partial: Path, rank: int) -> Path:
+    """Returns the file by which a worker reports that its part is on disk."""
     return partial / f"rank{rank:05d}.json"
 
 

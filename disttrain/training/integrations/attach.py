@@ -1,4 +1,8 @@
-"""``disttrain.attach``: one call that gives a strategy to a training loop, whoever wrote it."""
+"""``disttrain.attach``: one call that adds a strategy to an existing training loop or Trainer.
+
+This module checks the arguments, unwraps model and optimizer, and dispatches: to a Trainer's hooks, to a site of an elastic run,
+to FSDP's meshes, or to the workers of a plain process group.
+"""
 
 import atexit
 import json
@@ -29,7 +33,7 @@ from disttrain.training.config import load_config
 from disttrain.training.config.load import Settings, validate
 from disttrain.training.config.yaml import Origin
 from disttrain.training.integrations.beginning import Request, begin_alone, begin_among
-from disttrain.training.integrations.first_broadcast import tell_the_cost
+from disttrain.training.integrations.first_broadcast import warn_of_broadcast
 from disttrain.training.integrations.handle import Handle, Training
 from disttrain.training.integrations.meshes import begin_on_meshes
 from disttrain.training.integrations.privacy import Privacy, guarded
@@ -44,7 +48,7 @@ TRAINERS = {
     "transformers.trainer": "disttrain.training.integrations.transformers_trainer.hooks",
     "lightning": "disttrain.training.integrations.lightning_trainer.hooks",
 }
-"""Modules whose trainers need a callback, and the module that has it."""
+"""Maps the module that defines a Trainer to disttrain's module with the callback for it."""
 SHARDS = {"FullyShardedDataParallel", "DTensor", "DeepSpeedEngine"}
 """Types of modules and parameters of which a worker holds only a part. DeepSpeed may not be installed, so these are names."""
 SHARDED = "a sharded model needs FSDP2 (torch's fully_shard): otherwise switch DeepSpeed or FSDP off"
@@ -68,7 +72,7 @@ def attach(
     privacy: Privacy | None = None,
     **settings: Any,
 ) -> Handle:
-    """Lets a strategy decide what the workers exchange in a training loop that stays as it is.
+    """Adds a strategy, which decides what the workers exchange and when, to a training loop that otherwise stays as it is.
 
     ::
 
@@ -77,34 +81,41 @@ def attach(
         ...  # the loop, unchanged
         exchange.finish()  # every worker's model is the result
 
+    Every process must call it. The strategy then runs in hooks of the model and of ``optimizer.step()``.
+
     Args:
-        model: a module in torch's DDP, or what Accelerate's ``prepare`` or Fabric's ``setup`` returned; a plain module if the
-            strategy exchanges no gradients, or if there is one process. Or a Trainer of transformers, TRL or Lightning, before
-            it trains: it then finishes by itself. Any of these may shard its model by FSDP2 (``fully_shard``). The processes of
-            a mesh are then one worker. Without ``join``, a Trainer has only one mesh, and so takes the strategy ``ddp``.
-        optimizer: the optimizer whose steps count, or a list of several that the loop steps once each in every step. For a
-            Trainer of transformers or TRL: an optimizer's config, such as ``MuonConfig()``, or None for the Trainer's own.
+        model: a module in torch's DDP, or the result of Accelerate's ``prepare`` or Fabric's ``setup``. A plain module will do if
+            the strategy exchanges no gradients, or if there is one process. It may also be a Trainer of transformers, TRL or
+            Lightning that has not begun to train; a Trainer finishes by itself. Any of these may shard its model by FSDP2
+            (``fully_shard``). The processes of a mesh are then one worker. Without ``join``, a Trainer has only one mesh, and so
+            takes the strategy ``ddp``.
+        optimizer: the optimizer that the loop steps, or a list of several that it steps once each in every step. For a Trainer of
+            transformers or TRL: an optimizer's config, such as ``MuonConfig()``, or None for the Trainer's own.
         strategy: a strategy's name, its config, or a YAML file with a ``strategy`` section.
         steps: the length of the run in optimizer steps, which some strategies use. A Trainer knows it.
-        seed: for the strategy's random numbers. For a Trainer of transformers, 0 stands for the Trainer's own seed.
-        scaler: the GradScaler that multiplies the loss, if any. Those of a Trainer and of Accelerate are found.
-        join: the line of an elastic run, from ``disttrain new-run`` or ``invite``. The script is one site, and starts the run
-            if nobody has. It needs ``steps``, and no process group. End the loop once ``exchange.should_stop`` is true.
-        scheduler: with ``join``, the scheduler that the loop steps after every step, or a list of them. It is moved on when the
-            run is ahead.
-        pace: ``"auto"`` lets workers that are slower for good make fewer steps, and ``"equal"`` never does. By hand: the
-            workers' counts, such as ``[3, 1]``, or an earlier run's ``summary()["pace"]``. Under torchrun, a loop of your own
-            must ask ``exchange.trains()``.
-        batch_size: this worker's samples in a step, by which its part in a round counts. A Trainer knows it.
-        samples: the size of this worker's training data, if each has its own. It then counts by that. With ``join``, a Trainer
-            knows it.
-        site_name: with ``join``, the name under which this site is known, and comes back. Default: its folder and its host.
-        tokenizer: one of transformers, whose vocabulary and chat template must be equal on all workers. A Trainer has its own.
-        privacy: in a private run, the budget of a loop that Opacus makes differentially private. The site then sends no figures.
-        settings: of the strategy, as in a config file.
+        seed: the seed of the strategy's random numbers. For a Trainer of transformers, 0 stands for the Trainer's own seed.
+        scaler: the GradScaler that multiplies the loss, if any. That of a Trainer or of Accelerate is found automatically.
+        join: the join line of an elastic run, from ``disttrain new-run`` or ``invite``. The script is one site, and starts the
+            run if nobody has. It needs ``steps``, and no process group. End the loop once ``exchange.should_stop`` is true.
+        scheduler: with ``join``, the scheduler that the loop steps after every step, or a list of them. It is advanced over the
+            steps that the run makes without this site.
+        pace: ``"auto"`` lets workers that are persistently slower make fewer steps, and ``"equal"`` never does. To set it by
+            hand, give the workers' counts, such as ``[3, 1]``, or an earlier run's ``summary()["pace"]``. Under torchrun, a loop
+            of your own must ask ``exchange.trains()``.
+        batch_size: this worker's samples in a step, by which its update is weighted in a round. A Trainer knows it.
+        samples: the size of this worker's training data, if each worker has its own. Its update is then weighted by that size.
+            With ``join``, a Trainer knows it.
+        site_name: with ``join``, the name under which this site is known, also after a restart. Default: its folder and host.
+        tokenizer: a tokenizer of transformers, whose vocabulary and chat template must be equal on all workers. A Trainer has its
+            own.
+        privacy: in a private run, the budget of a loop that Opacus makes differentially private. The site then sends no metrics.
+        settings: the strategy's settings, as in a config file, such as ``period=50``.
+
+    Returns:
+        A :class:`Handle`, by which the loop evaluates, saves and finishes.
 
     Raises:
-        UserError: if these do not fit together.
+        UserError: if the arguments do not fit together.
     """
     request = Request(
         chosen(strategy, settings), steps, seed, scaler, join, pace, batch_size, site_name=site_name, samples=samples
@@ -115,18 +126,20 @@ def attach(
         check_for_sites(request.strategy)
     elif scheduler is not None:
         raise UserError("attach(scheduler=...) is for runs that sites join: remove it, or add join=LINE")
-    if home := next((TRAINERS[module] for module in map(_home, type(model).__mro__) if module in TRAINERS), None):
+    if hooks_module := next(
+        (TRAINERS[module] for module in map(_defining_module, type(model).__mro__) if module in TRAINERS), None
+    ):
         if steps is not None:
             logger.warning("attach(steps=%s) has no effect, because a Trainer knows its steps: set its max_steps", steps)
         if scaler is not None:
             logger.warning("attach(scaler=...) has no effect, because a Trainer makes its own: set its precision")
-        handle: Handle = import_module(home).attach(model, optimizer, request)
+        handle: Handle = import_module(hooks_module).attach(model, optimizer, request)
         return handle
     if join is not None:
         return _as_site(AttachedSite(join, site_name), model, optimizer, request, scheduler, privacy)
     inner = _innermost(model)
     if isinstance(inner, DistributedDataParallel) and dist.get_rank() == 0 and dist.get_world_size() > 1:
-        tell_the_cost(model, inner)
+        warn_of_broadcast(model, inner)
     return Handle(Training(begin(model, optimizer, request)))
 
 
@@ -185,7 +198,7 @@ def begin(
     world: TorchWorld | StackedWorld | None = None,
     site: AttachedSite | None = None,
 ) -> Account:
-    """Begins a strategy on a model and an optimizer, as the loop's library has wrapped them. A Trainer brings its ``world``."""
+    """Unwraps the model and the optimizer, and starts the strategy on them. A Trainer passes its ``world``."""
     model = _innermost(model)
     module = model.module if isinstance(model, DistributedDataParallel) else model
     chains = [
@@ -203,7 +216,7 @@ def begin(
     if site is not None:
         if module is model and not has_fsdp2 and dist.is_initialized() and dist.get_world_size() > 1:
             raise UserError("the processes of a site average their gradients themselves: put the model into torch's DDP")
-        if isinstance(model, DistributedDataParallel):  # it may have skipped its broadcast, and a run hands on only what trains
+        if isinstance(model, DistributedDataParallel):  # it may have skipped its broadcast, and a run syncs only trained weights
             start_alike(module, world or connect(model), model.parameters_to_ignore)
         return site.attach(module, optimizers, request)
     if has_fsdp2:
@@ -217,7 +230,7 @@ def begin(
 
 
 def _as_one(chains: list[list[Optimizer]], request: Request) -> list[Optimizer]:
-    """Returns the wrappers of several optimizers, and last one that stands for those that step."""
+    """Returns the wrappers of several optimizers, followed by one ``SeveralOptimizers`` that stands for the innermost ones."""
     if request.scaler is not None and request.scaler.is_enabled():
         raise UserError("a GradScaler may skip the step of one optimizer and make another's, which no strategy can follow: "
                         "compute in bfloat16, or take one optimizer. disttrain's Muon has an AdamW inside")  # fmt: skip
@@ -237,8 +250,8 @@ def _held_by(optimizer: Optimizer) -> set[int]:
     return {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
 
 
-def _tell_of_other_parameters(attached: Attachment) -> None:
-    """A second optimizer that the strategy does not follow would step after each exchange has begun."""
+def _warn_of_other_parameters(attached: Attachment) -> None:
+    """Warns of trained parameters outside the optimizer. A second optimizer would step them after each exchange has begun."""
     held, exchanged = _held_by(attached.optimizer), {unit.name for unit in attached.whole_layout.units}
     others = [name for name, p in attached.module.named_parameters() if name in exchanged and id(p) not in held]
     if others and attached.strategy.lockstep and not attached.strategy.replicated:
@@ -247,19 +260,19 @@ def _tell_of_other_parameters(attached: Attachment) -> None:
 
 
 def _announced(account: Account) -> Account:
-    """Tells of a strategy that has begun among several workers."""
+    """Logs the strategy that has started, and registers the check that the script calls ``finish()``. Returns ``account``."""
     world, strategy = account.world, account.attached.strategy
-    atexit.register(_miss_the_end, ref(account.attached))
+    atexit.register(_warn_without_finish, ref(account.attached))
     if world.size > 1 and speaks(world):
         logger.info("%s on %d workers%s", account.name, world.size, f": {strategy.description}" if strategy.description else "")
         if strategy.warning:
             logger.warning("%s", strategy.warning)
-        _tell_of_other_parameters(account.attached)
+        _warn_of_other_parameters(account.attached)
     return account
 
 
-def _miss_the_end(attached: ref[Attachment]) -> None:
-    """Tells a script that ends without ``finish()`` that its workers' models differ."""
+def _warn_without_finish(attached: ref[Attachment]) -> None:
+    """Runs at exit, and warns a script that has not called ``finish()`` that its workers' models differ."""
     left = attached()
     if left is None or left.optimizer not in followed or left.strategy.world.size == 1:
         return
@@ -267,14 +280,14 @@ def _miss_the_end(attached: ref[Attachment]) -> None:
         logger.warning("the script ended without finish(), so every worker has a model of its own")
 
 
-def _home(kind: type) -> str:
-    """The module that defines a class; all of Lightning counts as one."""
+def _defining_module(kind: type) -> str:
+    """Returns the name of the module that defines a class; all modules of Lightning's Trainer count as "lightning"."""
     name = kind.__module__
     return "lightning" if name.startswith(("lightning.pytorch.trainer", "pytorch_lightning.trainer")) else name
 
 
 def _innermost(model: Any) -> nn.Module:
-    """The module behind Fabric's wrapper, torch.compile's and ``DataParallel``, down to its DDP."""
+    """Strips the wrappers of Fabric, torch.compile and ``DataParallel`` from a model. DDP stays."""
     while not isinstance(model, DistributedDataParallel):
         inner = getattr(model, "_forward_module", None) or getattr(model, "_orig_mod", None)
         inner = model.module if isinstance(model, nn.DataParallel) else inner
@@ -287,13 +300,13 @@ def _innermost(model: Any) -> nn.Module:
 
 
 def _scaler_of(optimizer: Optimizer) -> torch.amp.GradScaler | None:
-    """Accelerate's wrapper holds its scaler, and Fabric's holds a strategy that does."""
+    """Returns the GradScaler of Accelerate's or Fabric's optimizer wrapper, if there is one."""
     holder = getattr(getattr(optimizer, "_strategy", None), "precision", optimizer)
     return getattr(holder, "scaler", None)
 
 
 def _nested_optimizers(optimizer: Any) -> list[Optimizer]:
-    """Returns an optimizer and those inside it, such as Accelerate's wrapper, a Lookahead, and last the one that steps."""
+    """Returns the wrappers of an optimizer, such as Accelerate's or a Lookahead, and last the inner one that steps."""
     nested = [optimizer]
     while isinstance(getattr(nested[-1], "optimizer", None), Optimizer):
         nested.append(nested[-1].optimizer)

@@ -1,4 +1,7 @@
-"""Begins a strategy in somebody else's loop, among the workers of a process group or of an elastic run."""
+"""Starts a strategy for ``attach``: compares the workers' settings, hooks model and optimizer, and sets each worker's weight.
+
+The workers are those of a process group, or the sites of an elastic run.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -25,7 +28,7 @@ from disttrain.optim import MatrixOptimizer
 from disttrain.strategies import LocalConfig, StrategyConfig
 from disttrain.training.integrations.fixed_sites import FixedSite
 from disttrain.training.worker.accounts import Account
-from disttrain.training.worker.handshake import meet_attached, meet_optimizers
+from disttrain.training.worker.handshake import compare_optimizers, handshake_for_attach
 from disttrain.training.worker.model_function import model_facts, refuse_other_function
 from disttrain.worlds import StackedWorld, TorchWorld, World
 from disttrain.worlds.process.rendezvous import prepare_gloo
@@ -50,7 +53,7 @@ class Request:
     site_name: str | None = None
     samples: int | None = None
     tokenizer: Mapping[str, str] = field(default_factory=dict)
-    """The facts of a Trainer's."""
+    """Hashes of the tokenizer's vocabulary and chat template, which the workers compare."""
 
     def __post_init__(self) -> None:
         with users_mistakes("attach(): "):
@@ -67,10 +70,13 @@ class Request:
 def begin_among(
     world: World, model: nn.Module, optimizers: Sequence[Optimizer], request: Request, part: ShardedPart | None = None
 ) -> Account:
-    """The last of ``optimizers`` steps, and the others wrap it. Raises a UserError if the strategy does not fit the loop."""
+    """Starts the strategy among the workers of ``world``, all of which must call this function.
+
+    The last of ``optimizers`` steps, and the others wrap it. Raises a UserError if the strategy does not fit the loop.
+    """
     config, steps = request.strategy, request.steps
     *wrappers, optimizer = optimizers
-    seed = world.once(lambda outer: meet_attached(outer, optimizer, config, steps, request.seed))
+    seed = world.once(lambda outer: handshake_for_attach(outer, optimizer, config, steps, request.seed))
     refuse_other_function(world, model_facts(model) | dict(request.tokenizer))
     with users_mistakes(f"strategy {config.name}: "):
         if not world.elastic:
@@ -92,7 +98,7 @@ def begin_among(
         else:
             assert isinstance(world, SiteWorld)
             attached = (ShardedSite if world.elastic else FixedSite)(model, strategy, part, world, seed)
-        meet_optimizers(world, strategy, optimizer)
+        compare_optimizers(world, strategy, optimizer)
         attached.follow(optimizer, sees_overflow=False, wrappers=wrappers)
     if attached.steps_with_the_mean and speaks(world):
         logger.info(OWN_GRADIENT)
@@ -108,7 +114,10 @@ def begin_among(
 
 
 def _exchange_sizes(world: World, own: dict[str, Any]) -> list[dict[str, Any]]:
-    """In a private run, the first site says that it has one sample. Weights are relative, so any unit will do."""
+    """Exchanges the workers' pace, batch size and number of samples.
+
+    A private run hides the sizes of data, so its first site reports one sample. Weights are relative, so any unit will do.
+    """
     if not world.is_private:
         return world.exchange_metadata(own)
     first = world.exchange_metadata(own | {"samples": own["samples"] and 1})[0]
@@ -119,7 +128,7 @@ def _exchange_sizes(world: World, own: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def _importance(world: World, samples: Sequence[int | None], batches: Sequence[int | None]) -> dict[int, float]:
-    """Returns the factors by which workers whose data differ in size count by that alone, and not by their batches."""
+    """Returns each worker's factor that makes its weight proportional to the size of its data, and not to its batch size."""
     if not world.elastic and None in samples and any(samples):
         raise UserError(f"worker {samples.index(None)} has no samples: give attach() their number on every worker, or on none")
     if (samples[0] is None) != (samples[-1] is None):
@@ -142,19 +151,19 @@ def _batches(world: World, request: Request, sizes: Sequence[Any]) -> Row | None
         raise UserError(f"worker {sizes.index(None)} has no batch_size: give attach() one on every worker, or on none")
     if not sizes[0]:
         return None
-    own = request.batch_size or sizes[0]  # a site that does not know its batch counts as the first one does
+    own = request.batch_size or sizes[0]  # a site that does not know its batch counts as the first site does
     return Row(own, {} if world.elastic else dict(enumerate(sizes)))
 
 
 def begin_alone(module: nn.Module, optimizers: Sequence[Optimizer], config: StrategyConfig, name: str, seed: int = 0) -> Account:
-    """Begins ``config`` in a process that exchanges nothing, in place of the strategy that the user has chosen by ``name``."""
+    """Starts ``config`` in a process that exchanges nothing, in place of the strategy that the user has chosen by ``name``."""
     attached = attach(module, config.build(), StackedWorld(1), seed)
     attached.follow(optimizers[-1], sees_overflow=False, wrappers=optimizers[:-1])
     return Account(attached, name)
 
 
 def part_of(module: nn.Module, optimizer: Optimizer, request: Request, site: ShardGroup | None = None) -> ShardedPart | None:
-    """Returns this process's part of a site's sharded module; None if that is whole. All raise the same UserError."""
+    """Returns this process's part of a sharded module; None if the module is whole. All processes raise the same UserError."""
     if not sharded_parts(module):
         return None
     if site is None:
@@ -183,8 +192,8 @@ def check_sharded(module: nn.Module, optimizer: Optimizer, request: Request) -> 
                             "first, then build the optimizer, and give it to accelerator.prepare_optimizer()")  # fmt: skip
 
 
-def begin_behind_the_first(module: nn.Module, optimizers: Sequence[Optimizer], request: Request) -> Account:
-    """Begins in the further processes of a site with whole models, which leave the run to the first one."""
+def begin_follower(module: nn.Module, optimizers: Sequence[Optimizer], request: Request) -> Account:
+    """Starts a strategy that exchanges nothing, in a follower process of a site under DDP. The leader exchanges for the site."""
     account = begin_alone(module, optimizers, LocalConfig(), request.strategy.name)
     account.attached.scaling.count_overflows(request.scaler)
     return account

@@ -1,6 +1,6 @@
-"""Chooses one best checkpoint for a run of sites, from the validation of all of them.
+"""Chooses one best checkpoint for the Trainers of an elastic run, from the validation of all sites.
 
-Sites validate when they like, and nobody waits for that. So they compare their curves once, after the last step.
+Each site validates at steps of its own, and nobody waits for that. So the sites compare their curves once, after the last step.
 """
 
 import math
@@ -15,9 +15,10 @@ from disttrain.training.worker.accounts import Account
 
 
 class Findings(NamedTuple):
-    """A site's validation, as the other sites get it.
+    """A site's validation results, which it sends to the other sites after the last step.
 
     Attributes:
+        figure: the site's latest validation, with the keys ``step``, ``loss`` and ``samples``.
         scores: the metric that chooses the best checkpoint, as pairs of step and value. Lower ones are better.
         saved: the steps of which the site has a checkpoint.
     """
@@ -37,13 +38,13 @@ class BestCheckpoint(NamedTuple):
 def conclude(
     site: AttachedSite, account: Account, scores: Mapping[int, float], saved: Sequence[int], wants_the_best: bool
 ) -> BestCheckpoint | None:
-    """Exchanges the sites' findings, and returns the best checkpoint if any site wants one. All sites must call it."""
+    """Exchanges the sites' validation results, and returns the best checkpoint if any site wants one. All sites must call it."""
     finite = sorted((step, score) for step, score in scores.items() if math.isfinite(score))
     own = Findings(site.number, account.figures.get(site.number), finite, saved, wants_the_best)
     everybody = [Findings(**each) for each in site.exchange_at_the_end(own._asdict()) if each]
     account.figures |= {each.site: each.figure for each in everybody if each.figure is not None}
     best = best_of(everybody) if any(each.wants_the_best for each in everybody) else None
-    if best is not None and not site.as_on_the_first(best.step in saved) and all(each.site != site.number for each in everybody):
+    if best is not None and not site.leaders_flag(best.step in saved) and all(each.site != site.number for each in everybody):
         logger.warning(f"the other sites have chosen the checkpoint of step {best.step} without this one, which took too long "
                        "after the last step. It keeps the last weights: copy that checkpoint from another site")  # fmt: skip
         return None
@@ -60,19 +61,19 @@ def conclude(
 
 
 def best_of(everybody: Sequence[Findings]) -> BestCheckpoint | None:
-    """Weighs the sites' curves by their samples. Between two validations, a curve is a straight line.
+    """Returns the saved step with the lowest mean score. The sites' curves are interpolated linearly, and weighted by samples.
 
     Before a site's first validation, its curve is flat. So a checkpoint counts only if half of all samples have been validated by
     then, or if there is no other.
     """
-    judges = [each for each in everybody if each.scores]
+    scored = [each for each in everybody if each.scores]
     saved = sorted({step for each in everybody for step in each.saved})
-    if not judges or not saved:
+    if not scored or not saved:
         return None
-    weights = [max(1, each.figure["samples"]) if each.figure else 1 for each in judges]
-    begun = {step: sum(w for w, each in zip(weights, judges, strict=True) if each.scores[0][0] <= step) for step in saved}
+    weights = [max(1, each.figure["samples"]) if each.figure else 1 for each in scored]
+    begun = {step: sum(w for w, each in zip(weights, scored, strict=True) if each.scores[0][0] <= step) for step in saved}
     steps = [step for step in saved if 2 * begun[step] >= sum(weights)] or saved
-    curves = [np.interp(steps, *np.array(each.scores).T) for each in judges]
+    curves = [np.interp(steps, *np.array(each.scores).T) for each in scored]
     pooled = [
         math.fsum(w * curve[at] for w, curve in zip(weights, curves, strict=True)) / sum(weights) for at in range(len(steps))
     ]

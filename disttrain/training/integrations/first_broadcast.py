@@ -1,4 +1,4 @@
-"""Avoids the broadcast with which torch's DDP begins, or tells the user what it has cost.
+"""Avoids the broadcast with which torch's DDP begins, or warns the user of its cost.
 
 DDP sends all of worker 0's parameters and buffers when it is built, frozen ones too, unless it gets ``init_sync=False``.
 ``attach`` does not need that: it compares hashes, and sends only what differs.
@@ -21,7 +21,7 @@ WORTH_SAYING_BYTES = 1_000_000
 FIRST_COLLECTIVES = 3
 """DDP begins with at least so many collectives: two for the shapes, and one for the values."""
 
-_spared: WeakSet[nn.Module] = WeakSet()
+_prepared_without_broadcast: WeakSet[nn.Module] = WeakSet()
 """The modules that Accelerate has prepared without the broadcast."""
 
 
@@ -33,12 +33,15 @@ def without_broadcast(accelerator: Any) -> AbstractContextManager[None]:
         with without_broadcast(accelerator):
             model, optimizer = accelerator.prepare(model, optimizer)
         exchange = disttrain.attach(model, optimizer, "auto")
+
+    Args:
+        accelerator: the script's ``accelerate.Accelerator``.
     """
     return wrapped(accelerator, "prepare_model", partial(_prepare_model, accelerator))
 
 
 def _prepare_model(accelerator: Any, prepare: Callable[..., Any], model: nn.Module, *args: Any, **kwargs: Any) -> Any:
-    _spared.add(model)
+    _prepared_without_broadcast.add(model)
     with replaced(accelerator, "ddp_handler", _WithoutInitSync(accelerator.ddp_handler)):
         return prepare(model, *args, **kwargs)
 
@@ -58,8 +61,8 @@ class _WithoutInitSync:
             self._handler.register_comm_hook(model)
 
 
-def tell_the_cost(given: Any, ddp: DistributedDataParallel) -> None:
-    """Says how much a DDP that the user has built has sent, and how to avoid it. ``given`` is what ``attach`` was given."""
+def warn_of_broadcast(given: Any, ddp: DistributedDataParallel) -> None:
+    """Warns of the bytes that the user's DDP has broadcast, and says how to avoid that. ``given`` is ``attach``'s ``model``."""
     named = [*ddp.module.named_parameters(), *ddp.module.named_buffers()]
     num_bytes = sum(each.numel() * each.element_size() for name, each in named if name not in ddp.parameters_to_ignore)
     if num_bytes >= WORTH_SAYING_BYTES and (cure := _cure(given, ddp)):
@@ -74,6 +77,6 @@ def _cure(given: Any, ddp: DistributedDataParallel) -> str:
         return "give Fabric strategy=DDPStrategy(init_sync=False)" if fabrics_options.get("init_sync", True) else ""
     if getattr(given, "_is_accelerate_prepared", False):
         cure = "call prepare() inside disttrain.without_broadcast(accelerator)"
-        return "" if ddp.module in _spared else cure
+        return "" if ddp.module in _prepared_without_broadcast else cure
     collectives = getattr(ddp.process_group, "_get_sequence_number_for_group", lambda: FIRST_COLLECTIVES)()
     return "give DDP init_sync=False, if you have not already" if collectives >= FIRST_COLLECTIVES else ""

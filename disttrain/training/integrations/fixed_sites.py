@@ -1,4 +1,4 @@
-"""The drivers of sharded models in a run without ``join``, whose processes all share one process group."""
+"""The drivers for models under FSDP2 in a run without ``join``. Its workers are fixed, and all share one process group."""
 
 from collections.abc import Callable
 
@@ -20,13 +20,13 @@ from disttrain.worlds.site_world import SiteWorld
 
 
 class FixedWorker(Sharded):
-    """One process of a sharded worker. All processes of the run must make the same calls."""
+    """The driver in one process of a sharded worker. All processes of the run must make the same calls."""
 
     _inside: World
     _averages_buffers: bool
 
     def begin_inside(self, inside: World, averages_buffers: bool) -> None:
-        """Takes the world of this worker's processes, and gives all processes of the run the first one's buffers."""
+        """Takes ``inside``, the world of this worker's own processes, and gives all processes of the run rank 0's buffers."""
         self._inside, self._averages_buffers = inside, averages_buffers
         self._merge_buffers(average=False)
         self._buffers.begin()
@@ -49,18 +49,18 @@ class FixedWorker(Sharded):
 
 
 class PlainFSDP(FixedWorker):
-    """The only worker of its run. FSDP does all of the exchanging."""
+    """The driver for a run with one mesh, and so one worker. FSDP does all of the exchanging."""
 
     def _widen_if_needed(self, step: int) -> None:
         """Does nothing, because no strategy has to know which parameters are trained."""
 
     def _keeps_own_buffers(self) -> bool:
-        """Nothing is to be said: torch's FSDP broadcasts no buffers either."""
+        """Returns False, so that no warning is logged: torch's FSDP broadcasts no buffers either."""
         return False
 
 
 class FixedSite(FixedWorker, ShardedSite):
-    """One of several sharded workers. Their leaders exchange."""
+    """The driver for one of several sharded workers, whose leader processes exchange with each other."""
 
     def __init__(self, module: nn.Module, strategy: Strategy, part: ShardedPart, world: SiteWorld, seed: int) -> None:
         super().__init__(module, strategy, part, world, seed)
@@ -82,6 +82,7 @@ class FixedSite(FixedWorker, ShardedSite):
             raise UserError("sharded sites cannot train more parameters later: let all require gradients at the start") from None
 
     def _call_the_roll(self) -> None:
+        """Signals to workers whose loops have ended that this one makes another exchange: see `driver/roll_call.py`."""
         if self.strategy.exchange_due or self.status.meets_after(self.counts.steps):
             self._roll.go_on(self.counts.steps)
 

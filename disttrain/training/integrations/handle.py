@@ -1,4 +1,4 @@
-"""The handle that ``disttrain.attach`` returns for every kind of loop, and the training behind it."""
+""":class:`Handle`, which ``disttrain.attach`` returns for every kind of loop, and :class:`Training`, the state behind it."""
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -20,10 +20,10 @@ from disttrain.worlds.traffic import Traffic
 
 
 class Training:
-    """A strategy at work in somebody else's loop, from its first step to the closing lines.
+    """The state of one training under ``attach``, from its first step to the summary. A Trainer makes one for each ``train()``.
 
     Attributes:
-        site: the loop's part in an elastic run, if it has one.
+        site: the loop's membership in an elastic run; None without ``join``.
         merged: whether the workers' models have been merged into the result.
         last: the newest value of each metric that the loop has reported.
     """
@@ -63,7 +63,7 @@ class Training:
             self.merged = True
 
     def finish(self) -> None:
-        """Merges the workers' models, stops the clock, and prints the closing lines; all of it only once."""
+        """Merges the workers' models, stops the clock, and logs the summary. A second call does nothing."""
         self.merge()
         if self._summary is not None:
             return
@@ -71,7 +71,7 @@ class Training:
         if self.has_others and speaks(self.world):
             for line in summary_lines(self._summary, None):
                 logger.info("%s", line)
-            self._tell_of_skipped_batches()
+            self._log_skipped_batches()
             if self.privacy is not None:
                 logger.info("privacy budget   %s", self.privacy)
             if self.site is not None and self.site.was_stopped:
@@ -79,8 +79,8 @@ class Training:
                     "to continue      make a new line, and start first a site that resumes its state of step %d", self.step
                 )
 
-    def _tell_of_skipped_batches(self) -> None:
-        """Says by how much a run has fallen short of the samples that its steps or epochs have asked for."""
+    def _log_skipped_batches(self) -> None:
+        """Logs the fraction of the batches that were trained on, if slower workers have skipped steps."""
         balancer = self.attached.balancer
         if self.site is None and (ratio := balancer.table.trained_ratio(balancer.step)) < 1:
             logger.info("skipped steps    the workers have trained on %.0f %% of their batches: for as many samples as with "
@@ -100,7 +100,7 @@ class NotStarted(AttributeError):
 
 
 class Handle:
-    """The result of :func:`disttrain.attach`, whatever the loop is.
+    """The result of :func:`disttrain.attach`. A loop uses it to evaluate, save and finish, and to read the traffic.
 
     ::
 
@@ -108,8 +108,8 @@ class Handle:
         trainer.train()
         print(exchange.traffic.wire_bytes, exchange.summary()["exposed_seconds"])
 
-    With a Trainer, the handle is of the latest ``train()`` or ``fit()``. In a site under FSDP, all processes must call
-    :meth:`trains`, :meth:`exported`, :meth:`state_dict` and :meth:`load_state_dict`.
+    Call the methods from the loop's thread. With a Trainer, the handle refers to the latest ``train()`` or ``fit()``. In a site
+    under FSDP, all processes must call :meth:`trains`, :meth:`exported`, :meth:`state_dict` and :meth:`load_state_dict`.
     """
 
     def __init__(self, training: Training | None = None, enter: Callable[[], AttachedSite | None] = lambda: None) -> None:
@@ -118,12 +118,12 @@ class Handle:
 
     @property
     def attached(self) -> Attachment:
-        """The strategy at work."""
+        """The driver, which connects the strategy to model and optimizer."""
         return self._started().attached
 
     @property
     def traffic(self) -> Traffic:
-        """This worker's bytes and waiting so far."""
+        """This worker's ``wire_bytes``, ``payload_bytes`` and ``exposed_seconds`` of waiting so far."""
         return self._started().world.traffic
 
     @property
@@ -133,13 +133,16 @@ class Handle:
 
     @property
     def should_stop(self) -> bool:
-        """Whether an elastic run has made its last step or was stopped, or this site has lost it or spent its privacy budget."""
+        """Whether the loop of an elastic run should end; always False without ``join``.
+
+        It is true once the run has made its last step or was stopped, or this site is cut off or has spent its privacy budget.
+        """
         site, privacy = self._started().site, self._started().privacy
         return site is not None and (site.should_stop or (privacy is not None and privacy.is_used_up))
 
     @property
     def site(self) -> int:
-        """This site's number in an elastic run, which it keeps when it is started again; 0 for the first, and in other runs."""
+        """This site's number in an elastic run, which it keeps after a restart. It is 0 for the first site, and in other runs."""
         return 0 if (site := self._site_for_data()) is None else site.number
 
     @property
@@ -149,9 +152,10 @@ class Handle:
 
     @property
     def part(self) -> tuple[int, int]:
-        """Which part of how many is this site's own, for dividing one data set. Without ``join``, it is this process's.
+        """This site's index and the number of parts, such as ``(1, 3)``, for dividing one data set.
 
-        The count grows when new sites come, unless ``disttrain new-run --min-workers`` has named it.
+        Without ``join``, the index is this process's. With it, the number of parts grows when new sites join, unless
+        ``disttrain new-run --min-workers`` has named it.
         """
         if (site := self._site_for_data()) is not None:
             return site.number, site.count
@@ -180,9 +184,13 @@ class Handle:
         return self._started().trains()
 
     def validated(self, loss: float, samples: int, is_enough: bool = False) -> None:
-        """Tells the other sites this one's loss on its own held-out ``samples``, for the closing lines. It waits for nobody.
+        """Sends this site's validation loss to the other sites of an elastic run, for the summary. It waits for nobody.
 
-        With ``is_enough``, it votes for an early end. :attr:`should_stop` follows once sites with most samples do.
+        Args:
+            loss: the mean loss on this site's own held-out data.
+            samples: the number of samples behind ``loss``.
+            is_enough: this site's vote to stop early. :attr:`should_stop` follows once sites with more than half of all held-out
+                samples vote for it.
         """
         training = self._started()
         if training.site is None:
@@ -197,7 +205,7 @@ class Handle:
         return self._started().summary()
 
     def finish(self) -> nn.Module:
-        """Gives every worker's module the result, and returns the module. The loop is a plain one afterwards.
+        """Merges the workers' models, removes the strategy's hooks, and returns the module, which holds the result.
 
         Every worker must call it. A Trainer does so by itself, and a second call does nothing.
         """
@@ -208,9 +216,12 @@ class Handle:
         return self.attached.module
 
     def merge_average(self, average: nn.Module) -> None:
-        """Makes a copy of the model, such as an average of its weights, equal on all workers. All must call it.
+        """Makes a copy of the model equal on all workers. All must call it.
 
         With ``join``, call it before the loop: the copy is merged in the run's last step.
+
+        Args:
+            average: the copy, such as an exponential moving average of the weights.
         """
         self._started().merge_average(average)
 
@@ -223,9 +234,13 @@ class Handle:
         return self.attached.state_dict()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restores what ``state_dict()`` has returned. A site that has joined a run keeps the run's state.
+        """Restores this worker's state. Call it after the loop has loaded its own checkpoint.
 
-        If that lacks rounds which ``state_dict`` has, the site of a private run raises a UserError, and any other warns.
+        A site that has joined a running elastic run keeps the run's state instead. If the run lacks rounds that ``state_dict``
+        has, the site of a private run raises a UserError, and any other site warns.
+
+        Args:
+            state_dict: the result of :meth:`state_dict` on the same worker.
         """
         site = self._started().site
         if site is not None and site.is_newcomer:
@@ -236,7 +251,7 @@ class Handle:
             site.start()  # at the step of that state
 
     def __getattr__(self, name: str) -> Any:
-        """Passes on what :attr:`attached` has, as earlier releases did. None of that is stable."""
+        """Forwards unknown attributes to :attr:`attached`, as earlier releases did. None of these is stable."""
         if name.startswith("__") or name in ("training", "_enter"):  # copy and pickle ask an empty object
             raise AttributeError(name)
         return getattr(self._started().attached, name)

@@ -1,4 +1,4 @@
-"""Begins a strategy on a model that ``fully_shard`` has divided, in a run without ``join``. Each mesh is one worker."""
+"""Starts a strategy on a model that ``fully_shard`` has divided, in a run without ``join``. Each device mesh is one worker."""
 
 import socket
 from collections.abc import Sequence
@@ -16,7 +16,7 @@ from disttrain.strategies import DDPConfig, StrategyConfig
 from disttrain.training.integrations.beginning import Request, begin_among, check_sharded, part_of
 from disttrain.training.integrations.fixed_sites import FixedWorker, PlainFSDP
 from disttrain.training.worker.accounts import Account
-from disttrain.training.worker.handshake import meet_attached
+from disttrain.training.worker.handshake import handshake_for_attach
 from disttrain.worlds import StackedWorld, TorchWorld
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.rendezvous import prepare_gloo
@@ -33,14 +33,17 @@ TRAINERS_JOIN = "start a Trainer in each site, with join=LINE"
 
 
 def refuse_one_mesh(config: StrategyConfig, num_processes: int, cure: str) -> None:
-    """Raises a UserError if a strategy needs other workers than the one that all processes are."""
+    """Raises a UserError if all processes form one worker, and the strategy needs other workers to exchange with."""
     if num_processes > 1 and not isinstance(config, DDPConfig):
         raise UserError(f"the model is sharded over all {num_processes} processes, so they are one worker, and {config.name} has "
                         f'nobody to exchange with: {cure}. For plain FSDP, take the strategy "ddp"')  # fmt: skip
 
 
 def begin_on_meshes(module: nn.Module, optimizers: Sequence[Optimizer], request: Request, in_a_trainer: bool) -> Account:
-    """All processes must call it. The last of ``optimizers`` steps, and the others wrap it."""
+    """Groups the processes by mesh, and starts the strategy. All processes must call it.
+
+    The last of ``optimizers`` steps, and the others wrap it.
+    """
     prepare_gloo()
     reshard(module)
     everybody = TorchWorld(device=exchange_device(next(module.parameters()).device))
@@ -49,7 +52,7 @@ def begin_on_meshes(module: nn.Module, optimizers: Sequence[Optimizer], request:
     if is_one_worker:
         cure = TRAINERS_JOIN if in_a_trainer else f"{A_MESH_FOR_EACH}; or start each site by itself, with join=LINE"
         refuse_one_mesh(config, everybody.size, cure)
-        meet_attached(everybody, optimizers[-1], config, request.steps, request.seed)
+        handshake_for_attach(everybody, optimizers[-1], config, request.steps, request.seed)
     elif in_a_trainer:
         raise UserError(f"a Trainer's checkpoints and logs know only one sharded model: {TRAINERS_JOIN}")
     if config.buffers == "recalibrate":
@@ -67,7 +70,10 @@ def begin_on_meshes(module: nn.Module, optimizers: Sequence[Optimizer], request:
 
 
 def _meshes(everybody: TorchWorld, module: nn.Module, request: Request) -> list[tuple[int, ...]]:
-    """Returns the ranks of each process's mesh. A process with a whole model sends its first message here too."""
+    """Returns the ranks of each process's mesh.
+
+    The exchange pairs with the handshake of a process that has a whole model, so that mistake raises an error and does not hang.
+    """
     sharded: Any = next(filter(is_sharded, module.parameters()), None)
     own = None if sharded is None else sharded.device_mesh.mesh.tolist()
     introductions = everybody.exchange_metadata({"host": socket.gethostname(), "seed": request.seed, "mesh": own})
@@ -95,7 +101,7 @@ def _begin_plain(module: nn.Module, optimizers: Sequence[Optimizer], request: Re
 
 
 def _spans_hosts(site: ShardGroup) -> bool:
-    """Asks the launcher too, because containers may have equal names."""
+    """Returns whether a site has several hosts. It asks the launcher too, because containers may have equal host names."""
     is_elsewhere = site.from_leader(socket.gethostname) != socket.gethostname()
     with suppress(UserError):  # a script may have another launcher than torchrun
         is_elsewhere |= not RankInfo.from_environment().one_host

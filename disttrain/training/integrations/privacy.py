@@ -30,17 +30,21 @@ TWISTER_WORDS = slice(24, 24 + 624 * 8)
 
 
 class Privacy:
-    """The differential privacy of one site, whose model, optimizer and loader come from Opacus's ``make_private``.
+    """The differential-privacy budget of one site, whose model, optimizer and loader come from Opacus's ``make_private``.
 
     ::
 
         privacy = disttrain.Privacy(loader, epsilon=3.0, delta=1e-5, file="privacy.json")
         exchange = disttrain.attach(model, optimizer, "thin_link", steps=1000, join=line, privacy=privacy)
 
+    Its hooks run inside ``optimizer.step()``, in the loop's thread. A step beyond the budget raises a UserError, so end the loop
+    once ``exchange.should_stop`` is true.
+
     Args:
-        loader: the one from which the loop takes a new batch in every step.
-        epsilon, delta: the budget for all steps that ``file`` ever counts.
-        file: keeps the count across restarts and runs. It belongs to the data set.
+        loader: the loader from ``make_private``. The loop must take a new batch from it in every step.
+        epsilon: the limit on ε, for all steps that ``file`` ever counts.
+        delta: the δ at which ε is computed.
+        file: keeps the count of steps across restarts and runs. Use one file for each data set.
     """
 
     def __init__(self, loader: Any, *, epsilon: float, delta: float, file: str | os.PathLike[str]) -> None:
@@ -55,7 +59,7 @@ class Privacy:
         self._optimizer: Any = None
         self._parts = BatchParts()
         self._lacks_a_part = False
-        self._is_paid = False
+        self._may_step = False
 
     @property
     def spent(self) -> float:
@@ -71,7 +75,7 @@ class Privacy:
         return float(self._optimizer.noise_multiplier), float(self._sampler.sample_rate)
 
     def guard(self, model: Any, optimizer: Any, request: Request) -> tuple[nn.Module, Optimizer]:
-        """Watches the optimizer's steps for good. Returns it and the model without Opacus's wrappers, as other sites have."""
+        """Checks the loop, and hooks the optimizer's steps permanently. Returns model and optimizer without Opacus's wrappers."""
         if problem := next(_problems_of_the_loop(model, optimizer), "") or next(_problems_of_the_run(request), ""):
             raise UserError(f"attach(privacy=...): {problem}")
         if optimizer is not self._optimizer:
@@ -81,7 +85,7 @@ class Privacy:
         return getattr(model, "_module", model), optimizer.original_optimizer
 
     def begin(self, steps_left: int) -> None:
-        """Runs once the site has its place in the run, which has set its seeds."""
+        """Reseeds torch secretly, and logs the budget. Call it after the site has joined the run, which sets known seeds."""
         torch.manual_seed(secrets.randbits(63))  # with known dropout masks, one more sample would shift those of all others
         make_secret(torch.default_generator)
         logger.info(f"privacy budget: {self}")
@@ -105,7 +109,7 @@ class Privacy:
         optimizer.original_optimizer.register_step_pre_hook(self._refuse_other_steps)
 
     def _pre_step(self, clip_and_add_noise: Callable[[], bool], closure: object = None) -> bool:
-        """Returns whether the inner optimizer is to step, which it is not in the middle of a divided batch.
+        """Replaces Opacus's ``pre_step``. Returns whether the inner optimizer steps, which it does not in the middle of a batch.
 
         A batch is one step, whether it is trained or skipped. If one part is left out, all are: which rows are in a part depends
         on the other rows, so one more row could change the sum of the remaining parts by far more than the clipping norm.
@@ -124,8 +128,8 @@ class Privacy:
             self._train(clip_and_add_noise, is_last=part != "earlier")
             self._lacks_a_part = False
         self._lacks_a_part &= self._parts.is_in_a_batch
-        self._is_paid = part != "earlier"
-        return self._is_paid
+        self._may_step = part != "earlier"
+        return self._may_step
 
     def _train(self, clip_and_add_noise: Callable[[], bool], is_last: bool) -> None:
         """Adds the clipped gradients to the batch's sum. After its last part, adds the noise and counts the step."""
@@ -140,9 +144,10 @@ class Privacy:
             self._budget.spend(self._mechanism)
 
     def _clean_gradients(self) -> None:
-        """A NaN would pass the clipping and cancel the step, which tells that its sample was drawn.
+        """Zeroes the non-finite entries of the per-sample gradients, and casts the gradients to their parameters' dtype.
 
-        Autocast leaves gradients in 16 bits, whose norms are too coarse to clip by.
+        A NaN would pass the clipping and cancel the step, which reveals that its sample was drawn. Autocast leaves gradients in
+        16 bits, whose norms are too coarse to clip by.
         """
         optimizer = self._optimizer
         if optimizer.accumulated_iterations > 1:
@@ -151,9 +156,9 @@ class Privacy:
             gradients.data = gradients.to(parameter.dtype).nan_to_num_(0.0, 0.0, 0.0)  # the tensor keeps Opacus's marks
 
     def _refuse_other_steps(self, *_: Any) -> None:
-        if not self._is_paid:
+        if not self._may_step:
             raise UserError("this step has no noise: call step() of the optimizer that Opacus's make_private has returned")
-        self._is_paid = False
+        self._may_step = False
 
     def _renew_generators(self) -> None:
         if not self._optimizer.secure_mode:  # otherwise Opacus has a cryptographic one

@@ -19,7 +19,10 @@ Part = Literal["earlier", "last"]
 
 
 class BatchParts:
-    """The parts of the newest pass through a divided loader.
+    """Tracks which part of a divided batch each step has, in the loader's current epoch.
+
+    Opacus's sampler calls :meth:`note_signal` while the loop fetches a part, and ``optimizer.step()`` calls :meth:`take`. Both
+    run in the loop's thread, even if the loader has worker processes.
 
     Attributes:
         is_in_a_batch: whether some parts of a batch have had their step, and its last one has not.
@@ -62,7 +65,7 @@ class BatchParts:
         return part
 
     def _next_by_hand(self) -> Part | None:
-        """As in Opacus, a step without a signal ends a batch that such a loop has begun."""
+        """Returns the next part of a loop that signals by itself. As in Opacus, a step without a signal ends the batch."""
         if not self._by_hand and not (self.is_in_a_batch and self._iterator is None):
             return None
         part = self._by_hand.popleft() if self._by_hand else "last"

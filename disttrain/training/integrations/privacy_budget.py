@@ -35,7 +35,10 @@ class _Content(Config):
 
 
 class Budget:
-    """Allows steps up to ``(epsilon, delta)``. Processes that have the same file share it."""
+    """Allows steps up to ``(epsilon, delta)``.
+
+    Processes with the same file share the budget. An ``flock`` on ``FILE.lock`` guards each read and update of the file.
+    """
 
     def __init__(self, file: Path, epsilon: float, delta: float) -> None:
         self.file, self.epsilon, self.delta = file, epsilon, delta
@@ -112,7 +115,7 @@ def _epsilon(steps: Counter[Mechanism], delta: float) -> float:
 
 @cache
 def _divergences(noise_multiplier: float, sample_rate: float) -> Any:
-    """Returns those of one step. The accountant itself would compute them in every call, which can take longer than a step."""
+    """Returns the Rényi divergences of one step. Opacus would compute them in every call, which can take longer than a step."""
     from opacus.accountants import RDPAccountant
     from opacus.accountants.analysis.rdp import compute_rdp
 

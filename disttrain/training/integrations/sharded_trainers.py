@@ -1,4 +1,4 @@
-"""The extra care that a Trainer needs if FSDP2 has sharded its model. All processes of a site must make the same calls."""
+"""Helpers for a Trainer whose model FSDP2 has sharded. All processes of a site must make the same calls."""
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -15,7 +15,7 @@ from disttrain.optim import OptimizerConfig
 
 
 def built_on_shards(accelerator: Any, config: OptimizerConfig) -> AbstractContextManager[None]:
-    """Returns a context in which the optimizer that Accelerate prepares with a model gives way to one built on the shards."""
+    """Returns a context in which Accelerate's ``prepare`` replaces the optimizer by one that ``config`` builds on the shards."""
 
     def prepare_and_build(prepare: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         prepared = prepare(*args, **kwargs)
@@ -28,7 +28,10 @@ def built_on_shards(accelerator: Any, config: OptimizerConfig) -> AbstractContex
 
 @contextmanager
 def without_steps(attached: Attachment) -> Iterator[None]:
-    """Context for saving. Torch's distributed checkpoints step an optimizer that has no state, and that would count."""
+    """Disables ``optimizer.step()`` while saving. Torch's distributed checkpoints step an optimizer that has no state yet.
+
+    The strategy would count that as a step of training.
+    """
     with ExitStack() as stack:
         for optimizer in members_of(attached.optimizer) if sharded_parts(attached.module) else ():
             stack.enter_context(wrapped(optimizer, "step", lambda *_, **__: None))
@@ -36,20 +39,20 @@ def without_steps(attached: Attachment) -> Iterator[None]:
 
 
 @contextmanager
-def whole_on_the_first(tensors: Mapping[str, Tensor], is_first: bool) -> Iterator[dict[str, Tensor]]:
-    """Yields the tensors whole, in the first process's host memory. The sharded ones then get what it has made of them."""
+def gathered_in_leader(tensors: Mapping[str, Tensor], is_leader: bool) -> Iterator[dict[str, Tensor]]:
+    """Yields the tensors, gathered in the leader's host memory. At the end, it scatters the leader's values to the shards."""
     sharded: dict[str, Any] = {name: each for name, each in tensors.items() if is_sharded(each)}
     wholes = dict(tensors)
     for name, each in sharded.items():
         whole = gathered(each)
-        if is_first:
+        if is_leader:
             wholes[name] = whole.cpu()
     yield wholes
     for name, each in sharded.items():
-        _spread(wholes[name] if is_first else None, each)
+        _scatter(wholes[name] if is_leader else None, each)
 
 
-def _spread(whole: Tensor | None, sharded: Any) -> None:
+def _scatter(whole: Tensor | None, sharded: Any) -> None:
     from torch.distributed.tensor import distribute_tensor  # takes a second
 
     whole = torch.empty(sharded.shape, dtype=sharded.dtype, device=sharded.device) if whole is None else whole.to(sharded.device)

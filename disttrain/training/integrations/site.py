@@ -1,8 +1,11 @@
-"""A script or Trainer as one site of an elastic run: ``attach(..., join=LINE)``.
+"""Makes a script or Trainer one site of an elastic run: ``attach(..., join=LINE)``.
 
-The site's loop counts its own steps, and the run's common step may jump ahead of them. A site with several processes averages
-their gradients by its own DDP, and is one contributor: its first process takes part in the run, and hands on what that changes.
-Under FSDP, all of them run the strategy instead: see `driver/sharded/`.
+Hooks around ``optimizer.step()`` keep the site in step with the run. The site's loop counts its own steps, and the run's common
+step may jump ahead of them. The hooks then advance the schedulers, and in the last step they merge the result.
+
+A site with several processes averages their gradients by its own DDP, and counts as one worker. Only its leader (rank 0) connects
+to the run, and it broadcasts to the followers what the run changes. Under FSDP, every process runs the strategy on its own part
+instead: see `driver/sharded/`.
 """
 
 import atexit
@@ -27,9 +30,9 @@ from disttrain.hub.protocol.connection import Timeouts
 from disttrain.hub.protocol.entering import TOO_LATE
 from disttrain.strategies.base import buffer_policy
 from disttrain.strategies.roles import counted_steps
-from disttrain.training.integrations.beginning import Request, begin_among, begin_behind_the_first, part_of
-from disttrain.training.integrations.sharded_trainers import whole_on_the_first
-from disttrain.training.integrations.site_processes import News, SiteProcesses
+from disttrain.training.integrations.beginning import Request, begin_among, begin_follower, part_of
+from disttrain.training.integrations.sharded_trainers import gathered_in_leader
+from disttrain.training.integrations.site_processes import LeaderState, SiteProcesses
 from disttrain.training.integrations.site_seeds import seed_of
 from disttrain.training.worker.accounts import Account
 from disttrain.worlds import ElasticWorld, World
@@ -43,33 +46,36 @@ class CutOff(RuntimeError):
 
 
 class AttachedSite:
-    """Enters the run of ``line``, or starts it if nobody has. All processes of a site must make the same calls.
+    """One site's membership in an elastic run. The constructor joins the run of ``line``, or starts it if nobody has.
+
+    The loop's thread calls all methods, directly or through the optimizer's hooks. :meth:`leave` also runs at exit. All processes
+    of a site must make the same calls, in the same order.
 
     Attributes:
-        name, number: these stay when the site is started again. The site that has started the run has the number 0.
-        worker: this process's number in the run's log; 0 only if it has started the run.
-        count: the sites that the run has had so far, or waits for.
-        world: the run, in the site's first process.
+        name, number: identify the site, also after a restart. The site that has started the run has the number 0.
+        worker: the site's number in the run's log, which is new after a restart. It is 0 only if this start has begun the run.
+        count: the number of sites that the run has had so far, or waits for.
+        world: the connection to the run; None in the followers.
         should_stop: whether the run has made its last step, or this site is cut off.
-        was_stopped: whether that step came early, by ``disttrain stop``. Nothing is merged then, so that training can go on.
-        cut_off: why this site has lost the run for good; empty if it has not.
-        schedulers: are stepped for every step that the run has made without this site. ``steps_each`` has the steps
-            between two calls of those that a loop does not call in every step.
-        lingers: whether the site stays after the last step until it is closed, to exchange what its loop has found.
-        has_a_part: whether the script has asked which part of the data is its own.
+        was_stopped: whether ``disttrain stop`` has ended the run early. Nothing is merged then, so that training can resume.
+        cut_off: the reason why this site has lost the run for good; empty if it has not.
+        schedulers: are advanced by every step that the run has made without this site.
+        steps_each: the interval in steps of each scheduler that the loop does not call in every step, by the scheduler's index.
+        stays_after_end: whether the site stays connected after the last step until it is closed, to choose the best checkpoint.
+        has_a_part: whether the script has asked which part of the data is its own, and so divides the data itself.
     """
 
     _account: Account
 
-    def __init__(self, line: str, name: str | None = None, lingers: bool = False) -> None:
-        end_earlier_entry(line, name, self._give_way)
+    def __init__(self, line: str, name: str | None = None, stays_after_end: bool = False) -> None:
+        end_earlier_entry(line, name, self._leave_for_reentry)
         self._processes = SiteProcesses()
         self.world: ElasticWorld | None = None
-        self.lingers = lingers
+        self.stays_after_end = stays_after_end
         self.should_stop = self.was_stopped = self.has_a_part = self._has_merged = self._has_diverged = False
         self.cut_off = ""
         self.schedulers: Sequence[Any] = ()
-        self.steps_each: dict[int, int] = {}  # by the scheduler's place
+        self.steps_each: dict[int, int] = {}  # by the scheduler's index
         self._recoveries = 0
         self._has_started = self._has_stepped = self._has_warned = self._has_left = False
         self._result: Tensor | None = None
@@ -77,7 +83,7 @@ class AttachedSite:
         self._trains: bool | None = None  # the answer for the next step, once the loop has asked
         self._averages: list[nn.Module] = []
         self._hooks: list[Any] = []
-        entered = self._on_the_first(lambda: self._enter(line, name))
+        entered = self._from_leader(lambda: self._enter(line, name))
         self.name: str = entered["name"]
         self.number: int = entered["number"]
         self.worker: int = entered["worker"]
@@ -92,8 +98,8 @@ class AttachedSite:
             raise TooLate(TOO_LATE)
         return {"name": world.site_slot.name, "number": world.rank, "worker": world.log.worker, "count": world.num_parts}
 
-    def _give_way(self) -> None:
-        """Ends this site, because its process enters the run again. The module and the optimizer may be the same."""
+    def _leave_for_reentry(self) -> None:
+        """Ends this site because its process enters the run again, as in a notebook. Module and optimizer may be reused."""
         if getattr(self, "_has_left", True):
             return
         self.cut_off = "attach() was called again with its line"
@@ -111,16 +117,16 @@ class AttachedSite:
         """Whether this site has been through the run's last exchanges."""
         return self.should_stop and not self.cut_off and not self.was_stopped
 
-    def _on_the_first(self, act: Callable[[], Any]) -> Any:
-        with self._leaving_after_mistakes():
-            return self._processes.ask_the_first(act)
+    def _from_leader(self, act: Callable[[], Any]) -> Any:
+        with self._leaving_on_user_error():
+            return self._processes.from_leader(act)
 
-    def _in_the_run(self, act: Callable[[], None]) -> None:
-        with self._leaving_after_mistakes():
-            self._processes.in_the_run(act)
+    def _in_strategy_processes(self, act: Callable[[], None]) -> None:
+        with self._leaving_on_user_error():
+            self._processes.in_strategy_processes(act)
 
     @contextmanager
-    def _leaving_after_mistakes(self) -> Iterator[None]:
+    def _leaving_on_user_error(self) -> Iterator[None]:
         try:
             yield
         except UserError as error:
@@ -129,14 +135,14 @@ class AttachedSite:
             raise
 
     def reseed(self) -> None:
-        """Gives every site but the first other random numbers, so that sites with the same data shuffle them differently."""
+        """Reseeds torch on every site but the run's first, so that sites with the same data shuffle them differently."""
         if self.is_newcomer:
             torch.manual_seed(seed_of(torch.initial_seed(), self.worker))
 
     # --- the start ---------------------------------------------------------------------------------------------------
 
     def attach(self, module: nn.Module, optimizers: Sequence[Optimizer], request: Request) -> Account:
-        """Begins the strategy on a module without its DDP. The last of ``optimizers`` steps, and the others wrap it."""
+        """Starts the strategy on a module without its DDP. The last of ``optimizers`` steps, and the others wrap it."""
         try:
             if request.steps is None:
                 raise UserError("sites must agree on the length of the run: give attach() steps=..., or the Trainer max_steps")
@@ -162,9 +168,9 @@ class AttachedSite:
                 self._announce("has started the run")
 
         self._processes.shards = None if part is None else part.site
-        self._in_the_run(begin)
+        self._in_strategy_processes(begin)
         if self.world is None and part is None:
-            self._account = begin_behind_the_first(module, optimizers, request)
+            self._account = begin_follower(module, optimizers, request)
         self._hooks.append(optimizers[-1].register_step_post_hook(self._after_step))
         return self._account
 
@@ -178,28 +184,29 @@ class AttachedSite:
 
     @property
     def _member(self) -> ElasticMember | None:
-        """None in a site's further processes."""
+        """The driver's connection to the run; None in the followers."""
         return self._account.member
 
     def set_aside(self, state: Mapping[str, Any], files: Sequence[Path] = ()) -> None:
-        """Takes a state that a newcomer does not resume. The user is told if it has rounds that the run lacks."""
+        """Checks a saved state that a newcomer does not resume. If it has rounds that the run lacks, this warns or raises."""
 
         def compare() -> None:
             assert self._member is not None
             self._member.lineage.set_aside(state.get("driver", {}), files)
 
-        self._on_the_first(compare)
+        self._from_leader(compare)
 
     def start(self, step: int | None = None) -> None:
-        """Takes this site's place in the run. ``step`` is where the loop believes itself, if it has resumed.
+        """Starts training in the run. ``step`` is the loop's own step, if the loop has resumed a checkpoint.
 
-        A newcomer gets the run's state now. The first site may leave this to its first step, and load a checkpoint before.
+        A newcomer gets the run's state now. The run's first site may load a checkpoint before, and leave this call to its first
+        step.
         """
         if self._has_started:
             raise UserError("a site that trains in a run cannot go back to a saved state: load it before the first step")
         self._has_started = True
         counts = self.attached.counts
-        step = self._on_the_first(lambda: counted_steps(self.attached.strategy)) if step is None else step
+        step = self._from_leader(lambda: counted_steps(self.attached.strategy)) if step is None else step
         counts.steps = counts.updates = 0 if self.is_newcomer else step
         self.attached.balancer.restore(None)  # at that step
 
@@ -208,22 +215,23 @@ class AttachedSite:
             self._account.join()
             if self.is_newcomer:
                 self._announce("has joined the run")
-            self._keep_up(before_the_end=1)  # a loop looks whether it should stop only after a step
+            self._skip_missed_steps(before_the_end=1)  # a loop checks whether it should stop only after a step
             self._account.elastic.begin_training()
 
-        self._in_the_run(begin)
-        self._follow(step, self._hand_on(changed=True))
+        self._in_strategy_processes(begin)
+        self._jump_to(step, self._update_followers(changed=True))
 
     # --- steps -------------------------------------------------------------------------------------------------------
 
     def trains(self) -> bool:
-        """Returns whether this site trains in the next step. Its first process decides for all."""
+        """Returns whether this site trains in the next step. The leader decides for all processes."""
         if self._trains is None:
-            self._trains = bool(*self._processes.firsts(self.attached.balancer.trains()))
+            self._trains = bool(*self._processes.broadcast_numbers(self.attached.balancer.trains()))
         return self._trains
 
     def _before_step(self, *_: Any) -> None:
-        if self._trains is False:  # only the first process's driver knows
+        """The optimizer's pre-hook. It is registered before the driver's, and so runs first."""
+        if self._trains is False:  # only the leader's driver knows that this step is skipped
             self.attached.optimizer.zero_grad(set_to_none=True)
         self._trains = None
         self._has_stepped = True
@@ -236,13 +244,16 @@ class AttachedSite:
         self._version_before = self.attached.strategy.x._version
 
     def _after_step(self, *_: Any) -> None:
+        """The optimizer's post-hook, which runs after the driver's: catches up with the run, and updates the followers."""
         if self._result is not None:
             self._undo_step(self._result)
             return
         if self._account.elastic is not None:
             self._end_step(self._account.elastic)
-        step = self._hand_on(self.attached.steps_with_the_mean or self.attached.strategy.x._version != self._version_before)
-        self._follow(self._step_before + 1, step)
+        step = self._update_followers(
+            self.attached.steps_with_the_mean or self.attached.strategy.x._version != self._version_before
+        )
+        self._jump_to(self._step_before + 1, step)
         self.should_stop = step >= self._steps or bool(self.cut_off)
         if self.has_the_result:
             self._keep_the_result()
@@ -251,14 +262,14 @@ class AttachedSite:
 
     def _end_step(self, elastic: ElasticWorker) -> None:
         self._account.end_step()
-        self._keep_up()
+        self._skip_missed_steps()
         if elastic.step >= self._steps and not self._account.is_cut_off:
             self.was_stopped = elastic.ask(lambda member: member.step < member.log.total_steps and not member.status.finished)
             if not self.was_stopped:
                 self._merge()
 
-    def _keep_up(self, before_the_end: int = 0) -> None:
-        """Also learns whether the sites have agreed on an earlier end."""
+    def _skip_missed_steps(self, before_the_end: int = 0) -> None:
+        """Skips the steps that the run has made without this site, and learns whether the sites have agreed to end earlier."""
         elastic = self._account.elastic
         assert elastic is not None
 
@@ -269,38 +280,39 @@ class AttachedSite:
         for _ in self._account.catch_up(has_steps_left):
             pass
 
-    def _hand_on(self, changed: bool) -> int:
-        """Gives the site's other processes what the run has changed in the first one; returns the run's step."""
+    def _update_followers(self, changed: bool) -> int:
+        """Broadcasts the leader's state to the followers, and its weights if they have ``changed``. Returns the run's step."""
         attached, member = self.attached, self._member
         if member is not None and self._result is None:
-            may_load = member.step < self._steps and not member.log.connection.given_up  # a snapshot, in the next step
+            may_load = member.step < self._steps and not member.log.connection.given_up  # it may recover by a snapshot
             self.cut_off = "" if may_load else member.cut_off
             self.count, self._recoveries = member.world.num_parts, member.recovery.count
             self._has_diverged = bool(member.recovery.failure)
         if self._processes.world is None:
             return attached.counts.steps
         flags = changed, self.cut_off != "", attached.counts.consecutive_skips > 0 and attached.awaits_recovery()
-        own = News(
+        own = LeaderState(
             attached.counts.steps, attached.fresh_steps, self._steps, self.count, self._recoveries, *flags, self.was_stopped
         )
-        news = News(*self._processes.firsts(*own))
-        if news.has_changed:
-            self._processes.hand_on_weights(attached)
-        is_behind_the_first = self._account.elastic is None
-        if news.recoveries != self._recoveries and is_behind_the_first:  # only now, because that copies the weights
+        leader = LeaderState(*self._processes.broadcast_numbers(*own))
+        if leader.has_changed:
+            self._processes.broadcast_weights(attached)
+        is_follower = self._account.elastic is None
+        if leader.recoveries != self._recoveries and is_follower:  # only now, because that copies the weights
             attached.forget_the_optimizers_state()
-        attached.counts.steps, attached.fresh_steps = news.step, news.fresh_steps
-        self._steps, self.count, self._recoveries = news.last_step, news.num_sites, news.recoveries
-        self.was_stopped = bool(news.was_stopped)
-        if news.is_cut_off:
-            self.cut_off, self._has_diverged = self._on_the_first(lambda: [self.cut_off, self._has_diverged])
-        if news.has_changed:
-            self._processes.hand_on_momenta(attached)
-        if news.awaits_recovery and is_behind_the_first:  # its own driver knows of no guard, and would give up
+        attached.counts.steps, attached.fresh_steps = leader.step, leader.fresh_steps
+        self._steps, self.count, self._recoveries = leader.last_step, leader.num_sites, leader.recoveries
+        self.was_stopped = bool(leader.was_stopped)
+        if leader.is_cut_off:
+            self.cut_off, self._has_diverged = self._from_leader(lambda: [self.cut_off, self._has_diverged])
+        if leader.has_changed:
+            self._processes.broadcast_momenta(attached)
+        if leader.awaits_recovery and is_follower:  # a follower's driver knows of no guard, and would give up
             attached.counts.consecutive_skips = 0
         return attached.counts.steps
 
-    def _follow(self, own_step: int, step: int) -> None:
+    def _jump_to(self, own_step: int, step: int) -> None:
+        """Advances the schedulers from the loop's ``own_step`` to the run's ``step``, and notes the jump for a Trainer."""
         self._jump += step - own_step
         for place, scheduler in enumerate(self.schedulers if step != own_step else ()):
             each = self.steps_each.get(place, 1)
@@ -314,38 +326,41 @@ class AttachedSite:
     # --- the end -----------------------------------------------------------------------------------------------------
 
     def _merge(self) -> None:
-        """Makes the last exchanges at once, because the others wait for them."""
+        """Runs the last exchanges inside the last step, because the other sites wait for them."""
         if not self._account.merge(self.attached.merge):
             return
         self._keep_the_result()
         self._merge_copies(self._account.world, takes_mean=True)
         self._account.settle_buffers()
         self._has_merged = True
-        if not self.lingers:
+        if not self.stays_after_end:
             self.leave()
 
-    def exchange_at_the_end(self, facts: dict[str, Any]) -> list[dict[str, Any]]:
-        """Returns the facts of all sites that linger. Each of these must make the same calls."""
-        everybody: list[dict[str, Any]] = self._on_the_first(lambda: self.world and self.world.exchange_metadata(facts))
+    def exchange_at_the_end(self, metadata: dict[str, Any]) -> list[dict[str, Any]]:
+        """Returns the ``metadata`` of all sites that stay after the end. Each of these sites must make the same calls."""
+        everybody: list[dict[str, Any]] = self._from_leader(lambda: self.world and self.world.exchange_metadata(metadata))
         return everybody
 
-    def as_on_the_first(self, value: bool) -> bool:
-        return bool(self._on_the_first(lambda: value))
+    def leaders_flag(self, value: bool) -> bool:
+        return bool(self._from_leader(lambda: value))
 
-    def hand_over(self, tensors: Mapping[str, Tensor], has_them: bool) -> None:
-        """Gives all sites that linger the tensors of the first one that has the right ones."""
-        with whole_on_the_first(tensors, self.world is not None) as wholes:
-            self._on_the_first(lambda: self.world and make_equal(wholes, self.world, what="best weights", is_trusted=has_them))
-        self._processes.hand_on_unsharded(tensors, "best weights")
+    def share_best_weights(self, tensors: Mapping[str, Tensor], has_them: bool) -> None:
+        """Overwrites ``tensors`` on all sites that stay after the end, with the values of the first site that ``has_them``."""
+        with gathered_in_leader(tensors, self.world is not None) as wholes:
+            self._from_leader(lambda: self.world and make_equal(wholes, self.world, what="best weights", is_trusted=has_them))
+        self._processes.broadcast_unsharded(tensors, "best weights")
 
     def _merge_copies(self, world: World, takes_mean: bool) -> None:
-        """Bounds and masks need no such care: the script applies them to the result, when the last step returns."""
+        """Merges the copies of the weights, such as an EMA, over ``world``.
+
+        Clamps and masks on the weights need no such care: the script applies them to the result when the last step returns.
+        """
         for average in self._averages:
             merge_average(average, world, buffer_policy(self.attached.strategy) == "average", takes_mean)
         self.attached.merge_copies(world, takes_mean)
 
     def merge_at_the_end(self, average: nn.Module) -> None:
-        """Notes a copy of the model that the last step is to merge. Sites are not in the same step at any other time."""
+        """Registers a copy of the model, which the last step merges. Sites are not in the same step at any other time."""
         if sharded_parts(average):
             raise UserError("merge_average() needs a whole copy of the model, and this one is sharded: leave it out")
         if any(each is average for each in self._averages):
@@ -362,6 +377,7 @@ class AttachedSite:
             self._result = self.attached.copy_of_the_weights()
 
     def _undo_step(self, result: Tensor) -> None:
+        """Restores the run's ``result`` after a step that the loop has made beyond the run's end."""
         self.attached.put_back(result)
         self.attached.counts.steps = self._steps
         if not self._has_warned and self._member is not None:
@@ -370,18 +386,18 @@ class AttachedSite:
                            "exchange.should_stop is true", self._steps)  # fmt: skip
 
     def finish(self) -> None:
-        """Lets go of the model. A site that ends before the run leaves it, with the last weights that all have shared."""
+        """Detaches from the model. A site that ends before the run does leaves it, with the last weights that all have shared."""
         if (not self.should_stop and self._has_started) or (self.was_stopped and self._result is None):
             self._end_early()
-        if not (self.lingers and self.has_the_result):
+        if not (self.stays_after_end and self.has_the_result):
             self.leave()
-        self._let_go()
+        self._remove_hooks()
         self.attached.detach()
 
     def _end_early(self) -> None:
         if self._account.elastic is not None:
             self._leave_early(self._account.elastic)
-        self._hand_on(changed=True)
+        self._update_followers(changed=True)
         if self.was_stopped:
             self._keep_the_result()
 
@@ -395,11 +411,11 @@ class AttachedSite:
         self._keep_the_result()
 
     def close(self) -> None:
-        """Leaves the run and the optimizer, and sends nothing else."""
+        """Leaves the run and removes the optimizer's hooks, without a last exchange."""
         self.leave()
-        self._let_go()
+        self._remove_hooks()
 
-    def _let_go(self) -> None:
+    def _remove_hooks(self) -> None:
         for hook in self._hooks:
             hook.remove()
         self._result = None

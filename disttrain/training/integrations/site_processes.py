@@ -1,4 +1,7 @@
-"""The processes of one site. The first takes part in the run, and tells the others what comes of it."""
+"""Communication among the processes of one site under ``attach(join=...)``.
+
+The leader (rank 0) takes part in the elastic run, and broadcasts to the followers what the run changes: steps, weights, momenta.
+"""
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -19,11 +22,11 @@ from disttrain.worlds.same_start import make_equal
 from disttrain.worlds.site_group import WAIT_FOR_THE_LEADER, ShardGroup
 
 SENT_ENTRIES = 2**22
-"""So many weights are copied at a time."""
+"""The number of weights in one broadcast."""
 
 
-class News(NamedTuple):
-    """The numbers that a site's first process tells the others after a step."""
+class LeaderState(NamedTuple):
+    """The numbers that a site's leader broadcasts to its followers after a step. The last four are flags."""
 
     step: int
     fresh_steps: int
@@ -37,7 +40,10 @@ class News(NamedTuple):
 
 
 class _Changes(ModelPart):
-    """Tells where a strategy has written into its vector ``x``. Only a write that belongs to a fragment narrows that down."""
+    """Tracks which fragments of its vector ``x`` a strategy has written, so that only these are broadcast.
+
+    It watches the tensor's version counter. After a write outside :meth:`live` of a fragment, all of ``x`` counts as changed.
+    """
 
     def __init__(self) -> None:
         self._x: torch.Tensor | None = None
@@ -68,12 +74,12 @@ class _Changes(ModelPart):
 
 
 class SiteProcesses:
-    """All of them must make the same calls.
+    """The collectives among the processes of one site. All processes must make the same calls, from the loop's thread.
 
     Attributes:
-        world: None if there is only one.
-        shards: set under FSDP. All processes then run the strategy, and need no copy of the first one's results.
-        changes: the part of a first process with a whole model.
+        world: the site's processes; None if there is only one.
+        shards: set under FSDP. All processes then run the strategy, and need no copy of the leader's weights.
+        changes: tracks what the strategy writes in the leader, if the model is whole.
     """
 
     def __init__(self) -> None:
@@ -85,29 +91,29 @@ class SiteProcesses:
         self.changes = _Changes()
         self._lane: World = StackedWorld(1) if self.world is None else self.world.lane("site")
 
-    def in_the_run(self, act: Callable[[], Any]) -> Any:
-        """Calls ``act`` in the processes that run the strategy. The others wait for it, and raise its UserError too."""
-        return act() if self.shards is not None else self.ask_the_first(act)
+    def in_strategy_processes(self, act: Callable[[], Any]) -> Any:
+        """Calls ``act`` in the processes that run the strategy: all under FSDP, else the leader. All raise its UserError."""
+        return act() if self.shards is not None else self.from_leader(act)
 
-    def ask_the_first(self, act: Callable[[], Any]) -> Any:
-        """Calls ``act`` in the first process, and returns its result in all. If it raises a UserError, all do."""
+    def from_leader(self, act: Callable[[], Any]) -> Any:
+        """Calls ``act`` in the leader, and returns its result in all processes. If it raises a UserError, all do."""
         if self.shards is not None:
             return self.shards.from_leader(act)
         return act() if self.world is None else told_alike(self._lane, act, acts=self._lane.rank == 0)
 
-    def firsts(self, *numbers: int) -> list[int]:
+    def broadcast_numbers(self, *numbers: int) -> list[int]:
         return self._lane.broadcast(torch.tensor([numbers], device="cpu"))[0].tolist()
 
-    def hand_on_weights(self, attached: Attachment) -> None:
-        """Copies what the strategy has changed in the first process since the last call: often a single fragment."""
+    def broadcast_weights(self, attached: Attachment) -> None:
+        """Broadcasts the weights that the strategy has changed in the leader since the last call: often a single fragment."""
         if (world := self.world) is None or self.shards is not None:
             return
 
         def in_place() -> torch.Tensor:
             x = attached.strategy.x
             own = [bound for each in self.changes.ranges(x) for bound in (each.start, each.stop)]
-            [count] = self.firsts(len(own))
-            bounds = self.firsts(*(own if world.rank == 0 else [0] * count))
+            [count] = self.broadcast_numbers(len(own))
+            bounds = self.broadcast_numbers(*(own if world.rank == 0 else [0] * count))
             for start, stop in zip(bounds[::2], bounds[1::2], strict=True):
                 for piece in x[:, start:stop].split(SENT_ENTRIES, dim=1):
                     piece.copy_(world.broadcast(piece))
@@ -116,12 +122,12 @@ class SiteProcesses:
         attached.take(in_place)
         self.changes.begin(attached.strategy.x)
 
-    def hand_on_unsharded(self, tensors: Mapping[str, torch.Tensor], what: str) -> None:
+    def broadcast_unsharded(self, tensors: Mapping[str, torch.Tensor], what: str) -> None:
         if self.world is not None:
             make_equal({name: each for name, each in tensors.items() if not is_sharded(each)}, self.world, what=what)
 
-    def hand_on_momenta(self, attached: Attachment) -> None:
-        """Copies the optimizer's states that a strategy may change."""
+    def broadcast_momenta(self, attached: Attachment) -> None:
+        """Broadcasts Muon's momenta, because a strategy may change them."""
         optimizer = attached.optimizer
         if self.world is None or self.shards is not None or not isinstance(optimizer, Muon):
             return

@@ -15,12 +15,15 @@ GOLDEN_RATIO = 0.618033988749895
 
 
 def seed_of(seed: int, worker: int) -> int:
-    """Returns a seed for a worker of the log. So a site that is started again does not draw its first samples once more."""
+    """Returns a seed for a site, given its ``worker`` number in the run's log.
+
+    That number is new after a restart, so a restarted site does not draw its first samples again.
+    """
     return (seed + SEED_STRIDE * worker) % 2**32 if worker else seed
 
 
 class Rotated(Sampler[int]):
-    """Goes through some data in their order, beginning at ``start``."""
+    """A sequential sampler that begins at ``start``, and wraps around."""
 
     def __init__(self, data: Sized, start: int) -> None:
         self._data, self._start = data, start
@@ -33,11 +36,14 @@ class Rotated(Sampler[int]):
 
 
 def draw_apart(loader: Any, worker: int, has_a_part: bool) -> None:
-    """Changes the order of a loader that has not been read yet. A script that ``has_a_part`` has divided the data itself."""
+    """Gives a site its own sample order, in a loader that has not been read yet.
+
+    A script that ``has_a_part`` has divided the data itself, so its unshuffled loader stays as it is.
+    """
     if not worker:
         return
     is_fixed = False
-    for holder in _holders(loader):
+    for holder in _loader_and_samplers(loader):
         sampler = getattr(holder, "sampler", None)
         if isinstance(generator := getattr(holder, "generator", None), torch.Generator):
             generator.manual_seed(seed_of(generator.initial_seed(), worker))
@@ -54,7 +60,7 @@ def draw_apart(loader: Any, worker: int, has_a_part: bool) -> None:
                        "samples: divide the data by exchange.part")  # fmt: skip
 
 
-def _holders(loader: Any) -> list[Any]:
+def _loader_and_samplers(loader: Any) -> list[Any]:
     """Returns a loader, and all samplers in it."""
     found = [loader]
     for each in found:

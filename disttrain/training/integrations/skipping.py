@@ -20,7 +20,7 @@ COLLECTIVES = (
 
 
 class Skipping:
-    """Leaves out forward and backward of a Trainer's steps, where ``trains`` says so.
+    """Decides which of a Trainer's steps this worker skips, by asking ``trains``. Each Trainer's `skips.py` then skips them.
 
     Attributes:
         skips: whether the present step is skipped.
@@ -34,20 +34,23 @@ class Skipping:
 
     @property
     def is_in_effect(self) -> bool:
-        """Whether some workers skip steps now. Without a site, it is the same on all."""
+        """Whether some workers skip steps now. Without ``join``, it is the same on all workers."""
         return self._attached.balancer.table.has_skips(self._attached.balancer.step + 1)
 
     def ask(self, epoch: int, is_shuffled: bool) -> None:
-        """Decides on the step that begins. Data that come in a fixed order get another pattern in each epoch."""
+        """Decides whether to skip the step that begins. With unshuffled data, each epoch skips other batches."""
         self._attached.balancer.table.shift = 0 if is_shuffled or not epoch else key(0, Stream.ORDER, epoch) % 2**20
         self.skips = not self._trains()
 
     def training(self) -> AbstractContextManager[None]:
-        """Context of what a slower worker would leave out."""
+        """Returns a context that marks the code which a slower worker would skip: the Trainer's ``training_step``."""
         return replaced(self, "_is_inside", True)
 
     def note_collective(self) -> None:
-        """Runs before each of the trainer's own collectives. A worker that skips would miss one inside the step."""
+        """Runs before each of the trainer's own collectives. A collective inside ``training_step`` rules out skipping.
+
+        A worker that skips would miss that collective, and the others would wait for it.
+        """
         if not self._is_inside:
             return
         self._attached.balancer.hindrance = f"{COLLECTIVES}: remove that, or give the slower worker a smaller batch"
@@ -55,7 +58,7 @@ class Skipping:
             raise UserError(f'a slower worker skips steps, and {COLLECTIVES}: remove that, or set attach(pace="equal")')
 
     def give_zero_gradients(self) -> None:
-        """Serves callbacks that read the gradients. The optimizer does not see them."""
+        """Fills missing gradients with zeros, for callbacks that read them in a skipped step. The optimizer does not see them."""
         for group in self._attached.optimizer.param_groups:
             for parameter in group["params"]:
                 if parameter.requires_grad and parameter.grad is None:

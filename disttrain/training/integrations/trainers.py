@@ -1,6 +1,7 @@
-"""Code that the Trainers of transformers and of Lightning share: evaluations, checkpoints, resuming and records.
+"""Code that the integrations of transformers and of Lightning share: evaluating, saving, resuming and logging.
 
-Writes a Trainer's run as ``disttrain train`` writes its own, so that ``disttrain report`` reads both.
+Between two rounds, workers have different weights. So while a Trainer evaluates or saves, the module holds the *common model*,
+which all workers share. Metrics are written as ``disttrain train`` writes its own, so that ``disttrain report`` reads both.
 """
 
 import shlex
@@ -47,7 +48,7 @@ def trainers_recorder(folder: RunFolder, settings: dict[str, Any], step: int) ->
 
 
 class _Logged(Display):
-    """Passes the recorder's remarks to the logger, and leaves the progress bar to the Trainer."""
+    """A display that passes the recorder's messages to the logger, and leaves the progress bar to the Trainer."""
 
     def __init__(self) -> None:
         super().__init__(total_steps=1, speaks=False)
@@ -63,11 +64,13 @@ class _Logged(Display):
 
 
 class HostedTraining(Training):
-    """One ``train()`` or ``fit()`` of a Trainer, whose present step ``step`` returns.
+    """The state of one ``train()`` or ``fit()`` of a Trainer. The argument ``step`` returns the Trainer's present step.
+
+    The Trainer's callback calls the methods, from the loop's thread.
 
     Attributes:
-        undo: what :meth:`close` takes back, such as wrapped methods.
-        skipping: knows the steps that this worker skips.
+        undo: the clean-ups that :meth:`close` runs, such as unwrapping the Trainer's methods.
+        skipping: decides which steps this worker skips.
     """
 
     def __init__(self, account: Account, step: Callable[[], int], site: AttachedSite | None = None) -> None:
@@ -79,7 +82,7 @@ class HostedTraining(Training):
         self._paused = False
         self._lag_explained = False
         self.undo = ExitStack()
-        self.undo.callback(self._let_go)
+        self.undo.callback(self._detach)
         self.skipping = Skipping(self.attached, self.trains)
         if self.world.size > 1 and site is None:  # the processes of a site skip steps together
             self.undo.enter_context(counting(self.world.traffic, self.skipping.note_collective))
@@ -109,7 +112,7 @@ class HostedTraining(Training):
         """Leaves the trainer as it was found. After an exception, each worker keeps its own weights; nothing is sent."""
         self.undo.close()
 
-    def _let_go(self) -> None:
+    def _detach(self) -> None:
         self.release()
         if self.site is not None:
             self.site.close()
@@ -143,6 +146,7 @@ class HostedTraining(Training):
         return nullcontext() if self.merged or self._held is not None else self.attached.exported()
 
     def _hold(self) -> None:
+        """Loads the common model and merged running statistics into the module, until :meth:`release`."""
         if self._held is not None:
             return
         with ExitStack() as stack:
@@ -160,7 +164,7 @@ class HostedTraining(Training):
 
     def merge_statistics(self, module: nn.Module) -> None:
         """Gives all workers the same running statistics, as the strategy's setting ``buffers`` says."""
-        if self.site is None:  # sites evaluate when they like, and merge theirs at the end
+        if self.site is None:  # sites evaluate at steps of their own, and merge their statistics at the end
             make_equal(running_statistics(module), self.world, buffer_policy(self.attached.strategy) == "average")
 
     @property
@@ -196,7 +200,7 @@ class HostedTraining(Training):
         if was_held:
             self._hold()
 
-    def tell_of_checkpoint(self, name: str) -> None:
+    def log_checkpoint_lag(self, name: str) -> None:
         if self.weights_step < self.step and speaks(self.world):
             logger.info("the model in %s has the weights of step %d", name, self.weights_step)
 
@@ -228,7 +232,7 @@ class HostedTraining(Training):
     # --- logs and records ------------------------------------------------------------------------------------------------
 
     def open_records(self, output: Path, strategy: StrategyConfig, settings: dict[str, Any]) -> None:
-        """Makes this worker write records into a trainer's output folder. The report shows ``settings``."""
+        """Makes this worker write its metrics into a trainer's ``output`` folder. The report shows ``settings``."""
         self._output, folder = output, RunFolder(output / TRAINERS_RECORDS)
         self._recorder = trainers_recorder(folder, {"strategy": strategy.model_dump(mode="json")} | settings, self.step)
         if self.account.member is not None:
@@ -247,7 +251,7 @@ class HostedTraining(Training):
         }
 
     def record(self, metrics: dict[str, float]) -> None:
-        """Adds a record of this step; ``metrics`` have the names that they have in ``metrics.jsonl``."""
+        """Writes a line of ``metrics.jsonl`` for this step. ``metrics`` must have that file's names."""
         self.last |= metrics
         if self._recorder is not None:
             self._recorder.log(metrics | self.account.numbers() | {"step": self.step})
@@ -260,7 +264,7 @@ def running_statistics(module: nn.Module) -> dict[str, Tensor]:
 
 
 def saved_tensors(module: nn.Module) -> dict[str, Tensor]:
-    """Returns what training can have changed in a module, and a checkpoint holds."""
+    """Returns the tensors that training can change and a checkpoint holds: trained parameters and persistent buffers."""
     for part in sharded_parts(module):
         part.reshard()  # an evaluation leaves whole copies in place of some parameters
     saved = {id(each) for each in module.state_dict(keep_vars=True).values()}

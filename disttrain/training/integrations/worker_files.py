@@ -14,7 +14,7 @@ from disttrain.core.errors import UserError
 from disttrain.worlds.world import World
 
 ACCOUNTS = "accounts"
-"""The key of a file's step, bytes and seconds. All other keys are ``Attachment.state_dict()``'s, which a result has none of."""
+"""The key of a file's step, bytes and seconds. The other keys are ``Attachment.state_dict()``'s, and absent after the merge."""
 
 
 @dataclass(frozen=True)
@@ -44,7 +44,7 @@ def remove(path: str) -> None:
 
 
 def read(path: str, step: int) -> Saved:
-    """Returns the content of a worker's file. It raises nothing, because the other workers must hear of a failure too."""
+    """Returns the content of a worker's file. It raises nothing, because the other workers must learn of a failure too."""
     try:
         files, place = url_to_fs(path)
         if not files.exists(place):
@@ -60,23 +60,25 @@ def read(path: str, step: int) -> Saved:
 
 
 def agree(saved: Saved, step: int, world: World) -> Saved:
-    """Returns ``saved`` if every worker has its own state. Otherwise, none keeps its state, and all have the same reason.
+    """Returns ``saved`` if every worker has its own state. Otherwise all drop their states, and return the same reason.
+
+    All workers must call it.
 
     Raises:
         UserError: on all workers, if they are at different steps, or if a file is damaged.
     """
     own = {"step": step, "missing": saved.missing, "damage": saved.damage, "worker": saved.state.get("worker")}
     everybody = world.exchange_metadata(own)
-    for rank, facts in enumerate(everybody):
-        if facts["step"] != everybody[0]["step"]:
-            raise UserError(f"worker 0 begins at step {everybody[0]['step']}, and worker {rank} at step {facts['step']}: "
+    for rank, each in enumerate(everybody):
+        if each["step"] != everybody[0]["step"]:
+            raise UserError(f"worker 0 begins at step {everybody[0]['step']}, and worker {rank} at step {each['step']}: "
                             "resume from the same checkpoint on every host")  # fmt: skip
-        if facts["damage"]:
-            raise UserError(f"on worker {rank}, {facts['damage']}: resume from an earlier checkpoint, or delete this file to go "
+        if each["damage"]:
+            raise UserError(f"on worker {rank}, {each['damage']}: resume from an earlier checkpoint, or delete this file to go "
                             "on from the checkpoint's model")  # fmt: skip
-    reasons = [_other_worker(facts["worker"], rank, world.size) for rank, facts in enumerate(everybody)]
-    reasons += [facts["missing"] for facts in everybody]
-    if len({facts["worker"] is None for facts in everybody}) > 1:
+    reasons = [_other_worker(each["worker"], rank, world.size) for rank, each in enumerate(everybody)]
+    reasons += [each["missing"] for each in everybody]
+    if len({each["worker"] is None for each in everybody}) > 1:
         reasons.append("only some workers have a state in the checkpoint")
     reason = next(filter(None, reasons), "")
     return Saved(accounts=saved.accounts, missing=reason) if reason else saved

@@ -1,7 +1,7 @@
 """The batches that ``run.shard()`` gives a script from a data set with a length.
 
-A script makes one pass for each batch, so a larger share means larger batches. They grow only as far as the memory that earlier
-ones have used lets expect. Inside ``run.accumulate()``, a step that fails all the same is made again in smaller batches.
+A script makes one pass for each batch, so a larger share means larger batches. They grow only as far as the memory use of earlier
+batches suggests is safe. Inside ``run.accumulate()``, a step that still runs out of memory is repeated in smaller batches.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -20,8 +20,8 @@ from disttrain.training.builtin_loop.passes import gradient_marks
 from disttrain.training.worker.session import Session
 from disttrain.worlds.process.memory import Headroom
 
-STEPS_BETWEEN_LOOKS = 8
-"""Steps between two looks at the memory."""
+MEMORY_CHECK_STEPS = 8
+"""The number of steps between two checks of the free memory."""
 
 
 class ScriptBatches:
@@ -36,14 +36,14 @@ class ScriptBatches:
         self.passes = self._usual_passes = self._training.gradient_accumulation
         self._headroom = Headroom(session.device)
         self._taken = session.step  # the steps whose batches have begun
-        self._samples = self._share = self._largest = 0  # of the last batch, of its step, and the most that has fitted
+        self._samples = self._share = self._largest = 0  # sizes: last batch, its step, largest batch that has fitted
         self._parameters = [p for p in session.attached.module.parameters() if p.requires_grad]
         self._balancer.steps_taken = self._taken
         if not self._training.own_data:
             self._balancer.divide_batches(unit=self._usual_passes)
 
     def of(self, data: Any, loader_options: Mapping[str, Any]) -> Iterator[Any]:
-        """Yields the batches from the present step on. A loader reads ahead, so a new one takes over when shares change."""
+        """Yields the batches from the present step on. A DataLoader prefetches, so a new one is made whenever shares change."""
         session = self._session
         order_of = cache(lambda later: EpochOrder(len(data), self._training.seed + later))
         loader: Iterator[Any] = iter(())
@@ -70,7 +70,7 @@ class ScriptBatches:
 
     @property
     def _most(self) -> int:
-        """The largest batch. Only a script that uses ``run.accumulate()`` has ever lowered it."""
+        """The limit on a batch's size, or 0 for none. Only an out-of-memory error inside ``run.accumulate()`` sets one."""
         return self._session.pass_size.most
 
     def _sizes(self, share: int, most: int) -> list[int]:
@@ -81,7 +81,7 @@ class ScriptBatches:
         world, batch_size = self._session.world, self._training.batch_size
 
         def slot_of(step: int, worker: int) -> Tensor:
-            later, place = divmod(worker, world.size)  # a newcomer to an elastic run takes a founder's place, in another order
+            later, place = divmod(worker, world.size)  # a newcomer takes an original worker's slot, in another order
             start = step * batch_size + place * row.slot
             if self._training.own_data:
                 later, start = worker, step * row.slot
@@ -104,17 +104,20 @@ class ScriptBatches:
             if self._most != most:
                 return
         self._largest = max(self._largest, sizes[0])
-        if self._taken % STEPS_BETWEEN_LOOKS == 2:
-            self._look_at_memory()
+        if self._taken % MEMORY_CHECK_STEPS == 2:
+            self._check_memory()
 
-    def _look_at_memory(self) -> None:
-        """Tells the other workers, with the next measurement, how large this one's share may become."""
+    def _check_memory(self) -> None:
+        """Sets the largest share that fits into this worker's memory. The balancer sends it with its next measurement."""
         most = self._most or self._headroom.most_samples(self._largest)
         self._balancer.most = most * self._usual_passes
 
     @contextmanager
     def one_pass(self, is_last: bool) -> Iterator[None]:
-        """Surrounds the script's pass on the last batch. If memory fails before anything is sent or moved, the step restarts."""
+        """Surrounds the script's pass on the batch that was yielded last.
+
+        If the pass runs out of memory before gradients were sent or the optimizer has stepped, the step restarts.
+        """
         session, attached = self._session, self._session.attached
         if rounds_of(session.strategy).sharded:  # shards are gathered in every pass, so no worker can repeat one
             yield
@@ -131,10 +134,10 @@ class ScriptBatches:
             attached.begin_the_step_again()
             for parameter in self._parameters:
                 parameter.grad = None
-            self._look_at_memory()
+            self._check_memory()
 
     def _weighed(self) -> ExitStack:
-        """Context in which a pass counts by its samples, if the step has more passes than the driver will divide by."""
+        """Returns a context that weights a pass's gradients by its samples, if the step has more passes than configured."""
         hooks = ExitStack()
         if self.passes != self._usual_passes:
             factor = self._usual_passes * self._samples / self._share

@@ -1,4 +1,4 @@
-"""The library's entry point for scripts: a run from a config, around the user's own loop."""
+"""``disttrain.Run``, the entry point for scripts: a run from a config, around the user's own loop."""
 
 import atexit
 import math
@@ -25,7 +25,7 @@ from disttrain.driver.iterable_data import EveryNth
 from disttrain.recording.commands import directory_override
 from disttrain.recording.trackers import close_trackers_on_errors
 from disttrain.training.builtin_loop.loop import strategy_lines
-from disttrain.training.builtin_loop.validation import of_all_sites
+from disttrain.training.builtin_loop.validation import sum_over_sites
 from disttrain.training.config import ConfigError, LoadedConfig, RunConfig, dump, load_config
 from disttrain.training.config.precision import Precision
 from disttrain.training.script.batches import ScriptBatches
@@ -51,13 +51,34 @@ OWN_SETTINGS = (
     "training.validate_every",
     "training.validation_batches",
 )
-"""What a script decides itself: only the built-in loop follows these sections and settings."""
+"""A script decides these settings and the sections above itself, so its config must not set them."""
 
 
 class Run(Session):
-    """A run around the user's own module, data and loop. `docs/how-to/use_your_own_script.md` explains an example.
+    """One worker's part in a run around the user's own module, data and loop. Create it by :meth:`from_config`.
 
-    There are also ``run.rank``, ``run.world_size``, ``run.is_main`` (whether it writes the results) and ``run.directory``.
+    ::
+
+        run = disttrain.Run.from_config("run.yaml", sys.argv[1:])
+        model, optimizer = run.prepare(module)
+        for batch in run.shard(dataset):
+            loss = loss_function(model, batch)
+            loss.backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            run.record(loss)
+        run.finish()
+
+    Every process runs this same script, and calls the methods from its loop's thread. `docs/how-to/use_your_own_script.md`
+    explains a full example.
+
+    Attributes:
+        rank, world_size: this worker's number, and the number of workers.
+        is_main: whether this process writes the results.
+        device: the device of the model, to which the script must move its batches.
+        config: the settings, as in ``run.config.training.steps``.
+        directory: the run folder.
+        should_stop: whether the last step is made.
     """
 
     _finished = False
@@ -72,16 +93,21 @@ class Run(Session):
             super().__init__(config, info, stop_request)
         self.rank, self.world_size, self.is_main = self.world.rank, self.world.size, self.world.leads
         self.directory = self.folder.path
-        self.precision = Precision("fp32")  # whatever the GPU: autocast is the script's affair
+        self.precision = Precision("fp32")  # whatever the GPU: the script decides on autocast
 
     @classmethod
     def from_config(
         cls, path: str | Path, overrides: Sequence[str] = (), join: str | None = None, site_name: str | None = None
     ) -> Self:
-        """Reads a config, with ``overrides`` such as ``a.b=c``; connects to the other workers, and opens the run folder.
+        """Reads a config, connects to the other workers, and opens the run folder.
 
-        With the line of an elastic run as ``join``, this process starts that run, or joins it if another one has. It is
-        known there by ``site_name``, or else by its folder and host.
+        It also installs handlers for stop signals such as SIGTERM, and for uncaught errors.
+
+        Args:
+            path: the YAML file.
+            overrides: settings that replace the file's, such as ``training.steps=100``.
+            join: the join line of an elastic run. This process starts that run, or joins it if another site has started it.
+            site_name: with ``join``, the name under which this site is known. Default: its folder and its host.
         """
         has_shards = False  # until the config is read, whose mistakes are reported too
         leave_on_errors(lambda: has_shards)
@@ -90,29 +116,29 @@ class Run(Session):
         has_shards = loaded.config.has_shards
         if SCRIPTS_FOLDER in os.environ and loaded.config.run.directory is None:  # started by `disttrain train SCRIPT`
             loaded = load_config(path, [*overrides, directory_override(Path(os.environ[SCRIPTS_FOLDER]))])
-        if set_in_vain := [(key, origin) for key in OWN_SECTIONS + OWN_SETTINGS if (origin := loaded.origin(key))]:
+        if ignored := [(key, origin) for key in OWN_SECTIONS + OWN_SETTINGS if (origin := loaded.origin(key))]:
             why = "would be ignored by a script with its own loop: remove it"
-            raise ConfigError(f"{origin}: {key}: {why}" for key, origin in set_in_vain)
+            raise ConfigError(f"{origin}: {key}: {why}" for key, origin in ignored)
         stop_request = StopRequest().listen()
         if join is None and site_name is not None:
             raise UserError("site_name is for runs that sites join: remove it, or add join=LINE")
         info = RankInfo.from_environment() if join is None else _site(loaded.config, join, site_name)
         entered: list[Run] = []
         if join is not None and not loaded.config.is_sharded:
-            end_earlier_entry(join, site_name, lambda: entered[0]._give_way() if entered else None)
+            end_earlier_entry(join, site_name, lambda: entered[0]._leave_for_reentry() if entered else None)
         run = cls(loaded.config, info, stop_request)
         entered.append(run)
         return run._from(loaded)
 
     def _from(self, loaded: LoadedConfig) -> Self:
         self._optimizer_origin = loaded.origin("optimizer")
-        atexit.register(self._miss_the_end)
+        atexit.register(self._fail_without_finish)
         for notice in loaded.notices:
             self.display.say(f"note: {notice}")
         return self
 
-    def _give_way(self) -> None:
-        """Leaves an elastic run, because this process enters it again."""
+    def _leave_for_reentry(self) -> None:
+        """Leaves an elastic run because this process enters it again, as when a notebook's cell is run twice."""
         assert isinstance(self.world, ElasticWorld)
         self._finished = True
         self.world.leave()
@@ -121,12 +147,12 @@ class Run(Session):
 
     @property
     def part(self) -> tuple[int, int]:
-        """Which part of how many is this process's own, for a script that divides one data set itself."""
+        """This process's index and the number of parts, such as ``(1, 3)``, for a script that divides one data set itself."""
         parts, site = self.world.num_parts, self.world.site
         return self.rank + parts * site.rank, parts * site.size  # so workers may have unlike numbers of processes
 
-    def _miss_the_end(self) -> None:
-        """Fails a script that has trained but ends without :meth:`finish`. An uncaught error has been reported already."""
+    def _fail_without_finish(self) -> None:
+        """Runs at exit, and fails a script that has trained without calling :meth:`finish`, unless an error has ended it."""
         has_failed = hasattr(sys, "last_value")
         if self._finished or has_failed or not hasattr(self, "attached") or not self.step:
             return
@@ -142,12 +168,18 @@ class Run(Session):
         scaler: torch.amp.GradScaler | None = None,
         tokenizer: Any = None,
     ) -> tuple[nn.Module, Optimizer]:
-        """Connects the config's strategy to ``module`` and its optimizer: the config's, or the given one.
+        """Attaches the config's strategy to a module and its optimizer. All workers must call it, once.
 
-        Every worker starts from worker 0's weights or, with ``training.resume=auto``, from the newest complete checkpoint. Call
-        the returned module, which may be torch's DDP around ``module``. If a ``scaler`` multiplies the loss, pass it here. A step
-        whose gradients overflow counts as a step, too. The vocabulary and the chat template of a ``tokenizer`` of transformers
-        are compared with the other workers'.
+        Every worker starts from worker 0's weights or, with ``training.resume=auto``, from the newest complete checkpoint.
+
+        Args:
+            module: everything that is trained. It is moved to :attr:`device`.
+            optimizer: the script's own optimizer. By default, the config's is built.
+            scaler: the GradScaler that multiplies the loss, if any. A step whose gradients overflow counts as a step, too.
+            tokenizer: a tokenizer of transformers, whose vocabulary and chat template are compared with the other workers'.
+
+        Returns:
+            The model to call, which may be torch's DDP around ``module``, and the optimizer.
         """
         if isinstance(optimizer, list | tuple):
             raise UserError("prepare() takes one optimizer, because checkpoints hold one: disttrain's Muon has an AdamW inside. "
@@ -166,56 +198,81 @@ class Run(Session):
         if self.config.is_sharded and self.world.elastic:  # or sites with whole models would divide the batches
             self.attached.balancer.most = ONE_SIZE
         self.begin()
-        self._name_own(model=f"{type(module).__name__}, {sum(p.numel() for p in module.parameters()):,} parameters")
+        self._describe_own(model=f"{type(module).__name__}, {sum(p.numel() for p in module.parameters()):,} parameters")
         return prepared
 
     @property
     def _summed_passes(self) -> int:
         return self.config.training.gradient_accumulation
 
-    def _name_own(self, **own: str) -> None:
-        """Names the script's own parts in ``config.yaml``, in place of the sections that it does not use."""
+    def _describe_own(self, **own: str) -> None:
+        """Describes the script's own model and data in ``config.yaml``, in place of the sections that it does not use."""
         self._results.own |= own
         if self._results.recorder is not None:
             names = "".join(f"# the script's own {part}: {name}\n" for part, name in self._results.own.items())
             self._results.recorder.write_settings(names + dump(self.config, exclude=OWN_SECTIONS))
 
     def record(self, loss: Tensor | float | None, tokens: int = 0, log: bool = False, **metrics: float) -> None:
-        """Ends a step: see :meth:`Session.record`. The processes of a sharded worker each give their own loss and tokens."""
-        loss, tokens = self._process.pool(loss, tokens)
+        """Ends a step: logs, saves a checkpoint when due, and notices a stop request. Call it after each ``optimizer.step()``.
+
+        The processes of a sharded worker each give their own loss and tokens.
+
+        Args:
+            loss: this worker's mean loss, or None if it has not trained. The logged loss is the workers' mean if they synchronise
+                in every step, and otherwise worker 0's own.
+            tokens: the tokens on which this worker has trained in this step. The logged count covers all workers.
+            log: whether to log this step, whatever ``recording.log_every`` says. It must be the same on all workers.
+            metrics: further numbers to log with the next logged step, such as ``validation_loss``.
+        """
+        loss, tokens = self._process.reduce_loss(loss, tokens)
         super().record(loss, tokens, log, **metrics)
 
     def mean(self, value: Tensor | float) -> float:
-        """The mean of a number over the workers. All of them must call this, and get the same."""
+        """Returns the mean of a number over the workers. All must call it, and all get the same result.
+
+        Args:
+            value: this process's number, or a tensor with one element.
+        """
         own = self.world.site.sum(torch.tensor([[float(value)]], dtype=torch.float64, device="cpu")) / self.num_processes
         return float(self.world.mean(own))
 
     def validated(self, loss: Tensor | float, samples: int) -> float:
-        """Takes this host's loss on its own held-out ``samples``, and returns the loss on those of all. All must call it.
+        """Prints every host's loss on its own held-out data, and returns the loss on the data of all. All workers must call it.
 
-        Every host's figure is shown, here and in the closing lines.
+        The summary also has each host's last loss.
+
+        Args:
+            loss: this host's mean loss.
+            samples: the number of held-out samples behind ``loss``, by which it is weighted.
         """
         row = torch.tensor([[float(loss) * samples, samples]], dtype=torch.float64, device="cpu")
-        total, count = of_all_sites(self, row, float(loss), samples).tolist()
+        total, count = sum_over_sites(self, row, float(loss), samples).tolist()
         return total / count if count else math.nan
 
     def keep(self, **objects: Any) -> None:
-        """Lets checkpoints hold the state of objects with a ``state_dict``: ``run.keep(ema=ema, scheduler=scheduler)``."""
+        """Adds objects to checkpoints, as in ``run.keep(ema=ema, scheduler=scheduler)``. A resumed run restores them.
+
+        Args:
+            objects: objects with ``state_dict`` and ``load_state_dict``, by the names under which they are saved.
+        """
         for name, each in objects.items() if self.config.is_sharded else ():
             if any(map(is_sharded, tensors_in(getattr(each, "state_dict", dict)()))):
                 raise UserError(f"run.keep({name}=...): a checkpoint cannot hold its sharded tensors: save it yourself")
         self.kept.add(objects)
 
     def stop(self, reason: str = "run.stop() was called") -> None:
-        """Ends the run early, as a finished one, after the next step with a record. One worker's call is enough.
+        """Ends the run early after the next logged step, and counts it as finished. One worker's call is enough.
 
-        :meth:`shard` ends there, on all workers, so the loop needs no ``break``.
+        :meth:`shard` ends there on all workers, so the loop needs no ``break``.
+
+        Args:
+            reason: the text for ``ended_early`` in the summary, if this worker writes it.
         """
         self.stopping.call_finished(reason)
 
     @contextmanager
     def evaluating(self) -> Iterator[nn.Module]:
-        """Inside this context, the module has the weights that all workers share, and is in evaluation mode.
+        """Returns a context that yields the module in evaluation mode, with the weights that all workers share.
 
         During training, these may be some steps old. Once the last step is recorded, they are those that :meth:`finish` saves.
         """
@@ -232,13 +289,13 @@ class Run(Session):
         self.attached.merge()
 
     def _catch_up(self) -> None:
-        """Takes part in the steps of workers whose loops go on. Every worker does that once, at the end of its own loop."""
+        """Takes part in the exchanges of workers that still train. Every worker does that once, at the end of its own loop."""
         if not self._caught_up:
             self._caught_up = True
-            self.attached.catch_up(self._follow)
+            self.attached.catch_up(self._empty_step)
 
-    def _follow(self) -> None:
-        """Makes and records a step without data, for the sake of workers whose loops go on."""
+    def _empty_step(self) -> None:
+        """Makes and records a step without data, because workers that still train wait for this one."""
         if self._recorded != self.step:
             self.record(None)
         self.attached.optimizer.zero_grad()
@@ -247,9 +304,12 @@ class Run(Session):
         self.record(None)
 
     def merge_average(self, average: nn.Module) -> None:
-        """Makes a copy of the model, such as an average of its weights, equal on all workers. All must call it in the same step.
+        """Makes a copy of the model equal on all workers. All must call it in the same step.
 
         :meth:`finish` does that by itself for torch's ``AveragedModel``.
+
+        Args:
+            average: the copy, such as an exponential moving average of the weights.
         """
         if self.config.is_sharded:
             raise UserError("merge_average() needs a whole copy of the model, and training.sharding=fsdp has none: leave it out")
@@ -257,13 +317,14 @@ class Run(Session):
 
     @contextmanager
     def accumulate(self) -> Iterator[bool]:
-        """Surrounds a pass: forward, backward, ``optimizer.step()``, and everything that belongs to a step.
+        """Returns a context for gradient accumulation, which yields whether this pass is the step's last.
+
+        Put the loop's whole body inside: forward, backward, ``optimizer.step()``, and everything that belongs to a step.
 
         With ``training.gradient_accumulation: 4``, four passes make a step. In the first three, the block ends at
-        ``optimizer.step()``: nothing after it is run. The step uses the mean of the gradients, so do not divide the loss.
-        Code between backward and the step, such as ``clip_grad_norm_``, finds that mean in the last pass, and zeros in the
-        others. ``with run.accumulate() as is_last`` tells them apart.
-        If a pass runs out of memory, :meth:`shard` yields the step again in smaller batches.
+        ``optimizer.step()``: nothing after it is run. The step uses the mean of the gradients, so do not divide the loss. Code
+        between backward and the step, such as ``clip_grad_norm_``, finds that mean in the last pass, and zeros in the others. If
+        a pass runs out of memory, :meth:`shard` yields the step again in smaller batches.
         """
         attached, batches = self.attached, self._batches
         passes = attached.passes if batches is None else batches.passes
@@ -282,18 +343,21 @@ class Run(Session):
     def shard(self, data: Any, **loader_options: Any) -> Iterator[Any]:
         """Yields this worker's batches, up to the run's last step. A resumed run continues where it stopped.
 
-        A step has ``training.batch_size`` samples of all workers, in ``training.gradient_accumulation`` batches on each. A
-        dataset with a length is shuffled, and the workers together see every sample once per epoch. A faster worker gets larger
-        batches of it (``training.shares``). Of an iterable one, each of n workers takes every n-th sample. The batches of a
-        ``DataLoader`` are used as they are: it must divide the data itself, as a ``DistributedSampler`` does.
-        ``loader_options`` are for torch's ``DataLoader``, such as ``num_workers``.
+        A step has ``training.batch_size`` samples of all workers, in ``training.gradient_accumulation`` batches on each.
+
+        Args:
+            data: a data set with a length, an iterable data set, or a ``DataLoader``. A data set with a length is shuffled, and
+                the workers together see every sample once per epoch; a faster worker gets larger batches (``training.shares``).
+                From an iterable one, each of n workers takes every n-th sample. The batches of a ``DataLoader`` are used as they
+                are: it must divide the data itself, as a ``DistributedSampler`` does.
+            loader_options: arguments for torch's ``DataLoader``, such as ``num_workers``.
         """
         training, stream = self.config.training, isinstance(data, IterableDataset) or not hasattr(data, "__len__")
-        place = self.rank % self.world_size  # a newcomer to an elastic run takes a founder's place, with another order
+        place = self.rank % self.world_size  # a newcomer takes an original worker's slot, in another order
         seed = training.seed + self.rank // self.world_size
         if self.config.is_sharded:
             check_data(self, data)
-        self._meet_data(data, has_a_length=not stream and not isinstance(data, DataLoader))
+        self._compare_data(data, has_a_length=not stream and not isinstance(data, DataLoader))
         if stream or isinstance(data, DataLoader):
             reason = "run.shard() cannot divide a stream or a DataLoader: give it a data set with a length"
             self.attached.balancer.refuse_given_shares(reason)
@@ -311,12 +375,12 @@ class Run(Session):
         while self.step < self.stopping.at and (batch := next(batches, None)) is not None:
             yield batch
 
-    def _meet_data(self, data: Any, has_a_length: bool) -> None:
+    def _compare_data(self, data: Any, has_a_length: bool) -> None:
         if self.config.training.own_data:
             self._count_by_samples(data)
         elif "data" not in self._results.own and not self.world.elastic:
             refuse_other_length(self.world, len(data) if has_a_length else None)
-        self._name_own(data=type(getattr(data, "dataset", data)).__name__)
+        self._describe_own(data=type(getattr(data, "dataset", data)).__name__)
 
     def _count_by_samples(self, data: Any) -> None:
         samples = getattr(data, "dataset", data) if isinstance(data, DataLoader) else data
@@ -326,7 +390,7 @@ class Run(Session):
             self.num_sharing_data = count_by_samples(self.attached, len(samples), f"{socket.gethostname()} {len(samples)}")
 
     def _repeated(self, loader: DataLoader[Any]) -> Iterator[Any]:
-        """Yields a loader's batches, epoch after epoch. A resumed run reads what it has used once more, to find its place."""
+        """Yields a loader's batches, epoch after epoch. A resumed run reads and drops the batches that it has used already."""
         used, batches = self.step * self.config.training.gradient_accumulation, iter(())
         used = 0 if self.world.is_newcomer else used  # a newcomer has read nothing yet
         epochs = count()
@@ -351,9 +415,14 @@ class Run(Session):
         return STOPPED if self.stopping.by_request and not self.completed else DONE
 
     def finish(self, batches: Iterator[Any] | None = None, **metrics: float) -> nn.Module:
-        """Ends the run: merges the workers' models, and writes weights, metrics and summary. Returns the module, ready to save.
+        """Ends the run: merges the workers' models, and writes weights, metrics and summary. All workers must call it.
 
-        ``batches`` are training inputs, for ``strategy.buffers=recalibrate``; ``metrics`` are added to the last record.
+        Args:
+            batches: training inputs, which only ``strategy.buffers=recalibrate`` needs.
+            metrics: further numbers to log with the last step, such as ``validation_loss``.
+
+        Returns:
+            The module with the run's result, ready to save.
         """
         self._catch_up()
         if self.step < self.stopping.at:
@@ -367,7 +436,7 @@ class Run(Session):
 
 
 def _site(config: RunConfig, line: str, name: str | None) -> RankInfo:
-    """Returns the place of a script that enters an elastic run by itself."""
+    """Returns the ``RankInfo`` of a script that joins an elastic run without a launcher of disttrain's."""
     own = RankInfo.from_environment()
     if own.world_size > 1 and not config.is_sharded:
         raise UserError("Run.from_config(join=...) is for one process on each site: for several GPUs, use attach(join=...), or "

@@ -1,6 +1,6 @@
-"""The account of a worker: its clock, its membership in an elastic run, its status, and the numbers that it reports.
+"""The bookkeeping of one worker: its clock, its membership in an elastic run, its validation losses, and its metrics.
 
-Every door holds one: ``Session`` for disttrain's own loop and for ``Run``, and ``Training`` for ``attach``.
+Every entry point holds an :class:`Account`: ``Session`` for the built-in loop and for ``Run``, and ``Training`` for ``attach``.
 """
 
 import math
@@ -23,15 +23,18 @@ from disttrain.worlds.traffic import all_reduce_wire_bytes
 
 
 class Account:
-    """The account of the worker that ``attached`` trains, under the strategy that the user has chosen by ``name``.
+    """Ends each step of a worker, and collects the metrics for its logs and its summary.
+
+    The loop's thread calls all methods. All processes of a sharded worker must make the same calls to join, step and merge.
 
     Attributes:
-        elastic: this worker's part in an elastic run; None in any other.
-        member: its connection to that run; None in the followers of a sharded worker too.
+        name: the name of the strategy that the user has chosen.
+        elastic: runs this worker's duties in an elastic run; None in any other run.
+        member: the connection to an elastic run. Only a worker's leader process has one.
         first_step: the step from which bytes and seconds have been counted.
-        earlier_tokens: those of an elastic run before it was last started.
-        has_trained: whether this worker has trained in the last step that it has ended.
-        figures: the latest validation of each site on its own data, as far as it is known here.
+        earlier_tokens: the tokens that an elastic run had trained on before it was last started.
+        has_trained: whether this worker ran forward and backward in the step that ended last.
+        figures: each site's latest validation on its own data, as far as it is known here.
     """
 
     def __init__(self, attached: Attachment, name: str, interface: InterfaceCounter | None = None) -> None:
@@ -53,11 +56,11 @@ class Account:
     # --- steps -------------------------------------------------------------------------------------------------------
 
     def join(self, extras: Extras | None = None) -> None:
-        """Takes this worker's place in an elastic run. A newcomer gets the run's state. Raises a UserError if it cannot."""
+        """Joins an elastic run, if this is one. A newcomer gets the run's state. Raises a UserError if it cannot."""
         if self.elastic is not None:
             self.earlier_tokens = self.clock.tokens
             self.elastic.begin(extras)
-            self._count_rounds()  # or a newcomer's first speed would have all tokens before its snapshot
+            self._count_round_tokens()  # or a newcomer's first speed would have all tokens before its snapshot
 
     def end_step(
         self,
@@ -67,7 +70,7 @@ class Account:
         finished: bool = False,
         at_once: bool = False,
     ) -> None:
-        """Counts a step, and tells the others if that is due. If this worker loads a snapshot, :attr:`step` jumps."""
+        """Counts a step, and sends this worker's status if that is due. If this worker loads a snapshot, :attr:`step` jumps."""
         step, balancer, status = self.step, self.attached.balancer, self.attached.status
         if not balancer.has_skipped:
             status.count(loss, balancer.last_weight, tokens)
@@ -76,11 +79,11 @@ class Account:
             self.clock.tokens += self._tokens_of_all(tokens)
         else:
             self.elastic.end_step()
-            self._count_rounds()
+            self._count_round_tokens()
         self.has_trained = not balancer.has_skipped and step == self.step
 
-    def _count_rounds(self) -> None:
-        if self.member is not None and (counted := self.member.status.tokens):  # or the loop counts tokens itself, or nobody
+    def _count_round_tokens(self) -> None:
+        if self.member is not None and (counted := self.member.status.tokens):  # if 0, keep the loop's own count
             self.clock.tokens = self.earlier_tokens + counted
 
     def _tokens_of_all(self, own: int) -> int:
@@ -113,13 +116,13 @@ class Account:
         return self.elastic is not None and self.elastic.ask(lambda member: member.log.is_cut_off)
 
     def merge(self, merge: Callable[[], None]) -> bool:
-        """Makes the last exchanges by ``merge``. Returns False if this worker is cut off in them, and so lacks the result."""
+        """Runs the last exchanges by calling ``merge``. Returns False if this worker is cut off, and so lacks the result."""
         with self.world.traffic.because_of(Cause.END):
             merge()
         return not self.is_cut_off
 
     def settle_buffers(self, batches: Iterator[Any] | None = None) -> None:
-        """Gives the result its buffers. Any site of an elastic run may save it, so all get them."""
+        """Sets the final model's buffers, as ``strategy.buffers`` says. In an elastic run all sites get them, as any may save."""
         module, policy = self.attached.module, buffer_policy(self.attached.strategy)
         is_trusted = self.member is None or self.member.is_trusted
         self.world.once(lambda world: settle_buffers(policy, module, None, world, batches, world.elastic, is_trusted))
@@ -127,48 +130,48 @@ class Account:
     # --- validation on a site's own data -----------------------------------------------------------------------------
 
     def expect_validation(self) -> None:
-        """Keeps the other sites from ending the run early before this one's first figure."""
-        self._send_figure(Validation(step=0, samples=0))
+        """Keeps the other sites from ending the run early before this site's first validation."""
+        self._send_validation(Validation(step=0, samples=0))
 
     def note_validation(self, loss: float | None, samples: int) -> None:
-        """Notes this site's figure. In an elastic run, it rides with the rounds."""
+        """Notes this site's loss on its own held-out data. In an elastic run, the loss is piggybacked on the next round."""
         if samples < 0 or samples != int(samples):
             raise UserError(f"samples must be the number of held-out samples behind the loss, got {samples!r}")
         self.figures[self.world.rank] = {"step": self.step, "loss": loss, "samples": int(samples)}
         known = loss if loss is not None and math.isfinite(loss) else None
-        self._send_figure(Validation(step=self.step, samples=int(samples), loss=known, is_enough=self._has_voted))
+        self._send_validation(Validation(step=self.step, samples=int(samples), loss=known, is_enough=self._has_voted))
 
     def show_validation(self, loss: float) -> None:
-        """Sends a figure on data that all sites share, for those who watch. Without samples, it decides nothing."""
-        self._send_figure(Validation(step=self.step, samples=0, loss=loss if math.isfinite(loss) else None))
+        """Sends a loss on data that all sites share, only for display. It names no samples, so it has no weight in a vote."""
+        self._send_validation(Validation(step=self.step, samples=0, loss=loss if math.isfinite(loss) else None))
 
     def vote(self, is_enough: bool) -> None:
-        """Says whether this site would stop early. The run does if that holds for more than half of all held-out samples."""
+        """Votes on stopping early. The run stops once sites with more than half of all held-out samples vote for it."""
         if self.member is None:
             return
         if is_enough and not self._has_voted:
             logger.info("step %d: this site would stop early. The run does, once sites with more than half of the validation "
                         "samples would", self.step)  # fmt: skip
         self._has_voted = is_enough
-        figure = self.member.status.validation or Validation(step=self.step, samples=0)
-        self._send_figure(figure.model_copy(update={"is_enough": is_enough}))
+        validation = self.member.status.validation or Validation(step=self.step, samples=0)
+        self._send_validation(validation.model_copy(update={"is_enough": is_enough}))
 
-    def _send_figure(self, figure: Validation) -> None:
+    def _send_validation(self, validation: Validation) -> None:
         if self.member is not None:
-            self.member.status.validation = figure
+            self.member.status.validation = validation
 
-    def _all_figures(self) -> dict[int, dict[str, Any]]:
-        """Returns each site's newest, of those that were exchanged and those that have ridden with the rounds."""
-        figures = dict(self.figures)
+    def _all_validations(self) -> dict[int, dict[str, Any]]:
+        """Returns each site's newest validation, whether it was exchanged directly or piggybacked on a round."""
+        validations = dict(self.figures)
         for site, each in ({} if self.member is None else dict(self.member.figures)).items():
-            if site not in figures or figures[site]["step"] < each.step:
-                figures[site] = {"step": each.step, "loss": each.loss, "samples": each.samples}
-        return dict(sorted(figures.items()))
+            if site not in validations or validations[site]["step"] < each.step:
+                validations[site] = {"step": each.step, "loss": each.loss, "samples": each.samples}
+        return dict(sorted(validations.items()))
 
     # --- numbers -----------------------------------------------------------------------------------------------------
 
     def totals(self) -> dict[str, Any]:
-        """Returns the numbers that stand in every record and in the summary."""
+        """Returns the running totals that appear in every line of ``metrics.jsonl``, and in the summary."""
         traffic = self.world.traffic
         traffic.count_stalls()
         return {
@@ -181,14 +184,14 @@ class Account:
         }
 
     def numbers(self) -> dict[str, Any]:
-        """Returns a record of ``metrics.jsonl``. The loop adds its step, and what only it knows, such as its loss."""
+        """Returns a line of ``metrics.jsonl``. The loop adds its step, and the metrics that only it knows, such as the loss."""
         return self.totals() | self.clock.aside | self.attached.status.metrics | self.attached.strategy.metrics
 
     def summary(self, completed: bool, step: int, last: Mapping[str, Any]) -> dict[str, Any]:
-        """Returns ``summary.json`` after the loop's ``step``; ``last`` is its last record."""
-        self._count_rounds()  # the last ones have closed since the last step
+        """Returns the content of ``summary.json`` after the loop's ``step``. ``last`` has the metrics that were logged last."""
+        self._count_round_tokens()  # the last rounds may have closed after the last step
         attached, world = self.attached, self.world
-        have_stayed = world.members == list(range(world.size))  # otherwise there is nothing to compare, for DDP's workers do
+        have_stayed = world.members == list(range(world.size))  # DDP is comparable only if no worker came or left
         return summary_of(completed, step, last, attached.module, attached.strategy.x.device) | {
             "workers": len(world.members),
             **({} if self.member is None else {"num_sites": len(self.member.world.site_slots)}),
@@ -197,7 +200,7 @@ class Account:
             "strategy": self.name,
             **self.totals(),
             **({"non_finite_steps": count} if (count := attached.strategy.context.soundness.non_finite) else {}),
-            **({"site_validation": figures} if (figures := self._all_figures()) else {}),
+            **({"site_validation": validations} if (validations := self._all_validations()) else {}),
             **attached.balancer.facts(),
             **({} if self.member is None else self.member.facts(completed)),
         }

@@ -1,4 +1,7 @@
-"""Puts strategy, schedule and clipping around a module and its optimizer, as a config says."""
+"""Attaches the strategy, the learning-rate schedule and gradient clipping to a module and its optimizer, as a config says.
+
+It also checks that the settings suit the module: for sharding inside a group, for uneven batches, and for BatchNorm.
+"""
 
 from functools import partial
 
@@ -17,7 +20,7 @@ from disttrain.strategies.roles import rounds_of
 from disttrain.training.config import RunConfig
 from disttrain.training.config.precision import Precision
 from disttrain.training.config.schema import TrainingConfig
-from disttrain.training.worker.handshake import meet_optimizers
+from disttrain.training.worker.handshake import compare_optimizers
 from disttrain.worlds import TorchWorld
 from disttrain.worlds.process.differences import refuse_differences
 
@@ -32,8 +35,8 @@ def assemble(
     passes: int = 1,
     precision: Precision | None = None,
 ) -> Attachment:
-    """Moves the module to its device, begins the strategy, and lets it follow the optimizer: the user's own, or the config's."""
-    training, ours = config.training, optimizer is None
+    """Moves the module to its device, starts the strategy, and hooks it to the user's optimizer, or else to the config's."""
+    training, is_from_config = config.training, optimizer is None
     inner = config.strategy.inner if isinstance(config.strategy, LocalUpdatesConfig) else None
     with users_mistakes():
         if inner == "fsdp":
@@ -50,16 +53,16 @@ def assemble(
             optimizer = optimizer or config.optimizer.build(module)
             attached = attach(module, strategy, world, training.seed, scaler, passes=passes)
             if inner == "zero1":
-                optimizer = deal_out(config, strategy, optimizer, ours)
-            elif ours:
+                optimizer = deal_out(config, strategy, optimizer, is_from_config)
+            elif is_from_config:
                 config.optimizer.share(optimizer, world, strategy.replicated)
-        if world.elastic or not ours:  # otherwise all have the same
-            meet_optimizers(world, strategy, optimizer)
+        if world.elastic or not is_from_config:  # otherwise all have the same
+            compare_optimizers(world, strategy, optimizer)
         attached.follow(optimizer, config.lr_multiplier, training.clip_norm)
         return attached
 
 
-def deal_out(config: RunConfig, strategy: Strategy, optimizer: Optimizer, ours: bool) -> Optimizer:
+def deal_out(config: RunConfig, strategy: Strategy, optimizer: Optimizer, is_from_config: bool) -> Optimizer:
     """Shards the optimizer's state inside the replica group: by matrices if the optimizer supports that, else by parameters."""
     assert isinstance(strategy, LocalUpdates)
     assert strategy.groups is not None
@@ -67,7 +70,7 @@ def deal_out(config: RunConfig, strategy: Strategy, optimizer: Optimizer, ours: 
     if isinstance(optimizer, MatrixOptimizer):
         optimizer.shard(lane, getattr(config.optimizer, "sharding", None) or "float32")
         return optimizer
-    if not ours:
+    if not is_from_config:
         raise ValueError(
             f"strategy.inner=zero1 builds an optimizer for each member's parameters, and the {type(optimizer).__name__} that "
             "prepare() was given is built already: choose one by optimizer.name, or set strategy.inner=ddp"
@@ -79,6 +82,7 @@ def deal_out(config: RunConfig, strategy: Strategy, optimizer: Optimizer, ours: 
 
 
 def refuse_to_shard(config: RunConfig, optimizer: Optimizer | None, scaler: torch.amp.GradScaler | None = None) -> None:
+    """Raises a ValueError if the scaler, the optimizer or a setting does not work under ``strategy.inner=fsdp``."""
     if scaler is not None and scaler.is_enabled():
         raise ValueError("strategy.inner=fsdp shows a GradScaler only a part of the gradients: compute in bfloat16 or float32, "
                          "or set strategy.inner=zero1")  # fmt: skip
@@ -97,9 +101,10 @@ def refuse_to_shard(config: RunConfig, optimizer: Optimizer | None, scaler: torc
 
 
 def batch_rules(config: RunConfig, module: nn.Module, strategy: Strategy, num_processes: int = 1) -> BatchRules:
-    """Returns how the batches may be divided. BatchNorm may need 2 samples in a pass, unless equal shares have fewer.
+    """Returns the limits within which the balancer may divide a step's samples among the workers. All workers must call it.
 
-    A sharded worker needs them in each of its ``num_processes``.
+    BatchNorm may need 2 samples in a pass, unless equal shares have fewer. A sharded worker needs 2 in each of its
+    ``num_processes``.
     """
     slot = config.training.batch_size // strategy.world.size
     has_norm = any(isinstance(layer, _BatchNorm) for layer in module.modules())
@@ -114,6 +119,7 @@ def batch_rules(config: RunConfig, module: nn.Module, strategy: Strategy, num_pr
 
 
 def _why_equal(config: RunConfig, module: nn.Module, strategy: Strategy) -> str:
+    """Returns the reason why all workers must have equal shares; empty if there is none."""
     if config.training.own_data:
         return "training.own_data=true leaves each host its own samples"
     if config.partition.name != "none":

@@ -1,4 +1,8 @@
-"""A session's part of checkpoints and of snapshots, beyond model, optimizer and strategy."""
+"""Connects a ``Session`` to its checkpoints: whether to save, how to resume, and what the session adds to the saved state.
+
+`training/checkpoint/` handles model, optimizer, strategy and files. This module adds the config, the clock, the losses and the
+shares, both to checkpoints and to the snapshot that a newcomer to an elastic run loads.
+"""
 
 from contextlib import suppress
 from typing import Any
@@ -20,11 +24,14 @@ from disttrain.training.worker.accounts import Account
 from disttrain.training.worker.results import Results
 
 STUCK_STEPS = 3
-"""After so many steps in a row whose gradients are not finite, the weights have probably run away."""
+"""After so many steps in a row with non-finite gradients, the run has probably diverged."""
 
 
 class Checkpoints:
-    """Captures and restores the state of one worker's run. ``saving`` decides when, and writes it."""
+    """Captures and restores the state of one worker's run. ``saving`` decides when to save, and writes the files.
+
+    The loop's thread calls all methods, and all processes of a sharded worker must make the same calls.
+    """
 
     def __init__(
         self,
@@ -43,24 +50,25 @@ class Checkpoints:
         every, timeout = self._config.checkpoint.every, self._config.launch.timeout
         self.saving = Saving(store, stopping, every, timeout, self._capture, results.warn)
 
-    def has_a_part(self) -> bool:
-        """Returns whether this worker has a part in a checkpoint now. In an elastic run, its neighbours may not count on it."""
+    def takes_part(self) -> bool:
+        """Returns whether this worker must write a part of a checkpoint now. An elastic run may have saved without it."""
         if (elastic := self._account.elastic) is None:
             return True
         self._attached.settle()  # so that all have been through the same rounds, unless these are late
-        return elastic.ask(self._is_counted_on)
+        return elastic.ask(self._is_expected)
 
-    def _is_counted_on(self, member: ElasticMember) -> bool:
+    def _is_expected(self, member: ElasticMember) -> bool:
+        """Returns whether the workers that share this worker's folder expect its part of the checkpoint."""
         log = member.log
         if member.ticks is not None and not log.is_cut_off and member.step < self._stopping.at:
             if log.run_state.newest.step <= member.step:
-                return True  # the leader may know better that it is a member
+                return True  # the folder's leader may count it as a member already
             if log.worker not in (present := log.run_state.present) and any(map(log.is_neighbour, present)):
-                return False  # they have saved without it
+                return False  # the folder's other workers have saved without this one
         return self._world.rank in self._store.members()
 
     def is_worth_saving(self, step: int) -> bool:
-        """Keeps a run that is blowing up from replacing its sound checkpoints. Raises if the weights are lost already."""
+        """Returns False if a diverging run would replace its sound checkpoints. Raises if the weights are not finite."""
         attached, strategy = self._attached, self._attached.strategy
         if self._world.elastic and strategy.one_result:  # the guards keep its anchor sound
             return True
@@ -112,7 +120,7 @@ class Checkpoints:
         self._results.say(f"continuing from step {step} of {self._store.directory}")
 
     def set_aside(self, member: ElasticMember) -> None:
-        """Shows a newcomer's lineage the newest checkpoint in its folder, which those of this run will replace."""
+        """Checks whether a newcomer's newest checkpoint has rounds that the run lacks, because the run's will replace it."""
         store = self._store
         if store.leads and (steps := store.steps()):
             with suppress(CheckpointError):  # a damaged one has nothing to lose
@@ -171,7 +179,7 @@ class Checkpoints:
         return account.earlier_tokens, account.clock.seconds, self._results.best.found, self._kept.capture(), shares
 
     def restore_extras(self, extras: Any, is_ahead: bool = False) -> None:
-        """A worker that ``is_ahead`` of the snapshot stays at its own step, and so do its schedulers."""
+        """Restores the result of :meth:`capture_extras`. A worker that ``is_ahead`` of the snapshot keeps its schedulers."""
         tokens, seconds, best, kept, shares = extras
         if not self._world.is_private:
             self._account.earlier_tokens = tokens

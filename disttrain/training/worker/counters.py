@@ -1,4 +1,4 @@
-"""Counts a run's time, tokens, and the bytes that the network interface has counted."""
+"""Measures a run's time and tokens, and reads the byte counters of a network interface."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -37,7 +37,10 @@ class RunClock:
         return self._seconds_before + self._timer.clock() - self._started
 
     def lap(self, step: int) -> tuple[float, float]:
-        """Tokens per second and seconds per step since the last call, without validation. An estimate of tokens may fall."""
+        """Returns tokens per second and seconds per step since the last call, without the time for validation.
+
+        The count of tokens is an estimate and may fall, so the rate is clamped at 0.
+        """
         now = self._timer.clock()
         seconds, tokens, steps = now - self._logged_at, self.tokens - self._logged_tokens, step - self._logged_step
         self._logged_at, self._logged_step, self._logged_tokens = now, step, self.tokens
@@ -45,7 +48,7 @@ class RunClock:
 
     @contextmanager
     def during(self, what: Literal["evaluation", "checkpoint"]) -> Iterator[None]:
-        """Counts the time inside the context as time spent aside."""
+        """Counts the time inside the context as time for ``what``, and keeps it out of this worker's measured speed."""
         self._traffic.count_stalls()
         start, waited = self._timer.clock(), self._traffic.exposed_seconds
         try:
@@ -54,9 +57,9 @@ class RunClock:
         finally:
             self._traffic.count_stalls()
             seconds = self._timer.clock() - start
-            aside = seconds - (self._traffic.exposed_seconds - waited)
-            self.aside[f"{what}_seconds"] += aside
-            self._timer.set_aside(aside)
+            busy = seconds - (self._traffic.exposed_seconds - waited)
+            self.aside[f"{what}_seconds"] += busy
+            self._timer.set_aside(busy)
             if what == "evaluation":
                 self._logged_at += seconds
 
@@ -94,7 +97,7 @@ class InterfaceCounter:
         self._before = self._read()
 
     def counts(self) -> dict[str, int]:
-        """``interface_sent_bytes`` and ``interface_received_bytes``; empty if nothing is counted."""
+        """Returns ``interface_sent_bytes`` and ``interface_received_bytes``, or an empty dict if nothing is counted."""
         return {key: now - self._before.get(key, now) for key, now in self._read().items()}
 
     def restore(self, counts: dict[str, int]) -> None:

@@ -1,4 +1,7 @@
-"""The first exchange with the other workers of a run: do all run the same thing, and which of them share the run folder?"""
+"""The handshake before training: workers connect, check that they run the same thing, and find out who shares the run folder.
+
+Every function here that takes a ``world`` is a collective: all workers must call it, in the same order.
+"""
 
 import secrets
 import socket
@@ -45,15 +48,17 @@ OF_THE_HOST = (
     "model.gradient_checkpointing",
     "model.lora.base_dtype",
 )
-"""The beginnings of keys in which hosts may differ. Data may lie anywhere, because the samples themselves are compared."""
-OF_ALL_DATA = ("data.name", "data.sequence_length")
-"""Hosts with data of their own may differ in all other keys of that section."""
-FAR_RATE = 5
-"""Learning rates that differ by this factor are named."""
+"""Prefixes of the config keys in which hosts may differ. Data may lie anywhere, because the samples themselves are compared."""
+SHARED_DATA_KEYS = ("data.name", "data.sequence_length")
+"""The keys of the section ``data`` that must be equal even on hosts with data of their own."""
+RATE_WARNING_FACTOR = 5
+"""A worker warns if its learning rate differs from worker 0's by this factor or more."""
 
 
 @dataclass(frozen=True)
 class Handshake:
+    """The result of the handshake, for one worker."""
+
     world: World
     folder: RunFolder
     members: Callable[[], list[int]]
@@ -67,7 +72,7 @@ class Handshake:
 def meet(config: RunConfig, info: RankInfo, connected: TorchWorld | None = None) -> Handshake:
     """Connects this worker to the others, and opens the run folder, by default worker 0's. All raise the same UserError.
 
-    A worker of several processes is ``connected`` already, and has its device.
+    The leader of a sharded worker passes a world that is ``connected`` already, and has its device.
     """
     config.check_world(info.world_size)
     if info.max_restarts and config.run.directory is None:
@@ -93,8 +98,8 @@ def meet(config: RunConfig, info: RankInfo, connected: TorchWorld | None = None)
         if info.launcher == "none":  # a launcher has claimed the folder for the workers that it starts
             folder.claim(config.training.resume == "auto")
         return Handshake(world, folder, world.neighbours, token, config.training.resume == "auto")
-    resumes = config.training.resume == "auto" or any(facts["restarts"] for facts in everybody)
-    members = _claim_together(world, folder, token, resumes, [f"{facts['host']}:{facts['directory']}" for facts in everybody])
+    resumes = config.training.resume == "auto" or any(each["restarts"] for each in everybody)
+    members = _claim_together(world, folder, token, resumes, [f"{each['host']}:{each['directory']}" for each in everybody])
     return Handshake(world, folder, lambda: members, token, resumes)
 
 
@@ -110,8 +115,8 @@ def refuse_other_settings(world: World, config: RunConfig) -> None:
     refuse_differences(world, "settings", settings, "Give every host the same config and overrides")
 
 
-def meet_attached(world: World, optimizer: Optimizer, strategy: StrategyConfig, steps: int | None, seed: int) -> int:
-    """Meets the other workers of a script that has made its own process group. All raise the same UserError.
+def handshake_for_attach(world: World, optimizer: Optimizer, strategy: StrategyConfig, steps: int | None, seed: int) -> int:
+    """Runs the handshake for ``attach``, whose script has made its own process group. All workers raise the same UserError.
 
     Returns worker 0's ``seed``, because all must draw the strategy's random numbers alike.
     """
@@ -126,10 +131,10 @@ def meet_attached(world: World, optimizer: Optimizer, strategy: StrategyConfig, 
     return int(everybody[0]["seed"])
 
 
-def meet_optimizers(world: World, strategy: Strategy, optimizer: Optimizer) -> None:
-    """Tells a strategy the kind of the first worker's optimizer, from which all must derive the same outer step.
+def compare_optimizers(world: World, strategy: Strategy, optimizer: Optimizer) -> None:
+    """Gives the strategy the kind of worker 0's optimizer, because all workers must derive the same outer step from it.
 
-    Workers may step in their own ways, but one whose learning rate is far from the first one's is told.
+    Workers may have different optimizers. A worker warns if its learning rate is far from worker 0's.
     """
     if strategy.replicated or not strategy.lockstep or (world.size == 1 and not world.elastic):
         return
@@ -142,7 +147,7 @@ def meet_optimizers(world: World, strategy: Strategy, optimizer: Optimizer) -> N
     if first["optimizer"] != own["optimizer"]:
         logger.info(f"{world.own_label} has {own['optimizer']} at a learning rate of {rate:g}, and {world.label(0)} "
                     f"{first['optimizer']} at {first['rate']:g}; all make the outer step that suits the latter")  # fmt: skip
-    elif rates[1] >= FAR_RATE * rates[0] and rates[1]:
+    elif rates[1] >= RATE_WARNING_FACTOR * rates[0] and rates[1]:
         logger.warning(f"{world.own_label} has a learning rate of {rate:g}, and {world.label(0)} one of {first['rate']:g}: "
                        "check that this is meant")  # fmt: skip
 
@@ -163,19 +168,19 @@ def refuse_other_length(world: World, num_samples: int | None) -> None:
     refuse_differences(world, "data", length, cure)
 
 
-def introduce(world: World, **facts: Any) -> list[dict[str, Any]]:
-    """Returns every worker's host and ``facts``. From now on, a worker that waits long says for whom."""
-    everybody = world.exchange_metadata({"host": socket.gethostname()} | facts)
+def introduce(world: World, **metadata: Any) -> list[dict[str, Any]]:
+    """Returns every worker's host name and ``metadata``. From now on, a worker that waits long logs for whom it waits."""
+    everybody = world.exchange_metadata({"host": socket.gethostname()} | metadata)
     if isinstance(world, TorchWorld) and world.size > 1 and not world.elastic:
         WaitWatch(world, [each["host"] for each in everybody])
     return everybody
 
 
 def shared_settings(config: RunConfig, elastic: bool = False) -> dict[str, Any]:
-    """The settings that all hosts must share, by their keys."""
+    """Returns the settings that must be equal on all hosts, by their dotted keys."""
     settings = {key: value for key, value in _by_key(config.model_dump(mode="json")).items() if not key.startswith(OF_THE_HOST)}
     if config.training.own_data:
-        settings = {key: value for key, value in settings.items() if not key.startswith("data.") or key in OF_ALL_DATA}
+        settings = {key: value for key, value in settings.items() if not key.startswith("data.") or key in SHARED_DATA_KEYS}
     if elastic:  # the workers of other runs choose together
         del settings["launch.device"], settings["training.sharding"]
     if elastic and not config.strategy.build().replicated:
@@ -192,7 +197,7 @@ def _by_key(settings: dict[str, Any]) -> dict[str, Any]:
 
 
 def _optimizer_settings(optimizer: Optimizer) -> dict[str, Any]:
-    """The class of an optimizer, and the numbers in its groups. Switches such as ``fused`` may depend on the host."""
+    """Returns an optimizer's class and the numbers in its groups, without switches such as ``fused``, which may differ."""
     settings: dict[str, Any] = {"the optimizer": type(optimizer).__name__}
     for number, group in enumerate(optimizer.param_groups):
         for key in sorted(group):
@@ -203,25 +208,28 @@ def _optimizer_settings(optimizer: Optimizer) -> dict[str, Any]:
 
 
 def _claim_together(world: TorchWorld, folder: RunFolder, token: str, resumes: bool, paths: list[str]) -> list[int]:
-    """Creates the run folder on every host, once. Returns the workers that share this worker's folder: those that see a file.
+    """Creates the run folder once on every host. Returns the workers that share this worker's folder.
 
-    ``paths`` name each worker's folder together with its host.
+    Workers that see worker 0's marker file share its folder. The others are grouped by ``paths``, which name host and folder.
     """
-    sign = folder.path / f".start-{token}"
+    marker = folder.path / f".start-{token}"
     told_alike(world, lambda: folder.claim(resumes), acts=world.rank == 0)
     if world.rank == 0:
-        sign.touch()
-    world.exchange_metadata({})  # the file is there
-    sees = world.exchange_metadata({"sees": sign.exists()})
-    places = ["worker 0's folder" if facts["sees"] else path for facts, path in zip(sees, paths, strict=True)]
+        marker.touch()
+    world.exchange_metadata({})  # a barrier: the marker file exists from here on
+    sees = world.exchange_metadata({"sees": marker.exists()})
+    places = ["worker 0's folder" if each["sees"] else path for each, path in zip(sees, paths, strict=True)]
     members = [rank for rank, place in enumerate(places) if place == places[world.rank]]
     told_alike(world, lambda: folder.claim(resumes), acts=members[0] == world.rank != 0)
-    sign.unlink(missing_ok=True)
+    marker.unlink(missing_ok=True)
     return members
 
 
 def told_alike(world: World, act: Callable[[], Any], acts: bool) -> Any:
-    """Calls ``act`` on some workers, and returns worker 0's result. If one raises a UserError, every worker does."""
+    """Calls ``act`` on the workers where ``acts`` is true, and returns worker 0's result on all workers.
+
+    If ``act`` raises a UserError on any worker, all workers raise it.
+    """
     answer = {"result": None, "complaint": ""}
     try:
         answer["result"] = act() if acts else None

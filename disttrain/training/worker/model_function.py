@@ -1,4 +1,8 @@
-"""Finds what decides a model's function and is no tensor. Workers that differ in it would average unlike weights."""
+"""Checks that all workers' models compute the same function, in the settings that no comparison of weights would show.
+
+These are the configs of transformers and PEFT, the tokenizer's vocabulary, and the chat template. Workers that differ in them
+would average weights with different meanings.
+"""
 
 import hashlib
 import json
@@ -16,36 +20,36 @@ from disttrain.tasks.data.tokenizer_files import BYTES, template_and_vocabulary
 from disttrain.worlds import World
 from disttrain.worlds.process.differences import refuse_differences
 
-OF_THE_HOST = ("dtype", "path", "version", "revision", "cache", "quantization", "implementation", "checkpointing")
-"""Parts of the names of settings that only say how or where a model is run."""
-NO_FUNCTION = ("architectures", "auto_map", "auto_mapping", "return_dict", "output_attentions", "output_hidden_states")
-OF_THE_FIRST_PASS = ("problem_type",)
-"""transformers fills it in when a model first sees labels."""
-OF_THE_START = ("inference_mode", "init_lora_weights", "target_modules", "exclude_modules", "runtime_config")
+HOST_WORDS = ("dtype", "path", "version", "revision", "cache", "quantization", "implementation", "checkpointing")
+"""A setting with one of these words in its name only says how or where a model runs, so hosts may differ in it."""
+IRRELEVANT_KEYS = ("architectures", "auto_map", "auto_mapping", "return_dict", "output_attentions", "output_hidden_states")
+SET_BY_FORWARD = ("problem_type",)
+"""Settings that transformers fills in when a model first sees labels."""
+ADAPTER_INIT_KEYS = ("inference_mode", "init_lora_weights", "target_modules", "exclude_modules", "runtime_config")
 """An adapter's settings whose effect shows in its weights and their shapes."""
 
 
-def refuse_other_function(world: World, facts: Mapping[str, Any], subject: str = "function") -> None:
-    """Raises a UserError on all workers unless they agree in the facts that all of them know."""
+def refuse_other_function(world: World, metadata: Mapping[str, Any], subject: str = "function") -> None:
+    """Raises a UserError on all workers unless they agree on every key of ``metadata`` that all of them have."""
     cure = "That decides what the model computes: give every host the same"
-    refuse_differences(world, subject, facts, cure, only_common=True)
+    refuse_differences(world, subject, metadata, cure, only_common=True)
 
 
 def model_facts(module: nn.Module) -> dict[str, Any]:
-    return _adapter_facts(module) | _config_facts(module)
+    return _adapter_metadata(module) | _config_metadata(module)
 
 
-def _adapter_facts(module: nn.Module) -> dict[str, Any]:
+def _adapter_metadata(module: nn.Module) -> dict[str, Any]:
     found = (getattr(each, "peft_config", None) for each in module.modules())
     adapters: dict[str, Any] = next((each for each in found if isinstance(each, dict)), {})
-    facts: dict[str, Any] = {}
+    metadata: dict[str, Any] = {}
     for name, config in adapters.items():
         whose = "the adapter's" if len(adapters) == 1 else f"adapter {name}'s"
-        facts |= {f"{whose} {key}": value for key, value in _settings(config.to_dict()).items()}
-    return facts
+        metadata |= {f"{whose} {key}": value for key, value in _settings(config.to_dict()).items()}
+    return metadata
 
 
-def _config_facts(module: nn.Module) -> dict[str, Any]:
+def _config_metadata(module: nn.Module) -> dict[str, Any]:
     """Returns the settings of the outermost model of transformers."""
     configs = (getattr(each, "config", None) for each in module.modules())
     config: Any = next((each for each in configs if hasattr(each, "model_type") and hasattr(each, "to_dict")), None)
@@ -53,26 +57,26 @@ def _config_facts(module: nn.Module) -> dict[str, Any]:
 
 
 def tokenizer_facts(processor: Any) -> dict[str, str]:
-    """Returns the facts of a tokenizer of transformers, or of a processor that has one."""
+    """Returns hashes of the vocabulary and chat template of a tokenizer of transformers, or of a processor that has one."""
     tokenizer = getattr(processor, "tokenizer", processor)
     if not hasattr(tokenizer, "get_vocab"):
         return {}
-    return _facts(getattr(processor, "chat_template", None), tokenizer.get_vocab())
+    return _tokenizer_hashes(getattr(processor, "chat_template", None), tokenizer.get_vocab())
 
 
-def data_facts(data: DataConfig) -> dict[str, str]:
-    """Returns the same for a config's data, without anything of its samples."""
+def data_metadata(data: DataConfig) -> dict[str, str]:
+    """Returns hashes of the vocabulary and chat template of a config's data. They reveal nothing of the samples."""
     template = read_template(getattr(data, "chat_template", None))
     if getattr(data, "tokenizer", None) == BYTES:
-        return _facts(template, {str(byte): byte for byte in range(256)})
+        return _tokenizer_hashes(template, {str(byte): byte for byte in range(256)})
     with TemporaryDirectory() as folder, suppress(ValueError):  # there is no tokenizer
         data.export_tokenizer(Path(folder))
         own_template, vocabulary = template_and_vocabulary(Path(folder))
-        return _facts(template or own_template, vocabulary)
+        return _tokenizer_hashes(template or own_template, vocabulary)
     return {}
 
 
-def _facts(template: Any, vocabulary: Mapping[str, int]) -> dict[str, str]:
+def _tokenizer_hashes(template: Any, vocabulary: Mapping[str, int]) -> dict[str, str]:
     return {
         "the tokenizer's vocabulary": f"{len(vocabulary):,} tokens, hash {_hash(vocabulary)}",
         "the chat template": f"hash {_hash(template)}" if template else "none",
@@ -83,7 +87,7 @@ def _settings(tree: Mapping[Any, Any]) -> dict[str, Any]:
     """Flattens a config. Long values, such as a table of labels, become their hashes."""
     settings: dict[str, Any] = {}
     for key, value in ((str(key), value) for key, value in tree.items()):
-        if key.startswith("_") or key in NO_FUNCTION + OF_THE_FIRST_PASS + OF_THE_START or _is_of_the_host(key):
+        if key.startswith("_") or key in IRRELEVANT_KEYS + SET_BY_FORWARD + ADAPTER_INIT_KEYS or _is_host_specific(key):
             continue
         if isinstance(value, dict) and key.endswith("config"):
             settings |= {f"{key}.{inner}": each for inner, each in _settings(value).items()}
@@ -93,8 +97,8 @@ def _settings(tree: Mapping[Any, Any]) -> dict[str, Any]:
     return settings
 
 
-def _is_of_the_host(key: str) -> bool:
-    return any(part in key.split("_") for part in OF_THE_HOST) and "drop" not in key
+def _is_host_specific(key: str) -> bool:
+    return any(part in key.split("_") for part in HOST_WORDS) and "drop" not in key
 
 
 def _text(value: Any) -> str:

@@ -1,4 +1,4 @@
-"""Hosts that train on data of their own, which the others never see: ``training.own_data``."""
+"""Sample order and weighting for hosts that train on data of their own, which the others never see: ``training.own_data``."""
 
 from torch import Tensor, tensor
 
@@ -13,7 +13,7 @@ from disttrain.worlds import ElasticWorld, World
 
 
 class OwnOrder(Order):
-    """One worker's way through all of its host's samples, in a run that ``size`` workers have begun."""
+    """The order in which one worker reads all of its host's samples. ``size`` workers have started the run."""
 
     report = ""
 
@@ -29,9 +29,10 @@ def own_seed(seed: int, worker: int) -> int:
 
 
 def count_by_samples(attached: Attachment, samples: int, identity: str) -> int:
-    """Lets every host count by its ``samples``, and returns the number of workers that have these. All workers must call it.
+    """Weights every host's updates by its number of ``samples``. All workers must call it.
 
-    Those with the same ``identity`` have the same data.
+    Workers with the same ``identity`` have the same data, and split that weight. Returns the number of workers that have this
+    worker's data.
     """
     balancer, strategy, world = attached.balancer, attached.strategy, attached.world
     balancer.keep_own_batches()

@@ -1,4 +1,4 @@
-"""The steps of a session that depend on how many processes its worker has."""
+"""The operations of a ``Session`` that differ between a worker of one process and a sharded worker of several."""
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -22,7 +22,7 @@ from disttrain.worlds.process.rank_info import RankInfo
 
 
 class WorkerProcess:
-    """The only process of a worker. `sharded_process.py` has one of several."""
+    """The only process of a worker. ``ShardedProcess`` in `sharded_process.py` overrides these methods for FSDP."""
 
     store: Callable[..., CheckpointStore] = CheckpointStore
 
@@ -35,7 +35,7 @@ class WorkerProcess:
     def take(
         self, config: RunConfig, module: nn.Module, optimizer: Optimizer | None, scaler: torch.amp.GradScaler | None
     ) -> None:
-        """Takes a module that a script has built."""
+        """Prepares a module that a script has built. A whole model needs nothing."""
 
     def initialise(self, config: RunConfig, module: nn.Module) -> None:
         config.initialise(module)
@@ -64,9 +64,9 @@ class WorkerProcess:
     def exported(self, attached: Attachment) -> AbstractContextManager[None]:
         return attached.exported()
 
-    def pool_wishes(self, stopping: Stopping) -> None:
-        """Lets the worker ask to stop if any of its processes does."""
+    def share_stop_requests(self, stopping: Stopping) -> None:
+        """Passes a stop request of any of the worker's processes to all of them."""
 
-    def pool(self, loss: Tensor | float | None, tokens: int = 0) -> tuple[Tensor | float | None, int]:
-        """Returns the mean of the losses of a script's processes, and the sum of their tokens."""
+    def reduce_loss(self, loss: Tensor | float | None, tokens: int = 0) -> tuple[Tensor | float | None, int]:
+        """Returns the mean loss and the sum of the tokens over the worker's processes."""
         return loss, tokens

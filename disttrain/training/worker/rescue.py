@@ -1,7 +1,7 @@
-"""Saves a worker's weights when it has lost the others.
+"""Saves a worker's weights when it has lost the connection to the others, just before its process exits.
 
-That is no checkpoint. A checkpoint has every worker's state after the same step, and a resumed run is bitwise identical to an
-uninterrupted one. A worker that is cut off stands in the middle of an exchange, and cannot ask the others where they stand.
+The file is not a checkpoint. A checkpoint has every worker's state after the same step, and a resumed run is bitwise identical to
+an uninterrupted one. A worker that is cut off is in the middle of an exchange, and cannot ask the others for their steps.
 """
 
 import shlex
@@ -19,9 +19,9 @@ RESCUED = "rescued.safetensors"
 
 
 def rescue(attached: Attachment, store: CheckpointStore) -> str:
-    """Saves the weights that this worker has, if no checkpoint has them; returns what it did, for the user.
+    """Saves this worker's weights if they are newer than the last checkpoint. Returns a message for the user.
 
-    Of the workers that share a folder, the first to come saves. Nothing is exchanged.
+    Among the workers that share a folder, the first to get here saves. Nothing is exchanged.
     """
     step, folder = attached.counts.steps, store.directory.parent
     if step <= max(store.steps(), default=0):

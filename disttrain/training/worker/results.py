@@ -1,4 +1,4 @@
-"""The screen and the run folder of a session: its records, its best and last weights, and its summary."""
+"""The output of a ``Session``: its lines on the console, and the metrics and settings in its run folder."""
 
 from typing import Any
 
@@ -14,12 +14,12 @@ from disttrain.worlds import World
 
 
 class Results:
-    """Every worker has one, and only the leading worker of a folder writes.
+    """Logs a worker's metrics. Every worker has one, but only the leader of a run folder writes files and shows progress.
 
     Attributes:
-        recorder: None on the other workers.
-        metrics: further numbers for the next record.
-        own: names a script's own model and data; empty if the config has them.
+        recorder: writes the run folder; None unless this worker leads.
+        metrics: further metrics for the next line of ``metrics.jsonl``.
+        own: descriptions of a script's own model and data; empty if they come from the config.
     """
 
     def __init__(self, config: RunConfig, folder: RunFolder, world: World) -> None:
@@ -37,18 +37,18 @@ class Results:
         return Display(self.config.training.steps, self._world.leads, self.folder.logs / "console.log")
 
     def say(self, text: str) -> None:
-        """Says something on the display of the moment, which is silent unless this worker leads."""
+        """Prints a line on the current display, which is silent unless this worker leads."""
         self.display.say(text)
 
-    def tell(self, text: str) -> None:
-        """Says something on this worker's own console, also if it does not lead."""
+    def say_locally(self, text: str) -> None:
+        """Prints a line on this worker's own console, even if it does not lead."""
         (self.display.say if self._world.leads else logger.info)(text)
 
     def warn(self, text: str) -> None:
         self.say(f"warning: {text}")
 
     def open(self, account: Account, step: int) -> None:
-        """Begins to write the records after ``step``, if this worker leads."""
+        """Opens the run folder's logs to continue after ``step``, if this worker leads."""
         if not self._world.leads:
             return
         self.recorder = Recorder(self.folder, self.display, self.settings, step)
@@ -57,7 +57,7 @@ class Results:
         self.recorder.write_settings(dump(self.config))
 
     def take_over(self, account: Account) -> None:
-        """Makes this worker write for its host if the one that did so is lost, or stop writing if it was that one itself."""
+        """Starts or stops writing if this worker has become the folder's leader, or has ceased to be, as in an elastic run."""
         if self._world.leads == (self.recorder is not None):
             return
         self.display.close()
@@ -67,7 +67,7 @@ class Results:
         self.open(account, account.step - 1)
 
     def note_table(self, account: Account) -> None:
-        """Writes ``shares.json`` if the table of work has changed."""
+        """Writes ``shares.json`` if the workers' shares or pace have changed."""
         table = account.attached.balancer.table
         state = (len(table.shares), table.shares[-1:], len(table.pace), table.pace[-1:], self._world.leads)
         if state != self._written_table and self._world.leads:
@@ -75,7 +75,7 @@ class Results:
         self._written_table = state
 
     def log(self, account: Account) -> None:
-        """Writes a record. Every worker takes the loss, so that all reset their means together."""
+        """Logs this step's metrics. Every worker must call it, so that all reset their mean losses together."""
         attached, step = account.attached, account.step
         loss, metrics, self.metrics = attached.status.take_loss(), self.metrics, {}
         self.take_over(account)
@@ -96,7 +96,7 @@ class Results:
         }
         self.recorder.log(record, step_seconds * (self.config.training.steps - step), metrics)
 
-    def facts(self) -> dict[str, Any]:
+    def summary_entries(self) -> dict[str, Any]:
         """Returns the summary's entries that only a run with a config has."""
         return {
             "compute": "emulated" if self.is_emulated else "real",

@@ -1,6 +1,6 @@
-"""One worker's run, from the first exchange with the others to the summary. The loop around it is disttrain's or the user's own.
+"""One worker's run under a config, from the handshake to the summary. The built-in loop or the user's script drives it.
 
-The order of calls: ``prepare``, ``begin``, ``record`` after each step, ``merge``, ``close``.
+The order of calls is ``prepare``, ``begin``, ``record`` after each step, ``merge``, ``close``.
 """
 
 import sys
@@ -45,15 +45,19 @@ from disttrain.worlds.site_group import Value
 
 
 class Session:
-    """Drives one worker through a run. Its constructor connects the worker to the others and opens the run folder.
+    """Drives one worker through a run. The constructor connects the worker to the others, and opens the run folder.
 
-    ``choose`` replaces settings such as a model's branch on Hugging Face, which need all workers; it returns the same on each.
+    All workers must make the same calls, each from its loop's thread, and so must all processes of a sharded worker. A signal
+    handler only sets ``stop_request``. The workers then agree on a last step in :meth:`record`.
+
+    ``choose`` resolves settings on which all workers must agree, such as the commit of a model on Hugging Face. It runs after the
+    handshake, and must return the same config on every worker.
 
     Attributes:
         asked_strategy: the name of the strategy before ``choose``.
         stopping: decides which step is the last.
         emulated: whether compute is emulated, so that there is neither a loss nor a result.
-        precision, scaler, compute: those of disttrain's own loop.
+        precision, scaler, compute: used by the built-in loop.
     """
 
     def __init__(
@@ -67,30 +71,30 @@ class Session:
         if config.training.deterministic:
             be_deterministic()
         self._process = _process_for(config, info, stop_request)
-        meeting = self._process.meet(config, info, connected)
+        handshake = self._process.meet(config, info, connected)
         self.asked_strategy = config.strategy.name
-        config = choose(config, meeting)
-        self.config, self.folder, self.device = config, meeting.folder, meeting.world.device
-        self.world = world = meeting.world
-        self.strategy, self._resumes = config.build_strategy(), meeting.resumes
+        config = choose(config, handshake)
+        self.config, self.folder, self.device = config, handshake.folder, handshake.world.device
+        self.world = world = handshake.world
+        self.strategy, self._resumes = config.build_strategy(), handshake.resumes
         self._results = Results(config, self.folder, world)
         self.strategy.context.tell = self._results.say
         self.strategy.context.may_be_late = True
         self.emulated, self.should_stop = self._results.is_emulated, False
         planned_end = min(config.training.steps, config.training.stop_after or sys.maxsize)
-        self.stopping = Stopping(stop_request, self.folder.path / f".stop-{meeting.token}", self.strategy.lockstep, planned_end)
+        self.stopping = Stopping(stop_request, self.folder.path / f".stop-{handshake.token}", self.strategy.lockstep, planned_end)
         keep = config.checkpoint.keep
-        self._store = self._process.store(self.folder.checkpoints, world.rank, meeting.members, meeting.token, keep)
+        self._store = self._process.store(self.folder.checkpoints, world.rank, handshake.members, handshake.token, keep)
         if self._store.leads and not world.is_newcomer:  # a newcomer would remove what others are writing
             self._store.forget_leftovers()
-        self._tracing = Tracing(config.recording, world, self.folder, meeting.token, self._results.warn)
+        self._tracing = Tracing(config.recording, world, self.folder, handshake.token, self._results.warn)
         self._interface = InterfaceCounter(config.launch.interface)
         self._merged_at: int | None = None
         self._has_the_result = self._is_closed = False
         self._recorded = 0
-        self.site_rows: dict[int, Tensor] = {}  # each site's last validation on its own data
-        self.scores: dict[str, float] = {}  # the metrics of all these rows, which choose the best weights
-        self.num_sharing_data = 1  # the workers that have this one's own data, which count once
+        self.site_rows: dict[int, Tensor] = {}  # the sums of each site's last validation on its own data
+        self.scores: dict[str, float] = {}  # the metrics over all sites, which choose the best weights
+        self.num_sharing_data = 1  # the workers with the same own data as this one; those data count once
         self.precision = Precision(*world.site.from_leader(lambda: config.precision_on(self.device)))
         self.scaler = torch.amp.GradScaler("cpu", enabled=False)
         self.kept, self.pass_size = KeptObjects(), PassSize()
@@ -106,7 +110,7 @@ class Session:
     def prepare(
         self, module: nn.Module, optimizer: Optimizer | None = None, scaler: torch.amp.GradScaler | None = None
     ) -> tuple[nn.Module, Optimizer]:
-        """Puts strategy, schedule and clipping around a module and its optimizer (None: the config's)."""
+        """Attaches strategy, schedule and clipping to a module and its optimizer, which by default is built from the config."""
         if hasattr(self, "attached"):
             raise RuntimeError("prepare() was called already; put what is trained together into one module")
         config, world = self.config, self.world
@@ -124,7 +128,7 @@ class Session:
         self._checkpoints = Checkpoints(self._store, self.account, self._results, self.stopping, self.kept, self.pass_size, state)
         rules = batch_rules(config, self.attached.module, self.strategy, self.num_processes)
         is_timed_by_sleep = bool(config.launch.emulated_speeds or config.launch.emulated_sample_time)
-        self.attached.balancer.begin(config.training.pace, rules, self._results.tell, trusts_clock=is_timed_by_sleep)
+        self.attached.balancer.begin(config.training.pace, rules, self._results.say_locally, trusts_clock=is_timed_by_sleep)
         if (member := self.account.member) is not None:
             member.listen(self.stopping.asked, stops_all=bool(member.log.run_state.spec.config) and member.log.is_neighbour(0))
             member.write_rounds_to(self.folder)
@@ -137,7 +141,7 @@ class Session:
 
     @property
     def _summed_passes(self) -> int:
-        """The passes of a step whose gradients the loop adds up, and leaves to the driver to divide."""
+        """The number of passes whose gradients the loop sums in a step, and by which the driver must divide."""
         return 1
 
     @property
@@ -147,7 +151,7 @@ class Session:
     # --- the start ---------------------------------------------------------------------------------------------------
 
     def begin(self) -> None:
-        """Resumes from the newest complete checkpoint, if the run is to be continued, and opens the records."""
+        """Resumes from the newest complete checkpoint if the run continues, joins an elastic run, and opens the logs."""
         account, elastic = self.account, self.account.elastic
         if elastic is not None and self.world.is_newcomer:
             elastic.ask(self._checkpoints.set_aside)
@@ -163,16 +167,17 @@ class Session:
         self._tracing.begin(self.step)
         self.display.advance(self.step)
         if elastic is not None:
-            self._keep_up()
+            self._skip_missed_steps()
             elastic.begin_training()
         elif not self.emulated and self.world.site.is_leader:
             when_cut_off(self._rescue)
 
     def _rescue(self) -> str:
+        """Saves the weights after a lost connection. The process's error handler calls it, just before the process exits."""
         return "" if self._is_closed else rescue(self.attached, self._store)
 
     def _join(self) -> None:
-        """Ends the process of a newcomer to an elastic run that has come too late."""
+        """Joins an elastic run. Exits the process if the run is over already, or if a stop request interrupts the joining."""
         try:
             self.account.join(self._checkpoints)
         except UserError as error:
@@ -200,14 +205,9 @@ class Session:
             optimizer.zero_grad()
 
     def record(self, loss: Tensor | float | None, tokens: int = 0, log: bool = False, **metrics: float) -> None:
-        """Ends a step, after ``optimizer.step()``: exchanges facts with the other workers, logs, saves, and may end the run.
+        """Ends a step, after ``optimizer.step()``: exchanges the workers' status, logs, saves, and may end the run.
 
-        Args:
-            loss: this worker's mean loss, None if it has not trained. The record has the workers' mean if they meet in every
-                step, else worker 0's own.
-            tokens: the tokens on which this worker trained in this step; the record counts them for all workers.
-            log: write a record of this step, whatever ``recording.log_every`` says; the same on all workers.
-            metrics: further numbers for the next record, such as ``validation_loss``.
+        ``Run.record`` in `training/script/run.py` explains the arguments.
         """
         step, results = self.step, self._results
         if step == self._recorded:
@@ -221,12 +221,13 @@ class Session:
             loss = loss.detach().double() if loss.is_cuda else loss.item()
         if self.world.elastic:
             self.kept.schedulers.follow()
-        self._process.pool_wishes(self.stopping)
+        self._process.share_stop_requests(self.stopping)
         self.account.end_step(loss, tokens, self.stopping.asked(), bool(self.stopping.wish), at_once=log)
         self._after_step(log)
-        self._keep_up()
+        self._skip_missed_steps()
 
-    def _keep_up(self) -> None:
+    def _skip_missed_steps(self) -> None:
+        """Skips the steps that an elastic run has made without this worker."""
         before = self.step
         for _ in self.account.catch_up(lambda: not self.should_stop):
             if self.step == before + 1:  # otherwise a snapshot has brought the schedulers' states
@@ -248,17 +249,17 @@ class Session:
         if stops:
             self.stopping.interrupt(step, is_finished)
         self._tracing.end_step(step)
-        if not self.should_stop:  # otherwise the loop ignores it
+        if not self.should_stop:  # otherwise the loop has gone on past the last step
             self._log_and_save(step, log)
 
     def _log_and_save(self, step: int, log: bool) -> None:
         account, saving = self.account, self._checkpoints.saving
-        has_only_followed = self.world.elastic and not log and not account.has_trained
-        if has_only_followed:
+        has_only_skipped = self.world.elastic and not log and not account.has_trained
+        if has_only_skipped:
             account.clock.lap(step)  # these steps say nothing about the speed
         elif (log or step % self.config.recording.log_every == 0) and step < self.stopping.at:
             self._results.log(account)  # close() writes the last record, which may hold more metrics
-        if saving.due(step) and self._checkpoints.has_a_part() and self._checkpoints.is_worth_saving(step):
+        if saving.due(step) and self._checkpoints.takes_part() and self._checkpoints.is_worth_saving(step):
             with account.clock.during("checkpoint"):
                 saving.save(step)
         saving.settle()
@@ -284,7 +285,7 @@ class Session:
 
     @property
     def completed(self) -> bool:
-        """Whether the run has made all its steps, and no worker was stopped before; or the workers have called it finished."""
+        """Whether the run has finished: all workers have made all steps, or have agreed to finish early, as by ``run.stop()``."""
         has_all_steps = self.step >= self.config.training.steps and not self.stopping.apart
         if not (has_all_steps or self.stopping.early):
             return False
@@ -293,7 +294,7 @@ class Session:
     def merge(self, batches: Iterator[Any] | None = None) -> None:
         """Turns the live parameters into the run's result. A stopped run's result is the model that it would validate now."""
         if not self.completed:
-            if self._checkpoints.has_a_part():
+            if self._checkpoints.takes_part():
                 self._checkpoints.saving.leave(self.step)
             self.attached.end_with(self.strategy.evaluation)
         else:
@@ -302,7 +303,7 @@ class Session:
             self.account.settle_buffers(batches)
 
     def _merge_once(self) -> None:
-        """Makes the last exchanges. A worker that is cut off in them has not got the run's result, and counts as stopped."""
+        """Runs the last exchanges. A worker that is cut off in them lacks the run's result, and counts as stopped."""
         if self._merged_at == self.step:
             return
         self._merged_at = self.step
@@ -339,7 +340,7 @@ class Session:
             export_weights(module, self.folder.best_weights)
         digest = None if self.emulated else sha256_of({name: p.detach() for name, p in module.named_parameters()})
         if (recorder := results.recorder) is not None:
-            summary = account.summary(self.completed, self.step, recorder.last) | results.facts()
+            summary = account.summary(self.completed, self.step, recorder.last) | results.summary_entries()
             summary |= {"ended_early": self.stopping.early or None, "weights_sha256": digest}
         if not self.emulated:
             export_weights(module, self.folder.weights)
@@ -358,7 +359,7 @@ class Session:
             return False, False
         if recorder.last.get("step") != self.step:
             self._results.log(self.account)
-        self.stopping.over()
+        self.stopping.remove_stop_file()
         return True, self._is_the_best(recorder.last)
 
 

@@ -1,4 +1,7 @@
-"""Settles what a config leaves open when a run starts, the same on all workers: a model's commit, and a needless ``auto``."""
+"""Resolves what a config leaves open when a run starts: a pretrained model's commit, a needless ``auto``, and the precision.
+
+All workers must call the ``settle`` functions, which exchange worker 0's choice where the workers could differ.
+"""
 
 import json
 from pathlib import Path
@@ -18,52 +21,52 @@ def check_files(config: RunConfig) -> None:
 
 
 def with_commit(config: RunConfig, folder: RunFolder | None) -> RunConfig:
-    """Gives the model the commit of the run in ``folder``, if there is one, or else the newest."""
+    """Pins the model to the commit of the run in ``folder``, if there is one, or else to the newest commit."""
     if folder is None or not folder.config.is_file() or getattr(config.model, "path", None) is None:
         return config.pinned()
     return config.pinned(load_config(folder.config).config)
 
 
-def settle_model(config: RunConfig, meeting: Handshake) -> RunConfig:
-    """Gives a pretrained model worker 0's commit. A resumed run keeps its own."""
+def settle_model(config: RunConfig, handshake: Handshake) -> RunConfig:
+    """Pins a pretrained model to worker 0's commit. A resumed run keeps the commit with which it began."""
     if getattr(config.model, "path", None) is None:
         return config
-    facts: dict[str, Any] = {"revisions": {}, "obstacle": ""}
+    metadata: dict[str, Any] = {"revisions": {}, "obstacle": ""}
     try:
-        if meeting.world.rank == 0:
-            model = with_commit(config, meeting.folder if meeting.resumes else None).model
-            facts["revisions"] = model.model_dump(include={"revision", "base_revision"})
+        if handshake.world.rank == 0:
+            model = with_commit(config, handshake.folder if handshake.resumes else None).model
+            metadata["revisions"] = model.model_dump(include={"revision", "base_revision"})
     except UserError as error:
-        facts["obstacle"] = str(error)
-    first = meeting.world.exchange_metadata(facts)[0]  # not by told_alike: an elastic run keeps one answer for each set of keys
+        metadata["obstacle"] = str(error)
+    first = handshake.world.exchange_metadata(metadata)[0]  # not `told_alike`: elastic runs keep one answer per set of keys
     if first["obstacle"]:
         raise UserError(first["obstacle"])
     return config.model_copy(update={"model": config.model.model_copy(update=first["revisions"])})
 
 
-def settle(config: RunConfig, meeting: Handshake) -> RunConfig:
-    """Returns the config that the run records."""
-    return settle_precision(settle_strategy(settle_model(config, meeting), meeting), meeting)
+def settle(config: RunConfig, handshake: Handshake) -> RunConfig:
+    """Returns the resolved config, which the run uses and writes to its folder."""
+    return settle_precision(settle_strategy(settle_model(config, handshake), handshake), handshake)
 
 
-def settle_precision(config: RunConfig, meeting: Handshake) -> RunConfig:
+def settle_precision(config: RunConfig, handshake: Handshake) -> RunConfig:
     """Lets a resumed run keep fp32, which was the default of earlier releases, unless the config names a precision."""
-    if "precision" in config.training.model_fields_set or not (meeting.resumes and meeting.folder.config.is_file()):
+    if "precision" in config.training.model_fields_set or not (handshake.resumes and handshake.folder.config.is_file()):
         return config
-    if load_config(meeting.folder.config).config.training.precision != "fp32":
+    if load_config(handshake.folder.config).config.training.precision != "fp32":
         return config
     return config.model_copy(update={"training": config.training.model_copy(update={"precision": "fp32"})})
 
 
-def settle_strategy(config: RunConfig, meeting: Handshake) -> RunConfig:
+def settle_strategy(config: RunConfig, handshake: Handshake) -> RunConfig:
     """Replaces ``auto`` where it has nothing to choose: for one worker, and in a resumed run whose folder names a strategy.
 
     Earlier releases have chosen before the first step, and written that choice into the folder.
     """
-    auto, world = config.strategy, meeting.world
+    auto, world = config.strategy, handshake.world
     if not isinstance(auto, AutoConfig) or world.elastic:
         return config
-    strategy = told_alike(world, lambda: strategy_of(meeting.folder), acts=meeting.resumes and world.rank == 0)
+    strategy = told_alike(world, lambda: strategy_of(handshake.folder), acts=handshake.resumes and world.rank == 0)
     if strategy is None and world.size == 1:
         strategy = DDPConfig(buffers=auto.buffers, find_unused_parameters=auto.find_unused_parameters).model_dump(mode="json")
     if strategy is None or strategy["name"] == auto.name:

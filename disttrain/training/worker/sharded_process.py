@@ -1,4 +1,4 @@
-"""One of the processes of a sharded worker."""
+"""The operations of a ``Session`` under ``training.sharding=fsdp``, where several processes form one worker."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -30,7 +30,7 @@ from disttrain.training.checkpoint.stopping import Stopping
 from disttrain.training.config import RunConfig
 from disttrain.training.config.precision import Precision
 from disttrain.training.worker.assembly import local_batch_norms, refuse_single_samples
-from disttrain.training.worker.handshake import Handshake, introduce, meet, meet_optimizers, refuse_other_settings
+from disttrain.training.worker.handshake import Handshake, compare_optimizers, introduce, meet, refuse_other_settings
 from disttrain.training.worker.process import WorkerProcess
 from disttrain.worlds import TorchWorld, World
 from disttrain.worlds.process.differences import refuse_differences
@@ -44,9 +44,10 @@ from disttrain.worlds.site_world import SiteWorld
 
 
 class ShardedProcess(WorkerProcess):
-    """Connects this process with the others of its worker.
+    """One process of a sharded worker. The constructor connects it to the worker's other processes.
 
-    Under ddp, and in a site of an elastic run, these are all that torch has connected. Otherwise they are those of a host.
+    Under ``ddp``, and in a site of an elastic run, the worker consists of all processes in torch's default group. Otherwise it
+    consists of those on one host. Only its leader process connects to other workers. All processes must make the same calls.
     """
 
     def __init__(self, config: RunConfig, info: RankInfo, stop_request: StopRequest) -> None:
@@ -66,19 +67,19 @@ class ShardedProcess(WorkerProcess):
             self.store = FollowersStore
 
     def meet(self, config: RunConfig, info: RankInfo, connected: TorchWorld | None = None) -> Handshake:
-        meetings: list[Handshake] = []
+        handshakes: list[Handshake] = []
 
         def in_the_leader() -> tuple[str, str, bool]:
-            meetings.append(meeting := self._meet_the_other_workers(config, info))
-            return str(meeting.folder.path), meeting.token, meeting.resumes
+            handshakes.append(handshake := self._meet_the_other_workers(config, info))
+            return str(handshake.folder.path), handshake.token, handshake.resumes
 
         folder, token, resumes = self._site.from_leader(in_the_leader)
         if self._site.any(not Path(folder).is_dir()):
             raise UserError(f"the processes of a sharded worker save into one folder, and not all hosts have {folder}: set "
                             "run.directory to one that they share, or take strategy.name=auto")  # fmt: skip
-        world = SiteWorld(self._site, meetings[0].world if meetings else None, self._device)
-        if meetings:
-            return replace(meetings[0], world=world)
+        world = SiteWorld(self._site, handshakes[0].world if handshakes else None, self._device)
+        if handshakes:
+            return replace(handshakes[0], world=world)
         return Handshake(world, RunFolder(Path(folder)), lambda: [world.rank], token, resumes)
 
     def _meet_the_other_workers(self, config: RunConfig, info: RankInfo) -> Handshake:
@@ -132,7 +133,7 @@ class ShardedProcess(WorkerProcess):
             attached = self._attach(config, strategy, world, module)
             optimizer = optimizer or config.optimizer.build(module)
             if world.elastic:
-                meet_optimizers(world, strategy, optimizer)
+                compare_optimizers(world, strategy, optimizer)
             attached.follow(optimizer, config.lr_multiplier, config.training.clip_norm)
         if self._site.size > 1 and local_batch_norms(module):
             refuse_single_samples(module, "a process")  # a pass need not divide evenly
@@ -165,7 +166,7 @@ class ShardedProcess(WorkerProcess):
             yield
         attached.reshard()
 
-    def pool_wishes(self, stopping: Stopping) -> None:
+    def share_stop_requests(self, stopping: Stopping) -> None:
         own = torch.tensor([bool(self._stop_request), bool(stopping.wish)], dtype=torch.int64, device="cpu")
         is_asked, is_finished = self._site.max(own).tolist()
         if is_asked:
@@ -173,7 +174,7 @@ class ShardedProcess(WorkerProcess):
         if is_finished and not stopping.wish:
             stopping.call_finished("another process called run.stop()")
 
-    def pool(self, loss: Tensor | float | None, tokens: int = 0) -> tuple[Tensor | float | None, int]:
+    def reduce_loss(self, loss: Tensor | float | None, tokens: int = 0) -> tuple[Tensor | float | None, int]:
         own = [0.0 if loss is None else loss.item() if isinstance(loss, Tensor) else loss, loss is not None, tokens]
         total, num_losses, all_tokens = self._site.sum(torch.tensor(own, dtype=torch.float64, device="cpu")).tolist()
         return total / num_losses if num_losses else None, int(all_tokens)

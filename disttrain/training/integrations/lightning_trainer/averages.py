@@ -17,6 +17,8 @@ ENDINGS = ("_copy_average_to_current", "transfer_weights")
 
 
 class Averages:
+    """Wraps the weight-averaging callbacks among ``callbacks`` until ``training`` is closed."""
+
     def __init__(self, callbacks: Sequence[Any], training: HostedTraining) -> None:
         self._training = training
         self._models: list[nn.Module] = []
@@ -37,7 +39,7 @@ class Averages:
                 undo.enter_context(wrapped(callback, name, self._end))
 
     def make_equal(self) -> None:
-        """Runs on all workers before a validation."""
+        """Makes each averaged model equal on all workers. All must call it, before a validation."""
         training = self._training
         strategy = training.attached.strategy
         for average in self._models:

@@ -1,4 +1,4 @@
-"""Strategies inside Lightning's Trainer, of the package ``lightning`` or ``pytorch_lightning``.
+"""The callback that runs a strategy inside Lightning's Trainer, of the package ``lightning`` or ``pytorch_lightning``.
 
 A checkpoint has the model that all workers share, and so the one that was validated. Each worker writes a file beside it.
 """
@@ -39,7 +39,11 @@ IGNORED = "_ddp_params_and_buffers_to_ignore"
 
 
 class LightningHooks:
-    """The hooks of a callback. :func:`_callback` adds the base class, which must be of the trainer's own package."""
+    """The hooks of the callback. :func:`_callback` adds the base class, which must be of the trainer's own package.
+
+    Lightning calls them in every process, from the thread that runs ``fit()``. Many exchange with other workers, so all processes
+    must reach them in the same order.
+    """
 
     _training: HostedTraining
     _averages: Averages
@@ -80,9 +84,9 @@ class LightningHooks:
             setattr(pl_module, IGNORED, [name for name, _ in (*pl_module.named_parameters(), *pl_module.named_buffers())])
 
     def _entered(self) -> AttachedSite | None:
-        """Enters an elastic run, unless that has happened. A site's processes can do that only once they are connected."""
+        """Returns this site of an elastic run, and enters the run at the first call after the site's processes are connected."""
         if self._request.line is not None and self._site is None and (self._is_one_process or dist.is_initialized()):
-            self._site = AttachedSite(self._request.line, self._request.site_name, lingers=True)
+            self._site = AttachedSite(self._request.line, self._request.site_name, stays_after_end=True)
         return self._site
 
     def _prepare_loader(self, prepare: Callable[..., Any], loader: Any, shuffle: bool, mode: Any) -> Any:
@@ -97,7 +101,7 @@ class LightningHooks:
             trainer.strategy.model.broadcast_buffers = False  # the sanity check comes before the strategy begins
 
     def on_test_start(self, trainer: Any, pl_module: Any) -> None:
-        """Does by hashes what Lightning does by a broadcast before ``validate``, ``test`` and ``predict``."""
+        """Replaces Lightning's broadcast before ``validate``, ``test`` and ``predict``: only tensors that differ are sent."""
         self._before_testing.close()
         if trainer.world_size > 1 and hasattr(trainer.strategy, "_ddp_kwargs"):
             start_alike(pl_module, connect(pl_module), getattr(pl_module, IGNORED, ()))
@@ -107,7 +111,7 @@ class LightningHooks:
     # --- a start and its end ---------------------------------------------------------------------------------------------
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
-        self._close()  # the finders of learning rate and batch size start several times
+        self._close()  # the finders of learning rate and batch size start training several times
         if isinstance(trainer.strategy.model, DistributedDataParallel):
             trainer.strategy.model.broadcast_buffers = self._broadcast_buffers
         scaler = getattr(trainer.precision_plugin, "scaler", None)
@@ -115,13 +119,13 @@ class LightningHooks:
         steps = int(steps) if 0 < steps < float("inf") else None
         if steps is not None and trainer.max_steps > 0:
             steps = min(steps, -(-trainer.max_steps // len(trainer.optimizers)))
-        output = trainer.log_dir if trainer.loggers else None  # a broadcast, so all workers ask
+        output = trainer.log_dir if trainer.loggers else None  # log_dir broadcasts, so all workers must read it
         world = connect(trainer.strategy.model)
         saved = worker_files.agree(self._saved(trainer), step_of(trainer), world)
         batch_size = self._request.batch_size or batch_size_of(trainer, 1 if self._site is None else trainer.world_size)
         tokenizer = getattr(pl_module, "tokenizer", None) or getattr(trainer.datamodule, "tokenizer", None)
-        facts = self._request.tokenizer or tokenizer_facts(tokenizer)
-        request = replace(self._request, steps=steps, scaler=scaler, batch_size=batch_size, tokenizer=facts)
+        hashes = self._request.tokenizer or tokenizer_facts(tokenizer)
+        request = replace(self._request, steps=steps, scaler=scaler, batch_size=batch_size, tokenizer=hashes)
         if self._site is not None and isinstance(data := getattr(trainer.train_dataloader, "dataset", None), Sized):
             request = replace(request, samples=request.samples or len(data) or None)
         account = begin(trainer.strategy.model, list(trainer.optimizers), request, world, self._site)
@@ -176,7 +180,7 @@ class LightningHooks:
             self._leave()
 
     def _on_exception(self, on_exception: Callable[[BaseException], None], exception: BaseException) -> None:
-        """Runs after all callbacks, of which one may still save a checkpoint."""
+        """Cleans up after an exception. It runs after all callbacks, because one of them may still save a checkpoint."""
         self._close()
         self._leave()
         on_exception(exception)
@@ -188,7 +192,7 @@ class LightningHooks:
     # --- steps -----------------------------------------------------------------------------------------------------------
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
-        self._training.attached.listen()  # Lightning wakes DDP in every batch if the module steps its optimizer itself
+        self._training.attached.listen()  # under manual optimization, Lightning re-enables DDP's sync in every batch
         self._skips.begin_batch(batch_idx)
         ends_epoch = trainer.is_last_batch or batch_idx + 1 >= trainer.num_training_batches
         self._in_last_batch = ends_epoch and trainer.current_epoch + 1 == trainer.max_epochs
@@ -254,12 +258,12 @@ class LightningHooks:
                     raise
                 logger.warning("%s has worker 0's own model, because the others cannot be reached: %s", filepath, error)
             save(filepath, weights_only, *args, **kwargs)
-        training.tell_of_checkpoint(basename(filepath))
+        training.log_checkpoint_lag(basename(filepath))
         if self._sites_validation is not None:
             self._sites_validation.note_checkpoint(str(filepath))
 
     def _save_the_stop(self, trainer: Any) -> None:
-        """Saves at once, because a checkpoint at the end of ``fit()`` would count the epoch as complete."""
+        """Saves at once after ``disttrain stop``. A checkpoint at the end of ``fit()`` would count the epoch as complete."""
         self._has_saved_the_stop = True
         folder = getattr(trainer.checkpoint_callback, "dirpath", None) or trainer.default_root_dir
         path = join(folder, f"stopped-step={trainer.global_step}.ckpt")
@@ -314,7 +318,7 @@ def attach(trainer: Any, optimizer: None, request: Request) -> Handle:
 
 
 def _follow_the_run(site: AttachedSite, trainer: Any) -> None:
-    """Counts the steps that the other sites have made without this one, and ends with the run."""
+    """Advances the trainer's counter by the steps that the run has made without this site, and stops the trainer with the run."""
     loop = trainer.fit_loop.epoch_loop
     if trainer.lightning_module.automatic_optimization:
         steps = loop.automatic_optimization.optim_progress.optimizer.step.total

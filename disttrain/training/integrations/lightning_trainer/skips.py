@@ -11,7 +11,7 @@ from disttrain.training.integrations.trainers import HostedTraining
 
 
 class LightningSkips:
-    """Wraps the strategy's ``training_step`` until ``training`` is closed.
+    """Wraps ``training_step`` of Lightning's own ``trainer.strategy`` until ``training`` is closed.
 
     Every worker trains in its first step of a ``fit()``, and in the first of each epoch. Otherwise it might lack a metric that
     the others reduce when the epoch ends.
@@ -60,6 +60,6 @@ def _detached(outputs: Any) -> Any:
 
 
 def batch_size_of(trainer: Any, processes: int) -> int | None:
-    """Returns the samples in a step of so many processes; None if the loader does not tell."""
+    """Returns the samples in a step of so many ``processes``; None if the loader has no known batch size."""
     size = getattr(getattr(trainer.train_dataloader, "batch_sampler", None), "batch_size", None)
     return processes * size * int(trainer.accumulate_grad_batches) if type(size) is int else None

@@ -17,23 +17,23 @@ from disttrain.training.integrations.trainers import HostedTraining, overwrite, 
 
 
 class LightningValidation:
-    """Wraps the trainer's callbacks for early stopping until ``training`` is closed."""
+    """Collects this site's validation scores, and wraps the early-stopping callbacks until ``training`` is closed."""
 
     def __init__(self, package: str, trainer: Any, training: HostedTraining, site: AttachedSite) -> None:
         self._trainer, self._training, self._site = trainer, training, site
         self._data = import_module(f"{package}.utilities.data")
-        self._keeper = next((each for each in trainer.checkpoint_callbacks if getattr(each, "monitor", None)), None)
+        self._checkpointer = next((each for each in trainer.checkpoint_callbacks if getattr(each, "monitor", None)), None)
         self._scores: dict[int, float] = {}
         self._steps_of_files: dict[str, int] = {}
         self._samples = 0
         if trainer.enable_validation:
             training.account.expect_validation()
         for callback in trainer.early_stopping_callbacks:
-            training.undo.enter_context(wrapped(callback, "_run_early_stopping_check", self._check_for_the_end))
+            training.undo.enter_context(wrapped(callback, "_run_early_stopping_check", self._check_early_stopping))
 
     def count_batch(self, batch: Any) -> None:
         size = 1
-        with suppress(self._data.MisconfigurationException):  # it has no tensors
+        with suppress(self._data.MisconfigurationException):  # the batch has no tensors
             size = self._data.extract_batch_size(batch)
         self._samples += size * self._trainer.world_size
 
@@ -47,15 +47,18 @@ class LightningValidation:
         self._note_score()
 
     def _note_score(self) -> None:
-        if self._keeper is not None and (score := self._trainer.callback_metrics.get(self._keeper.monitor)) is not None:
+        if (
+            self._checkpointer is not None
+            and (score := self._trainer.callback_metrics.get(self._checkpointer.monitor)) is not None
+        ):
             self._scores[self._training.step] = self._sign * float(score)
 
     @property
     def _sign(self) -> int:
-        return -1 if self._keeper is not None and self._keeper.mode == "max" else 1
+        return -1 if self._checkpointer is not None and self._checkpointer.mode == "max" else 1
 
-    def _check_for_the_end(self, check: Callable[..., None], trainer: Any) -> None:
-        """Turns the wish to stop early into this site's vote."""
+    def _check_early_stopping(self, check: Callable[..., None], trainer: Any) -> None:
+        """Runs an ``EarlyStopping`` check, and turns its decision into this site's vote."""
         was_to_stop, trainer.should_stop = trainer.should_stop, False
         check(trainer)
         self._training.vote(trainer.should_stop)
@@ -65,8 +68,8 @@ class LightningValidation:
         """Points ``best_model_path`` at the run's best weights. Like Lightning, it leaves the last ones in the module."""
         if not self._site.has_the_result:
             return
-        keeper, module = self._keeper, self._trainer.lightning_module
-        kept = {} if keeper is None else keeper.best_k_models
+        checkpointer, module = self._checkpointer, self._trainer.lightning_module
+        kept = {} if checkpointer is None else checkpointer.best_k_models
         files = {step: path for path, step in self._steps_of_files.items() if path in kept}
         best = conclude(self._site, self._training.account, self._scores, list(files), wants_the_best=bool(files))
         if best is None:
@@ -78,14 +81,16 @@ class LightningValidation:
         try:
             if has_it:
                 self._load(files[best.step], own)
-            self._site.hand_over(live, has_it)
-            if keeper is None:
+            self._site.share_best_weights(live, has_it)
+            if checkpointer is None:
                 return
-            keeper.best_model_path = files.get(best.step) or join(keeper.dirpath, f"best-of-the-run-step={best.step}.ckpt")
-            keeper.best_model_score = torch.tensor(self._sign * best.score, device="cpu")
+            checkpointer.best_model_path = files.get(best.step) or join(
+                checkpointer.dirpath, f"best-of-the-run-step={best.step}.ckpt"
+            )
+            checkpointer.best_model_score = torch.tensor(self._sign * best.score, device="cpu")
             if not has_it:
                 is_whole = not sharded_parts(module)  # after fit(), Lightning loads no sharded checkpoint without an optimizer
-                self._trainer.save_checkpoint(keeper.best_model_path, weights_only=is_whole)
+                self._trainer.save_checkpoint(checkpointer.best_model_path, weights_only=is_whole)
         finally:
             overwrite({name: shard_of(each) for name, each in saved_tensors(module).items()}, last)
 

@@ -1,1 +1,5 @@
-"""Strategies inside the Trainer of transformers."""
+"""Runs a strategy inside the Trainer of transformers, and inside those of TRL.
+
+Begin with `hooks.py`, the callback. It uses `skips.py` for slower workers, and `validation.py` for early stopping and the best
+checkpoint of an elastic run.
+"""

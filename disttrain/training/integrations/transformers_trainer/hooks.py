@@ -1,7 +1,7 @@
-"""Strategies inside the Trainer of transformers, and inside all of TRL's.
+"""The callback that runs a strategy inside the Trainer of transformers, and inside all of TRL's.
 
-A callback is told of every step. But it hears nothing of DDP, of an exception, of the checkpoint that is resumed, or of one that
-is saved on SIGTERM. So a few of the trainer's methods are wrapped while it trains.
+A callback receives an event for every step. But there is none for DDP, for an exception, for the checkpoint that is resumed, or
+for one that is saved on SIGTERM. So a few of the trainer's methods are also wrapped while it trains.
 """
 
 import secrets
@@ -43,15 +43,21 @@ from disttrain.worlds.world import World
 
 DEFAULT_TIMEOUT_SECONDS = 1800
 RECORDED = {"loss": "loss", "grad_norm": "gradient_norm", "learning_rate": "learning_rate"}
-"""Names in the trainer's logs, and in ``metrics.jsonl``."""
+"""Maps names in the trainer's logs to those in ``metrics.jsonl``."""
 NOT_RECORDED = ("_runtime", "_per_second", "_time", "_num_tokens")
 """Endings of an evaluation's numbers that say nothing about the model."""
-MEETINGS = ("logging_strategy", "logging_steps", "eval_strategy", "eval_steps", "save_strategy", "save_steps")
-"""The arguments that decide when the workers wait for each other."""
+SYNC_ARGUMENTS = ("logging_strategy", "logging_steps", "eval_strategy", "eval_steps", "save_strategy", "save_steps")
+"""The training arguments that decide when the workers wait for each other, and so must be equal on all."""
 REPORTED_ARGUMENTS = ("learning_rate", "per_device_train_batch_size", "gradient_accumulation_steps", "seed")
 
 
 class TrainerHooks(TrainerCallback):  # type: ignore[misc]
+    """The callback, and the wrappers of the trainer's methods. Each wrapper gets the original method as its first argument.
+
+    The trainer calls them in every process, from the thread that runs ``train()``. Many exchange with other workers, so all
+    processes must reach them in the same order.
+    """
+
     _training: HostedTraining
     _skips: TrainerSkips
 
@@ -101,13 +107,13 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
                 self._site = None
 
     def _entered(self) -> AttachedSite | None:
-        """Enters an elastic run, unless that has happened. A script may ask for its part of the data before it trains."""
+        """Returns this site of an elastic run, and enters the run at the first call, which may come before training."""
         if self._request.line is not None and self._site is None:
-            self._site = AttachedSite(self._request.line, self._request.site_name, lingers=True)
+            self._site = AttachedSite(self._request.line, self._request.site_name, stays_after_end=True)
         return self._site
 
     def _seed_apart(self) -> None:
-        """Runs before the data are loaded, because each site shuffles them by a seed of its own."""
+        """Gives each site of an elastic run its own seed for shuffling. It must run before the data are loaded."""
         if (site := self._entered()) is not None and site.is_newcomer:
             self._trainer.args.data_seed = seed_of(self._data_seed, site.worker)
             self._trainer.accelerator.dataloader_config.data_seed = self._trainer.args.data_seed
@@ -122,15 +128,15 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
 
     def _get_loader(self, get_loader: Callable[[], Any]) -> Any:
         if self._site is None:
-            return self._read_apart(get_loader)
+            return self._loader_without_dispatch(get_loader)
         args = self._trainer.args
         with replaced(args, "seed", seed_of(args.seed, self._site.worker)):  # some of TRL's samplers read this one
-            loader = self._read_apart(get_loader)
+            loader = self._loader_without_dispatch(get_loader)
         draw_apart(loader, self._site.worker, self._site.has_a_part)
         return loader
 
-    def _read_apart(self, get_loader: Callable[[], Any]) -> Any:
-        """Lets every worker read a stream itself. Otherwise worker 0 sends every batch, and workers meet in every step."""
+    def _loader_without_dispatch(self, get_loader: Callable[[], Any]) -> Any:
+        """Lets every worker read a stream itself. Otherwise worker 0 sends every batch, and all wait for it in every step."""
         trainer = self._trainer
         loading = trainer.accelerator.dataloader_config
         dispatches = loading.dispatch_batches
@@ -139,10 +145,10 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
         if not dispatches or trainer.args.world_size == 1 or self._request.strategy.build().replicated:
             return get_loader()
         if loading.dispatch_batches:
-            _tell(trainer, logger.warning, "with dispatch_batches=True, the workers wait for worker 0 in every step: remove it")
+            _notify(trainer, logger.warning, "with dispatch_batches=True, the workers wait for worker 0 in every step: remove it")
             return get_loader()
-        _tell(trainer, logger.info, "every worker reads the stream itself (dispatch_batches=False), so that nobody waits for "
-                                    "worker 0. It must have the same order on every host")  # fmt: skip
+        _notify(trainer, logger.info, "every worker reads the stream itself (dispatch_batches=False), so that nobody waits for "
+                                      "worker 0. It must have the same order on every host")  # fmt: skip
         with replaced(loading, "dispatch_batches", False):
             return get_loader()
 
@@ -157,8 +163,8 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
         resumed = Path(self._checkpoint or output / f"checkpoint-{state.global_step}")
         saved = worker_files.read(self._file(resumed), state.global_step) if state.global_step else Saved()
         saved = worker_files.agree(saved, state.global_step, world)
-        meetings = {name: getattr(args, name) for name in MEETINGS}
-        refuse_differences(world, "arguments", meetings, "Workers log, evaluate and save together: give every host the same")
+        arguments = {name: getattr(args, name) for name in SYNC_ARGUMENTS}
+        refuse_differences(world, "arguments", arguments, "Workers log, evaluate and save together: give every host the same")
         _save_on_every_host(args, output, world)
         account = begin(trainer.model_wrapped, trainer.optimizer, self._completed(args, state), world, self._site)
         self._training = self.handle.training = HostedTraining(account, lambda: state.global_step, self._site)
@@ -176,6 +182,7 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
             self._follow_the_run(self._site, state, control)
 
     def _completed(self, args: Any, state: Any) -> Request:
+        """Returns the arguments of ``attach``, completed by what the trainer knows."""
         trainer, request = self._trainer, self._request
         processes = 1 if self._site is None else args.world_size
         has_own_data = self._site is not None and isinstance(trainer.train_dataset, Sized)
@@ -191,7 +198,7 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
         )
 
     def _follow_the_run(self, site: AttachedSite, state: Any, control: Any) -> None:
-        """Counts the steps that the other sites have made without this one, and ends with the run."""
+        """Advances ``global_step`` by the steps that the run has made without this site, and stops the trainer with the run."""
         jump = site.take_jump()
         state.global_step += jump
         self._trainer._globalstep_last_logged += jump  # it divides the sum of the losses by the steps since
@@ -247,8 +254,8 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
     def _gather(self, gather: Callable[[Any], Any], data: Any) -> Any:
         """Keeps a trainer from waiting for the other workers in every step, only to average its metrics or count its tokens.
 
-        TRL's DPOTrainer gathers 15 times in a step. Outside evaluations, each worker takes the others to be like itself: sums
-        over workers, and divisions by their number, stay right.
+        TRL's DPOTrainer gathers 15 times in a step. Outside evaluations, this wrapper repeats the worker's own data once for each
+        worker instead. So sums over workers, and divisions by their number, keep their scale.
         """
         return gather(data) if self._evaluates else recursively_apply(partial(_repeated, self._training.world.size), data)
 
@@ -266,7 +273,7 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
             training.save(self._file(folder))
         with training.paused("checkpoint", self._between_steps):
             save(*args, **kwargs)
-        training.tell_of_checkpoint(folder.name)
+        training.log_checkpoint_lag(folder.name)
 
     def _file(self, checkpoint: Path) -> str:
         return str(checkpoint / f"exchange_{self._trainer.args.process_index}.pt")
@@ -292,7 +299,7 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
 
 
 def attach(trainer: Any, optimizer: OptimizerConfig | None, request: Request) -> Handle:
-    """Gives a trainer a strategy, and an optimizer if there is one; the trainer's own schedule drives its learning rates."""
+    """Adds the callback to a trainer, and builds ``optimizer`` if it is given. The trainer's schedule sets its learning rates."""
     _check_sharding(trainer, request)
     if trainer.model_wrapped is not trainer.model:
         raise UserError("attach() comes before train()")
@@ -302,17 +309,17 @@ def attach(trainer: Any, optimizer: OptimizerConfig | None, request: Request) ->
         raise UserError(f"a Trainer takes an optimizer's config, such as MuonConfig(), not {type(optimizer).__name__}")
     if optimizer is not None:
         if trainer.optimizer is not None:
-            _tell(trainer, logger.warning, f"{optimizer.name} replaces the Trainer's {type(trainer.optimizer).__name__}: give an "
-                                           "optimizer to only one of Trainer() and attach()")  # fmt: skip
+            _notify(trainer, logger.warning, f"{optimizer.name} replaces the Trainer's {type(trainer.optimizer).__name__}: give "
+                                             "an optimizer to only one of Trainer() and attach()")  # fmt: skip
         optimizer = _with_the_trainers_rate(optimizer, trainer.args)
         trainer.optimizer = None if trainer.is_fsdp_enabled else optimizer.build(trainer.model)
         rates = "".join(f", {name}={getattr(optimizer, name)}" for name in ("lr", "adamw_lr") if hasattr(optimizer, name))
-        _tell(
+        _notify(
             trainer, logger.info, f"optimizer {optimizer.name}{rates}; the Trainer's schedule applies, its weight_decay does not"
         )
     exchange = TrainerHooks(trainer, optimizer, request)
     trainer.add_callback(exchange)
-    for name in ("remove_callback", "pop_callback"):  # these take what attach() has returned
+    for name in ("remove_callback", "pop_callback"):  # let these methods accept the handle in place of the callback
         wrap(trainer, name, lambda method, callback: method(exchange if callback is exchange.handle else callback))
     wrap(trainer, "_inner_training_loop", exchange.run_loop)
     wrap(trainer, "_save", partial(_save_model, trainer))
@@ -327,10 +334,10 @@ def _check_sharding(trainer: Any, request: Request) -> None:
     if trainer.is_fsdp_enabled and request.line is None:
         refuse_one_mesh(request.strategy, trainer.args.world_size, TRAINERS_JOIN)
     if trainer.args.fsdp and trainer.args.device.type == "cpu" and not trainer.is_fsdp_enabled:
-        _tell(trainer, logger.warning, "Accelerate ignores fsdp on CPUs, so every process has the whole model")
+        _notify(trainer, logger.warning, "Accelerate ignores fsdp on CPUs, so every process has the whole model")
     if has_fsdp2 and "FULL" not in str(getattr(plugin, "state_dict_type", "")):
-        _tell(trainer, logger.warning, "with a sharded state_dict_type, the Trainer's save_model() writes nothing: before it, "
-              'call trainer.accelerator.state.fsdp_plugin.set_state_dict_type("FULL_STATE_DICT")')  # fmt: skip
+        _notify(trainer, logger.warning, "with a sharded state_dict_type, the Trainer's save_model() writes nothing: before it, "
+                'call trainer.accelerator.state.fsdp_plugin.set_state_dict_type("FULL_STATE_DICT")')  # fmt: skip
 
 
 def _with_the_trainers_rate(optimizer: OptimizerConfig, args: Any) -> OptimizerConfig:
@@ -349,9 +356,9 @@ def _counts_all_tokens(trainer: Any) -> bool:
     return bool(trainer.args.average_tokens_across_devices and (trainer.model_accepts_loss_kwargs or trainer.compute_loss_func))
 
 
-def _tell(trainer: Any, say: Callable[..., None], text: str) -> None:
+def _notify(trainer: Any, log: Callable[..., None], text: str) -> None:
     if trainer.is_local_process_zero():
-        say("%s", text)
+        log("%s", text)
 
 
 def _repeated(times: int, tensor: torch.Tensor) -> torch.Tensor:
@@ -376,23 +383,23 @@ def _save_on_every_host(args: Any, output: Path, world: World) -> None:
     """Switches ``save_on_each_node`` on if every host has a disk of its own. Otherwise only worker 0's could resume."""
     wants = args.local_process_index == 0 and args.save_strategy != "no" and not args.save_on_each_node
     everybody = world.exchange_metadata({"sign": f".host-{secrets.token_hex(4)}" if wants else ""})
-    signs = [output / facts["sign"] for facts in everybody if facts["sign"]]
-    if len(signs) < 2:
+    markers = [output / each["sign"] for each in everybody if each["sign"]]
+    if len(markers) < 2:
         return
     own = output / everybody[world.rank]["sign"]
     if wants:
         output.mkdir(parents=True, exist_ok=True)
         own.touch()
-    world.exchange_metadata({})  # all signs are there
-    seen = world.exchange_metadata({"signs": sum(sign.exists() for sign in signs) if wants else 0})
+    world.exchange_metadata({})  # a barrier: all marker files exist from here on
+    seen = world.exchange_metadata({"signs": sum(marker.exists() for marker in markers) if wants else 0})
     if wants:
         own.unlink()
-    counts = {facts["signs"] for facts in seen} - {0}
+    counts = {each["signs"] for each in seen} - {0}
     if counts == {1}:
         args.save_on_each_node = True
         if speaks(world):
             logger.info("the hosts share no output folder, so each saves its own checkpoints (save_on_each_node=True)")
-    elif counts != {len(signs)} and speaks(world):
+    elif counts != {len(markers)} and speaks(world):
         logger.warning("only some hosts share the output folder, so the others cannot resume: give every host a folder of "
                        "its own, or all hosts the same")  # fmt: skip
 

@@ -12,10 +12,10 @@ from disttrain.training.integrations.trainers import HostedTraining
 
 
 class TrainerSkips:
-    """Wraps a trainer's methods until ``training`` is closed.
+    """Wraps a trainer's ``training_step``, and its collectives for logging, until ``training`` is closed.
 
-    While some workers skip steps, they are seldom in the same step at the same time. So a log does not make them meet, and has
-    this worker's own loss.
+    While some workers skip steps, they are seldom in the same step at the same time. So logging does not synchronise them, and
+    each logs its own loss.
     """
 
     def __init__(self, trainer: Any, training: HostedTraining) -> None:
@@ -60,7 +60,7 @@ class TrainerSkips:
         trainer.current_flos = 0
 
     def tokens_of_all(self, logs: dict[str, Any]) -> int:
-        """Estimates the tokens of all workers from a log, whose counts take the others to be like this one; 0 if it has none."""
+        """Estimates the tokens of all workers from a log, which assumes that all train as much as this one; 0 without a count."""
         balancer, world = self._training.attached.balancer, self._training.world
         tokens = logs.get("num_tokens") or logs.get("num_input_tokens_seen") or 0
         if world.elastic or not balancer.table.pace or not balancer.totals:

@@ -12,7 +12,10 @@ from disttrain.training.integrations.trainers import HostedTraining, saved_tenso
 
 
 class TrainerValidation:
-    """Wraps a trainer's methods until ``training`` is closed. Its checkpoints are in ``output``."""
+    """Collects this site's validation scores, by wrapping a trainer's methods until ``training`` is closed.
+
+    The trainer's checkpoints are in ``output``.
+    """
 
     def __init__(self, trainer: Any, training: HostedTraining, site: AttachedSite, output: Path) -> None:
         self._trainer, self._training, self._site, self._output = trainer, training, site, output
@@ -31,7 +34,7 @@ class TrainerValidation:
         return output
 
     def _evaluate(self, evaluate: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Turns a callback's wish to stop early into this site's vote."""
+        """Evaluates, sends the loss to the other sites, and turns a callback's decision to stop early into this site's vote."""
         was_to_stop = self._trainer.control.should_training_stop
         self._samples = 0
         metrics = evaluate(*args, **kwargs)
@@ -41,7 +44,7 @@ class TrainerValidation:
         return metrics
 
     def conclude(self) -> None:
-        """Runs after the last evaluation and checkpoint."""
+        """Chooses the run's best checkpoint with the other sites, and loads it. It runs after the last evaluation and save."""
         if not self._site.has_the_result:
             return
         args, state = self._trainer.args, self._trainer.state
@@ -51,14 +54,14 @@ class TrainerValidation:
         best = conclude(self._site, self._training.account, signed, saved, args.load_best_model_at_end)
         if best is None:
             return
-        has_it = self._site.as_on_the_first(best.step in saved)
+        has_it = self._site.leaders_flag(best.step in saved)
         state.best_metric, state.best_global_step = sign * best.score, best.step
         state.best_model_checkpoint = str(self._checkpoint(best.step)) if has_it else None
         if has_it:
             self._load_own_best()
         elif args.should_save:
             logger.info("this site has no checkpoint of that step, and gets the weights from another: save them by save_model()")
-        self._site.hand_over(saved_tensors(self._training.attached.module), has_it)
+        self._site.share_best_weights(saved_tensors(self._training.attached.module), has_it)
 
     def _scores(self) -> dict[int, float]:
         metric = self._trainer.args.metric_for_best_model or "loss"
