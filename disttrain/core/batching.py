@@ -1,4 +1,4 @@
-"""Groups items by their size."""
+"""Groups items into batches of about the same total size."""
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar

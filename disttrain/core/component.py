@@ -55,7 +55,7 @@ class Config(BaseModel):
 
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True, allow_inf_nan=False, validate_default=True)
     removed: ClassVar[Mapping[str, str]] = {}
-    """Settings of earlier versions, and what to do instead; a config that still has one is told so."""
+    """Settings of earlier versions, and what to do instead; a config that still has one gets this advice."""
 
     @model_validator(mode="after")
     def _check_settings(self) -> Self:
@@ -137,7 +137,10 @@ class Registry(Generic[C]):
 
 
 def classes_at(path: tuple[str | int, ...], tree: Any, model: type[BaseModel]) -> list[type[BaseModel]]:
-    """The classes that the section at ``path`` may have. Its name says which, or else the field's default."""
+    """Returns the config classes that the section at ``path`` of the raw settings ``tree`` may have, starting from ``model``.
+
+    The section's ``name`` selects among them, or else the name of the field's default.
+    """
     classes, fields, node = [model], list[FieldInfo](), tree
     for part in path:
         node = node[part] if holds(node, part) else None
@@ -151,6 +154,7 @@ def classes_at(path: tuple[str | int, ...], tree: Any, model: type[BaseModel]) -
 
 
 def holds(node: Any, part: str | int) -> bool:
+    """Whether a dict has the key ``part``, or a list has that index."""
     return part in node if isinstance(node, dict) else isinstance(node, list) and isinstance(part, int) and part < len(node)
 
 
@@ -171,7 +175,7 @@ class Imported(Config):
     """Arguments for it, by name."""
 
     def all_arguments(self, offered: Mapping[str, Any]) -> dict[str, Any]:
-        """The ``arguments``, and those ``offered`` that the target has parameters for."""
+        """Returns ``arguments``, plus each ``offered`` argument for which the target has a parameter."""
         parameters = inspect.signature(resolve(self.target)).parameters
         return {name: value for name, value in offered.items() if name in parameters} | self.arguments
 

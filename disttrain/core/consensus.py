@@ -17,18 +17,21 @@ import torch
 from torch import Tensor
 
 Measured = Mapping[str, float]
-"""An objective's results for a model on validation data: ``{"loss": …, "accuracy": …}``."""
+"""An objective's metrics for a model on validation data: ``{"loss": …, "accuracy": …}``."""
 
 
 def is_averaged(x: Tensor) -> bool:
-    """Whether the mean of such numbers is meaningful. For counters and masks it is not."""
+    """Whether the mean of tensors of this dtype is meaningful. For counters and masks it is not."""
     return x.is_floating_point() or x.is_complex()
 
 
 def merge(x: Tensor) -> Tensor:
-    """The mean of rows ``[L, ...]``, summed in fp64 and cast back: ``[1, ...]``. For counters and masks, it is the first row.
+    """Returns the mean of the rows as ``[1, ...]``, summed in fp64 and cast back. For counters and masks, returns the first row.
 
     Equal rows give a bitwise identical result: the sum is over offsets from the first row, and zero offsets change nothing.
+
+    Args:
+        x: ``[L, ...]``, with a row for each model.
     """
     if not is_averaged(x):
         return x[:1].clone()
@@ -59,7 +62,7 @@ class Mergeability:
     merged: Measured
     distance: float
     norm: float
-    """‖x̄‖ of their mean."""
+    """‖x̄‖, the norm of the mean model."""
 
     @property
     def local_mean(self) -> dict[str, float]:

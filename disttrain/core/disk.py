@@ -1,4 +1,4 @@
-"""Files that survive a power cut, and their hashes."""
+"""Atomic, durable writes of files, and hashes of files."""
 
 import glob
 import hashlib
@@ -9,24 +9,24 @@ from pathlib import Path
 def write_atomically(path: Path, text: str, permissions: int = 0o666) -> None:
     """Writes a text file; a reader sees the old one or the new one, never half of it, not even after a power cut.
 
-    Several hosts may do so at once. An OSError names the file, of which nothing is left.
+    Several hosts may write it at once. After a failure, the temporary file is removed, and the OSError names ``path``.
     """
-    beside = path.with_name(f".{path.name}.{os.urandom(4).hex()}")
+    temporary = path.with_name(f".{path.name}.{os.urandom(4).hex()}")
     try:
-        with open(os.open(beside, os.O_WRONLY | os.O_CREAT, permissions), "w", encoding="utf-8") as file:
+        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT, permissions), "w", encoding="utf-8") as file:
             file.write(text)
             file.flush()
             os.fsync(file.fileno())
-        beside.replace(path)
-    except OSError as error:  # a failed write names no file of itself
-        beside.unlink(missing_ok=True)
+        temporary.replace(path)
+    except OSError as error:  # the error of a failed write has no file name
+        temporary.unlink(missing_ok=True)
         raise OSError(error.errno, error.strerror, str(path)) from None
 
 
-def remove_halves(path: Path) -> None:
-    """Removes what killed calls of :func:`write_atomically` have left beside ``path``. Nobody may be writing it now."""
-    for half in path.parent.glob(f".{glob.escape(path.name)}.{'[0-9a-f]' * 8}"):
-        half.unlink(missing_ok=True)
+def remove_temporary_files(path: Path) -> None:
+    """Removes the temporary files that killed calls of :func:`write_atomically` have left. Nobody may be writing ``path`` now."""
+    for temporary in path.parent.glob(f".{glob.escape(path.name)}.{'[0-9a-f]' * 8}"):
+        temporary.unlink(missing_ok=True)
 
 
 def sha256_of_file(path: Path) -> str:

@@ -1,4 +1,4 @@
-"""The user's mistakes, and the parts of their messages that many rooms need."""
+"""Exceptions for the user's mistakes, and the parts of error messages that many packages need."""
 
 import difflib
 import shlex
@@ -20,7 +20,7 @@ class AlreadyReported(Exception):
 
 @contextmanager
 def users_mistakes(about: str = "") -> Iterator[None]:
-    """Turns a ValueError or TypeError into a UserError that begins with ``about``, where settings may not fit together."""
+    """Context for code that applies the user's settings: a ValueError or TypeError becomes a UserError, prefixed by ``about``."""
     try:
         yield
     except (ValueError, TypeError) as error:
@@ -28,7 +28,10 @@ def users_mistakes(about: str = "") -> Iterator[None]:
 
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:
-    """A question to put before a list of known words; empty if none resembles ``word`` or, as ``lr``, has its initials."""
+    """Returns a suggestion for a mistyped ``word``, to put before a list of the ``known`` words; empty if there is none.
+
+    The suggestion is a similar word, or the initials of ``word``, such as ``lr`` for ``learning_rate``.
+    """
     known, initials = list(known), "".join(part[:1] for part in word.split("_"))
     near = difflib.get_close_matches(word, known, n=1) or [initials] * (len(initials) > 1 and initials in known)
     return f'did you mean "{near[0]}"? ' if near else ""

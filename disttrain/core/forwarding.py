@@ -1,15 +1,16 @@
-"""The hooks by which programs written for earlier releases reach ``disttrain.legacy``, without today's code importing it.
+"""Backward compatibility: import hooks that forward the names and calls of earlier releases to ``disttrain.legacy``.
 
-One import finder installs all of them. Each does nothing until something is missing or refused:
+``import disttrain`` installs one import finder, which patches each module of disttrain as it is loaded. So the current code need
+not import ``legacy``. Each hook does nothing until something is missing or refused:
 
 - a module that does not exist, and a name that a module lacks, are looked up in ``legacy/names.py``;
-- a call in ``OLD_CALLS`` that fails gets a second try in ``legacy/calls.py``, which knows the old arguments;
-- a method or property in ``OLD_MEMBERS``, or an attribute to assign in ``OLD_CALLBACKS``, stands in ``legacy/members.py``;
+- a call in ``OLD_CALLS`` that fails is retried by ``legacy/calls.py``, which knows the old arguments;
+- a method or property in ``OLD_MEMBERS``, or an attribute to assign in ``OLD_CALLBACKS``, is defined in ``legacy/members.py``;
 - a user's subclass of a class in ``OLD_PLUGINS`` that defines ``build`` is completed by ``legacy/calls.py``;
 - a user's strategy that defines members of a role is given that role by ``legacy/roles.py``;
 - a user's config of local updates that does not say what its settings do is completed by ``legacy/by_name.py``.
 
-Classes are named without their module, so that they can move.
+The tables name classes without their module, so that classes can move.
 """
 
 import sys
@@ -70,6 +71,8 @@ def legacy(module: str) -> Any:
 
 
 class _Finder:
+    """Gives each module of disttrain a :class:`_Loader`, and asks ``legacy`` for modules that no longer exist."""
+
     def find_spec(self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None) -> ModuleSpec | None:
         if not name.startswith("disttrain.") or name.startswith("disttrain.legacy"):
             return None
@@ -85,15 +88,17 @@ class _Finder:
 
 
 class _Loader(SourceFileLoader):
+    """Executes a module, and then adds the hooks to it and to its classes."""
+
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
-        _forward_names(module)
+        _forward_missing_names(module)
         for name in vars(module).keys() & {*OLD_CALLS, *OLD_MEMBERS, "LocalUpdatesConfig"}:
             if getattr(vars(module)[name], "__module__", None) == module.__name__:
-                _equip(vars(module)[name])
+                _add_old_interface(vars(module)[name])
 
 
-def _forward_names(module: ModuleType) -> None:
+def _forward_missing_names(module: ModuleType) -> None:
     own = vars(module).get("__getattr__")
 
     def __getattr__(name: str) -> Any:  # noqa: N807
@@ -108,16 +113,16 @@ def _forward_names(module: ModuleType) -> None:
 
 
 def old_name(module: ModuleType, name: str) -> Any:
-    """Returns what ``name`` was in ``module``. Raises an AttributeError if it was nothing."""
+    """Returns the object that ``name`` meant in ``module`` in an earlier release. Raises an AttributeError if there was none."""
     folders = vars(module).get("__path__")
     if name.startswith("_") or (folders and PathFinder.find_spec(f"{module.__name__}.{name}", folders)):
         raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")  # Python imports a submodule after this
     return legacy("finding").attribute(module, name)
 
 
-def _equip(cls: type) -> None:
+def _add_old_interface(cls: type) -> None:
     for name in OLD_CALLS.get(cls.__name__, ()):
-        setattr(cls, name, _with_second_try(getattr(cls, name), f"{cls.__name__}.{name}"))
+        setattr(cls, name, _with_legacy_retry(getattr(cls, name), f"{cls.__name__}.{name}"))
     for name in OLD_MEMBERS.get(cls.__name__, ()):
         if name not in vars(cls):
             setattr(cls, name, _OldMember(cls.__name__, name))
@@ -131,7 +136,7 @@ def _equip(cls: type) -> None:
         cls.__pydantic_init_subclass__ = classmethod(_complete_local_updates)  # type: ignore[attr-defined]
 
 
-def _with_second_try(function: Callable[..., Any], name: str) -> Callable[..., Any]:
+def _with_legacy_retry(function: Callable[..., Any], name: str) -> Callable[..., Any]:
     @wraps(function)
     def call(*arguments: Any, **named: Any) -> Any:
         try:
@@ -146,6 +151,8 @@ def _with_second_try(function: Callable[..., Any], name: str) -> Callable[..., A
 
 
 class _OldMember:
+    """A descriptor for a removed method or property, which ``legacy/members.py`` implements."""
+
     def __init__(self, owner: str, name: str) -> None:
         self._owner = owner
         self._name = name

@@ -1,7 +1,9 @@
-"""The base of a model: pretrained parameters that can be loaded again from where they came.
+"""Tracks the base of a model: its pretrained parameters, which can be loaded again from their original files.
 
-As long as they are frozen, checkpoints and weights files hold their hash in place of them, and copies of the module share them.
-The hash is of the values, so a host with a base in bfloat16 agrees with one that has widened it to float32.
+While these parameters are frozen, checkpoints and weights files hold only their hash, and copies of the module share their
+memory. The hash depends on the values alone, so a host with a base in bfloat16 agrees with a host that has cast it to float32.
+
+The functions that hash or compare parameters gather sharded ones. Under FSDP, all processes must therefore call them together.
 """
 
 import copy
@@ -24,11 +26,11 @@ class Base:
     """A module's record of its base. All entries are names of ``named_parameters``."""
 
     pretrained: set[str] = field(default_factory=set)
-    """The parameters that building the model gives again."""
+    """The parameters whose values are restored by building the model again."""
     adapter: set[str] = field(default_factory=set)
     """The parameters that an adapter has added."""
     left_out: set[str] = field(default_factory=set)
-    """The pretrained parameters that are frozen for the whole run."""
+    """The pretrained parameters that are frozen for the whole run, and so are left out of checkpoints."""
     hashes: dict[frozenset[str], str] = field(default_factory=dict)
 
 
@@ -37,6 +39,7 @@ def base_of(module: nn.Module) -> Base:
 
 
 def mark_base(module: nn.Module, pretrained: Collection[str], adapter: Collection[str] = ()) -> None:
+    """Records on ``module`` which parameters are pretrained, and which an adapter has added."""
     vars(module)[ATTRIBUTE] = Base(set(pretrained), set(adapter))
     leave_out_frozen(module)
 
@@ -80,7 +83,10 @@ def plain_name(name: str) -> str:
 
 
 def stands_for(module: nn.Module, stored: Collection[str], sha256: str) -> set[str]:
-    """Returns the parameters for which a hash stands beside the ``stored`` ones. Raises a UserError if their values differ."""
+    """Returns the names of the pretrained parameters that a file has replaced by the hash ``sha256``.
+
+    ``stored`` names the parameters that the file does hold. Raises a UserError if the module's values do not match the hash.
+    """
     names = base_of(module).pretrained - set(stored) if sha256 else set()
     if names and sha256_of_base(module, names) != sha256:
         raise UserError("only what was trained is stored, and the frozen rest of the model has changed since: restore the "
@@ -90,7 +96,7 @@ def stands_for(module: nn.Module, stored: Collection[str], sha256: str) -> set[s
 
 @torch.no_grad()
 def before_loading(module: nn.Module, stored: Mapping[str, Tensor]) -> None:
-    """Takes the parameters that ``stored`` is about to change out of the base, and gives them memory of their own."""
+    """Prepares for copying ``stored`` into the module: parameters that will change leave the base, and get their own memory."""
     base = base_of(module)
     changed = _changed_by(module, stored)
     for name, parameter in changed.items():
@@ -104,7 +110,7 @@ def before_loading(module: nn.Module, stored: Mapping[str, Tensor]) -> None:
 
 
 def take_out_changed(module: nn.Module, stored: Mapping[str, Tensor]) -> None:
-    """Takes the parameters that ``stored`` is about to replace by other values out of the base."""
+    """Removes from the base the parameters that ``stored`` is about to replace by other values."""
     base, changed = base_of(module), _changed_by(module, stored)
     base.pretrained -= changed.keys()
     base.left_out -= changed.keys()

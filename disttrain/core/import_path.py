@@ -9,7 +9,7 @@ from disttrain.core.errors import did_you_mean
 
 
 def preload(*modules: str) -> None:
-    """Imports modules without the garbage collector, which would spend a third of the time on torch's lasting objects."""
+    """Imports modules without the garbage collector, which would spend a third of the time on torch's long-lived objects."""
     if not sys.modules.keys() >= set(modules):
         gc.disable()
         for module in modules:
@@ -19,7 +19,7 @@ def preload(*modules: str) -> None:
 
 
 def resolve(path: str) -> Any:
-    """The object that ``path`` names; ``"package.module:Class.method"`` reaches inside a class. A ValueError says why not."""
+    """Returns the object that ``path`` names, or raises a ValueError. ``"module:Class.method"`` reaches inside a class."""
     module_name, _, attributes = path.partition(":")
     if not all(part.isidentifier() for part in f"{module_name}.{attributes}".split(".")):
         before, dot, last = path.rpartition(".")

@@ -2,8 +2,11 @@
 
 Messages are shown on stderr without any set-up. ``logging.getLogger("disttrain").setLevel("WARNING")`` keeps only warnings.
 
-In a run with a folder, each message is once on the screen and once in the logs. If stderr is the screen, :func:`keep_messages`
-fills the log. If a launcher has made stderr a log, :func:`show_on_stdout` fills the screen.
+In a run with a folder, each message appears once on the screen and once in the log files. If stderr is the screen,
+:func:`keep_messages` copies messages to the log file. If a launcher has redirected stderr to a log file, :func:`show_on_stdout`
+copies them to the screen.
+
+Any thread may log. A handler runs in the thread that logs, under the lock that ``logging`` gives each handler.
 """
 
 import logging
@@ -19,21 +22,21 @@ STDOUT, STDERR = 1, 2
 ERASE_LINE = "\r\x1b[2K"
 
 
-def _line(record: logging.LogRecord, handler: logging.Handler) -> str:
+def _format_line(record: logging.LogRecord, handler: logging.Handler) -> str:
     kind = "warning: " if record.levelno == logging.WARNING else ""
     return f"disttrain: {kind}{handler.format(record)}"
 
 
 class _Console(logging.Handler):
-    """Prints to the stderr of the moment, unless the program's own logging shows the message on the console already."""
+    """Prints to the current ``sys.stderr``, unless the program's own logging shows the message on the console already."""
 
     def emit(self, record: logging.LogRecord) -> None:
         if not _is_shown(record, sys.stderr, sys.stdout):
-            print(_line(record, self), file=sys.stderr, flush=True)
+            print(_format_line(record, self), file=sys.stderr, flush=True)
 
 
 class _LogAndScreen(logging.Handler):
-    """Takes the console's place in a worker whose stderr is a log."""
+    """Replaces :class:`_Console` in a worker whose stderr is a log file: prints to that file, and to stdout."""
 
     def __init__(self, with_warnings: bool) -> None:
         super().__init__()
@@ -41,47 +44,49 @@ class _LogAndScreen(logging.Handler):
         self._with_warnings = with_warnings
 
     def emit(self, record: logging.LogRecord) -> None:
-        line = _line(record, self)
+        line = _format_line(record, self)
         print(line, file=self._log, flush=True)
         if (self._with_warnings or record.levelno != logging.WARNING) and not _is_shown(record, sys.stdout):
             show(line, sys.stdout)
 
 
-class _Keeper(logging.Handler):
+class _CallbackHandler(logging.Handler):
+    """Passes each message to the method that :func:`keep_messages` has registered."""
+
     keep: WeakMethod[Callable[[str], None]] | None = None
 
     def emit(self, record: logging.LogRecord) -> None:
         if self.keep is not None and (keep := self.keep()) is not None:
-            keep(_line(record, self))
+            keep(_format_line(record, self))
 
 
 def _is_shown(record: logging.LogRecord, *streams: TextIO) -> bool:
     """Whether the program's own logging writes the message to one of these streams."""
     handlers = [each for each in logging.root.handlers if logger.propagate and record.levelno >= each.level]
-    return any(_behind_the_bar(getattr(each, "stream", None)) in map(_behind_the_bar, streams) for each in handlers)
+    return any(_unwrapped(getattr(each, "stream", None)) in map(_unwrapped, streams) for each in handlers)
 
 
-def _behind_the_bar(stream: object) -> object:
-    """Returns the stream itself, which rich wraps while it shows a progress bar."""
+def _unwrapped(stream: object) -> object:
+    """Returns the real stream behind the proxy that rich installs while it shows a progress bar."""
     return getattr(stream, "rich_proxied_file", stream)
 
 
 logger = logging.getLogger("disttrain")
 _console = _Console()
-_keeper = _Keeper()
+_callback_handler = _CallbackHandler()
 logger.addHandler(_console)
-logger.addHandler(_keeper)
+logger.addHandler(_callback_handler)
 if logger.level == logging.NOTSET:
     logger.setLevel(logging.INFO)
 
 
 def write_line(text: str, stream: TextIO | None = None) -> None:
-    """Writes a command's result to stdout: a table, JSON or a join line. It never reaches a log, for it may hold a secret."""
+    """Writes a command's result to stdout: a table, JSON or a join line. Results may hold secrets, so they are never logged."""
     print(text, file=stream, flush=True)
 
 
 def show(line: str, stream: TextIO) -> None:
-    """Prints a line where another process may have a progress bar. It takes the bar's row, and the bar moves to the next."""
+    """Prints a line where another process may have a progress bar. The line takes the bar's row, and the bar moves down."""
     erases = stream.isatty() and os.environ.get("TERM") != "dumb"
     stream.write(f"{ERASE_LINE if erases else ''}{line}\n")  # in one piece, or the bar could be drawn over it
     stream.flush()
@@ -95,8 +100,8 @@ def writes_into(descriptor: int, folder: Path) -> bool:
 
 
 def keep_messages(keep: Callable[[str], None] | None) -> None:
-    """Hands every message to a method too, in place of an earlier one, for as long as its object lives."""
-    _keeper.keep = None if keep is None else WeakMethod(keep)
+    """Also passes every message to the bound method ``keep``, for as long as its object lives. Replaces any earlier method."""
+    _callback_handler.keep = None if keep is None else WeakMethod(keep)
 
 
 def show_on_stdout(with_warnings: bool) -> None:

@@ -65,7 +65,7 @@ class Layout:
             yield unit.name, unit.of(x)
 
     def places(self, parameters: Iterable[Tensor], x: Tensor) -> dict[Tensor, tuple[int, Unit]]:
-        """Returns the row and the unit of those parameters that are views of flat vectors ``x [L, d]``."""
+        """Returns the row and the unit of each of the ``parameters`` that is a view of the flat vectors ``x [L, d]``."""
         units = {unit.offset: unit for unit in self.units}
         starts = {each: divmod((each.data_ptr() - x.data_ptr()) // x.element_size(), self.d) for each in parameters}
         return {each: (row, units[offset]) for each, (row, offset) in starts.items() if 0 <= row < len(x)}
@@ -86,11 +86,13 @@ class Fragment:
         return parts[0] if len(parts) == 1 else torch.cat(parts, dim=1)
 
     def put(self, x: Tensor, part: Tensor) -> None:
+        """Writes ``part``, which has the shape that :meth:`of` returns, back into the vectors ``x [R, d]``."""
         for each, piece in zip(self.ranges, part.split([each.stop - each.start for each in self.ranges], dim=1), strict=True):
             x[:, each] = piece.to(x.dtype)
 
     @cached_property
     def layout(self) -> Layout:
+        """The layout of the vectors that :meth:`of` returns."""
         moved, place = [], 0
         for each in self.ranges:
             inside = (unit for unit in self.units if each.start <= unit.offset < each.stop)
@@ -104,9 +106,10 @@ class ParameterVector:
 
     The parameters keep their identity, so existing optimizers stay valid. By default, they are aligned to cache lines.
 
-    With several dtypes, the vector has the widest. A parameter of another dtype cannot be a view, so the vector has a copy of it:
-    see :meth:`read` and :meth:`write`. ``remainders`` keeps what these parameters have rounded off, by their names. It also has
-    copies of parameters whose device is not their :func:`exchange_device`.
+    Two kinds of parameters cannot be views, so the vector holds copies of them, which :meth:`read` and :meth:`write` synchronize:
+
+    - Parameters of a narrower dtype. The vector has the widest dtype, and ``remainders`` keeps their rounding errors, by name.
+    - Parameters whose device is not their :func:`exchange_device`.
     """
 
     def __init__(self, parameters: Mapping[str, nn.Parameter], alignment: int | None = None) -> None:
@@ -117,16 +120,16 @@ class ParameterVector:
         dtype = reduce(torch.promote_types, {p.dtype for _, p in named})
         self.layout = lay_out(named, alignment or alignment_of(dtype))
         self.x = torch.zeros(1, self.layout.d, dtype=dtype, device=exchange_device(named[0][1].device))
-        self._places = dict(self.layout.named(self.x[0]))
-        self._abroad = [name for name, p in named if p.dtype == dtype and p.device != self.x.device]
+        self._slices = dict(self.layout.named(self.x[0]))
+        self._on_other_device = [name for name, p in named if p.dtype == dtype and p.device != self.x.device]
         views = {name for name, p in named if p.dtype == dtype and p.device == self.x.device}
-        self._homes = {name: self._home(self._places[name]) if name in views else p.data for name, p in named}
-        self.remainders = {name: torch.zeros_like(self._places[name]) for name, p in named if p.dtype != dtype}
+        self._memory = {name: self._view_for(self._slices[name]) if name in views else p.data for name, p in named}
+        self.remainders = {name: torch.zeros_like(self._slices[name]) for name, p in named if p.dtype != dtype}
         self.reclaim()
         self.read()
 
-    def _home(self, place: Tensor) -> Tensor:
-        """Returns a view with a storage of its own over the same memory. Otherwise ``torch.save`` writes the whole vector."""
+    def _view_for(self, place: Tensor) -> Tensor:
+        """Returns a view of ``place`` with a storage object of its own. Otherwise ``torch.save`` writes the whole vector."""
         if type(place) is not Tensor or place.is_meta or not place.numel():
             return place
         start = place.storage_offset() * place.element_size()
@@ -134,43 +137,43 @@ class ParameterVector:
 
     @torch.no_grad()
     def reclaim(self, only: Iterable[Tensor] | None = None) -> None:
-        """Moves parameters back into the vector, with their values, if they were given other memory since. By default, all.
+        """Moves parameters that have been given other memory back into the vector, with their values. By default, checks all.
 
-        ``p.data = …``, ``module.to(memory_format=…)`` and ``nn.utils.vector_to_parameters`` do that. Workers would then exchange
-        a stale vector. Raises a UserError if a parameter has changed its shape, dtype or device.
+        ``p.data = …``, ``module.to(memory_format=…)`` and ``nn.utils.vector_to_parameters`` give parameters other memory. Workers
+        would then exchange a stale vector. Raises a UserError if a parameter has changed its shape, dtype or device.
         """
         for name in self.parameters if only is None else [self._names[id(p)] for p in only if id(p) in self._names]:
-            parameter, home = self.parameters[name], self._homes[name]
-            if parameter.data_ptr() == home.data_ptr():
+            parameter, memory = self.parameters[name], self._memory[name]
+            if parameter.data_ptr() == memory.data_ptr():
                 continue
-            now, before = (f"{_kind(each)} on {each.device}" for each in (parameter, home))
+            now, before = (f"{_kind(each)} on {each.device}" for each in (parameter, memory))
             if now != before:
                 raise UserError(f"parameter {name} was {before} in prepare(), and is {now} now: convert the model before that")
-            home.copy_(parameter)
-            parameter.data = home
+            memory.copy_(parameter)
+            parameter.data = memory
 
     def is_home(self, parameter: Tensor) -> bool:
         """Returns whether a parameter has the memory that the vector has given it."""
-        return parameter.data_ptr() == self._homes[self._names[id(parameter)]].data_ptr()
+        return parameter.data_ptr() == self._memory[self._names[id(parameter)]].data_ptr()
 
     def read(self) -> None:
-        """Brings the vector's copies up to date with their parameters."""
-        for name in self._abroad:
-            self._places[name].copy_(self._homes[name])
+        """Copies the parameters that are not views into the vector, and adds their remainders."""
+        for name in self._on_other_device:
+            self._slices[name].copy_(self._memory[name])
         for name, remainder in self.remainders.items():
-            torch.add(remainder, self._homes[name].to(self.x.device), out=self._places[name])
+            torch.add(remainder, self._memory[name].to(self.x.device), out=self._slices[name])
 
     def write(self) -> None:
-        """Rounds the vector's copies into their parameters."""
-        for name in self._abroad:
-            self._homes[name].copy_(self._places[name])
+        """Copies the vector into the parameters that are not views, and keeps the rounding errors as remainders."""
+        for name in self._on_other_device:
+            self._memory[name].copy_(self._slices[name])
         for name, remainder in self.remainders.items():
-            self._homes[name].copy_(self._places[name])
-            torch.sub(self._places[name], self._homes[name].to(self.x.device), out=remainder)
+            self._memory[name].copy_(self._slices[name])
+            torch.sub(self._slices[name], self._memory[name].to(self.x.device), out=remainder)
 
     @contextmanager
     def live(self) -> Iterator[None]:
-        """Context in which the vector equals the parameters. Changes of the vector reach all of them at its end."""
+        """Context in which the vector equals the parameters: calls :meth:`read`, and at its end :meth:`write` if needed."""
         self.read()
         version = self.x._version
         yield
@@ -179,18 +182,18 @@ class ParameterVector:
 
     @property
     def rounded(self) -> list[Tensor]:
-        """The values of the parameters that are no views, and their remainders."""
-        return [*(self._homes[name] for name in self.remainders), *self.remainders.values()]
+        """The values of the parameters of a narrower dtype, followed by their remainders."""
+        return [*(self._memory[name] for name in self.remainders), *self.remainders.values()]
 
     def release(self) -> None:
         """Gives the parameters memory of their own again."""
         for name, parameter in self.parameters.items():
-            if parameter.data_ptr() == self._places[name].data_ptr():
+            if parameter.data_ptr() == self._slices[name].data_ptr():
                 parameter.data = parameter.data.clone()
 
 
 class FlatParameters(ParameterVector):
-    """The vector of a module's trainable parameters, which must have one dtype. So it always equals them.
+    """The vector of a module's trainable parameters, which must have one dtype. So no parameter is rounded.
 
     Tied parameters appear once, under their first name. Frozen parameters stay where they are, because they are never exchanged.
     """
@@ -200,7 +203,7 @@ class FlatParameters(ParameterVector):
         check_alike(named)
         super().__init__(dict(named), alignment)
 
-    def _home(self, place: Tensor) -> Tensor:
+    def _view_for(self, place: Tensor) -> Tensor:
         return place
 
 
@@ -223,7 +226,7 @@ def _kind(tensor: Tensor | None) -> str:
 
 
 def first_difference(one: Mapping[str, Tensor], other: Mapping[str, Tensor]) -> tuple[str, str, str] | None:
-    """Returns the first name at which two models have tensors of different kinds, and both kinds; None if there is none."""
+    """Returns the first name at which two models differ in dtype or shape, and a description of both tensors; else None."""
     for name in sorted(one.keys() | other.keys()):
         kinds = _kind(one.get(name)), _kind(other.get(name))
         if kinds[0] != kinds[1]:
@@ -260,7 +263,10 @@ def lay_out(named: Sequence[tuple[str, Tensor]], alignment: int = 1) -> Layout:
 
 
 def sha256_of(tensors: dict[str, Tensor]) -> str:
-    """SHA-256 of the raw bytes of named tensors, in the order of their names; equal only for bitwise equal tensors."""
+    """Returns the SHA-256 of the raw bytes of named tensors, in the order of their names; equal only for bitwise equal tensors.
+
+    Sharded tensors are gathered, so all processes that share them must call this.
+    """
     digest = hashlib.sha256()
     for name in sorted(tensors):
         raw = gathered(tensors[name].detach()).cpu().contiguous().reshape(-1).view(torch.uint8)
@@ -279,31 +285,31 @@ def is_sharded(tensor: Tensor) -> bool:
 
 
 def shard_of(tensor: Tensor) -> Tensor:
-    """Returns this worker's part of a sharded tensor, sharing its memory; any other tensor is returned whole."""
+    """Returns this process's shard of a DTensor, sharing its memory. Any other tensor is returned whole."""
     own: Any = tensor.detach()
     return own.to_local() if is_sharded(own) else own
 
 
 def gathered(tensor: Tensor) -> Tensor:
-    """Returns the whole of a sharded tensor, for which all members must call this; any other tensor as it is."""
+    """All-gathers a DTensor; all processes that share it must call this. Any other tensor is returned as it is."""
     sharded: Any = tensor
     return sharded.full_tensor() if is_sharded(tensor) else tensor
 
 
 def as_shard(part: Tensor, like: Tensor) -> Tensor:
-    """Makes a sharded tensor, divided like ``like``, from this worker's part."""
+    """Makes a DTensor, sharded like ``like``, from this process's shard."""
     sharded: Any = like
     shape, stride = like.shape, like.stride()
     return type(sharded).from_local(part, sharded.device_mesh, sharded.placements, shape=shape, stride=stride)
 
 
 def sharded_parts(module: nn.Module) -> list[Any]:
-    """Returns the modules that ``fully_shard`` was called with. It goes by a name, because FSDP takes a second to import."""
+    """Returns the modules that ``fully_shard`` was called with. Compares class names, because FSDP takes a second to import."""
     return [part for part in module.modules() if any(kind.__name__ == "FSDPModule" for kind in type(part).__mro__)]
 
 
 def reshard(module: nn.Module) -> None:
-    """Frees whole parameters that are left from an evaluation, because they would not follow their shards."""
+    """Frees the unsharded parameters that FSDP has kept after a forward. They would go stale when their shards change."""
     for part in sharded_parts(module):
         part.reshard()
 
@@ -349,6 +355,6 @@ def training_mode(module: nn.Module, training: bool) -> Iterator[None]:
 
 
 def named(group: Mapping[str, Any]) -> Iterator[tuple[str, nn.Parameter]]:
-    """Yields a group's parameters with their names; numbers stand for names that were not given."""
+    """Yields the parameters of an optimizer's group with their names. Parameters without names are numbered."""
     names = group.get("param_names") or [f"parameter {number}" for number in range(1, len(group["params"]) + 1)]
     return zip(names, group["params"], strict=True)

@@ -1,9 +1,9 @@
-"""Products of matrices and lengths of vectors that have float32's precision on every device.
+"""Matrix products and vector norms that have float32's precision on every device.
 
-TF32 rounds the factors of a float32 product to 11 bits. It is a switch of the whole process, which cannot be turned off for
-one product while other threads compute. So each factor is split into a part that TF32 holds exactly, and a small rest.
-See "Recovering single precision accuracy from Tensor Cores while surpassing the FP32 theoretical peak performance"
-(arXiv 2203.03341).
+TF32 rounds the factors of a float32 product to 11 bits. It is a switch of the whole process, which cannot be turned off for one
+product while other threads compute. So each factor is split into a part that TF32 holds exactly, and a small remainder. See
+"Recovering single precision accuracy from Tensor Cores while surpassing the FP32 theoretical peak performance" (arXiv
+2203.03341).
 """
 
 import torch
@@ -12,7 +12,7 @@ from torch import Tensor
 FIRST_WITH_TF32 = 8
 """The major compute capability of Ampere."""
 KEPT_BY_TF32 = -(1 << 13)
-"""The bits of a float32 without the last 13."""
+"""A mask for the bits of a float32, without the lowest 13."""
 SUMMED_AT_ONCE = 2**16
 """A CPU adds squares one after the other, so the error of a norm grows with its length: to a percent, for a large model."""
 
@@ -21,7 +21,7 @@ def product(a: Tensor, b: Tensor) -> Tensor:
     """Returns ``a @ b``, also where the process lets products round their factors."""
     if not rounds_factors(a):
         return a @ b
-    if not a.is_cuda:  # which may round to bfloat16, and is quick in float64
+    if not a.is_cuda:  # a CPU may round to bfloat16, and is quick in float64
         return (a.double() @ b.double()).float()
     high_a, high_b = ((x.view(torch.int32) & KEPT_BY_TF32).view(torch.float32) for x in (a, b))
     small = ((a - high_a) @ b).add_(high_a @ (b - high_b))
@@ -36,7 +36,7 @@ def add_product(c: Tensor, a: Tensor, b: Tensor, beta: float, alpha: float = 1.0
 
 
 def rounds_factors(x: Tensor) -> bool:
-    """Returns whether torch's own products of ``x`` may lose bits of it."""
+    """Returns whether ``torch.matmul`` may round ``x`` to TF32 or bfloat16 before it multiplies."""
     if x.dtype != torch.float32:
         return False
     if x.is_cuda:
@@ -46,7 +46,7 @@ def rounds_factors(x: Tensor) -> bool:
 
 
 def lengths(x: Tensor) -> Tensor:
-    """Returns the Euclidean lengths ``[..., 1]`` of vectors ``[..., d]``."""
+    """Returns the Euclidean norms ``[..., 1]`` of vectors ``[..., d]``."""
     d = x.shape[-1]
     if d > SUMMED_AT_ONCE:
         blocks, rest = x.split([d - d % 1024, d % 1024], dim=-1)

@@ -12,7 +12,7 @@ from typing import Annotated, Any
 from pydantic import BeforeValidator, Field, PlainSerializer
 
 Units = Mapping[str, Decimal]
-"""The factor of each unit. If two units give equally short texts, the first one is written."""
+"""The factor of each unit. If two units give equally short texts, formatting takes the first one."""
 
 SIZES: Units = {
     **{unit: Decimal(1000**power) for power, unit in enumerate(("B", "kB", "MB", "GB", "TB"))},
@@ -87,13 +87,13 @@ def parse_bit_rate(text: str) -> int:
 
 
 def parse_both_ways(text: str) -> tuple[int, int]:
-    """Parses a link's rates to a worker and from it: ``100mbit`` for both, or ``100mbit/10mbit``."""
+    """Parses a worker's download and upload rates: ``100mbit`` for both, or ``100mbit/10mbit``."""
     parts = re.split("/(?![sS])", text, maxsplit=1)  # not the slash of Mbit/s
     return parse_bit_rate(parts[0]), parse_bit_rate(parts[-1])
 
 
 def split_links(text: str, num_workers: int) -> list[str]:
-    """Returns the text of each worker's link, from one for all, or from one for each with commas between."""
+    """Returns the text of each worker's link. ``text`` has one link for all workers, or one for each, separated by commas."""
     links = text.split(",")
     if len(links) not in (1, num_workers):
         raise ValueError(f"must be one bandwidth for all, or one for each of the {num_workers} workers, not {len(links)}")

@@ -1,4 +1,4 @@
-"""Counter-based randomness. Every draw has a name, so no result depends on the order of draws or on the machine.
+"""Counter-based randomness. Every draw has its own key, so no result depends on the order of draws or on the machine.
 
 A key is a 63-bit integer, hashed from four words:
 

@@ -1,12 +1,12 @@
-"""The version of everything that disttrain stores, and the way from an older version to today's.
+"""The format versions of everything that disttrain stores, and upgrades from older versions to the current one.
 
-Whoever writes adds a stamp, and whoever reads passes what was read through :meth:`Format.upgraded`::
+A writer adds a stamp, and a reader passes what it has read through :meth:`Format.upgraded`::
 
     saved = state | ATTACH_STATE.stamp
     state = ATTACH_STATE.upgraded(saved, "the state")
 
-Migrations work in memory, so reading never changes a file. They stand in ``disttrain/legacy/migrations.py``, which is imported
-only when something old is read. To change a format, raise its version here, once per release, and add a migration there.
+Migrations work in memory, so reading never changes a file. They are in ``disttrain/legacy/migrations.py``, which is imported only
+when something old is read. To change a format, raise its version here, once per release, and add a migration there.
 """
 
 from collections.abc import Callable, Mapping
@@ -19,7 +19,7 @@ from disttrain.core.forwarding import legacy
 
 Stored = dict[str, Any]
 Fresh = Callable[[], Stored] | None
-"""Returns what the reader would store now. A migration takes from it what an older version did not store, such as a layout."""
+"""Returns what the reader would store now. It gives a migration the fields that an older version lacks, such as a layout."""
 
 
 class NewerRelease(UserError):
@@ -28,7 +28,7 @@ class NewerRelease(UserError):
 
 @dataclass(frozen=True)
 class Format:
-    """One kind of stored thing. What has no stamp is of version 1."""
+    """One kind of stored data, with its current version. Data without a stamp has version 1."""
 
     name: str
     version: int
@@ -38,7 +38,7 @@ class Format:
         return {"format": self.version, "release": __version__}
 
     def version_of(self, stored: Mapping[str, Any], where: object) -> int:
-        """Returns the version in a stamp. Raises NewerRelease if it is above today's, and a UserError if it is no version."""
+        """Returns the version in a stamp. Raises NewerRelease if it is too new, and a UserError if it is no version number."""
         version = stored.get("format", 1)
         if type(version) is not int or version < 1:
             raise UserError(f"{where} is damaged: its format is {str(version)[:40]!r}, not a version number")
@@ -49,7 +49,7 @@ class Format:
         return version
 
     def upgraded(self, stored: Mapping[str, Any], where: object, fresh: Fresh = None) -> Stored:
-        """Returns ``stored`` in today's layout, without its stamp; ``where`` names it in messages. ``stored`` is not changed."""
+        """Returns ``stored`` in the current layout, without its stamp, and leaves it unchanged. ``where`` is for messages."""
         version = self.version_of(stored, where)
         content = {key: value for key, value in stored.items() if key not in self.stamp}
         if version < self.version:
@@ -67,7 +67,7 @@ FEDERATED_STATE = Format("federated state", 2)
 TOKENS = Format("tokens", 2)
 """The manifest of a folder of prepared tokens."""
 PREPARATION = Format("preparation", 2)
-"""The recipe of an unfinished folder of tokens."""
+"""The settings and inputs of an unfinished folder of tokens."""
 PRIVACY_BUDGET = Format("privacy budget", 1)
 """The steps that a site has made under differential privacy."""
 TIMELINE = Format("timeline", 1)
@@ -75,6 +75,6 @@ TIMELINE = Format("timeline", 1)
 MEMBERS = Format("members", 2)
 """The list of a private run's members, at its hub."""
 OWNERS_COPY = Format("owner's copy", 1)
-"""The file in which a private run's owner keeps that list, and the run's terms."""
+"""The file in which a private run's owner keeps the list of members, and the run's terms."""
 SITE_KEY = Format("site key", 1)
 """The file with a site's own secret for a private run."""

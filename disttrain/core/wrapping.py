@@ -1,4 +1,4 @@
-"""Replaces a method of somebody else's object for a time, where its library offers no callback."""
+"""Monkey-patching: replaces a method or attribute of another library's object, where that library offers no callback."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

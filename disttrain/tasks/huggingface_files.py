@@ -1,8 +1,8 @@
 """Finds the files of a model or tokenizer: in a folder, or by name on Hugging Face.
 
-Only the files that are needed are fetched, all of one commit: no pickles, no code, no other formats. They are kept in the
-cache of ``huggingface_hub``, which other programs share. A commit whose files are there needs no network. A branch needs it to
-learn its newest commit, and without a network it is the commit that it was last time.
+Only the files that are needed are fetched, all of one commit: no pickles, no code, no other formats. They are kept in the cache
+of ``huggingface_hub``, which other programs share. A commit whose files are cached needs no network. A branch needs the network
+to find its newest commit. Offline, a branch resolves to the same commit as last time.
 """
 
 import json
@@ -25,14 +25,14 @@ TOKENIZER = (
     "merges.txt", "*.model", "chat_template.jinja", "chat_template.json", "additional_chat_templates/*.jinja",
 )  # fmt: skip
 WEIGHTS = ("model.safetensors", "model.safetensors.index.json", "model*-of-*.safetensors", "adapter_model.safetensors")
-ANSWER_SECONDS = 20.0
-"""How long Hugging Face may take to say what a name stands for. ``HF_HUB_ETAG_TIMEOUT`` is for the files, and may be hours."""
+METADATA_TIMEOUT_SECONDS = 20.0
+"""The timeout for resolving a name to a commit. ``HF_HUB_ETAG_TIMEOUT`` is for the files, and may be hours."""
 _unanswered: set[tuple[str, str]] = set()
-"""Names and revisions that the cache has answered for. This process does not wait for Hugging Face on them again."""
+"""Names and revisions that were resolved from the cache, as Hugging Face did not answer. This process does not ask again."""
 
 
 class Source(NamedTuple):
-    """A name on Hugging Face or a folder, and the branch, tag or commit of a name. None: its main branch."""
+    """A folder or a name on Hugging Face. A name may have a ``revision``: a branch, tag or commit. None means main."""
 
     name: str
     revision: str | None = None
@@ -47,7 +47,7 @@ class Files(NamedTuple):
 class _Commit(NamedTuple):
     sha: str
     names: list[str]
-    """All its files, fetched or not."""
+    """All files of the commit, fetched or not."""
 
 
 def tokenizer_files(source: str, revision: str | None = None) -> Files:
@@ -70,7 +70,7 @@ def is_commit(revision: str | None) -> bool:
 
 
 def import_extra(module: str, what: str) -> Any:
-    """Imports a module that comes with the extra ``hf``. Raises a UserError that says that ``what`` needs it, if it is absent."""
+    """Imports a module of the extra ``hf``. If it is absent, raises a UserError that says that ``what`` needs the extra."""
     try:
         return import_module(module)
     except ImportError:
@@ -79,14 +79,14 @@ def import_extra(module: str, what: str) -> Any:
 
 def _files(source: str, revision: str | None, patterns: Sequence[str]) -> Files:
     if not is_name(source):
-        return Files(_own_folder(source), None)
+        return Files(_local_folder(source), None)
     client, wanted = _client(source), revision or "main"
     if not isinstance(wanted, str) or not re.fullmatch(r"\w[^\\:]*", wanted) or ".." in wanted:  # it names a file in the cache
         raise UserError(f"{str(wanted)[:100]!r} is no branch, tag or commit of {source}: correct the revision")
-    commit = _remembered(client, source, wanted) if is_commit(wanted) else None
+    commit = _listed_commit(client, source, wanted) if is_commit(wanted) else None
     if commit is None and (source, wanted) in _unanswered:
-        commit = _cached(client, source, wanted, patterns)
-    commit = commit or _newest(client, source, wanted, patterns)
+        commit = _cached_commit(client, source, wanted, patterns)
+    commit = commit or _newest_commit(client, source, wanted, patterns)
     needed = _matching(commit.names, patterns)
     if _lacks_weights(commit.names, patterns):
         raise UserError(f"{source} on Hugging Face has no weights as safetensors, and pickled ones are not loaded: convert them")
@@ -95,7 +95,7 @@ def _files(source: str, revision: str | None, patterns: Sequence[str]) -> Files:
     folder = _repository(client, source) / "snapshots" / commit.sha
     for name in needed:
         if not (folder / name).is_file():
-            with _explained(client, source, wanted):
+            with _client_errors(client, source, wanted):
                 _download(client, source, name, commit.sha)
     if not is_commit(wanted):
         _write(_repository(client, source) / "refs" / wanted, commit.sha)
@@ -103,14 +103,14 @@ def _files(source: str, revision: str | None, patterns: Sequence[str]) -> Files:
 
 
 def _download(client: Any, source: str, name: str, sha: str) -> None:
-    """Weights take long, and the client shows its bars on a terminal only. So a host's first worker names them in a line too."""
+    """Downloads one file. The client shows progress on a terminal only, so a host's first worker also logs files of weights."""
     if name.endswith(".safetensors") and os.environ.get("LOCAL_RANK", "0") == "0":
         logger.info("downloading %s of %s from Hugging Face", name, source)
     with bars_on_the_screen():
         client.hf_hub_download(source, name, revision=sha)
 
 
-def _own_folder(source: str) -> Path:
+def _local_folder(source: str) -> Path:
     folder = Path(os.path.expanduser(source))
     if not folder.exists():
         raise UserError(f"{source} is neither a folder nor a name on Hugging Face, such as owner/model")
@@ -135,15 +135,15 @@ def _lacks_weights(names: Sequence[str], patterns: Sequence[str]) -> bool:
     return WEIGHTS[0] in patterns and not _matching(names, WEIGHTS)
 
 
-def _newest(client: Any, source: str, revision: str, patterns: Sequence[str]) -> _Commit:
-    """Asks Hugging Face for the commit of a revision. If it does not answer, the cache does, provided that it has the files."""
-    with _explained(client, source, revision):
+def _newest_commit(client: Any, source: str, revision: str, patterns: Sequence[str]) -> _Commit:
+    """Asks Hugging Face for the commit of a revision. Without an answer, falls back to the cache if that has the files."""
+    with _client_errors(client, source, revision):
         try:
-            info = client.HfApi().model_info(source, revision=revision, timeout=ANSWER_SECONDS)
+            info = client.HfApi().model_info(source, revision=revision, timeout=METADATA_TIMEOUT_SECONDS)
         except (client.errors.RepositoryNotFoundError, client.errors.RevisionNotFoundError, client.errors.HFValidationError):
             raise
         except Exception:  # each version of the client has the errors of another HTTP library
-            if (cached := _cached(client, source, revision, patterns)) is None:
+            if (cached := _cached_commit(client, source, revision, patterns)) is None:
                 raise
             if not is_commit(revision):
                 logger.info("Hugging Face does not answer, so %s is commit %s, from the cache", source, cached.sha[:8])
@@ -152,25 +152,26 @@ def _newest(client: Any, source: str, revision: str, patterns: Sequence[str]) ->
     if not is_commit(info.sha):
         raise UserError(f"{client.constants.ENDPOINT} names no commit for {source}: check HF_ENDPOINT")
     commit = _Commit(info.sha, [file.rfilename for file in info.siblings or ()])
-    _write(_listing(client, source, commit.sha), json.dumps(commit.names))
+    _write(_listing_file(client, source, commit.sha), json.dumps(commit.names))
     return commit
 
 
-def _cached(client: Any, source: str, revision: str, patterns: Sequence[str]) -> _Commit | None:
-    """Returns the commit that a revision was last time, if the cache has what is needed of it."""
+def _cached_commit(client: Any, source: str, revision: str, patterns: Sequence[str]) -> _Commit | None:
+    """Returns the commit to which a revision resolved last time, if the cache has its files that match ``patterns``."""
     repository, sha = _repository(client, source), revision
     with suppress(OSError):
         sha = (repository / "refs" / revision).read_text().strip()
     folder = repository / "snapshots" / sha
     present = [path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file()]
-    commit = _remembered(client, source, sha) or _Commit(sha, present)  # another program has fetched it
+    commit = _listed_commit(client, source, sha) or _Commit(sha, present)  # another program has fetched it
     needed = _matching(commit.names, patterns)
     return commit if needed and set(needed) <= set(present) and not _lacks_weights(present, patterns) else None
 
 
-def _remembered(client: Any, source: str, sha: str) -> _Commit | None:
+def _listed_commit(client: Any, source: str, sha: str) -> _Commit | None:
+    """Returns a commit with the names of its files, if an earlier call has saved them in :func:`_listing_file`."""
     try:
-        return _Commit(sha, json.loads(_listing(client, source, sha).read_text()))
+        return _Commit(sha, json.loads(_listing_file(client, source, sha).read_text()))
     except (OSError, ValueError):
         return None
 
@@ -179,20 +180,20 @@ def _repository(client: Any, source: str) -> Path:
     return Path(client.constants.HF_HUB_CACHE).expanduser() / f"models--{source.replace('/', '--')}"
 
 
-def _listing(client: Any, source: str, sha: str) -> Path:
-    """The file with the names of a commit's files. The cache alone cannot tell a missing file from one that never existed."""
+def _listing_file(client: Any, source: str, sha: str) -> Path:
+    """The file that lists a commit's files. The cache alone cannot tell a missing file from one that never existed."""
     return Path(client.constants.HF_ASSETS_CACHE).expanduser() / "disttrain" / source.replace("/", "--") / f"{sha}.json"
 
 
 def _write(path: Path, text: str) -> None:
-    """Replaces a file of the cache, which several workers may do at once. A cache may be read-only, and works without it."""
+    """Replaces a file of the cache, which several workers may do at once. Errors are ignored, as a cache may be read-only."""
     with suppress(OSError):
         path.parent.mkdir(parents=True, exist_ok=True)
         write_atomically(path, text)
 
 
 @contextmanager
-def _explained(client: Any, source: str, revision: str) -> Iterator[None]:
+def _client_errors(client: Any, source: str, revision: str) -> Iterator[None]:
     """Turns what Hugging Face's client raises into a UserError with the cause and its cure."""
     errors, endpoint = client.errors, client.constants.ENDPOINT
     log_in = "log in with `hf auth login`, or set HF_TOKEN"
@@ -206,11 +207,13 @@ def _explained(client: Any, source: str, revision: str) -> Iterator[None]:
         if _means_unknown(client, error):
             raise UserError(f"{source} is neither a folder here nor a model on Hugging Face: check its spelling. If it is "
                             f"private, {log_in}") from None  # fmt: skip
-        raise UserError(f"{source} is not a folder, nor whole in Hugging Face's cache, and {_obstacle(client, error)}") from error
+        raise UserError(
+            f"{source} is not a folder, nor whole in Hugging Face's cache, and {_cause_and_cure(client, error)}"
+        ) from error
 
 
 def _means_unknown(client: Any, error: Exception) -> bool:
-    """Whether there is no such repository. A stranger is told so by status 401, which the client reads over HTTPS only."""
+    """Whether there is no such repository. Anonymous users get status 401 then, which the client interprets over HTTPS only."""
     if isinstance(error, client.errors.RepositoryNotFoundError | client.errors.HFValidationError):
         return True
     return _status(client, error) == 401 and "credentials" not in str(error)
@@ -222,7 +225,7 @@ def _status(client: Any, error: BaseException) -> int | None:
     return None if response is None else response.status_code
 
 
-def _obstacle(client: Any, error: BaseException) -> str:
+def _cause_and_cure(client: Any, error: BaseException) -> str:
     endpoint, or_folder = client.constants.ENDPOINT, "or give a folder with its files"
     if isinstance(error, client.errors.LocalEntryNotFoundError) and error.__cause__ is not None:
         error = error.__cause__

@@ -74,7 +74,7 @@ class AnswerDataset(Dataset):
 
 
 class ExampleSummary(Config):
-    """Facts about encoded examples that their arrays do not hold."""
+    """Metadata of encoded examples, which their arrays do not hold."""
 
     dtype: str
     vocabulary_size: int
@@ -82,7 +82,7 @@ class ExampleSummary(Config):
     source_names: tuple[str, ...]
     has_conversations: bool
     num_whole_texts: int
-    """The examples that have no prompt, and so are no answers."""
+    """The number of examples that are plain texts without a prompt."""
     notes: str
     """Notes on the rows that were dropped or cut."""
     sha256: dict[str, str]
@@ -100,13 +100,13 @@ class EncodedExamples(NamedTuple):
 
 
 class Fitting(NamedTuple):
-    """How examples are fitted into sequences of ``length`` inputs, which need one token more."""
+    """The rule for fitting examples into sequences of ``length`` inputs, that is, of ``length + 1`` tokens."""
 
     length: int
     too_long: Literal["cut", "drop"] = "cut"
 
     def fitted(self, sequences: list[Scored], example: Example, notes: Notes) -> list[Scored] | None:
-        """Returns the beginnings of an example's sequences; None if the example is dropped."""
+        """Returns an example's sequences, truncated to fit; None if the example is dropped."""
         limit, setting = self.length + 1, f"data.sequence_length={self.length}"
         place = example.place
         num_long = sum(len(each.tokens) > limit for each in sequences)
@@ -203,7 +203,7 @@ def encode_in_memory(examples: Iterable[Example], encoder: ExampleEncoder, fitti
 
 
 def corpus_of_answers(encoded: EncodedExamples, length: int, validation_ratio: float, origin: str, remarks: str = "") -> Corpus:
-    """Returns the corpus of examples from an ``origin``. The side of an example depends only on a hash of its group's name."""
+    """Returns the corpus of examples from an ``origin``. A hash of an example's group decides whether it is held out."""
     summary, rows = encoded.summary, encoded.arrays[ROWS].view(ROW)
     pairs = bool(rows["sizes"][0, 1])
     sizes = np.array(rows["sizes"] if pairs else rows["sizes"][:, 0], np.int64)

@@ -23,7 +23,12 @@ from disttrain.tasks.data.tokenizer_files import export_tokenizer
 
 @dataclass(frozen=True)
 class TokenTask:
-    """Predict the token after each token of a sequence. A sample has ``sequence_length`` of them."""
+    """The task of predicting the next token at each position of a sequence.
+
+    Args:
+        vocabulary_size: the number of different tokens.
+        sequence_length: the number of tokens in a sample.
+    """
 
     vocabulary_size: int
     sequence_length: int
@@ -35,7 +40,7 @@ class TokenTask:
 
 @dataclass(frozen=True)
 class PairTask(TokenTask):
-    """Tell the better of two answers to a prompt. A sample has two sequences, both with the prompt: the better answer is first.
+    """The task of ranking two answers to a prompt. A sample has two sequences, both with the prompt: the better answer is first.
 
     Inputs are int64 ``[B, 2, T]``, and targets ``[B, 2, T + 1]``: the next tokens, with :data:`UNSCORED` for those of the prompt
     and the padding, and in a last column the probability that the first answer is better, as a share of :data:`CERTAIN`.
@@ -48,7 +53,12 @@ class PairTask(TokenTask):
 
 @dataclass(frozen=True)
 class ClassificationTask:
-    """Tell to which class a sample belongs. Its ``input_shape`` is, for example, ``(channels, height, width)``."""
+    """The task of predicting the class of a sample.
+
+    Args:
+        input_shape: the shape of one sample, such as ``(channels, height, width)``.
+        num_classes: the number of classes.
+    """
 
     input_shape: tuple[int, ...]
     num_classes: int
@@ -59,7 +69,7 @@ Task: TypeAlias = TokenTask | ClassificationTask
 UNSCORED = -100
 """The target where no token is to be predicted; torch's losses ignore it."""
 CERTAIN = 1_000_000
-
+"""A probability of 1, in the integers of a :class:`PairTask`'s targets."""
 
 Tokens: TypeAlias = NDArray[np.unsignedinteger[Any]]
 Unit: TypeAlias = Literal["byte", "token", "sample"]
@@ -78,17 +88,25 @@ class Dataset:
         raise NotImplementedError(f"{type(self).__name__} must define __len__()")
 
     def batch(self, indices: Tensor) -> tuple[Tensor, Tensor]:
-        """Returns the samples at ``indices``, int64 ``[B]``, as inputs and targets.
+        """Returns some samples, as inputs and targets.
 
-        Sequences: int64 ``[B, T]``, and the token after each, int64 ``[B, T]``. Samples with classes: float32 ``[B,
-        *input_shape]``, and the classes, int64 ``[B]``.
+        For sequences, these are the tokens and the token after each, both int64 ``[B, T]``. For samples with classes, they are
+        float32 ``[B, *input_shape]`` and the classes, int64 ``[B]``.
+
+        Args:
+            indices: int64 ``[B]``, the positions of the samples.
         """
         raise NotImplementedError(f"{type(self).__name__} must define batch()")
 
 
 @dataclass(frozen=True, eq=False)
 class LabelledDataset(Dataset):
-    """Samples in memory, float32 ``[n, *input_shape]``, each with its class, int64 ``[n]``."""
+    """Samples in memory, each with its class.
+
+    Args:
+        inputs: float32 ``[n, *input_shape]``.
+        labels: int64 ``[n]``, the class of each sample.
+    """
 
     inputs: Tensor
     labels: Tensor
@@ -110,8 +128,12 @@ class LabelledDataset(Dataset):
 class TokenDataset(Dataset):
     """Windows of a flat array of tokens: sequence i is ``tokens[i·T : i·T + T + 1]``, so each token is predicted once.
 
-    ``tokens`` are uint8, uint16 or uint32 ``[n]``, in memory or a memory map, which is read a batch at a time. ``name`` is for
-    error messages.
+    Args:
+        tokens: uint8, uint16 or uint32 ``[n]``, in memory or a memory map, which is read a batch at a time.
+        sequence_length: T, the number of inputs in a sequence.
+        name: names the data in error messages.
+        sources: int64, the source of each sequence as a position in ``source_names``, for a partition by source.
+        source_names: the names of the sources.
     """
 
     tokens: Tokens
@@ -138,21 +160,26 @@ class TokenDataset(Dataset):
 
 @dataclass(frozen=True, eq=False)
 class Corpus:
-    """The data of a run: its samples, and what is to be learned from them."""
+    """The data of a run: its samples, and what is to be learned from them.
+
+    Args:
+        train: the samples to train on.
+        validation: samples that are never trained on.
+        task: a :class:`TokenTask` or a :class:`ClassificationTask`, for which the model is built.
+        unit: the unit of losses and speeds: "byte", "token" (a tokenizer's id) or "sample".
+        description: a line to log at the start of the run.
+        fingerprint: a SHA-256 in hex. Workers with the same fingerprint have the same samples, labels and sources.
+    """
 
     train: Dataset
     validation: Dataset
-    """Samples that are never trained on."""
     task: Task
     unit: Unit
-    """The unit of losses and speeds; a token is a byte or a tokenizer's id."""
     description: str
-    """A line for the start of the run."""
     fingerprint: str
-    """A SHA-256 in hex; workers with the same fingerprint have the same samples, labels and sources."""
 
     def narrowed(self, vocabulary_size: int) -> "Corpus":
-        """Returns the corpus with a smaller vocabulary, if all of its tokens are in that one; else the corpus itself."""
+        """Returns the corpus with a smaller vocabulary, if all of its tokens fit into that size; else the corpus itself."""
         if not isinstance(self.task, TokenTask) or self.task.vocabulary_size <= vocabulary_size:
             return self
         sides = (getattr(side, "tokens", None) for side in (self.train, self.validation))

@@ -1,8 +1,9 @@
 """Keeps encoded examples on disk, so that they are encoded once and all workers of a host share their memory.
 
 An entry is a folder below ``$XDG_CACHE_HOME/disttrain/examples``, named by a hash of everything that decides its contents. It is
-written under another name and then renamed, so it is whole or absent. A lock lets one worker encode while the others wait. An
-entry is checked whenever it is opened, and made again if it is damaged. Any entry may be deleted at any time.
+written under another name and then renamed, so it is whole or absent. A file lock for each entry lets one process encode while
+the others wait. Reading takes no lock. An entry is checked whenever it is opened, and made again if it is damaged. Any entry may
+be deleted at any time.
 """
 
 import hashlib
@@ -23,8 +24,8 @@ from disttrain.core.versions import Format
 from disttrain.tasks.data.answers import FILES, EncodedExamples, ExampleSummary
 
 EXAMPLES = Format("examples", 3)
-"""Its stamp is part of an entry's name, so each release has its own entries, and none is ever migrated. Raise the
-version whenever the same rows get other tokens or notes: commits between two releases have the same number."""
+"""The format's stamp is part of an entry's name, so each release has its own entries, and none is ever migrated. Raise the
+version whenever the same rows get other tokens or notes: commits between two releases have the same release number."""
 SUMMARY = "summary.json"
 Write: TypeAlias = Callable[[Mapping[str, IO[bytes]]], ExampleSummary]
 
@@ -35,21 +36,21 @@ def cache_folder() -> Path:
     return Path(home if os.path.isabs(home) else os.path.expanduser("~/.cache"), "disttrain", "examples")
 
 
-def cached(facts: Mapping[str, Any], write: Write) -> EncodedExamples:
-    """Returns the examples that ``facts`` decide. If they are not there, ``write`` encodes them into the files that it gets."""
-    name = hashlib.sha256(json.dumps([EXAMPLES.stamp, facts], sort_keys=True).encode()).hexdigest()[:32]
+def cached(metadata: Mapping[str, Any], write: Write) -> EncodedExamples:
+    """Returns the examples whose cache key is ``metadata``. On a miss, ``write`` encodes them into the files that it is given."""
+    name = hashlib.sha256(json.dumps([EXAMPLES.stamp, metadata], sort_keys=True).encode()).hexdigest()[:32]
     entry = cache_folder() / name
-    if found := _opened(entry):
+    if found := _open_entry(entry):
         return found
     try:
         with _locked(entry):
-            return _opened(entry) or _made(entry, write)
+            return _open_entry(entry) or _make_entry(entry, write)
     except OSError as error:
         cure = "so every start encodes them: set XDG_CACHE_HOME to a folder with room"
         logger.warning(f"encoded examples cannot be kept in {entry.parent} ({error.strerror}), {cure}")
     try:
-        with tempfile.TemporaryDirectory() as folder:  # a file that is mapped outlives its name
-            return _made(Path(folder, name), write)
+        with tempfile.TemporaryDirectory() as folder:  # a memory map stays valid after its file is deleted
+            return _make_entry(Path(folder, name), write)
     except OSError as error:
         raise ValueError(f"encoded examples cannot be written to a temporary folder either: {error.strerror}") from error
 
@@ -65,22 +66,22 @@ def _locked(entry: Path) -> Iterator[None]:
         yield
 
 
-def _opened(entry: Path) -> EncodedExamples | None:
-    """Maps an entry; returns None if it is missing or damaged."""
+def _open_entry(entry: Path) -> EncodedExamples | None:
+    """Memory-maps an entry; returns None if it is missing or damaged."""
     with suppress(OSError, ValueError):
         summary = ExampleSummary.model_validate_json((entry / SUMMARY).read_bytes())
         if summary.sha256 == {name: sha256_of_file(entry / name) for name in FILES}:
-            return _mapped(entry, summary)
+            return _map_entry(entry, summary)
     return None
 
 
-def _mapped(entry: Path, summary: ExampleSummary) -> EncodedExamples:
+def _map_entry(entry: Path, summary: ExampleSummary) -> EncodedExamples:
     return EncodedExamples(summary, {name: np.asarray(np.memmap(entry / name, np.uint8, "r")) for name in FILES})
 
 
-def _made(entry: Path, write: Write) -> EncodedExamples:
+def _make_entry(entry: Path, write: Write) -> EncodedExamples:
     unfinished = entry.with_suffix(".unfinished")
-    for folder in (entry, unfinished):  # what is damaged, or was left by a worker that was killed
+    for folder in (entry, unfinished):  # a damaged entry, or the remains of a killed worker
         shutil.rmtree(folder, ignore_errors=True)
     unfinished.mkdir(mode=0o700)  # tokens are as private as their text
     try:
@@ -90,4 +91,4 @@ def _made(entry: Path, write: Write) -> EncodedExamples:
         unfinished.rename(entry)
     finally:
         shutil.rmtree(unfinished, ignore_errors=True)
-    return _mapped(entry, summary)
+    return _map_entry(entry, summary)

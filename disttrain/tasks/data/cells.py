@@ -1,4 +1,4 @@
-"""The values of one row, for a reader that must not lose anything without a word: it is known which columns it has not read."""
+"""Access to the values of one row, which tracks the columns that were read, so that ignored columns can be reported."""
 
 import json
 from collections.abc import Sequence
@@ -13,7 +13,7 @@ def is_blank(value: Any) -> bool:
 
 
 def json_or_itself(value: Any) -> Any:
-    """Returns what a text of JSON stands for. Any other text or value is returned as it is."""
+    """Parses a string of JSON. Any other string or value is returned as it is."""
     try:
         return json.loads(value) if isinstance(value, str) else value
     except (ValueError, RecursionError):
@@ -21,7 +21,7 @@ def json_or_itself(value: Any) -> Any:
 
 
 class Cells:
-    """A row whose columns count as read once :meth:`get` has returned them. ``row`` can be looked at without that."""
+    """A row whose columns count as read once :meth:`get` has returned them. Access through ``row`` does not count."""
 
     def __init__(self, row: FileRow, notes: RowNotes) -> None:
         self.row = row
@@ -40,14 +40,14 @@ class Cells:
         return self.row.get(column)
 
     def text(self, column: str, needed: str = "a text") -> str:
-        """Returns the text in a column; empty for null. A whole number has one spelling, which other numbers do not."""
+        """Returns the text in a column; empty for null. Integers are accepted, but not floats, which have several spellings."""
         value = self.get(column)
         if value is not None and type(value) not in (str, int):
             raise self.wrong(column, needed + (": put it in quotes" if isinstance(value, float | bool) else ""), value)
         return "" if value is None else str(value)
 
     def join(self, columns: Sequence[str]) -> str:
-        """Returns the texts of those columns that have one, with a blank line between them."""
+        """Returns the texts of the ``columns`` that are not empty, with a blank line between them."""
         return "\n\n".join(text for text in map(self.text, columns) if text.strip())
 
     def add(self, column: str, value: Any) -> None:
@@ -64,17 +64,18 @@ class Cells:
             raise self.wrong(what, "JSON, with double quotes, as json.dumps() writes it", value) from None
 
     def wrong(self, what: str, needed: str, value: Any) -> ValueError:
+        """Returns the error for a ``value`` of the wrong kind."""
         return ValueError(f"{self.row.place}: {what} must be {needed} (got {json.dumps(value, default=str)[:50]})")
 
     def missing(self, columns: tuple[str, ...], others: str = "") -> ValueError:
         absent = next((column for column in columns if not self.has(column)), columns[0])
         return ValueError(f"{self.row.place} has no {absent}: each line needs {', '.join(columns)}{others} ({self.row.contents})")
 
-    def note(self, fate: str) -> None:
-        self._notes.add("row", fate, self.row.place)
+    def note(self, outcome: str) -> None:
+        self._notes.add("row", outcome, self.row.place)
 
     def note_unread(self) -> None:
-        """Names the columns that have a value and have not been read."""
+        """Adds to the notes the columns that have a value and have not been read."""
         for column, value in self.row.values.items():
             if column not in self._read and not is_blank(value):
                 self._notes.name("columns that are not read", column)

@@ -27,7 +27,7 @@ PLAIN_TEMPLATE = """\
 """A template for any base model: it needs no tokens but the model's own end of text."""
 TODAY = datetime(2024, 7, 26)
 """The date for templates that print one. With the real date, hosts and resumed runs would have different tokens."""
-STAND_IN = "\U000f0001\U000f0002"
+PLACEHOLDER = "\U000f0001\U000f0002"
 """A content that no conversation has, to find where a template puts a turn."""
 END_OF_REASONING = "</think>"
 
@@ -99,7 +99,7 @@ class Template:
     def closing(self) -> str | None:
         """The text after the assistant's last answer; None if the template refuses a simple conversation."""
         try:
-            return self.apply([QUESTION, turn_of("assistant", STAND_IN)], tokenize=False).partition(STAND_IN)[2]
+            return self.apply([QUESTION, turn_of("assistant", PLACEHOLDER)], tokenize=False).partition(PLACEHOLDER)[2]
         except ValueError:
             return None
 
@@ -118,7 +118,7 @@ class Chat:
         self._options = options
 
     def text(self, turns: Turns, to_answer: bool = False) -> str:
-        """Renders a conversation; with ``to_answer``, it ends with what prompts the assistant's next turn."""
+        """Renders a conversation; with ``to_answer``, it ends with the generation prompt for the assistant's next turn."""
         return self._apply(turns, tokenize=False, add_generation_prompt=to_answer)
 
     def ids(self, turns: Turns, to_answer: bool = False) -> list[int]:

@@ -1,4 +1,4 @@
-"""Bases of the data sources that encode text: the user's files with any tokenizer, and built-in text as bytes."""
+"""Base classes of the data sources that encode text: the user's files with any tokenizer, and built-in text as bytes."""
 
 from pathlib import Path
 from typing import ClassVar, Literal, Self

@@ -1,7 +1,7 @@
-"""Chat templates disagree on the form of a turn. This finds a template's form by trying some, and writes turns in it.
+"""Adapts turns to a chat template. Templates expect different forms of a turn, which are found by rendering test conversations.
 
-Most want the arguments of a call as an object, and DeepSeek-V3's as a text. Some fail on a turn that calls and has no content,
-and others write an empty text for an empty one. Those of models that see images want a content as a list of parts.
+Most templates want the arguments of a tool call as an object, but DeepSeek-V3's wants a string. Some fail on a turn with calls
+and no content, and others write an empty text for an empty content. Templates of vision models want a content as a list of parts.
 """
 
 import json
@@ -14,7 +14,7 @@ from typing import Any
 from disttrain.tasks.data.cells import is_blank
 from disttrain.tasks.data.turns import RESULT_ROLES, Turn, Turns, turn_of
 
-WORD = "Zq7Word"
+PROBE_WORD = "Zq7Word"
 """A text that no template has, and that none escapes."""
 QUESTION = turn_of("user", "Hello")
 
@@ -30,6 +30,8 @@ def example_tool(name: str) -> dict[str, Any]:
 
 @dataclass(frozen=True)
 class CallForm:
+    """The form in which a template expects tool calls."""
+
     arguments_as_text: bool = False
     without_content: bool = False
     """Whether a turn that only calls has no content, rather than an empty one."""
@@ -38,14 +40,14 @@ class CallForm:
 
 
 class Dialect:
-    """The form of turns that a template wants. ``render`` returns its text for turns in that form, or raises ValueError."""
+    """The form of turns that a template wants. ``render`` applies the template to turns, or raises ValueError."""
 
     def __init__(self, render: Callable[[Turns], str]) -> None:
         self._render = render
         self._roles: dict[str, str] = {}
 
     def written(self, turns: Turns) -> Turns:
-        """Returns ``turns`` in the template's form. Raises ValueError if it has none for the arguments of a call."""
+        """Returns ``turns`` in the template's form. Raises ValueError if the template cannot write a call's arguments."""
         calls = [call["function"] for turn in turns for call in turn.get("tool_calls", ())]
         for call in calls:
             if isinstance(call["arguments"], str) and self.writes_calls and not self._takes_any_text:
@@ -69,7 +71,7 @@ class Dialect:
             written["tool_calls"] = [_with_text(call) for call in turn["tool_calls"]]
         return written
 
-    def _tried(self, turns: Turns) -> str:
+    def _try_render(self, turns: Turns) -> str:
         try:
             return self._render(turns)
         except ValueError:
@@ -77,45 +79,47 @@ class Dialect:
 
     @cached_property
     def _needs_parts(self) -> bool:
-        turns = [QUESTION, turn_of("assistant", WORD)]
+        turns = [QUESTION, turn_of("assistant", PROBE_WORD)]
         as_parts = [turn | {"content": _as_parts(turn["content"])} for turn in turns]
-        return WORD not in self._tried(turns) and WORD in self._tried(as_parts)
+        return PROBE_WORD not in self._try_render(turns) and PROBE_WORD in self._try_render(as_parts)
 
     @cached_property
     def _call_form(self) -> CallForm:
         """The form in which the template writes a call's arguments, and not as Python prints a dict."""
-        arguments = {"key": WORD}
+        arguments = {"key": PROBE_WORD}
         for short_ids, as_text in product((False, True), repeat=2):
             forms = (CallForm(as_text, without_content, short_ids) for without_content in (False, True))
             texts = {form: self._call_text(arguments, form) for form in forms}
-            if sizes := {form: len(text) for form, text in texts.items() if WORD in text and str(arguments) not in text}:
+            if sizes := {form: len(text) for form, text in texts.items() if PROBE_WORD in text and str(arguments) not in text}:
                 return min(sizes, key=sizes.__getitem__)
         return CallForm()
 
     @cached_property
     def writes_calls(self) -> bool:
-        return WORD in self._call_text({"key": WORD}, self._call_form)
+        return PROBE_WORD in self._call_text({"key": PROBE_WORD}, self._call_form)
 
     @cached_property
     def _takes_any_text(self) -> bool:
         """Whether the template writes arguments that are a text as they are, neither quoted nor in braces of its own."""
-        text = self._call_text(f'{{"{WORD}', self._call_form)
-        return f'{{"{WORD}' in text and f'{{{{"{WORD}' not in text
+        text = self._call_text(f'{{"{PROBE_WORD}', self._call_form)
+        return f'{{"{PROBE_WORD}' in text and f'{{{{"{PROBE_WORD}' not in text
 
     @cached_property
     def _mixes_up_results(self) -> bool:
         """Whether the template needs ids to tell which of several calls a result belongs to."""
-        calling = {"role": "assistant", "tool_calls": [example_call(name, {}) for name in (WORD, "other")]}
-        turns = [QUESTION, calling, *(turn_of("tool", "Done") | {"name": name} for name in (WORD, "other"))]
-        texts = [self._tried([self._turn(turn, self._call_form) for turn in each]) for each in (turns, with_short_ids(turns))]
-        return texts[0].count(WORD) < texts[1].count(WORD)
+        calling = {"role": "assistant", "tool_calls": [example_call(name, {}) for name in (PROBE_WORD, "other")]}
+        turns = [QUESTION, calling, *(turn_of("tool", "Done") | {"name": name} for name in (PROBE_WORD, "other"))]
+        texts = [
+            self._try_render([self._turn(turn, self._call_form) for turn in each]) for each in (turns, with_short_ids(turns))
+        ]
+        return texts[0].count(PROBE_WORD) < texts[1].count(PROBE_WORD)
 
     def _call_text(self, arguments: Any, form: CallForm, *after: Turn) -> str:
         turns = [QUESTION, {"role": "assistant", "tool_calls": [example_call("tool", arguments)]}, *after]
-        return self._tried(self._in_form(turns, form))
+        return self._try_render(self._in_form(turns, form))
 
     def _role(self, role: str) -> str:
-        """Returns the template's name for a role. A result keeps its own, unless the template has a special form for a tool."""
+        """Returns the template's name for a role. A tool's result keeps its role, unless "tool" is rendered specially."""
         if role == "developer" or role in RESULT_ROLES:
             if role not in self._roles:
                 self._roles[role] = self._name_for_developer() if role == "developer" else self._name_for_result(role)
@@ -123,12 +127,14 @@ class Dialect:
         return role
 
     def _name_for_developer(self) -> str:
-        turns = [turn_of("developer", WORD), QUESTION, turn_of("assistant", "Hello")]
-        return "developer" if WORD in self._tried(self._in_form(turns, CallForm())) else "system"
+        turns = [turn_of("developer", PROBE_WORD), QUESTION, turn_of("assistant", "Hello")]
+        return "developer" if PROBE_WORD in self._try_render(self._in_form(turns, CallForm())) else "system"
 
     def _name_for_result(self, role: str) -> str:
-        own, usual = (self._call_text({}, self._call_form, turn_of(name, WORD) | {"name": "tool"}) for name in (role, "tool"))
-        is_special = WORD in usual and own.replace(role, "tool") != usual.replace(role, "tool")
+        own, usual = (
+            self._call_text({}, self._call_form, turn_of(name, PROBE_WORD) | {"name": "tool"}) for name in (role, "tool")
+        )
+        is_special = PROBE_WORD in usual and own.replace(role, "tool") != usual.replace(role, "tool")
         return "tool" if is_special else role
 
 

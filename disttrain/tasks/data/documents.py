@@ -28,16 +28,16 @@ BATCH_BYTES = 2**20
 def held_out(names: Sequence[str], validation_ratio: float) -> list[bool]:
     """Chooses the names to validate on by their hashes alone, so adding or removing others does not move a name.
 
-    The exception: if one side would be empty, the name whose hash is nearest to the boundary changes sides.
+    The exception: if the training or the validation split would be empty, it gets the name whose hash is nearest to the boundary.
     """
     return held_out_hashes(np.array([hash_of(name) for name in names], np.uint64), validation_ratio).tolist()
 
 
 def hash_of(name: str) -> int:
-    """Returns the 64 bits that decide a name's side."""
+    """Returns the 64 bits that decide whether a name is held out."""
     try:
         written = name.encode("utf-8", "surrogateescape")
-    except UnicodeEncodeError:  # half of an emoji, which JSON can hold
+    except UnicodeEncodeError:  # a lone surrogate, such as half of an emoji, which JSON can hold
         written = name.encode("utf-8", "surrogatepass")
     return int.from_bytes(hashlib.sha256(written).digest()[:8])
 
@@ -117,7 +117,7 @@ def corpus_of(
 ) -> Corpus:
     """Returns the corpus of some documents, a share of which is held out: whole ones, or the end of the only one.
 
-    ``field`` is the column with the text, in files of rows. What ``notes`` has counted in the end is part of the description.
+    ``field`` is the column with the text, in files of rows. The final counts of ``notes`` are appended to the description.
     """
     encode = partial(encode_documents, encoder=encoder, field=field, notes=notes)
     if len(documents) > 1:

@@ -1,4 +1,4 @@
-"""The tokens of examples, and which of them are scored: the same as in TRL's SFTTrainer and DPOTrainer.
+"""Tokenizes examples, and marks the tokens that are scored (the loss mask), as TRL's SFTTrainer and DPOTrainer do.
 
 A prompt and its answer are encoded as one text. The answer begins where these tokens differ from those of the prompt alone, so a
 token that spans the boundary belongs to the answer. A text gets the tokens that the tokenizer adds, such as BOS, and the end
@@ -41,7 +41,7 @@ from disttrain.tasks.huggingface_files import import_extra
 
 
 class Scored(NamedTuple):
-    """A prompt with one answer."""
+    """The tokens of a prompt with one answer, and the loss mask: True for each token that is a target."""
 
     tokens: Tokens
     scored: NDArray[np.bool_]
@@ -64,7 +64,7 @@ class ExampleEncoder:
 
     @property
     def identity(self) -> dict[str, Any]:
-        """Everything that decides the tokens of an example. It needs no loading."""
+        """Everything that decides the tokens of an example. The tokenizer need not be loaded for it."""
         return {
             "files": self._place and digests(self._place),
             "template": self._template,
@@ -76,7 +76,7 @@ class ExampleEncoder:
     def vocabulary_size(self) -> int:
         if self._place is None:
             return 256
-        return max((self._pretrained if self._needs_transformers else self._bare).get_vocab().values()) + 1
+        return max((self._pretrained if self._needs_transformers else self._plain_tokenizer).get_vocab().values()) + 1
 
     @cached_property
     def dtype(self) -> str:
@@ -87,7 +87,7 @@ class ExampleEncoder:
         """The token that ends a text; empty if the tokenizer has none."""
         if self._needs_transformers:
             return self._pretrained.eos_token or ""
-        return (self._place and named_end(self._place)) or usual_end(self._bare) or ""
+        return (self._place and named_end(self._place)) or usual_end(self._plain_tokenizer) or ""
 
     @cached_property
     def has_template(self) -> bool:
@@ -101,7 +101,7 @@ class ExampleEncoder:
     def stop_tokens(self) -> list[int]:
         """Returns the tokens that end an answer: the end of a text, and the template's end of a turn."""
         if not self._needs_transformers and not (self.has_template and _version("transformers")):
-            return [self._bare.token_to_id(self.end)] if self.end else []
+            return [self._plain_tokenizer.token_to_id(self.end)] if self.end else []
         ends = [self._pretrained.eos_token_id, self._chat_template.end_of_turn() if self.has_template else None]
         return [token for token in dict.fromkeys(ends) if token is not None]
 
@@ -151,12 +151,16 @@ class ExampleEncoder:
         texts = [example for example in examples if isinstance(example.prompt, bytes)]
         prompted = [example for example in examples if isinstance(example.prompt, list) and example.prompt]
         whole = [example for example in examples if example.prompt == []]
-        encoded = zip(texts + prompted + whole, self._texts(texts) + self._prompted(prompted) + self._whole(whole), strict=True)
+        encoded = zip(
+            texts + prompted + whole,
+            self._encode_texts(texts) + self._encode_prompted(prompted) + self._encode_conversations(whole),
+            strict=True,
+        )
         by_example = {id(example): sequences for example, sequences in encoded}
-        return [self._by_weight(example, by_example[id(example)]) for example in examples]
+        return [self._mask_by_weight(example, by_example[id(example)]) for example in examples]
 
-    def _by_weight(self, example: Example, sequences: list[Scored]) -> list[Scored]:
-        """Takes the turns of weight 0 out of what is scored."""
+    def _mask_by_weight(self, example: Example, sequences: list[Scored]) -> list[Scored]:
+        """Removes the turns of weight 0 from the loss mask."""
         for turns, (tokens, scored) in zip(self._conversations(example), sequences, strict=False):
             if not any(turn.get("weight") == 0 for turn in turns[0 if self._score_all else len(example.prompt) :]):
                 continue
@@ -169,14 +173,14 @@ class ExampleEncoder:
                 scored[place if self._score_all or example.prompt else _widened(place, scored & ~learned)] = False
         return sequences
 
-    def _texts(self, examples: Sequence[Example]) -> list[list[Scored]]:
+    def _encode_texts(self, examples: Sequence[Example]) -> list[list[Scored]]:
         if self._place is None:
             return [[self._bytes(example.prompt, answer) for answer in example.answers] for example in examples]
         texts = []
         for example in examples:
             prompt, *answers = (part.decode("utf-8", "surrogatepass") for part in (example.prompt, *example.answers))  # type: ignore[union-attr]
             texts += [prompt, *(prompt + answer + ("" if answer.endswith(self.end) else self.end) for answer in answers)]
-        return self._after_prompts(examples, self._text_ids(texts) if texts else [])
+        return self._score_after_prompts(examples, self._text_ids(texts) if texts else [])
 
     def _bytes(self, prompt: Any, answer: bytes) -> Scored:
         tokens = np.frombuffer(prompt + answer + b"\0", np.uint8)
@@ -186,9 +190,9 @@ class ExampleEncoder:
         if self._needs_transformers:
             return self._tokenized(texts)["input_ids"]
         with _tokenizer_failures(texts):
-            return [each.ids for each in self._bare.encode_batch_fast(texts)]
+            return [each.ids for each in self._plain_tokenizer.encode_batch_fast(texts)]
 
-    def _prompted(self, examples: Sequence[Example]) -> list[list[Scored]]:
+    def _encode_prompted(self, examples: Sequence[Example]) -> list[list[Scored]]:
         if not examples:
             return []
         # A tokenizer may be set to escape the special tokens in contents, which it can do only while it renders.
@@ -201,11 +205,11 @@ class ExampleEncoder:
             else:
                 texts = [chat.text(prompt + answer) for answer in example.answers]
                 rendered += [prompt_in(chat, prompt + example.answers[0], len(prompt), texts[0]), *texts]
-        return self._after_prompts(
+        return self._score_after_prompts(
             examples, rendered if at_once else self._tokenized(rendered, add_special_tokens=False)["input_ids"]
         )
 
-    def _after_prompts(self, examples: Sequence[Example], ids: list[list[int]]) -> list[list[Scored]]:
+    def _score_after_prompts(self, examples: Sequence[Example], ids: list[list[int]]) -> list[list[Scored]]:
         """Scores what follows the prompts. For each example, ``ids`` has the prompt alone, and then with each answer."""
         remaining = iter(ids)
         result = []
@@ -216,7 +220,7 @@ class ExampleEncoder:
             result.append([Scored(np.array(tokens, self.dtype), np.arange(len(tokens)) >= begin) for tokens in sequences])
         return result
 
-    def _whole(self, examples: Sequence[Example]) -> list[list[Scored]]:
+    def _encode_conversations(self, examples: Sequence[Example]) -> list[list[Scored]]:
         return [[self._conversation(Chat(self._chat_template, example.options), example.answers[0])] for example in examples]
 
     def _conversation(self, chat: Chat, turns: Any) -> Scored:
@@ -266,7 +270,7 @@ class ExampleEncoder:
         return not json_file(self._place).is_file() or (described and _version("transformers") is not None)
 
     @cached_property
-    def _bare(self) -> Any:
+    def _plain_tokenizer(self) -> Any:
         """The tokenizer, as the library ``tokenizers`` loads it."""
         return byte_tokenizer() if self._place is None else load_json_tokenizer(json_file(self._place))
 
@@ -279,7 +283,7 @@ class ExampleEncoder:
             assert self._place is not None
             tokenizer = load_pretrained(self._place)
         else:
-            tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=self._bare, eos_token=self.end or None)
+            tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=self._plain_tokenizer, eos_token=self.end or None)
         tokenizer.chat_template = with_fixed_date(tokenizer.chat_template if self._template is None else self._template)
         return tokenizer
 

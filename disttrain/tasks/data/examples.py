@@ -1,9 +1,9 @@
 """Turns rows into examples: a prompt with one answer or two, as text or as the turns of a conversation.
 
 The forms are those of TRL's SFTTrainer and DPOTrainer, OpenAI's, LLaMA-Factory's, Alpaca's, Dolly's and ShareGPT's; ``trees.py``
-assembles OpenAssistant's. Each row tells its own form, so files may mix them. A row whose prompt or answer is empty, or whose
-answer is marked as bad, is dropped and counted. A row of no known form is refused with its line. Columns that are not read are
-named.
+assembles OpenAssistant's. The form is detected for each row, so files may mix forms. A row whose prompt or answer is empty, or
+whose answer is marked as bad, is dropped and counted. A row of no known form is refused with its line. Columns that are not read
+are reported.
 """
 
 import json
@@ -31,7 +31,7 @@ DOLLY = ("instruction", "response")
 QUESTION_COLUMNS = {ALPACA: ("instruction", "input"), DOLLY: ("instruction", "input", "context")}
 """The columns that make the user's turn."""
 NAMED_FORMS = (USUAL, *CONVERSATIONS, ALPACA, DOLLY)
-"""The forms of a row to imitate that say where its answer is."""
+"""The forms of a row for supervised fine-tuning that have a column for the answer."""
 TEXT = ("text",)
 PAIR_COLUMNS = (
     ("chosen", "rejected"),
@@ -52,9 +52,9 @@ class Example(NamedTuple):
     prompt: bytes | Turns
     """UTF-8 or turns. It is empty if the answer is a whole text, or a whole conversation."""
     answers: tuple[Any, ...]
-    """The chosen and the rejected one, or the only one; of the prompt's type."""
+    """The chosen and the rejected answer, or the only answer; of the same type as ``prompt``."""
     source: str
-    """Who prefers the first answer, or where the example comes from: a partition can divide examples by it."""
+    """The example's origin, or the person who prefers the first answer. A partition can divide examples by it."""
     preference: float = 1.0
     """The probability that the first answer is the better one."""
     options: Mapping[str, Any] = {}
@@ -80,9 +80,9 @@ def read_examples(
     """
     columns = (" + ".join(prompt), *answers)
     for cells, is_of_a_tree in _rows(file, prompt, columns, notes):
-        parts = _pair(cells, columns) if len(columns) == 3 else _single(cells, *columns)
+        parts = _pair(cells, columns) if len(columns) == 3 else _single_answer(cells, *columns)
         if as_turns and parts and isinstance(parts[0], str) and parts[0] and cells.has(columns[0]):
-            parts = _joined(cells, [turn_of("user", parts[0])], *parts[1:])
+            parts = _unified(cells, [turn_of("user", parts[0])], *parts[1:])
         if parts is None:
             cells.note("dropped as empty")
         elif _is_to_be_learned(cells, parts, label):
@@ -115,7 +115,7 @@ def _names_its_answer(cells: Cells) -> bool:
 
 
 def _is_to_be_learned(cells: Cells, parts: Parts, label: str | None) -> bool:
-    """Whether labels and weights leave something of each answer. Notes what they take."""
+    """Whether labels and weights leave something of each answer. Notes what they exclude."""
     noun = "text" if parts[0] == "" else "answer"
     if (label or noun == "answer") and is_marked_as_bad(cells, label, noun):  # the label of a whole text is its class
         return False
@@ -138,7 +138,7 @@ def _example(cells: Cells, prompt_column: str, parts: Parts, source: str, is_of_
         written, *texts = (str(part).encode("utf-8", "surrogatepass") for part in parts)
         return Example(place, prompt or str(answers[0]), written, tuple(texts), source, preference)
     asked: Any = prompt or answers[0][:-1]
-    if is_of_a_tree:  # its branches share turns, so all of them are on one side
+    if is_of_a_tree:  # its branches share turns, so all of them go into the same split
         asked = asked[: next((index + 1 for index, turn in enumerate(asked) if turn["role"] == "user"), None)]
     group = json.dumps([(turn["role"], turn.get("content")) for turn in asked])
     tools = tools_in(cells, _request(cells.row.get(prompt_column)) or _request(cells.row.get("input")))
@@ -147,17 +147,17 @@ def _example(cells: Cells, prompt_column: str, parts: Parts, source: str, is_of_
     return Example(place, group, prompt, tuple(answers), source, preference, {"tools": tools or None} | _options(cells))
 
 
-def _single(cells: Cells, prompt: str, answer: str) -> Parts | None:
-    """Returns the parts of a row to imitate; None if one is empty."""
+def _single_answer(cells: Cells, prompt: str, answer: str) -> Parts | None:
+    """Returns the prompt and the only answer of a row; None if one is empty."""
     compared = PAIR_COLUMNS if answer == "chosen" else [pair for pair in PAIR_COLUMNS if pair[0] == answer]
     if (both := _first_filled(cells, compared)) and not (cells.has(prompt) and cells.has(answer)):
         pair = _pair(cells, (prompt, *both))
         return None if pair is None else pair[:2]
     form = _form(cells, prompt, answer)
     if form == (prompt, answer):
-        return _joined(cells, _part(cells, prompt), _part(cells, answer))
+        return _unified(cells, _part(cells, prompt), _part(cells, answer))
     if form in QUESTION_COLUMNS:
-        return _joined(cells, _instructions(cells, QUESTION_COLUMNS[form]), cells.text(form[1]))
+        return _unified(cells, _instructions(cells, QUESTION_COLUMNS[form]), cells.text(form[1]))
     if form == TEXT:
         text = cells.text("text")
         return ("", text) if text.strip() else None
@@ -172,7 +172,7 @@ def _form(cells: Cells, prompt: str, answer: str) -> tuple[str, ...]:
     """Returns the columns to read. Other forms count only if the user has named no column."""
     is_default = (prompt, answer) == USUAL
     form = _first_filled(cells, [*NAMED_FORMS, TEXT] if is_default else [(prompt, answer)])
-    if form is not None and not (form == TEXT and _hides_an_answer(cells)):
+    if form is not None and not (form == TEXT and _has_misnamed_answer(cells)):
         return form
     others = "; or messages; or instruction, and output or response; or text. data.prompt and data.answer name other columns"
     others += f". {SEVERAL_COLUMNS}"
@@ -186,7 +186,7 @@ def _advice_for_messages(row: FileRow) -> str:
     return f". This row holds messages with a role, as a tree or one by one: {cure}" if holds_messages(row) else ""
 
 
-def _hides_an_answer(cells: Cells) -> bool:
+def _has_misnamed_answer(cells: Cells) -> bool:
     """Whether a row with a ``text`` has a prompt whose answer is misnamed."""
     is_whole = any(all(map(cells.has, form)) for form in NAMED_FORMS)
     return not is_whole and (cells.has(USUAL[0]) or cells.has(ALPACA[0]))
@@ -214,15 +214,15 @@ def _pair(cells: Cells, columns: tuple[str, ...]) -> Parts | None:
         return None
     shared = _shared_length(chosen, rejected) if type(chosen) is type(rejected) else 0
     if columns[0] == "prompt" and not _has_content(prompt) and (asked := _other_prompt(cells, chosen, shared)):
-        return _joined(cells, asked, chosen, rejected)
+        return _unified(cells, asked, chosen, rejected)
     if cells.has(columns[0]) and (_has_content(prompt) or isinstance(chosen, str)):
-        return _joined(cells, prompt, chosen, rejected)
+        return _unified(cells, prompt, chosen, rejected)
     if shared <= 0 or (isinstance(chosen, str) and not chosen[:shared].strip()) or columns[0] != "prompt":
         others = f", unless both answers begin with the prompt. data.prompt names another column. {SEVERAL_COLUMNS}"
         raise cells.missing((columns[0], *compared), others)
-    if not cells.has(columns[0]):  # said, because a misnamed column can look like this
+    if not cells.has(columns[0]):  # reported, because a misnamed column can look like this
         cells.note("without a prompt, which is taken to be what both answers begin with")
-    return _joined(cells, chosen[:shared], chosen[shared:], rejected[shared:])
+    return _unified(cells, chosen[:shared], chosen[shared:], rejected[shared:])
 
 
 def _other_prompt(cells: Cells, chosen: Part, shared: int) -> Turns:
@@ -256,8 +256,11 @@ def _shared_length(chosen: Part, rejected: Part) -> int:
     return length - 1 if length and chosen[length - 1] == " " else length
 
 
-def _joined(cells: Cells, prompt: Part, *answers: Part) -> Parts | None:
-    """Returns parts of one type: beside turns, a text is a turn. Turns that the answers repeat from the prompt are left out."""
+def _unified(cells: Cells, prompt: Part, *answers: Part) -> Parts | None:
+    """Returns a prompt and its answers in one type; None if one is empty.
+
+    If any part is a list of turns, each text becomes a turn. Turns that the answers repeat from the prompt are left out.
+    """
     if not all(map(_has_content, (prompt, *answers))):
         return None
     if all(isinstance(part, str) for part in (prompt, *answers)):
@@ -327,7 +330,7 @@ def _holds_turns(value: Any) -> bool:
 
 
 def _request(value: Any) -> dict[str, Any] | None:
-    """Returns the object in which OpenAI's preferences have the ``messages`` and ``tools`` of their prompt, if this is one."""
+    """Returns ``value`` as an object if it is the prompt of OpenAI's preferences, with ``messages`` and ``tools``; else None."""
     value = json_or_itself(value)
     return value if isinstance(value, dict) and isinstance(value.get("messages"), list) else None
 

@@ -32,8 +32,9 @@ def documents_at(
 ) -> list[Document]:
     """Finds the documents that ``paths`` name, each once. A data set that ``datasets`` has saved is one document.
 
-    A file that is named counts whatever its suffix. Of a folder, those count that end in one of ``suffixes`` (lower case), or,
-    if there are none, in one of ``otherwise``. They may be compressed. ``notes`` gets the others, except hidden ones.
+    A file that is named is taken whatever its suffix. From a folder, files are taken that end in one of ``suffixes`` (lower
+    case) or, if there are none, in one of ``otherwise``. They may be compressed. ``notes`` counts the skipped files, except
+    hidden ones.
     """
     notes = Notes() if notes is None else notes
     places = {path: _matches(path) for path in paths}
@@ -113,7 +114,7 @@ def _ends_in(name: str, suffixes: Collection[str]) -> bool:
 def find_documents(folder: Path, suffixes: Collection[str], skip: Callable[[str], bool]) -> list[Document]:
     """Finds the files below ``folder`` that end in one of ``suffixes``, sorted by name. Links to folders are not followed.
 
-    ``skip`` tells by its bare name whether to leave out a file, or a folder and everything below it.
+    ``skip(name)`` decides whether to leave out a file, or a folder and everything below it.
     """
     found = []
     for parent, folders, files in os.walk(folder, onerror=_refuse):

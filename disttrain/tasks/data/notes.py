@@ -7,6 +7,8 @@ MOST_NAMES = 30
 
 @dataclass
 class Note:
+    """A count of things with one outcome, and the places of the first and the last."""
+
     noun: str
     count: int
     first: str
@@ -15,14 +17,14 @@ class Note:
 
 @dataclass
 class Notes:
-    """Counts by what happened. As a text, they are clauses to append to a sentence: "; 2 rows are dropped as empty (…)"."""
+    """Counts by outcome. ``str()`` gives clauses to append to a sentence: "; 2 rows are dropped as empty (…)"."""
 
     entries: dict[str, Note] = field(default_factory=dict)
-    """By their fates, which an unfinished preparation stores. Where a second noun has the same fate, its key begins with it."""
+    """Keyed by outcome, or by "noun: outcome" for a second noun with the same one. An unfinished preparation stores the keys."""
 
-    def add(self, noun: str, fate: str, place: str = "", count: int = 1) -> None:
-        """Notes that a ``noun``, such as "row", at ``place`` is ``fate``. A place that repeats itself counts once."""
-        key = fate if fate not in self.entries or self.entries[fate].noun == noun else f"{noun}: {fate}"
+    def add(self, noun: str, outcome: str, place: str = "", count: int = 1) -> None:
+        """Counts a ``noun``, such as "row", with an ``outcome``, such as "dropped". Repeats of the last ``place`` are ignored."""
+        key = outcome if outcome not in self.entries or self.entries[outcome].noun == noun else f"{noun}: {outcome}"
         note = self.entries.setdefault(key, Note(noun, 0, place, place))
         if not note.count or place != note.last:
             note.count += count
@@ -51,7 +53,7 @@ def _list(names: list[str]) -> str:
     return ", ".join(names[:MOST_NAMES]) + " and more" * (len(names) > MOST_NAMES)
 
 
-def _clause(note: Note, fate: str) -> str:
+def _clause(note: Note, outcome: str) -> str:
     if note.count == 1:
-        return f"1 {note.noun} is {fate}" + (f" ({note.first})" if note.first else "")
-    return f"{note.count:,} {note.noun}s are {fate}" + (f" (the first is {note.first})" if note.first else "")
+        return f"1 {note.noun} is {outcome}" + (f" ({note.first})" if note.first else "")
+    return f"{note.count:,} {note.noun}s are {outcome}" + (f" (the first is {note.first})" if note.first else "")

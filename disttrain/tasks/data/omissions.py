@@ -1,7 +1,8 @@
-"""Finds what a chat template leaves out of a conversation.
+"""Finds the parts of a conversation that a chat template silently leaves out.
 
-The template gets a conversation of the same shape, with a mark of its own in place of each text. A mark that it does not write
-stands for something that the model never sees. Searching the real text would not do: templates escape it, and short texts recur.
+The template renders a conversation of the same shape, with a unique marker in place of each text. A marker that is missing from
+the result stands for something that the model never sees. Searching for the real texts would not work: templates escape them, and
+short texts recur.
 """
 
 import json
@@ -17,24 +18,26 @@ from disttrain.tasks.data.turns import REASONING_KEYS, RESULT_ROLES, Turn, Turns
 TOOL_CALLS = "the tool calls"
 ANSWER = "the answer"
 FATAL = (TOOL_CALLS, ANSWER)
-"""Without these, a row would teach an empty answer, or one that comes from nowhere."""
+"""A row that loses one of these parts is dropped. It would teach an empty answer, or one that comes from nowhere."""
 KNOWN_KEYS = ("role", "content", "tool_calls", "tool_call_id", "name", "weight", *REASONING_KEYS)
 SHAPES = 1024
 """The number of shapes of conversations whose omissions are remembered."""
 
 
 class Omissions:
+    """Finds what one template leaves out, and caches the result for each shape of conversation."""
+
     def __init__(self, template: Template) -> None:
         self._template = template
         self._unwritten = lru_cache(SHAPES)(self._find_unwritten)
 
     def parts(self, turns: Turns, options: Mapping[str, Any]) -> list[str]:
-        """Returns what the template leaves out of ``turns``. Why it may refuse them is for the encoding to say."""
-        marks = _Marks()
+        """Describes each part of ``turns`` that the template leaves out. If it refuses the turns, encoding reports that later."""
+        markers = _Markers()
         last = max((index for index, turn in enumerate(turns) if turn["role"] == "assistant"), default=0)
-        marked = [marks.turn(turn, index == last, self._template) for index, turn in enumerate(with_short_ids(turns))]
-        tools = {"tools": [example_tool(marks.new("the list of tools"))]} if options.get("tools") else {}
-        return self._unwritten(json.dumps([marked, {**options, **tools}, marks.meanings], default=str))
+        marked = [markers.turn(turn, index == last, self._template) for index, turn in enumerate(with_short_ids(turns))]
+        tools = {"tools": [example_tool(markers.new("the list of tools"))]} if options.get("tools") else {}
+        return self._unwritten(json.dumps([marked, {**options, **tools}, markers.meanings], default=str))
 
     def unread_keys(self, turns: Turns, options: Mapping[str, Any]) -> Iterator[str]:
         """Yields the keys of ``turns`` and of ``options`` that the template does not mention."""
@@ -48,20 +51,22 @@ class Omissions:
         except ValueError:
             has_no_form = TOOL_CALLS in meanings.values() and not self._template.dialect(options).writes_calls
             return [TOOL_CALLS] if has_no_form else []
-        return list(dict.fromkeys(meaning for mark, meaning in meanings.items() if mark not in text))
+        return list(dict.fromkeys(meaning for marker, meaning in meanings.items() if marker not in text))
 
 
-class _Marks:
+class _Markers:
+    """Makes unique markers, and remembers in ``meanings`` which part of a conversation each one replaces."""
+
     def __init__(self) -> None:
         self.meanings: dict[str, str] = {}
 
     def new(self, meaning: str) -> str:
-        mark = f"7391{len(self.meanings):06}"  # digits, which no filter of a template changes
-        self.meanings[mark] = meaning
-        return mark
+        marker = f"7391{len(self.meanings):06}"  # digits, which no filter of a template changes
+        self.meanings[marker] = meaning
+        return marker
 
     def turn(self, turn: Turn, is_last_answer: bool, template: Template) -> Turn:
-        """Returns a turn with marks for its texts."""
+        """Returns a turn with markers for its texts."""
         marked = {key: value for key, value in turn.items() if key in KNOWN_KEYS or template.mentions(key)}
         reasoning = "the reasoning" if is_last_answer else "the reasoning of earlier answers"
         if keys := [key for key in REASONING_KEYS if not is_blank(turn.get(key))]:

@@ -1,4 +1,4 @@
-"""Opens a file of data, whatever its compression and encoding. Both are told by the file's first bytes, not by its name."""
+"""Opens a file of data, whatever its compression and encoding. Both are detected from the first bytes, not from the name."""
 
 import bz2
 import codecs
@@ -16,7 +16,7 @@ from disttrain.tasks.huggingface_files import import_extra
 
 COMPRESSED = (".gz", ".gzip", ".bz2", ".xz", ".zst", ".zstd")
 HEAD_BYTES = 512
-MARKS = {  # UTF-32's begins like UTF-16's, so it comes first
+BYTE_ORDER_MARKS = {  # UTF-32's begins like UTF-16's, so it comes first
     codecs.BOM_UTF32_LE: "utf-32",
     codecs.BOM_UTF32_BE: "utf-32",
     codecs.BOM_UTF16_LE: "utf-16",
@@ -40,6 +40,8 @@ FOREIGN = {
 
 
 class Content(NamedTuple):
+    """An open file of data."""
+
     stream: io.BufferedReader
     """The bytes of the file, unpacked. UTF-16 and UTF-32 are converted to UTF-8 with LF line ends, and a BOM is left out."""
     start: int
@@ -61,7 +63,7 @@ def suffix_of(name: str) -> str:
 
 @contextmanager
 def opened(path: Path) -> Iterator[Content]:
-    """Opens a file. What goes wrong while it is read becomes a ValueError with the file's name and the cause."""
+    """Opens a file. Any error in reading it becomes a ValueError with the file's name and the cause."""
     try:
         with ExitStack() as stack:
             file = stack.enter_context(path.open("rb"))
@@ -99,7 +101,7 @@ def _unpacked(file: io.BufferedReader, path: Path) -> io.BufferedReader:
 
 def _wide_encoding(head: bytes) -> str | None:
     """Returns the encoding of UTF-16 or UTF-32: by the BOM, or else by the zero bytes in their Latin letters."""
-    for mark, encoding in MARKS.items():
+    for mark, encoding in BYTE_ORDER_MARKS.items():
         if head.startswith(mark):
             return encoding
     if len(head) < 8:
@@ -116,7 +118,7 @@ def _wide_encoding(head: bytes) -> str | None:
 
 
 class _Recoded(io.RawIOBase):
-    """A text, as the bytes of its UTF-8."""
+    """A binary stream that re-encodes a text stream as UTF-8."""
 
     def __init__(self, text: io.TextIOWrapper, path: Path) -> None:
         self._text = text

@@ -1,15 +1,15 @@
 """The samples that a step trains on: a pure function of the step, so that resuming needs only the step.
 
 Without a partition, the samples of epoch 0, then those of epoch 1, and so on, form one endless sequence. Step s of global batch B
-takes its places ``[s·B, (s+1)·B)``, whatever the number of workers, and each worker gets its share. So two workers together see
+takes positions ``[s·B, (s+1)·B)``, whatever the number of workers, and each worker gets its share. So two workers together see
 the samples that one worker would see in the same step. A batch may cross the end of an epoch, or hold several epochs.
 
 With a partition, each worker has such a sequence of its own samples. In epoch e they are sorted by their keys (seed, ORDER, e,
 sample), so a worker's order depends only on the seed and its samples, in a real run as in a simulation of a thousand workers.
 
-In a mixture of data sets, each part has its exact share of every :data:`BLOCK` samples, at places that the seed decides. A part's
-own samples come in its own shuffled epochs. So a small part with a large weight is repeated more often, and no sample is left
-out. The sample at a place is a pure function of the place, so resuming needs only the step.
+In a mixture of data sets, each part has its exact share of every :data:`BLOCK` samples, at positions that the seed decides. A
+part's own samples come in its own shuffled epochs. So a small part with a large weight is repeated more often, and no sample is
+left out.
 """
 
 from collections import deque
@@ -39,7 +39,7 @@ def permutation(num_sequences: int, seed: int, epoch: int) -> Tensor:
 
 
 RECENT_CALLS = 8
-"""Calls for which a shuffled epoch is kept. In an elastic run, one share may have samples of epochs that are far apart."""
+"""A shuffled epoch is cached for so many calls. In an elastic run, one share may have samples of distant epochs."""
 
 
 class EpochOrder:
@@ -52,7 +52,7 @@ class EpochOrder:
         self._recent: deque[dict[int, Tensor]] = deque(maxlen=RECENT_CALLS)  # cache: the epochs of the last calls
 
     def line(self, start: int, end: int) -> Tensor:
-        """Returns the sequences at places ``[start, end)`` of the endless sequence of epochs: int64 ``[end - start]``."""
+        """Returns the sequences at positions ``[start, end)`` of the endless sequence of epochs: int64 ``[end - start]``."""
         n = self.num_sequences
         epochs = range(start // n, (end - 1) // n + 1)
         known = {epoch: order for call in self._recent for epoch, order in call.items()}
@@ -62,7 +62,7 @@ class EpochOrder:
 
 
 class Order(Protocol):
-    """Tells which samples each worker trains on in each step."""
+    """Decides which samples each worker trains on in each step."""
 
     report: str
     """A sentence about the partition for the start of the run; empty without a partition."""
@@ -77,7 +77,7 @@ class Order(Protocol):
 class GlobalOrder(Order):
     """The order without a partition: each of ``size`` workers gets a contiguous part of the global batch.
 
-    ``line(start, end)`` returns the samples at these places of an endless sequence.
+    ``line(start, end)`` returns the samples at these positions of an endless sequence.
     """
 
     report = ""
@@ -92,7 +92,7 @@ class GlobalOrder(Order):
 BLOCK = 10_000
 """Number of samples in which the shares are exact. It is a multiple of the denominators of usual weights."""
 DERIVED = 2**40
-"""Keeps the parts' seeds different from the keys of epochs."""
+"""Takes the place of the epoch in the keys that seed a mixture's parts, so that these differ from the keys of real epochs."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -146,7 +146,7 @@ class Mixture:
         self._recent: dict[int, tuple[Tensor, Tensor]] = {}  # cache: the blocks of the last batch
 
     def line(self, start: int, end: int) -> Tensor:
-        """Returns the samples at places ``[start, end)``: int64 ``[end - start]``."""
+        """Returns the samples at positions ``[start, end)``: int64 ``[end - start]``."""
         blocks = range(start // BLOCK, (end - 1) // BLOCK + 1)
         self._recent = {block: self._recent.get(block) or self._block(block) for block in blocks}
         first = start - blocks[0] * BLOCK
@@ -154,12 +154,12 @@ class Mixture:
         result = torch.empty_like(part)
         for number in part.unique().tolist():
             here = part == number
-            ranks = rank[here]  # ascending and without gaps, because places are in order
+            ranks = rank[here]  # ascending and without gaps, because positions are in order
             result[here] = self._starts[number] + self._orders[number].line(int(ranks[0]), int(ranks[-1]) + 1)
         return result
 
     def _block(self, block: int) -> tuple[Tensor, Tensor]:
-        """Returns the part at each place of a block, and how many samples of that part come before it in the whole sequence."""
+        """Returns the part at each position of a block, and how many of its samples come earlier in the whole sequence."""
         part = self._parts[permutation(BLOCK, self._seed, block)]
         before = torch.nn.functional.one_hot(part, len(self._counts)).cumsum(0).gather(1, part[:, None])[:, 0] - 1
         return part, block * self._counts[part] + before
@@ -207,12 +207,12 @@ class PartitionedOrder(Order):
         result = np.empty_like(epochs)
         for later in range(int((epochs[:, -1] - epochs[:, 0]).max()) + 1):
             now = np.minimum(epochs[:, 0] + later, epochs[:, -1])
-            self._begin(rows, now)
+            self._begin_epochs(rows, now)
             here = epochs == now[:, None]
             result[here] = self._shuffled[(self._starts[rows, None] + places)[here]]
         return torch.from_numpy(result)
 
-    def _begin(self, rows: Ints, epochs: Ints) -> None:
+    def _begin_epochs(self, rows: Ints, epochs: Ints) -> None:
         """Shuffles the samples of all ``rows`` that are not in the epoch they should be in."""
         new = self._epoch[rows] != epochs
         if not new.any():

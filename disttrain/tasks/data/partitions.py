@@ -1,6 +1,6 @@
 """Partitions divide the training samples among workers, which keep them for the whole run.
 
-A partition names one owner for each sample, int64 ``[n]``. So parts are disjoint and nothing is lost, whatever is drawn.
+A partition assigns each sample to one worker, int64 ``[n]``. So parts are disjoint and nothing is lost, whatever is drawn.
 """
 
 from collections.abc import Sequence
@@ -55,9 +55,9 @@ class OwnershipConfig(PartitionConfig):
                             f"{self.min_samples}: use partition.on_small=repair, or fewer workers")  # fmt: skip
         for worker in small:
             while sizes[worker] < self.min_samples:
-                giver = sizes.argmax()  # owns at least the mean, so it never falls below min_samples itself
-                owners[generator.choice(np.flatnonzero(owners == giver))] = worker
-                sizes[giver] -= 1
+                largest_owner = sizes.argmax()  # owns at least the mean, so it never falls below min_samples itself
+                owners[generator.choice(np.flatnonzero(owners == largest_owner))] = worker
+                sizes[largest_owner] -= 1
                 sizes[worker] += 1
         return np.split(np.argsort(owners, kind="stable"), np.cumsum(sizes)[:-1])
 
@@ -73,7 +73,7 @@ class OwnershipConfig(PartitionConfig):
 
 
 def describe(parts: Sequence[Part], dataset: Dataset, owners: str = "workers") -> str:
-    """How evenly ``parts`` divide the samples, and their classes and sources where the data has them."""
+    """Returns a line that says how evenly ``parts`` divide the samples, and their classes and sources where the data has them."""
     text = f"{len(dataset):,} samples among {len(parts):,} {owners}, each owns {_spread([len(part) for part in parts])}"
     for word, kinds, joined in (("classes", dataset.labels, "of"), ("sources", dataset.sources, "from")):
         if kinds is not None:

@@ -56,7 +56,7 @@ def _text(path: Path, place: int, notes: Notes) -> Iterator[TextPiece]:
     """Cuts a text after line breaks, so that no word is cut."""
     with opened(path) as content:
         stream = content.stream
-        carried = b""  # the beginning of a character that the last piece had no room for
+        carried = b""  # the beginning of a character that did not fit into the last piece
         place = max(place, content.start)
         _skip(content, place - content.start)
         while text := carried + stream.read(max(0, PIECE_BYTES - len(carried))):
@@ -66,7 +66,7 @@ def _text(path: Path, place: int, notes: Notes) -> Iterator[TextPiece]:
             whole = len(text) if ends else len(text) - _cut_bytes(text) or len(text)
             carried = text[whole:]
             place += whole
-            _note_oddities(text[:whole], path, notes)
+            _note_encoding_problems(text[:whole], path, notes)
             yield TextPiece(text[:whole], place, ends, place if stream is content.file else content.file.tell())
 
 
@@ -85,7 +85,7 @@ def _cut_bytes(text: bytes) -> int:
     return len(decoder.getstate()[0])
 
 
-def _note_oddities(text: bytes, path: Path, notes: Notes) -> None:
+def _note_encoding_problems(text: bytes, path: Path, notes: Notes) -> None:
     if b"\r" in text:
         notes.add("file", "read with CR or CRLF line ends, which are kept", str(path))
     try:

@@ -1,6 +1,6 @@
-"""The data sources of answers to prompts: a better and a worse one to compare, or a single one to imitate.
+"""The data sources for fine-tuning: a better and a worse answer to a prompt, or a single answer to imitate.
 
-``examples.py`` has the forms of their rows, ``example_tokens.py`` their tokens, and ``cache.py`` keeps these on disk.
+``examples.py`` reads the rows, ``example_tokens.py`` tokenizes them, and ``cache.py`` keeps the tokens on disk.
 """
 
 import random
@@ -36,7 +36,7 @@ from disttrain.tasks.data.text import PythonSourceConfig
 from disttrain.tasks.data.tokenizer_files import BYTES, TEMPLATE_FILE
 
 SLOW_BYTES = 2**21
-"""From this size of the files on, the run says that it is encoding them."""
+"""From this size of the files on, the run logs that it is encoding them."""
 
 
 class AnswersFileConfig(FilesConfig):
@@ -87,7 +87,7 @@ class AnswersFileConfig(FilesConfig):
         documents, encoder = self.documents(skipped), self._encoder()
         encoded = self._encoded(documents, encoder)
         origin = f"{len(documents)} files in " * (len(documents) > 1) + ", ".join(self.paths)
-        remarks = self._how(encoder, encoded) + str(skipped)
+        remarks = self._describe_encoding(encoder, encoded) + str(skipped)
         return corpus_of_answers(encoded, self.sequence_length, self.validation_ratio, origin, remarks)
 
     def export_tokenizer(self, folder: Path) -> list[int]:
@@ -101,11 +101,11 @@ class AnswersFileConfig(FilesConfig):
         return ExampleEncoder(self.tokenizer or BYTES, self.tokenizer_revision, template, self._scores_all)
 
     def _encoded(self, documents: list[Document], encoder: ExampleEncoder) -> EncodedExamples:
-        facts = self._facts(documents, encoder)
-        return cached(facts, partial(self._write, documents, encoder, facts))
+        metadata = self._cache_key(documents, encoder)
+        return cached(metadata, partial(self._write, documents, encoder, metadata))
 
-    def _facts(self, documents: list[Document], encoder: ExampleEncoder) -> dict[str, Any]:
-        """Everything that decides the encoded examples. Names of files are among it, because sources and notes have them."""
+    def _cache_key(self, documents: list[Document], encoder: ExampleEncoder) -> dict[str, Any]:
+        """Returns everything that decides the encoded examples. That includes file names, which appear in sources and notes."""
         try:
             files = [(str(each.path), each.source, *map(sha256_of_file, files_of(each.path))) for each in documents]
         except OSError as error:
@@ -121,7 +121,7 @@ class AnswersFileConfig(FilesConfig):
         return {"files": files, "encoder": encoder.identity, "settings": settings}
 
     def _write(
-        self, documents: list[Document], encoder: ExampleEncoder, facts: dict[str, Any], files: Mapping[str, IO[bytes]]
+        self, documents: list[Document], encoder: ExampleEncoder, metadata: dict[str, Any], files: Mapping[str, IO[bytes]]
     ) -> ExampleSummary:
         if (size := sum(size_of(each.path) for each in documents)) >= SLOW_BYTES:
             logger.info(f"encoding {decimal(size)} of examples; later starts find them in {cache_folder()}")
@@ -130,11 +130,11 @@ class AnswersFileConfig(FilesConfig):
         prompt, answers = self._prompt_columns, self._answer_columns
         examples = chain.from_iterable(read_examples(each, prompt, answers, notes, as_turns, self._label) for each in documents)
         summary = write_examples(examples, encoder, Fitting(self.sequence_length, self.too_long), notes, files)
-        if self._facts(documents, encoder) != facts:
+        if self._cache_key(documents, encoder) != metadata:
             raise ValueError(f"{', '.join(self.paths)} changed while it was read: start again when it is written")
         return summary
 
-    def _how(self, encoder: ExampleEncoder, encoded: EncodedExamples) -> str:
+    def _describe_encoding(self, encoder: ExampleEncoder, encoded: EncodedExamples) -> str:
         """Returns clauses for the description, which say how rows became tokens, and which of these are scored."""
         has_conversations = encoded.summary.has_conversations
         how = "as bytes" if encoder.unit == "byte" else f"encoded by {encoder.name}"

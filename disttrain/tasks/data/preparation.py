@@ -1,7 +1,7 @@
 """``disttrain data prepare``: encodes text to tokens piece by piece. If it is interrupted, the same command resumes it.
 
-It may be killed at any moment: the output is files that only grow, and a small file with the progress. The result is bitwise
-identical to that of an uninterrupted run, because where pieces begin depends only on the file.
+The process may be killed at any moment: its output files only grow, and a small file records the progress. The result is
+bitwise identical to that of an uninterrupted run, because where pieces begin depends only on the file.
 """
 
 import json
@@ -21,7 +21,7 @@ from rich.progress import BarColumn, DownloadColumn, Progress, TimeRemainingColu
 from disttrain.core import versions
 from disttrain.core.batching import in_batches
 from disttrain.core.component import Config
-from disttrain.core.disk import remove_halves, sha256_of_file
+from disttrain.core.disk import remove_temporary_files, sha256_of_file
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.forwarding import legacy
 from disttrain.core.log import write_line
@@ -41,7 +41,7 @@ DEFAULT_SUFFIXES = (".txt", ".md", ".rst", ".jsonl", ".ndjson", ".parquet")
 
 
 def find_inputs(paths: Sequence[str], suffixes: Sequence[str], notes: Notes | None = None) -> list[Document]:
-    """Finds the files that ``paths`` name. With the default suffixes, a folder that has none of them gives its other rows."""
+    """Finds the files that ``paths`` name. If a folder has none of the default suffixes, its other files of rows are taken."""
     return documents_at(paths, suffixes, ROW_SUFFIXES if tuple(suffixes) == DEFAULT_SUFFIXES else (), notes)
 
 
@@ -61,9 +61,9 @@ def prepare(
         encoder = load_encoder(tokenizer, separator)
         if (output / MANIFEST).is_file():
             return _already_done(output, encoder, inputs)
-        facts = {str(each.path): [each.source, size_of(each.path), each.path.stat().st_mtime_ns] for each in inputs}
-        recipe = {"tokenizer": encoder.tokenizer, "separator": encoder.separator.tolist(), "field": field, "inputs": facts}
-        with closing(Writer(output, recipe, encoder)) as writer:
+        metadata = {str(each.path): [each.source, size_of(each.path), each.path.stat().st_mtime_ns] for each in inputs}
+        plan = {"tokenizer": encoder.tokenizer, "separator": encoder.separator.tolist(), "field": field, "inputs": metadata}
+        with closing(Writer(output, plan, encoder)) as writer:
             if writer.progress.input_bytes:
                 write_line(f"continuing after {decimal(writer.progress.input_bytes)}")
             if not _encode_all(inputs, field, encoder, writer, stop):
@@ -76,16 +76,16 @@ def prepare(
             if tokenizer != BYTES:
                 copy_tokenizer(tokenizer, output)
             writer.finish(tuple(each.source for each in inputs))
-        _tidy(output)
+        _remove_progress_files(output)
     made = f"{writer.progress.num_tokens:,} {encoder.unit}s of {len(inputs)} file{'s' * (len(inputs) > 1)}"
     write_line(f"{output}: {made}{skipped}{writer.progress.notes}")
     return DONE
 
 
-def _tidy(output: Path) -> None:
+def _remove_progress_files(output: Path) -> None:
     for name in (RECIPE, PROGRESS):  # only an unfinished folder needs them
         (output / name).unlink(missing_ok=True)
-        remove_halves(output / name)
+        remove_temporary_files(output / name)
 
 
 def _already_done(output: Path, encoder: Encoder, inputs: list[Document]) -> int:
@@ -94,7 +94,7 @@ def _already_done(output: Path, encoder: Encoder, inputs: list[Document]) -> int
     if (manifest.tokenizer, manifest.sources, manifest.input_bytes) != asked:
         raise UserError(f"{output} holds other prepared data: name another --output, or remove it")
     with suppress(OSError):  # it may have been killed just before its end, or be on a disk that cannot be written
-        _tidy(output)
+        _remove_progress_files(output)
     write_line(f"{output} is finished already: {manifest.num_tokens:,} {manifest.unit}s")
     return DONE
 
@@ -133,6 +133,8 @@ SAVE_SECONDS = 2.0
 
 
 class Bookmark(Config):
+    """The progress of a preparation, from which it can be resumed."""
+
     file: int = 0
     """The number of the input that is being read."""
     place: int = 0
@@ -140,27 +142,27 @@ class Bookmark(Config):
     num_tokens: int = 0
     input_bytes: int = 0
     notes: Notes = Field(default_factory=Notes)
-    """What has been dropped so far."""
+    """Counts of what has been dropped so far."""
 
 
 class Writer:
     """Writes tokens into ``folder``, and records the ``progress``; continues where an interrupted preparation ended.
 
-    The ``recipe`` is everything that decides the tokens. A folder that was begun with a different recipe is refused.
+    The ``plan`` is everything that decides the tokens. A folder that was begun with a different plan is refused.
     """
 
-    def __init__(self, folder: Path, recipe: dict[str, Any], encoder: Encoder) -> None:
+    def __init__(self, folder: Path, plan: dict[str, Any], encoder: Encoder) -> None:
         self._folder, self._encoder, self.progress = folder, encoder, Bookmark()
         try:
             folder.mkdir(parents=True, exist_ok=True)
             for name in (RECIPE, PROGRESS, MANIFEST):
-                remove_halves(folder / name)
+                remove_temporary_files(folder / name)
             if (folder / RECIPE).is_file():
-                self.progress = _progress_of_same_recipe(folder, recipe)
+                self.progress = _progress_of_same_plan(folder, plan)
             elif any(folder.iterdir()):
                 raise UserError(f"{folder} is not empty: name another --output")
             else:
-                write_atomically(folder / RECIPE, json.dumps(recipe | versions.PREPARATION.stamp))
+                write_atomically(folder / RECIPE, json.dumps(plan | versions.PREPARATION.stamp))
             self._tokens = self._reopen(TOKENS, self.progress.num_tokens * np.dtype(encoder.dtype).itemsize)
             self._ends = self._reopen(ENDS, 8 * self.progress.file)
         except OSError as error:
@@ -205,7 +207,7 @@ class Writer:
         self._saved = time.monotonic()
 
     def finish(self, sources: tuple[str, ...]) -> None:
-        """Completes the folder, by its manifest: without one, it is never read. ``sources`` are those of the inputs."""
+        """Writes the manifest, without which the folder is never read. ``sources`` are those of the inputs."""
         self.save()
         manifest = TokenManifest(
             dtype=self._encoder.dtype,
@@ -220,18 +222,18 @@ class Writer:
         write_atomically(self._folder / MANIFEST, json.dumps(versions.TOKENS.stamp | manifest.model_dump()))
 
 
-def _progress_of_same_recipe(folder: Path, recipe: dict[str, Any]) -> Bookmark:
-    """Returns the progress in a folder that was begun; refuses one that cannot be continued with ``recipe``."""
+def _progress_of_same_plan(folder: Path, plan: dict[str, Any]) -> Bookmark:
+    """Returns the progress in a folder that was begun; refuses one that cannot be continued with ``plan``."""
     path = folder / RECIPE
     try:
         stored = dict(json.loads(path.read_bytes()))
     except (ValueError, TypeError):
         raise UserError(f"{path} is damaged: remove {folder} and begin again") from None
-    _refuse_other_recipe(folder, versions.PREPARATION.upgraded(stored, path), recipe)
+    _refuse_other_plan(folder, versions.PREPARATION.upgraded(stored, path), plan)
     progress = _read_progress(folder / PROGRESS)
     if versions.PREPARATION.version_of(stored, path) == 1:
-        legacy("preparation_1").refuse_misread(folder, recipe, progress)
-        write_atomically(path, json.dumps(recipe | versions.PREPARATION.stamp))
+        legacy("preparation_1").refuse_misread(folder, plan, progress)
+        write_atomically(path, json.dumps(plan | versions.PREPARATION.stamp))
     return progress
 
 
@@ -242,7 +244,7 @@ def _read_progress(path: Path) -> Bookmark:
         raise UserError(f"{path} is damaged: remove {path.parent} and begin again") from None
 
 
-def _refuse_other_recipe(folder: Path, old: dict[str, Any], new: dict[str, Any]) -> None:
+def _refuse_other_plan(folder: Path, old: dict[str, Any], new: dict[str, Any]) -> None:
     for key, value in new.items():
         if key != "inputs" and old.get(key) != value:
             raise UserError(f"{folder} was begun with {key} {old.get(key)!r}, not {value!r}: name another --output, or remove it")

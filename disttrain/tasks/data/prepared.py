@@ -4,7 +4,7 @@
 tokens.bin      the tokens of all documents in order, little-endian, of the manifest's dtype
 ends.bin        the end of each input file in tokens.bin (exclusive), int64, little-endian
 tokenizer.json  a copy of the tokenizer, unless tokens are bytes; with its settings, if it had any
-manifest.json   written last: sizes and SHA-256 of both, the tokenizer, and each input file's source
+manifest.json   written last: sizes and SHA-256 of the .bin files, the tokenizer, each input's source
 ==============  ====================================================================================
 """
 
@@ -70,7 +70,7 @@ def read_manifest(folder: Path) -> TokenManifest:
 
 
 def open_tokens(folder: Path, verify: bool = True) -> EncodedText:
-    """Maps the tokens of a prepared folder; with ``verify``, reads all files once and compares them with the manifest."""
+    """Memory-maps the tokens of a prepared folder. With ``verify``, compares the files' hashes with the manifest."""
     manifest = read_manifest(folder)
     for name, digest in manifest.sha256.items():
         if verify and sha256_of_file(folder / name) != digest:
@@ -161,14 +161,14 @@ class PreparedConfig(TokenDataConfig):
             text = open_tokens(Path(self.validation).expanduser(), self.verify)
             held_out.append(text.sequences(self.sequence_length, f"the validation data in {self.validation}"))
         first, files = manifests[self.folders[0]], [(each.sha256, each.sources) for each in manifests.values()]
-        facts = repr((files, self.weights, self.validation is None and self.validation_ratio, self.sequence_length))
+        metadata = repr((files, self.weights, self.validation is None and self.validation_ratio, self.sequence_length))
         return Corpus(
             train=self._join(train),
             validation=JoinedDataset(tuple(held_out)),
             task=TokenTask(first.vocabulary_size, self.sequence_length),
             unit=first.unit,
             description=self._describe(manifests),
-            fingerprint=hashlib.sha256(facts.encode()).hexdigest(),
+            fingerprint=hashlib.sha256(metadata.encode()).hexdigest(),
         )
 
     def _join(self, parts: list[TokenDataset]) -> Dataset:

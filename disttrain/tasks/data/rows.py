@@ -1,7 +1,7 @@
 """Reads the rows of a file one by one: JSON lines, a JSON array, CSV, TSV, Parquet, Arrow, or a data set that ``datasets`` saved.
 
-Memory does not grow with the file. What cannot be read raises a ValueError with the file, the line and the cause. `datasets`
-reads only its own formats: for the others it takes two to five times as long and twice the memory, and it names no line.
+Memory does not grow with the file. An unreadable row raises a ValueError with the file, the line and the cause. `datasets` is
+used only for its own formats. For the others it takes two to five times as long and twice the memory, and it names no line.
 """
 
 import csv
@@ -101,7 +101,7 @@ def read_rows(path: Path, start: int = 0, only: str | None = None) -> Iterator[F
     """
     kind = kind_of(path)
     if kind in ("parquet", "arrow"):
-        return islice(_stored_rows(path, kind, only), start, None)
+        return islice(_columnar_rows(path, kind, only), start, None)
     with opened(path) as content:
         head = content.stream.read(CHUNK).lstrip()
     if kind == "csv" or (kind is None and not head.startswith((b"{", b"["))):
@@ -185,21 +185,21 @@ class _JsonScanner:
         self._decoder = json.JSONDecoder()
 
     def values(self) -> Iterator[tuple[int, Any]]:
-        """Yields each value with the line on which it begins. Of an array, it yields the items."""
-        while mark := self._next_mark():
+        """Yields each value with the line on which it begins. An array is yielded item by item."""
+        while mark := self._next_character():
             if mark != "[":
                 yield self._value()
                 continue
             self._advance(self._position + 1)
-            while self._next_mark() != "]":
+            while self._next_character() != "]":
                 yield self._value()
-                if (mark := self._next_mark()) not in (",", "]"):
+                if (mark := self._next_character()) not in (",", "]"):
                     fault = "Expecting ',' or ']'" if mark else "the file ends inside its array, so it may be cut short"
                     raise ValueError(f"{self._path}, line {self._line} is not JSON: {fault}")
                 self._advance(self._position + (mark == ","))
             self._advance(self._position + 1)
 
-    def _next_mark(self) -> str:
+    def _next_character(self) -> str:
         """Skips white space; returns the character after it, or nothing at the end of the file."""
         while not (found := NOT_BLANK.search(self._buffer, self._position)):
             self._advance(len(self._buffer))
@@ -216,14 +216,14 @@ class _JsonScanner:
             except json.JSONDecodeError as error:
                 at = line + self._buffer.count("\n", self._position, error.pos)
                 if len(self._buffer) - self._position >= LONGEST_ROW or not self._read_more():
-                    raise ValueError(f"{self._path}, line {at} is not JSON: {error.msg}{self._limit(error)}") from None
+                    raise ValueError(f"{self._path}, line {at} is not JSON: {error.msg}{self._limit_hint(error)}") from None
             except (ValueError, RecursionError) as error:
                 raise ValueError(f"{self._path}, line {line} is not JSON: {error}") from None
             else:
                 self._advance(end)
                 return line, value
 
-    def _limit(self, error: json.JSONDecodeError) -> str:
+    def _limit_hint(self, error: json.JSONDecodeError) -> str:
         at_the_end = error.msg.startswith("Unterminated") or error.pos > len(self._buffer) - 10
         return f"; a row may have {LONGEST_ROW:,} characters" if at_the_end and len(self._buffer) >= LONGEST_ROW else ""
 
@@ -247,13 +247,13 @@ class TableLine(NamedTuple):
 
 
 def read_records(path: Path) -> Iterator[TableLine]:
-    """Yields the lines of a CSV or TSV file that are not blank, the header first. The header tells the delimiter."""
+    """Yields the lines of a CSV or TSV file that are not blank, the header first. The header decides the delimiter."""
     csv.field_size_limit(max(csv.field_size_limit(), LONGEST_ROW))
     with opened(path) as content:
         lines = enumerate(_lines(content, path, newline=None))
         before, header = next(((number, line) for number, line in lines if line.strip(f"{DELIMITERS} \n")), (0, ""))
         rest = (line for _, line in lines)
-        if hint := re.fullmatch(r'"?sep=(.)"?\n', header):  # Excel's
+        if hint := re.fullmatch(r'"?sep=(.)"?\n', header):  # Excel's hint about the delimiter
             before += 1
             header = next(rest, "")
         delimiter = hint[1] if hint else _delimiter(header, path)
@@ -295,7 +295,7 @@ def _table_rows(path: Path) -> Iterator[FileRow]:
         yield FileRow(f"{path}, line {line}", values, number, progress, typed=False)
 
 
-def _stored_rows(path: Path, kind: Kind, only: str | None) -> Iterator[FileRow]:
+def _columnar_rows(path: Path, kind: Kind, only: str | None) -> Iterator[FileRow]:
     library = import_extra("pyarrow.parquet" if kind == "parquet" else "datasets", f"reading {path}")
     size = size_of(path)
     try:

@@ -1,7 +1,7 @@
 """Text to train on: the user's own files, or the standard library of the running Python.
 
-The latter is the default: some 8 MB of real text that every machine has. Other versions of Python have other sources, which gives
-the corpus another fingerprint; workers compare theirs before they start.
+The standard library is the default: some 8 MB of real text that every machine has. Other versions of Python have other sources,
+which gives the corpus another fingerprint. Workers compare their fingerprints before they start.
 """
 
 import platform

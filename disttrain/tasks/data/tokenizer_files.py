@@ -1,4 +1,7 @@
-"""Finds, compares and exports the files of a tokenizer: "bytes", a ``tokenizer.json``, a folder, or a name on Hugging Face."""
+"""Finds, compares and exports the files of a tokenizer: "bytes", a ``tokenizer.json``, a folder, or a name on Hugging Face.
+
+An argument called ``place`` is a result of :func:`locate`: the tokenizer's folder, or a lone ``tokenizer.json``.
+"""
 
 import json
 import shutil
@@ -38,7 +41,7 @@ def json_file(place: Path) -> Path:
 
 def load_json_tokenizer(path: Path) -> Any:
     """Loads a ``tokenizers.Tokenizer``, set to encode whole texts."""
-    from tokenizers import Tokenizer  # a native library that runs on bytes do not need
+    from tokenizers import Tokenizer  # a native library, not needed for training on bytes
 
     if not path.is_file():
         raise ValueError(f"there is no {path}: load the tokenizer with transformers, whose save_pretrained() writes one")
@@ -149,13 +152,13 @@ def copy_tokenizer(tokenizer: str, folder: Path, revision: str | None = None) ->
         shutil.copyfile(file, folder / name)
     settings = settings_of(place)
     if (place / "config.json").is_file() and not settings.get("tokenizer_class"):
-        with suppress(ImportError):  # the model's config chose the class, and with it the special tokens, but it stays behind
+        with suppress(ImportError):  # config.json chose the class, and with it the special tokens, but is not copied
             settings["tokenizer_class"] = type(load_pretrained(place)).__name__
             (folder / TOKENIZER_SETTINGS).write_text(json.dumps(settings, indent=2))
 
 
 def export_tokenizer(tokenizer: str, folder: Path, revision: str | None = None) -> list[int]:
-    """Writes what ``AutoTokenizer`` loads; returns the token that ends a text, or none if there is no such token."""
+    """Writes the files that ``AutoTokenizer`` loads. Returns a list with the end-of-text token, empty if there is none."""
     if tokenizer == BYTES:
         byte_tokenizer().save(str(folder / TOKENIZER_FILE))
     else:

@@ -1,7 +1,7 @@
-"""Tools and their calls, in the form that ``transformers`` gives to chat templates, from the forms that files have.
+"""Converts tools and tool calls from the forms that files have to the form that ``transformers`` gives to chat templates.
 
 A tool is ``{"type": "function", "function": {"name": …, "parameters": …}}``. A call looks the same, with ``arguments`` in place
-of ``parameters``. These are an object, or the text that the file has if that is no JSON of an object.
+of ``parameters``. The arguments are an object, or the file's own string if that is not the JSON of an object.
 """
 
 import json
@@ -88,7 +88,7 @@ def _arguments(cells: Cells, what: str, written: Any) -> dict[str, Any] | str:
 
 
 def _unpadded(cells: Cells, arguments: dict[str, Any]) -> dict[str, Any]:
-    """Returns the arguments that Parquet or Arrow has stored as JSON's values. Arrow takes a text for a date if it can."""
+    """Converts arguments from Parquet or Arrow to JSON values, without nulls. Arrow turns a string into a date if it can."""
 
     def as_text(value: Any) -> str:
         cells.note("read with a text for an argument that is stored as a date, or as another type that JSON lacks")
@@ -100,30 +100,31 @@ def _unpadded(cells: Cells, arguments: dict[str, Any]) -> dict[str, Any]:
 
 
 def fit_arguments(cells: Cells, calls: list[Call], tools: list[Any]) -> None:
-    """Undoes what a table does to arguments, as far as their tools tell. JSON that was written from a table keeps these traces.
+    """Repairs, in place, arguments that have passed through a table such as Parquet, as far as the tools' schemas allow.
 
-    A call gains the arguments of all other tools as nulls, and 2 becomes 2.0 if another call has a fraction under that name.
+    In a table, a call gains the arguments of all other tools as nulls, and 2 becomes 2.0 if another call has a fraction under
+    that name. JSON that was exported from a table keeps these traces.
     """
     functions = (tool["function"] for tool in tools if isinstance(tool.get("function"), dict))
     schemas = {str(function.get("name")): function.get("parameters") or {} for function in functions}
     for function in (call["function"] for call in calls):
-        own = _declared(function["arguments"], schemas.get(function["name"]))
+        own = _fitted_to_schema(function["arguments"], schemas.get(function["name"]))
         if own != function["arguments"]:
             cells.note("read without null arguments that their tool does not have")
         function["arguments"] = own
 
 
-def _declared(value: Any, schema: Any) -> Any:
+def _fitted_to_schema(value: Any, schema: Any) -> Any:
     if not isinstance(schema, dict):
         return value
     if isinstance(value, float) and value.is_integer() and schema.get("type") == "integer":
         return int(value)
     if isinstance(value, list):
-        return [_declared(item, schema.get("items")) for item in value]
+        return [_fitted_to_schema(item, schema.get("items")) for item in value]
     known = schema.get("properties", schema)  # some files list the arguments without this level
     if not isinstance(value, dict) or not isinstance(known, dict):
         return value
-    return {key: _declared(item, known.get(key)) for key, item in value.items() if item is not None or key in known}
+    return {key: _fitted_to_schema(item, known.get(key)) for key, item in value.items() if item is not None or key in known}
 
 
 def _without_nulls(value: Any, keep: tuple[str, ...] = ()) -> Any:

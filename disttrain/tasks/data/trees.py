@@ -15,7 +15,7 @@ from disttrain.tasks.data.cells import Cells, is_blank, json_or_itself
 from disttrain.tasks.data.notes import RowNotes
 from disttrain.tasks.data.rows import FileRow, column_named, read_rows
 from disttrain.tasks.data.turns import REASONING_KEYS, ROLES, TURN_FORM, Turn, Turns
-from disttrain.tasks.data.verdicts import WEIGHT_KEYS, withdrawal_of
+from disttrain.tasks.data.verdicts import WEIGHT_KEYS, exclusion_reason
 
 ROLE_COLUMNS = ("role", "from", "speaker", "sender")
 TEXT_COLUMNS = ("text", "content", "value", "message")
@@ -33,7 +33,7 @@ NO_ID = ("", "none", "null", "nan")
 
 
 class Thread(NamedTuple):
-    """A path from the first message of a conversation."""
+    """The messages from the root of a conversation down to one message."""
 
     turns: Turns
     columns: dict[str, Any]
@@ -55,6 +55,8 @@ class MessageLink(NamedTuple):
 
 
 class MessageLinks(NamedTuple):
+    """An index of a file's messages: by their ids, the ids that are named as parents, and whether any has nested replies."""
+
     by_id: dict[str, list[MessageLink]]
     parents: set[str]
     has_replies: bool
@@ -66,7 +68,7 @@ def holds_messages(row: FileRow) -> bool:
 
 
 class Trees:
-    """The conversations of one file. A parent may stand anywhere in it, so the texts of its rows are kept in memory."""
+    """The conversations of one file. A parent may be anywhere in the file, so the texts of all rows are kept in memory."""
 
     def __init__(self, path: Path, notes: RowNotes) -> None:
         self._path = path
@@ -76,13 +78,13 @@ class Trees:
         """Yields a row for each answer in a row that :func:`holds_messages`. Notes the messages that are not learned."""
         start = Thread([], _other_columns(row))
         if (root := _tree_in(row)) is not None:
-            yield from self._below(start, root)
+            yield from self._answers_below(start, root)
         elif thread := _thread_in(row):
             for message in thread:
                 yield from self._answer(start, message, is_answered=message is not thread[-1])
                 start = start.then(self._read(message))
         elif self._links.parents or self._links.has_replies:
-            yield from self._below(self._above(row), row)
+            yield from self._answers_below(self._ancestors(row), row)
         else:
             raise ValueError(
                 f"{row.place} is a single message with a role, and no row of the file says which message it answers "
@@ -90,7 +92,7 @@ class Trees:
                 f"messages: [{TURN_FORM}, …]. To learn every text whole, whoever says it, set data.name=text"
             )
 
-    def _below(self, above: Thread, first: FileRow) -> Iterator[FileRow]:
+    def _answers_below(self, above: Thread, first: FileRow) -> Iterator[FileRow]:
         waiting = [(above, first)]
         while waiting:
             above, message = waiting.pop()
@@ -123,7 +125,7 @@ class Trees:
         text = _first(message, TEXT_COLUMNS)
         turn: Turn = {"role": _role(message), "content": "" if text is None else text}
         turn |= {column: message.get(column) for column in TURN_COLUMNS if cells.is_filled(column)}
-        return Thread([turn], _other_columns(message), withdrawal_of(cells))
+        return Thread([turn], _other_columns(message), exclusion_reason(cells))
 
     def _replies(self, message: FileRow) -> list[FileRow]:
         cells = Cells(message, self._notes)
@@ -136,7 +138,7 @@ class Trees:
         parents = {link.parent for link in self._links.by_id.get(_id(reply, ID_COLUMNS) or "", ())} - {None}
         return _id(parent, ID_COLUMNS) in parents
 
-    def _above(self, row: FileRow) -> Thread:
+    def _ancestors(self, row: FileRow) -> Thread:
         """Returns the messages that lead to a row, by the ids of their parents."""
         path: dict[str, Thread] = {}
         parent = _id(row, PARENT_COLUMNS)
@@ -171,7 +173,7 @@ class Trees:
 
 
 def _is_message(row: FileRow) -> bool:
-    """A role such as "engineer" makes a row a message only beside a link to other messages."""
+    """Whether a row is a message. With an unknown role, such as "engineer", it also needs a link to other messages."""
     if _role(row) in ROLES:
         return _has_a_text(row)
     return row.has("role") and _has_a_text(row) and (row.has("parent_id") or row.has("replies"))

@@ -1,7 +1,7 @@
 """Reads the turns of a conversation, as OpenAI, ShareGPT, LLaMA-Factory and others write them, into one form.
 
-A turn has a known ``role`` and no null values. Its ``content`` is a text, which may be missing beside ``tool_calls``. One that is
-not to be learned has a ``weight`` of 0. Other keys stay as they are, for the chat template.
+A turn has a known ``role`` and no null values. Its ``content`` is a text, which may be missing if it has ``tool_calls``. A turn
+that is excluded from the loss has a ``weight`` of 0. Other keys stay as they are, for the chat template.
 """
 
 import json
@@ -72,20 +72,20 @@ def _key(key: str) -> str:
 
 
 def _keys(cells: Cells, column: str, written: Any) -> Turn:
-    """Returns a turn's values by today's keys, without nulls."""
+    """Returns a turn's values under the standard keys, without nulls."""
     items = [(_key(key), value) for key, value in written.items()] if isinstance(written, dict) else []
     turn = {key: value for key, value in items if value is not None}
     if "role" not in turn or not any(key in ("content", "parts", "tool_calls", "function_call") for key, _ in items):
         raise cells.wrong(column, f"a text, or turns such as {TURN_FORM}", written)
     if (role := str(turn["role"]).strip().lower()) not in ROLES:
         raise cells.wrong(f"a role in {column}", "system, user, assistant or tool", turn["role"])
-    if "parts" in turn and "content" not in turn:  # Gemini's
+    if "parts" in turn and "content" not in turn:  # Gemini's form
         turn["content"] = turn.pop("parts")
     return turn | {"role": role}
 
 
 def _read(cells: Cells, column: str, keys: Turn) -> Turns:
-    """Returns the turn, after the results of tools that are among its parts."""
+    """Returns one turn in the standard form. Tool results among the parts of its content become turns that precede it."""
     weights = weights_of(cells, column, keys)
     turn = {key: value for key, value in keys.items() if key not in ("tool_calls", "function_call", "weight", *weights)}
     turn["role"] = ROLES[keys["role"]]

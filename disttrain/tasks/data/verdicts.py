@@ -1,4 +1,4 @@
-"""Reads what a row says about the worth of its answers: a label, the weight of a turn, or the certainty of a preference."""
+"""Reads how a row rates its answers: by a label, the weight of a turn, or the probability of a preference."""
 
 import re
 from collections.abc import Mapping
@@ -9,13 +9,13 @@ from disttrain.tasks.data.cells import Cells, is_blank
 BOOLEANS = {"true": 1.0, "false": 0.0}
 VERDICT_WORDS = BOOLEANS | {"yes": 1.0, "no": 0.0, "good": 1.0, "bad": 0.0}
 WEIGHT_KEYS = ("weight", "loss_weight", "loss", "loss_mask", "train", "training", "masked")
-"""The keys by which trainers mark a turn as not to be learned. They are 0 or false then, but ``masked`` is true."""
+"""The keys by which trainers exclude a turn from the loss. An excluded turn has 0 or false there, or true for ``masked``."""
 
 
 def is_marked_as_bad(cells: Cells, column: str | None, noun: str = "answer") -> bool:
-    """Whether the label in ``column`` rejects the row's answer. None stands for KTO's usual columns, and "" for none.
+    """Whether the label in ``column`` rejects the row's answer. A ``column`` of None means KTO's usual ones, and "" means none.
 
-    Such a row is noted as dropped, with the ``noun`` for what is rejected.
+    A rejected row is counted as dropped. ``noun`` is the word for the rejected part in that note.
     """
     if column is None:
         return _has_bad_kto_label(cells)
@@ -25,13 +25,13 @@ def is_marked_as_bad(cells: Cells, column: str | None, noun: str = "answer") -> 
 
 
 def _has_bad_kto_label(cells: Cells) -> bool:
-    """A ``label`` counts only if it is true or false, because a number is more often the class of a text."""
+    """Checks ``kto_tag`` or ``label``. A ``label`` counts only if it is true or false: a number is more often a text's class."""
     if cells.is_filled("kto_tag"):
         return _says_bad(cells, "kto_tag")
     label = cells.row.get("label")
     if str(label).strip().lower() in BOOLEANS:
         return _says_bad(cells, "label")
-    if (worth := _worth(label)) is not None and worth <= 0:
+    if (rating := _rating(label)) is not None and rating <= 0:
         cells.note("imitated although label is 0, negative or no: if that marks a bad answer, set data.label=label")
     return False
 
@@ -41,26 +41,26 @@ def _says_bad(cells: Cells, column: str, noun: str = "answer") -> bool:
     if is_blank(value):
         cells.note(f"imitated although {column} is empty")
         return False
-    if (worth := _worth(value)) not in (-1, 0, 1):
+    if (rating := _rating(value)) not in (-1, 0, 1):
         raise cells.wrong(column, "true or false, 1 or 0, or yes or no", value)
-    if worth != 1:
+    if rating != 1:
         cells.note(f"dropped, as {column} marks the {noun} as bad")
-    return worth != 1
+    return rating != 1
 
 
-def withdrawal_of(cells: Cells) -> str | None:
-    """Returns why OpenAssistant's marks take a message and all replies to it out of its tree; None if they do not."""
-    if _worth(cells.get("deleted")) == 1:
+def exclusion_reason(cells: Cells) -> str | None:
+    """Returns why OpenAssistant's flags exclude a message and all replies to it; None if they do not."""
+    if _rating(cells.get("deleted")) == 1:
         return "deleted is true in the conversation"
-    return "review_result is false in the conversation" if _worth(cells.get("review_result")) == 0 else None
+    return "review_result is false in the conversation" if _rating(cells.get("review_result")) == 0 else None
 
 
 def weights_of(cells: Cells, column: str, turn: Mapping[str, Any]) -> dict[str, float]:
-    """Returns the weights that a turn has, by their keys. A key such as ``training`` with another kind of value is none."""
-    if not is_blank(turn.get("weight")) and _worth(turn["weight"]) is None:
+    """Returns a turn's weights, by their keys. A key such as ``training`` is ignored if its value is no number or truth value."""
+    if not is_blank(turn.get("weight")) and _rating(turn["weight"]) is None:
         raise cells.wrong(f"weight in a turn of {column}", "0 or 1, or true or false", turn["weight"])
-    worths = {key: _worth(turn[key]) for key in WEIGHT_KEYS if key in turn}
-    return {key: 1 - worth if key == "masked" else worth for key, worth in worths.items() if worth is not None}
+    ratings = {key: _rating(turn[key]) for key in WEIGHT_KEYS if key in turn}
+    return {key: 1 - rating if key == "masked" else rating for key, rating in ratings.items() if rating is not None}
 
 
 def has_no_weight(cells: Cells, weights: Mapping[str, float]) -> bool:
@@ -80,7 +80,7 @@ def preference_of(cells: Cells) -> float:
     return number
 
 
-def _worth(value: Any) -> float | None:
+def _rating(value: Any) -> float | None:
     return VERDICT_WORDS.get(str(value).strip().lower(), _number(value))
 
 

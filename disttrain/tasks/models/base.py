@@ -1,4 +1,4 @@
-"""The interface of a model: it turns a task's samples into logits, and knows what a sample costs to train."""
+"""The interface of models: a config that builds a module for a task, and exports its trained weights."""
 
 import inspect
 import json
@@ -33,7 +33,7 @@ class ModelConfig(ComponentConfig):
 
     @property
     def tokenizer_source(self) -> Source | None:
-        """Where the model's own tokenizer is; None if it has none."""
+        """The location of the model's own tokenizer; None if it has none."""
         return None
 
     @property
@@ -51,14 +51,14 @@ class ModelConfig(ComponentConfig):
         return {}
 
     def pinned(self, earlier: "ModelConfig | None" = None) -> Self:
-        """Returns the config with a commit for each branch on Hugging Face: that of an ``earlier`` config, or the newest."""
+        """Returns the config with each branch on Hugging Face resolved to a commit: an ``earlier`` config's, or the newest."""
         return self
 
     def check(self) -> None:
         """Fetches the model's files, and raises a UserError for mistakes that can be found without building it."""
 
     def check_bytes(self) -> None:
-        """Raises a UserError if the model was pretrained on other tokens than bytes, which it would get for want of a choice."""
+        """Raises a UserError if the model would get bytes by default, although it was pretrained on other tokens."""
 
     def build(self, task: Task) -> nn.Module:
         """Makes the module, which maps samples to logits; UserError if the model cannot do this task.
@@ -83,18 +83,21 @@ class ModelConfig(ComponentConfig):
         return self.outline(task)
 
     def choices_made(self, module: nn.Module) -> dict[str, str]:
-        """Returns lines for the start of a run, about what the defaults have become in ``module``."""
+        """Returns lines to log at the start of a run, which say how automatic settings were resolved for ``module``."""
         return {}
 
     def export(self, weights: Path, adapter: bool = False) -> Export:
-        """Reads a run's weights; returns what writes them for ``transformers``, or its LoRA ``adapter`` alone for ``peft``."""
+        """Reads a run's weights, and returns a function that writes them into a folder.
+
+        The function writes the model for ``transformers`` or, with ``adapter``, only its LoRA adapter for ``peft``.
+        """
         if adapter:
             raise UserError("--adapter: the run has trained no adapter (model.lora): export it without --adapter")
-        floats = torch.float32 if read_base_hash(weights) else None  # a base's own files may be narrower
+        floats = torch.float32 if read_base_hash(weights) else None  # a base's own files may have 16 bits
         return partial(write_layout, self.in_transformers(self.whole_weights(weights)), floats=floats)
 
     def whole_weights(self, weights: Path) -> Weights:
-        """Reads a run's weights, and adds those that its file leaves out."""
+        """Reads a run's weights, and adds the frozen pretrained weights that the file leaves out."""
         return read_weights(weights)
 
     def in_transformers(self, weights: Weights) -> Layout:

@@ -6,9 +6,9 @@ values that transformers loads with ``BitsAndBytesConfig(load_in_4bit=True, bnb_
 All hosts must get the same bytes. So weights are quantized on the CPU, whatever device trains, and the magnitudes are not
 quantized again as in the paper: that subtracts their mean, which depends on the order of a sum.
 
-The layer is ours, and the kernels are the library's. Its own ``Linear4bit`` keeps the magnitudes where no hash and no shared copy
-finds them. In evaluation mode, in which a pretrained model trains here, it also repacks its weights on some CPUs for a kernel
-that has no gradient.
+The layer is ours, and the kernels are the library's. The library's ``Linear4bit`` keeps the magnitudes outside its parameters,
+so hashes and shared copies of the base would miss them. On some CPUs, it also repacks its weights for a kernel without a
+gradient. It does so in evaluation mode, in which a pretrained model trains here.
 """
 
 import logging
@@ -31,7 +31,7 @@ BLOCK = 64
 ENTRIES_AT_ONCE = 2**20
 """A multiple of the block. Quantizing needs some 20 bytes for each entry."""
 SLOW_ENTRIES = 200_000_000
-"""From so many weights on, the run says that it is quantizing them."""
+"""From so many weights on, the run logs that it is quantizing them."""
 
 
 def is_installed() -> bool:
@@ -44,21 +44,21 @@ def check_installed() -> None:
 
 
 def library() -> Any:
-    """Imports ``bitsandbytes``. On some CPUs that would fetch and run code from Hugging Face, for inference; here it does not."""
+    """Imports ``bitsandbytes`` with the package ``kernels`` hidden. On some CPUs, it would download and run inference code."""
     if LIBRARY in sys.modules:
         return sys.modules[LIBRARY]
     check_installed()
     modules: dict[str, Any] = sys.modules
-    fetcher, complaints = modules.get("kernels"), logging.getLogger(f"{LIBRARY}.backends.cpu.ops")
+    kernels, cpu_logger = modules.get("kernels"), logging.getLogger(f"{LIBRARY}.backends.cpu.ops")
     modules["kernels"] = None
-    complaints.disabled = True
+    cpu_logger.disabled = True
     try:
         return import_module(LIBRARY)
     finally:
-        complaints.disabled = False
+        cpu_logger.disabled = False
         del modules["kernels"]
-        if fetcher is not None:
-            modules["kernels"] = fetcher
+        if kernels is not None:
+            modules["kernels"] = kernels
 
 
 class FourBitLinear(nn.Module):
@@ -79,7 +79,7 @@ class FourBitLinear(nn.Module):
         self.packed, self.scales = (nn.Parameter(each, requires_grad=False) for each in _quantized(matrix))
         self.bias = layer.bias
         layer.weight = layer.bias = None
-        self._emptied = (layer,)  # in a tuple, or else it would be a part of the model
+        self._emptied = (layer,)  # in a tuple, or else it would be registered as a submodule
 
     def forward(self, x: Tensor) -> Tensor:
         device = x.device.type
@@ -89,7 +89,7 @@ class FourBitLinear(nn.Module):
 
     @property
     def weight(self) -> Tensor:
-        """The matrix for which the codes stand. Some models read it in place of calling the layer."""
+        """The dequantized matrix. Some models read it in place of calling the layer."""
         return self._matrix(self.dtype)
 
     def widened(self) -> nn.Module:
@@ -118,7 +118,7 @@ def _quantized(matrix: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def _is_linear(layer: nn.Module) -> bool:
-    """A subclass may compute something else."""
+    """Whether a layer is exactly a ``Linear`` or ``Conv1D``. A subclass may compute something else."""
     return type(layer) is nn.Linear or type(layer).__name__ == "Conv1D"
 
 
@@ -145,7 +145,7 @@ def quantize(module: Any, dtype: torch.dtype) -> None:
 
 
 def _to_quantize(module: Any) -> Iterator[tuple[str, Any]]:
-    """Leaves out the output layer, towers, tied or trained weights, and layers that the model's class wants precise."""
+    """Yields the layers to quantize: not the output layer, towers, tied or trained weights, or ``_keep_in_fp32_modules``."""
     uses = Counter(parameter for _, parameter in module.named_parameters(remove_duplicate=False))
     head, precise = module.get_output_embeddings(), set(getattr(module, "_keep_in_fp32_modules", None) or ())
     spared = towers.towers_of(module)

@@ -1,8 +1,7 @@
-"""GPT-2, a decoder-only transformer.
+"""GPT-2, a decoder-only transformer ("Language Models are Unsupervised Multitask Learners", 2019).
 
-It (Language Models are Unsupervised Multitask Learners, 2019) has learned positions, LayerNorm before each layer, GELU in
-its tanh form, and tied embeddings. Weights are drawn from N(0, 0.02²), except those that write to
-the residual stream, which are drawn from N(0, 0.02² / 2 layers), because that many of them add up.
+The model has learned positions, LayerNorm before each layer, GELU in its tanh form, and tied embeddings. Weights are drawn from
+N(0, 0.02²). The 2 · layers matrices that write to the residual stream add up, so they are drawn from N(0, 0.02² / (2 · layers)).
 """
 
 import math

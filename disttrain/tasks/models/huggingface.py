@@ -42,7 +42,7 @@ from disttrain.tasks.models.transformers_layout import Weights
 LOCAL = {"local_files_only": True, "trust_remote_code": False}
 CPU = torch.device("cpu")
 ANY_VOCABULARY = 2**20
-"""More than the id of any special token."""
+"""A placeholder for the vocabulary size, larger than the id of any special token."""
 
 
 @models.register
@@ -74,11 +74,11 @@ class HuggingFaceConfig(PretrainedConfig):
             raise ValueError("config needs a model_type, such as llama or gpt2")
         super().check_settings()
 
-    # --- where its files are -------------------------------------------------------------------------------------------
+    # --- the model's files ---------------------------------------------------------------------------------------------
 
     @property
     def sources(self) -> list[huggingface_files.Source]:
-        """The model; or an adapter, and then its base."""
+        """The location of the model; or those of an adapter and of its base."""
         own = super().sources
         if not own or not ((folder := described_in(own[0])) / ADAPTER_SETTINGS).is_file():
             return own
@@ -103,7 +103,7 @@ class HuggingFaceConfig(PretrainedConfig):
         return result
 
     def check(self) -> None:
-        """Fetches the files, the weights last. Only names of LoRA's layers need ``transformers``, which is slow to import."""
+        """Fetches the files, the weights last. ``transformers`` is slow to import, so only a check of LoRA's targets does so."""
         super().check()
         sources = self.sources
         if self.base_revision is not None and len(sources) < 2:
@@ -113,7 +113,7 @@ class HuggingFaceConfig(PretrainedConfig):
         if self.has_4_bits:
             four_bits.check_installed()
         if sources:
-            _check_described(described_in(sources[-1]) / SETTINGS)
+            _check_config_file(described_in(sources[-1]) / SETTINGS)
         if self.lora is not None and (self.lora.targets or self.lora.whole) and len(sources) < 2:
             adapters.check_names(self.lora, self._outline())
         for source in sources:
@@ -149,19 +149,19 @@ class HuggingFaceConfig(PretrainedConfig):
         return self.build_for(task, CPU)
 
     def build_for(self, task: Task, device: torch.device) -> nn.Module:
-        """The ``transformers`` model itself, with a hook by which it returns its logits alone. What trains is float32.
+        """The ``transformers`` model itself, with a hook that makes it return only logits. Trained weights are float32.
 
         Without LoRA, names and state dict are those of ``transformers``, and ``save_pretrained`` works. ``generate`` does not,
         because it needs the full output: load the saved model anew for that.
         """
-        module, _ = self._assembled(token_task(self.name, task), self._dtype(device))
+        module, _ = self._assemble(token_task(self.name, task), self._dtype(device))
         module.config.use_cache = False
         module.config.get_text_config().use_cache = False
         module.register_forward_hook(_logits_only)
-        self._recompute(module, device)
+        self._set_checkpointing(module, device)
         return module  # type: ignore[no-any-return]
 
-    def _recompute(self, module: nn.Module, device: torch.device) -> None:
+    def _set_checkpointing(self, module: nn.Module, device: torch.device) -> None:
         large = device.type == "cuda" and four_bits.num_parameters(module) >= recomputation.LARGE_PARAMETERS
         if large if self.gradient_checkpointing is None else self.gradient_checkpointing:
             blocks = recomputation.blocks_of(module)
@@ -183,12 +183,12 @@ class HuggingFaceConfig(PretrainedConfig):
                 adapters.with_described_adapter(module, described_in(sources[0]), self.lora)
             elif self.lora is not None:
                 adapters.with_new_adapter(module, self.lora, self.train_towers)
-        self._settle_frozen(module, dtype)
-        self._recompute(module, device)
+        self._freeze_and_quantize(module, dtype)
+        self._set_checkpointing(module, device)
         return module  # type: ignore[no-any-return]
 
     def _planned_dtype(self, description: Any, device: torch.device) -> torch.dtype:
-        """The result of :meth:`_dtype` on a GPU from Ampere on, or a CPU, if ``config.json`` is right about the weights."""
+        """Predicts :meth:`_dtype` from ``config.json`` alone, without the weights. It takes any GPU to be Ampere or later."""
         if self.lora is None and len(self.sources) < 2:
             return torch.float32
         if self.lora is not None and self.lora.base_dtype != "auto":
@@ -219,32 +219,32 @@ class HuggingFaceConfig(PretrainedConfig):
         lossless = bool(sources) and stored_dtypes(stored_in(sources[-1])) == {"BF16"}
         return torch.bfloat16 if lossless and _computes_in_bfloat16(device) else torch.float32
 
-    def _assembled(self, task: TokenTask, dtype: torch.dtype) -> tuple[Any, Any]:
+    def _assemble(self, task: TokenTask, dtype: torch.dtype) -> tuple[Any, Any]:
         """Returns the model, and the ``PeftModel`` around it if it has adapters."""
-        description = self._description(task.vocabulary_size)
+        description = self._transformers_config(task.vocabulary_size)
         text = description.get_text_config()
         at_least("config.vocab_size", text.vocab_size, task.vocabulary_size)
         at_least("config.max_position_embeddings", getattr(text, "max_position_embeddings", None), task.sequence_length)
-        load = self._module_to_quantize if self.has_4_bits else self._module
+        load = self._load_to_quantize if self.has_4_bits else self._module
         module, adapted, sources = load(description, dtype), None, self.sources
         if len(sources) > 1:
             adapted = adapters.with_saved_adapter(module, stored_in(sources[0]), self.lora)
         elif self.lora is not None:
             adapted = adapters.with_new_adapter(module, self.lora, self.train_towers)
-        self._settle_frozen(module, dtype)
+        self._freeze_and_quantize(module, dtype)
         names = dict(module.named_parameters())
         added = {name for name, parameter in names.items() if parameter.requires_grad and adapted is not None}
         mark_base(module, names.keys() - added if self.is_pretrained else (), added)
         return module, adapted
 
-    def _settle_frozen(self, module: nn.Module, dtype: torch.dtype) -> None:
+    def _freeze_and_quantize(self, module: nn.Module, dtype: torch.dtype) -> None:
         if not self.train_towers:
             towers.freeze(module)
         if self.has_4_bits:
             four_bits.quantize(module, dtype)
 
-    def _module_to_quantize(self, description: Any, dtype: torch.dtype) -> Any:
-        """Leaves linear layers that are stored in 16 bits so: they are then read from their files, and never all in memory."""
+    def _load_to_quantize(self, description: Any, dtype: torch.dtype) -> Any:
+        """Loads a model, and leaves its 16-bit linear layers as they are: memory-mapped, and so never all in memory."""
         if not self.is_pretrained:
             raise UserError(f"{four_bits.SETTING} is for pretrained weights, and this model has new ones: remove it")
         stored = stored_dtypes(stored_in(self.sources[-1]))
@@ -254,26 +254,26 @@ class HuggingFaceConfig(PretrainedConfig):
         four_bits.widen_all_but_linear_layers(module)
         return module
 
-    def _description(self, vocabulary_size: int) -> Any:
+    def _transformers_config(self, vocabulary_size: int) -> Any:
         if self.config is not None:
-            description = _described({"vocab_size": vocabulary_size} | self.config)
+            description = _config_from({"vocab_size": vocabulary_size} | self.config)
         else:
             transformers, folder = _transformers(), described_in(self.sources[-1])
-            _check_described(folder / SETTINGS)
+            _check_config_file(folder / SETTINGS)
             with blamed_on(f"path={self.path!r}"):
                 description = transformers.AutoConfig.from_pretrained(str(folder), **LOCAL)
             _check_known(description.model_type)
-        description.is_decoder = True  # BERT and its kin look ahead without it; decoders do not read it
+        description.is_decoder = True  # otherwise BERT-like models are not causal; decoders ignore it
         return description
 
     def _outline(self, vocabulary_size: int = ANY_VOCABULARY) -> Any:
         """The model without weights or adapters."""
-        description = self._description(vocabulary_size)
+        description = self._transformers_config(vocabulary_size)
         with torch.device("meta"):
             return _transformers().AutoModelForCausalLM.from_config(description, trust_remote_code=False)
 
     def _module(self, description: Any, dtype: torch.dtype) -> Any:
-        """New weights, or those at ``path``; missing ones are refused, which transformers would draw."""
+        """Builds the model with new weights, or loads ``path``. Refuses missing weights, which transformers would initialize."""
         auto = _transformers().AutoModelForCausalLM
         if not self.is_pretrained:
             module = auto.from_config(description, trust_remote_code=False).float()
@@ -309,12 +309,12 @@ class HuggingFaceConfig(PretrainedConfig):
         )
 
     def export_as_it_is(self) -> Export:
-        """Returns what writes the model at ``path`` for ``transformers``, with its adapter merged."""
-        module, adapted = self._assembled(TokenTask(1, 1), self._mapped_dtype(torch.float32))
+        """Returns a function that writes the model at ``path`` for ``transformers``, with its adapter merged."""
+        module, adapted = self._assemble(TokenTask(1, 1), self._mapped_dtype(torch.float32))
         return partial(save, module, adapted, self._plain)
 
     def _mapped_dtype(self, wanted: torch.dtype) -> torch.dtype:
-        """Returns a dtype that gives the values of ``wanted``: that of the files if possible, which are then only mapped."""
+        """Returns a dtype that gives the same values as ``wanted``. Prefers the files' dtype, which can be memory-mapped."""
         if wanted != torch.float32 or self.has_4_bits or not self.is_pretrained:
             return wanted
         stored = stored_dtypes(stored_in(self.sources[-1]))
@@ -323,9 +323,9 @@ class HuggingFaceConfig(PretrainedConfig):
         return torch.bfloat16 if stored == {"BF16"} else wanted
 
     def _trained(self, weights: Weights, base_hash: str) -> tuple[Any, Any]:
-        """Returns the model with a run's weights, as :meth:`_assembled` does. They are not copied, and keep their dtypes."""
+        """Like :meth:`_assemble`, with a run's weights. The weights are not copied, and keep their dtypes."""
         with nullcontext() if self.is_pretrained or len(self.sources) > 1 else torch.device("meta"):
-            module, adapted = self._assembled(TokenTask(self._vocabulary_of(weights), 1), self._mapped_dtype(self._dtype(CPU)))
+            module, adapted = self._assemble(TokenTask(self._vocabulary_of(weights), 1), self._mapped_dtype(self._dtype(CPU)))
         try:
             adopt_tensors(module, weights, base_hash)
         except UserError as error:
@@ -350,12 +350,12 @@ class HuggingFaceConfig(PretrainedConfig):
 
 
 def _computes_in_bfloat16(device: torch.device) -> bool:
-    """Whether bfloat16 is fast there. Most CPUs, and GPUs before Ampere, emulate it several times slower than float32."""
+    """Whether bfloat16 is fast on a device. Most CPUs, and GPUs before Ampere, emulate it several times slower than float32."""
     return device.type == "cuda" and torch.cuda.get_device_capability(device)[0] >= 8
 
 
-def _check_described(file: Path) -> None:
-    """Refuses the models of which ``config.json`` alone shows that they cannot be trained in this way."""
+def _check_config_file(file: Path) -> None:
+    """Refuses a model if its ``config.json`` shows that it cannot be trained with ``model.name=huggingface``."""
     settings = read_settings(file)
     if settings.get("model_type") == "plm":
         raise UserError("model.path is a PLM, which transformers does not have: set model.name=plm")
@@ -364,8 +364,8 @@ def _check_described(file: Path) -> None:
                         f"and set {four_bits.SETTING} to quantize it")  # fmt: skip
 
 
-def _described(settings: dict[str, Any]) -> Any:
-    """The description; settings that its model type does not have are refused, which transformers would accept."""
+def _config_from(settings: dict[str, Any]) -> Any:
+    """Builds a config of transformers. Refuses settings that the model type does not have, which transformers would accept."""
     model_type = settings["model_type"]
     _check_known(model_type)
     describe = _transformers().AutoConfig.for_model

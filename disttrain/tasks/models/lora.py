@@ -46,7 +46,7 @@ class Lora(Config):
     values, so all workers must have the same setting. It needs the extra qlora. null: keep them as they are."""
 
 
-def needs_peft() -> Any:
+def import_peft() -> Any:
     return import_extra("peft", "LoRA")
 
 
@@ -57,16 +57,16 @@ def check_names(lora: Lora, module: Any) -> None:
     for setting, names, known in (("targets", lora.targets, linear), ("whole", lora.whole, list(layers))):
         ends = sorted({each.rpartition(".")[2] for each in known if not each[-1].isdigit()})
         for name in names:
-            if not _meant(known, [name]):
+            if not _ending_in(known, [name]):
                 kind = "linear layer" if setting == "targets" else "module"
                 choice = f"{did_you_mean(name, ends)}it has {', '.join(ends)}"
                 raise UserError(f"model.lora.{setting}: this model has no {kind} called {name!r}; {choice}")
-    for name in _meant(linear, lora.targets):
+    for name in _ending_in(linear, lora.targets):
         if _inside(name, lora.whole):
             raise UserError(f"model.lora: {name} is in targets and in whole: remove it from one of them")
 
 
-def _meant(names: Sequence[str], ends: Sequence[str]) -> list[str]:
+def _ending_in(names: Sequence[str], ends: Sequence[str]) -> list[str]:
     return [name for name in names if any(f".{name}".endswith(f".{end}") for end in ends)]
 
 
@@ -79,9 +79,9 @@ def with_new_adapter(module: Any, lora: Lora, in_towers: bool = False) -> Any:
     check_names(lora, module)
     names = {part: name for name, part in module.named_modules()}
     embedding, head = module.get_input_embeddings(), module.get_output_embeddings()
-    tied = head is not None and head.weight is embedding.weight and bool(_meant([names[embedding], names[head]], lora.whole))
+    tied = head is not None and head.weight is embedding.weight and bool(_ending_in([names[embedding], names[head]], lora.whole))
     alpha = lora.alpha or 2 * lora.rank
-    settings = needs_peft().LoraConfig(
+    settings = import_peft().LoraConfig(
         task_type="CAUSAL_LM",
         r=lora.rank,
         lora_alpha=int(alpha) if alpha == int(alpha) else alpha,
@@ -110,7 +110,7 @@ def adapter_settings(folder: Path, lora: Lora | None) -> dict[str, Any]:
             "rank": lora.rank != saved.get("r"),
             "alpha": lora.alpha not in (None, saved.get("lora_alpha")),
             "targets": bool(lora.targets) and set(lora.targets) != targets,
-            "whole": len(_meant(sorted(whole), lora.whole)) < len(lora.whole),
+            "whole": len(_ending_in(sorted(whole), lora.whole)) < len(lora.whole),
         }
         if wrong := [key for key, differing in differs.items() if differing]:
             raise UserError(f"model.lora.{wrong[0]} is not that of the adapter at model.path, which has rank {saved.get('r')}. "
@@ -122,7 +122,7 @@ def with_saved_adapter(module: Any, folder: Path, lora: Lora | None) -> Any:
     """Freezes a model of transformers and loads a saved adapter into it; returns the ``PeftModel`` around it."""
     if not (folder / ADAPTER_WEIGHTS).is_file():
         raise UserError(f"model.path: {folder} has no {ADAPTER_WEIGHTS}, and pickled weights are not loaded")
-    peft, weights = needs_peft(), read_weights(folder / ADAPTER_WEIGHTS)
+    peft, weights = import_peft(), read_weights(folder / ADAPTER_WEIGHTS)
     adapted = with_described_adapter(module, folder, lora)
     with blamed_on("path"):
         result = peft.set_peft_model_state_dict(adapted, weights)
@@ -134,7 +134,7 @@ def with_saved_adapter(module: Any, folder: Path, lora: Lora | None) -> Any:
 
 def with_described_adapter(module: Any, folder: Path, lora: Lora | None) -> Any:
     """Like :func:`with_saved_adapter`, but with new weights."""
-    peft = needs_peft()
+    peft = import_peft()
     with blamed_on("path"):
         settings = peft.LoraConfig.from_pretrained(str(folder))
         settings.inference_mode = False
@@ -145,46 +145,46 @@ def with_described_adapter(module: Any, folder: Path, lora: Lora | None) -> Any:
 
 def _adapted(module: Any, settings: Any) -> Any:
     if four_bits.is_installed():
-        four_bits.library()  # or peft would import it, and let it fetch code
+        four_bits.library()  # otherwise peft would import bitsandbytes, and let it download code
     dtype = module.dtype
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "fan_in_fan_out")  # peft corrects it for GPT-2's transposed matrices
-        adapted = needs_peft().get_peft_model(module, settings)
+        adapted = import_peft().get_peft_model(module, settings)
     for name, part in module.named_modules():
         if ".lora_dropout" in name:  # a loaded model is in evaluation mode
             part.train()
     whole = [part for part in module.modules() if any(p.requires_grad and p.dtype == dtype for p in part.parameters(False))]
     for part in whole if dtype == torch.bfloat16 else ():
-        _widen(part)
+        _compute_in_float32(part)
     return adapted
 
 
-def _widen(part: nn.Module) -> None:
+def _compute_in_float32(part: nn.Module) -> None:
     """Lets one module of a model in bfloat16 keep its weights, and compute, in float32."""
     for parameter in part.parameters(recurse=False):
         parameter.data = parameter.data.float()
-    part.register_forward_pre_hook(_wide_inputs)
-    part.register_forward_hook(_narrow_output)
+    part.register_forward_pre_hook(_inputs_to_float32)
+    part.register_forward_hook(_output_to_bfloat16)
 
 
-def _wide_inputs(part: nn.Module, inputs: tuple[Any, ...]) -> tuple[Any, ...]:
+def _inputs_to_float32(part: nn.Module, inputs: tuple[Any, ...]) -> tuple[Any, ...]:
     return tuple(each.float() if isinstance(each, Tensor) and each.is_floating_point() else each for each in inputs)
 
 
-def _narrow_output(part: nn.Module, inputs: tuple[Any, ...], output: Any) -> Any:
+def _output_to_bfloat16(part: nn.Module, inputs: tuple[Any, ...], output: Any) -> Any:
     return output.bfloat16() if isinstance(output, Tensor) and output.is_floating_point() else output
 
 
 def switch_adapters(module: nn.Module, on: bool) -> None:
     """Lets a model compute with its adapters, or as its base alone."""
-    peft = needs_peft()
+    peft = import_peft()
     for part in module.modules():
         if isinstance(part, peft.tuners.tuners_utils.BaseTunerLayer | peft.utils.other.AuxiliaryTrainingWrapper):
             part.enable_adapters(on)
 
 
 def merged(adapted: Any) -> Any:
-    """Returns the model of transformers, with each adapter added to its matrix. ``adapted`` is used up."""
+    """Returns the model of transformers, with each adapter added to its matrix. ``adapted`` is unusable afterwards."""
     module = adapted.get_base_model()
     four_bits.widen(module)
     layers = [module.get_input_embeddings(), module.get_output_embeddings()]

@@ -1,11 +1,12 @@
 """PLM, a decoder-only transformer that is made for small devices.
 
 PLM, the Peripheral Language Model (arXiv 2503.12167), differs from a Llama in two things. *Multi-head latent attention*
-(DeepSeek-V2, arXiv 2405.04434, section 2.1) derives keys and values from one narrow vector per token, so a cache holds d / 4 + d
-/ (2 · heads) values for each token and layer instead of 2 · d. The query keeps its full rank. For a token x_t of width d::
+(DeepSeek-V2, arXiv 2405.04434, section 2.1) derives keys and values from one narrow vector per token. So a cache holds
+d / 4 + d / (2 · heads) values for each token and layer instead of 2 · d. The query keeps its full rank.
+For a token x_t of width d::
 
-    q_t         = W_Q x_t                    per head [q_nope; q_rope],  q_rope turned by RoPE
-    [c_t; k_r]  = W_DKV x_t                  c_t of width d / 4; k_r turned by RoPE, one for all heads
+    q_t         = W_Q x_t                    per head [q_nope; q_rope],  q_rope rotated by RoPE
+    [c_t; k_r]  = W_DKV x_t                  c_t of width d / 4; k_r rotated by RoPE, one for all heads
     [k_nope; v] = W_UKV RMSNorm(c_t)         per head, each of width d / heads; k_r has half of that
     o_t         = W_O concat_heads softmax_j≤t((q_nope·k_nope_j + q_rope·k_r_j) / √(width of both)) v_j
 

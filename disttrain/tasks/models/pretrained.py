@@ -1,4 +1,4 @@
-"""The common part of models that can begin with published weights: where their files are, and which commit they are of."""
+"""The common part of models that can begin with published weights: finds their files, and pins them to a commit."""
 
 import json
 from collections.abc import Iterator
@@ -58,7 +58,7 @@ class PretrainedConfig(ModelConfig):
 
     @property
     def sources(self) -> list[huggingface_files.Source]:
-        """Where the model's files are, the nearest first."""
+        """The locations of the model's files. An adapter comes before its base."""
         return [] if self.path is None else [huggingface_files.Source(self.path, self.revision)]
 
     @property
@@ -137,7 +137,7 @@ def stored_dtypes(folder: Path) -> set[str]:
 
 @contextmanager
 def blamed_on(setting: str) -> Iterator[None]:
-    """Reports all errors of a library, which reads the user's files and values here, as a mistake in ``setting``."""
+    """Context for a library call on the user's files or values: reports any error as a UserError about ``model.<setting>``."""
     try:
         yield
     except Exception as error:

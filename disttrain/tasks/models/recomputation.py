@@ -1,7 +1,7 @@
 """Gradient checkpointing: blocks keep only their inputs for backward, and compute the rest again there.
 
 "Training Deep Nets with Sublinear Memory Cost" (arXiv 1604.06174). Results do not change, so each worker can decide for itself.
-The switch of ``transformers`` does not serve: it works in training mode only, and a pretrained model is not in it.
+The switch of ``transformers`` is of no use here: it works in training mode only, and pretrained models train in evaluation mode.
 """
 
 from functools import partial
@@ -23,6 +23,7 @@ def blocks_of(module: nn.Module) -> list[nn.Module]:
 
 
 def recompute(block: nn.Module) -> None:
+    """Turns gradient checkpointing on for one block."""
     block.forward = partial(_forward, block)  # unlike a closure, this follows the block into a deep copy
 
 
@@ -34,5 +35,5 @@ def _forward(block: nn.Module, *arguments: Any, **keywords: Any) -> Any:
     forward = partial(type(block).forward, block, **keywords)
     result = checkpoint(forward, *arguments, use_reentrant=False) if torch.is_grad_enabled() else forward(*arguments)
     if not torch.compiler.is_compiling():
-        torch.clear_autocast_cache()  # type: ignore[attr-defined]  # or it would keep a 16-bit copy of every block
+        torch.clear_autocast_cache()  # type: ignore[attr-defined]  # or autocast keeps a 16-bit copy of every block
     return result

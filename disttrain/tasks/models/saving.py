@@ -1,7 +1,7 @@
 """Saves a model of ``transformers`` in float32, with its adapters merged, without ever holding it in memory.
 
-The model's weights are mapped from their files. Each layer that changes is written into a scratch file and mapped from there.
-``transformers`` then saves mapped tensors, under the names and in the shapes of its published files.
+The model's weights are memory-mapped from their files. Each layer that changes is written into a scratch file and mapped from
+there. ``transformers`` then saves the mapped tensors, under the names and in the shapes of its published files.
 """
 
 from collections.abc import Callable, Iterator
@@ -17,7 +17,7 @@ from torch import nn
 from disttrain.recording.weights import read_weights, write_weights
 from disttrain.tasks.huggingface_files import import_extra
 from disttrain.tasks.models import four_bits
-from disttrain.tasks.models.lora import needs_peft
+from disttrain.tasks.models.lora import import_peft
 
 
 def transformers() -> Any:
@@ -38,17 +38,22 @@ def without_progress_bars() -> Iterator[None]:
 
 
 def save(module: Any, adapted: Any, plain: Callable[[Any, Any], Any], folder: Path) -> None:
-    """Writes what ``plain`` makes of a model and of the ``PeftModel`` around it, if any. Both are used up."""
-    with TemporaryDirectory(prefix=".layers-", dir=folder, ignore_cleanup_errors=True) as scratch:  # /tmp may be memory
+    """Writes the model ``plain(module, adapted)`` into ``folder``.
+
+    ``adapted`` is the ``PeftModel`` around ``module``, or None. Both are changed in place, and cannot be used afterwards.
+    """
+    with TemporaryDirectory(prefix=".layers-", dir=folder, ignore_cleanup_errors=True) as scratch:  # /tmp may be in RAM
         files = (Path(scratch) / str(number) for number in count())
         if adapted is not None:
             _merge_by_layer(module, files)
-        _move([each for each in module.parameters() if each.is_floating_point() and each.dtype != torch.float32], next(files))
+        _move_to_file(
+            [each for each in module.parameters() if each.is_floating_point() and each.dtype != torch.float32], next(files)
+        )
         module = plain(module, adapted)
         for key in module.config.sub_configs:
             if getattr(part := getattr(module.config, key, None), "dtype", None) is not None:
                 part.dtype = torch.float32  # type: ignore[union-attr]
-        module.generation_config = transformers().GenerationConfig()  # saving refuses many a published one, so that is copied
+        module.generation_config = transformers().GenerationConfig()  # saving refuses many published ones; export copies it
         with without_progress_bars():
             module.save_pretrained(str(folder))
 
@@ -59,18 +64,18 @@ def _merge_by_layer(module: nn.Module, files: Iterator[Path]) -> None:
     for name in packed:
         layer = four_bits.layers_of(module)[name].widened()
         module.set_submodule(name, layer)
-        _move(list(layer.parameters()), next(files))
+        _move_to_file(list(layer.parameters()), next(files))
     for part in list(module.modules()):
-        if isinstance(part, needs_peft().tuners.lora.LoraLayer) and not hasattr(part, "parameter_name"):
+        if isinstance(part, import_peft().tuners.lora.LoraLayer) and not hasattr(part, "parameter_name"):
             base = part.get_base_layer()
             for name, parameter in list(base.named_parameters(recurse=False)):  # a tied or mapped one must not change
                 setattr(base, name, nn.Parameter(parameter.detach().to(torch.float32, copy=True), requires_grad=False))
             part.float().merge()
-            _move(list(base.parameters()), next(files))
+            _move_to_file(list(base.parameters()), next(files))
 
 
-def _move(parameters: list[nn.Parameter], file: Path) -> None:
-    """Moves parameters into a file, as float32."""
+def _move_to_file(parameters: list[nn.Parameter], file: Path) -> None:
+    """Writes parameters into a file as float32, and replaces their data by memory maps of the file."""
     write_weights({str(number): each for number, each in enumerate(parameters)}, file, floats=torch.float32)
     for number, mapped in read_weights(file).items():
         parameters[int(number)].data = mapped

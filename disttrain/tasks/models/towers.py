@@ -1,7 +1,7 @@
-"""The towers of a language model: its parts for images, sound or an encoder, which text never reaches.
+"""Finds and freezes the towers of a language model: its parts for images, sound or an encoder, which text never reaches.
 
-They get no gradient. If they counted as trained, every exchange would carry them, and DDP would wait for them in vain.
-They are found by their names, so a model without weights gives the same answer on every host.
+Towers get no gradient. If they counted as trained, every exchange would carry them, and DDP would wait for them in vain. They are
+found by their names, so a model without weights gives the same answer on every host.
 """
 
 import re

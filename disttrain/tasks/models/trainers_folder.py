@@ -11,13 +11,13 @@ from disttrain.tasks.models.pretrained import ADAPTER_SETTINGS, SETTINGS, read_s
 
 STATE = "trainer_state.json"
 """A checkpoint's file that is written after the weights."""
-SIGNS = (TRAINERS_RECORDS, STATE, "training_args.bin")
+TRAINER_FILES = (TRAINERS_RECORDS, STATE, "training_args.bin")
 
 
 def saved_model(path: Path) -> Path | None:
-    """Returns the folder of a saved model or adapter: the one at ``path``, or else its newest checkpoint.
+    """Returns the folder of a saved model or adapter: ``path`` itself, or else the newest checkpoint in it.
 
-    None if ``path`` has nothing of a Trainer or transformers. Raises a UserError if it has, but no weights that can be read.
+    Returns None if neither a Trainer nor transformers has written ``path``. Raises a UserError if there are no readable weights.
     """
     folder = path.parent if path.is_file() else path
     folder = folder.parent if folder.name == TRAINERS_RECORDS else folder
@@ -32,7 +32,8 @@ def saved_model(path: Path) -> Path | None:
 
 
 def is_trainers(folder: Path) -> bool:
-    return any((folder / name).exists() for name in SIGNS)
+    """Whether a Trainer has written into ``folder``."""
+    return any((folder / name).exists() for name in TRAINER_FILES)
 
 
 def is_adapter(folder: Path) -> bool:
@@ -55,7 +56,7 @@ def other_task(folder: Path) -> str:
 
 
 def _is_described(folder: Path) -> bool:
-    """Other programs have a config.json too."""
+    """Whether a folder has the config of an adapter or of a model of transformers. Other programs have a config.json too."""
     return is_adapter(folder) or ((folder / SETTINGS).is_file() and "model_type" in read_settings(folder / SETTINGS))
 
 

@@ -55,6 +55,8 @@ class TransformerBlock(nn.Module):
 
 
 class TiedOutput(nn.Module):
+    """The output layer, which uses the embedding's weight."""
+
     def __init__(self, embedding: nn.Embedding) -> None:
         super().__init__()
         self.tied_to = (embedding,)  # in a tuple, or else the weight would be in state dicts twice
@@ -74,7 +76,7 @@ class Decoder(nn.Module):
     norm: nn.Module
     output: TiedOutput
     output_divisor = 1.0
-    """The divisor of the initial deviation of matrices that write to the residual stream."""
+    """The divisor of the initial standard deviation of matrices that write to the residual stream."""
 
     @torch.no_grad()
     def initialize(self) -> None:
@@ -114,10 +116,11 @@ def causal_attention(query: Tensor, key: Tensor, value: Tensor, dropout: float =
 def _explicit(query: Tensor, key: Tensor, value: Tensor, dropout: float) -> Tensor:
     """Attention by two matrix products and a softmax, for short sequences on a CPU.
 
-    There, scaled_dot_product_attention falls back to fp32 arithmetic for bf16 whenever the widths differ, takes up to three
-    times as long where they are padded to be equal (8 × 4 heads × 128 tokens), and has no batching rule for vmap, which would
-    loop over workers. Nor is baddbmm one operation there: vmap scales and adds after the product, some processors inside it, and
-    the last bits differ.
+    On a CPU, scaled_dot_product_attention has three drawbacks. It falls back to fp32 arithmetic for bf16 whenever the widths
+    differ. It takes up to three times as long where they are padded to be equal (8 × 4 heads × 128 tokens). And it has no
+    batching rule for vmap, which would loop over workers.
+
+    baddbmm is avoided too: vmap scales and adds after the product, some processors do so inside it, and the last bits differ.
     """
     time, width = query.shape[-2:]
     mask = torch.full((time, time), -torch.inf, dtype=query.dtype, device=query.device).triu(1)
@@ -138,13 +141,13 @@ def rotary_table(time: int, width: int, base: float, device: torch.device) -> tu
 
 
 def rotate(x: Tensor, table: tuple[Tensor, Tensor]) -> Tensor:
-    """Turns pair i of ``x [..., time, width]`` at position t by its angle; computed in float32, returned in ``x``'s dtype.
+    """Rotates pair i of ``x [..., time, width]`` at position t by its angle; computed in float32, returned in ``x``'s dtype.
 
-    RoFormer (arXiv 2104.09864), section 3.2.2: a product of two turned vectors depends only on the difference of their
+    RoFormer (arXiv 2104.09864), section 3.2.2: a product of two rotated vectors depends only on the difference of their
     positions. Pairs are interleaved, entries (2i, 2i + 1), as in the paper; Llama's half-split pairs (i, i + width/2) are the
     same after a permutation of the entries.
     """
     cosine, sine = table
     even, odd = x.view(*x.shape[:-1], -1, 2).unbind(-1)
-    turned = torch.stack([even * cosine - odd * sine, even * sine + odd * cosine], dim=-1)
-    return turned.flatten(-2).to(x.dtype)
+    rotated = torch.stack([even * cosine - odd * sine, even * sine + odd * cosine], dim=-1)
+    return rotated.flatten(-2).to(x.dtype)

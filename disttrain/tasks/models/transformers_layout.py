@@ -1,8 +1,10 @@
-"""Our models as ``transformers`` has them: a ``config.json``, and weights under other names, which compute the same function.
+"""Converts the built-in models to and from the format of ``transformers``: a ``config.json``, and weights under other names.
 
-**PLM** is a DeepSeek-V2 without experts. The feed-forward layer there has a gate, W_down (relu(W_gate x) · W_up x). With W_up as
-the gate this is W_down max(0, W_up x)². So W_up is written twice, and further training moves the two apart. PLM's
-published files have the same names, without the gate.
+Both formats compute the same function.
+
+**PLM** is a DeepSeek-V2 without experts. DeepSeek-V2's feed-forward layer has a gate, W_down (relu(W_gate x) · W_up x). With W_up
+as the gate this is W_down max(0, W_up x)². So W_up is written twice, and further training moves the two apart. PLM's published
+files have the same names, without the gate.
 
 **GPT** is GPT-2, which stores matrices transposed and always has biases: zeros where ours has none.
 """

@@ -27,7 +27,7 @@ class Objective(ComponentConfig):
     """The number of frozen models with which the loss compares the model. :meth:`begin` makes them."""
 
     def begin(self, module: nn.Module) -> "Objective":
-        """Returns the objective of a run that begins with ``module``, whose initial weights it has."""
+        """Returns the objective to use in a run. ``module`` is the run's model, and must still have its initial weights."""
         return self
 
     def state_dict(self) -> dict[str, Any]:
@@ -48,11 +48,11 @@ class Objective(ComponentConfig):
         return {"loss": self(model, inputs, targets)}
 
     def weight(self, targets: Tensor) -> float:
-        """Returns the number of things in a batch over which the loss is the mean."""
+        """Returns the number of samples or tokens in a batch over which the loss is the mean."""
         return len(targets)
 
     def shortens(self, targets: Tensor) -> bool:
-        """Whether the objective leaves out work on this batch, which it cannot do under ``vmap``."""
+        """Whether the objective skips padding or splits the logits of this batch, which it cannot do under ``vmap``."""
         return False
 
     def evaluate_all(self, model: Model, batches: Iterable[tuple[Tensor, Tensor]]) -> dict[str, float]:

@@ -1,8 +1,9 @@
-"""Computes only the logits that a loss needs, a few at a time.
+"""Computes only the logits that a loss needs, a chunk at a time.
 
-With a large vocabulary, the logits of a batch need more memory than all else, and those of prompts and padding are never used.
-So rows are cut after the batch's last target, and the model's output layer is replaced for one call: it takes the hidden states
-of the scored positions, makes their logits part by part, and returns only each position's scores. Backward makes them again.
+With a large vocabulary, the logits of a batch need more memory than all else, and those of prompts and padding are never used. So
+rows are cut after the batch's last target, and the model's output layer is replaced for one call. The replacement takes the
+hidden states of the positions with a target, computes their logits in chunks, and returns only each position's scores. Backward
+recomputes the logits.
 
 This all happens inside the model's ``forward``, where DDP expects every parameter to be used.
 """
@@ -22,9 +23,9 @@ from disttrain.core.parameters import output_layer, reshard, sharded_parts, trai
 from disttrain.tasks.data.base import UNSCORED, PairTask, Task, TokenTask
 
 LOGITS_AT_ONCE = 2**24
-"""64 MB in float32."""
+"""The number of logits in a chunk: 64 MB in float32."""
 GPU_FACTOR = 8
-"""A GPU takes this many times more. With fewer tokens, it would spend its time reading the output layer."""
+"""Chunks on a GPU are this many times larger. With fewer tokens, it would spend its time reading the output layer."""
 SMALL_VOCABULARY = 256
 """Up to this size, as for bytes, batches keep their shape: logits cost little, and many workers can be simulated at once."""
 
@@ -34,12 +35,12 @@ Batch = tuple[Tensor, Tensor]
 
 @dataclass(frozen=True)
 class Savings:
-    """The savings that one model allows. The default is nothing.
+    """Describes which logits one model can skip or compute in chunks, and applies that to batches. The default saves nothing.
 
     Attributes:
         skips_unscored: whether positions without a target are worth leaving out.
-        tokens_at_once: the number of tokens whose logits may exist at a time; infinite if the output layer cannot be replaced,
-            because the model changes its result. Some scale it, or limit it.
+        tokens_at_once: the number of tokens whose logits may exist at a time. It is infinite if the output layer cannot be
+            replaced, because the model scales or caps the logits afterwards.
     """
 
     skips_unscored: bool = False
@@ -48,7 +49,10 @@ class Savings:
     @classmethod
     @torch.no_grad()
     def of(cls, module: nn.Module, logits_at_once: int = LOGITS_AT_ONCE) -> "Savings":
-        """Tries a module on two tokens. Only one that names its output layer, as in transformers, is known to be causal."""
+        """Finds the savings that a module allows, by a forward on two tokens. Under FSDP, all processes must call this.
+
+        Only a module that names its output layer, as in transformers, is known to be causal. Any other module saves nothing.
+        """
         layer, parameters = output_layer(module), list(module.parameters())
         if layer is None:
             return cls()
@@ -59,15 +63,20 @@ class Savings:
             shapes.append(original(hidden).shape)
             return marker.clone()
 
-        def forgiving(original: Layer, tokens: Tensor) -> Tensor:
+        def ignoring_errors(original: Layer, tokens: Tensor) -> Tensor:
             """Lets FSDP's hooks end the forward, without which the parameters would stay whole."""
             with suppress(Exception):
                 return original(tokens)
             return marker.new_empty(0)
 
         unchanged = False
-        to_its_end = _replaced(module, forgiving) if sharded_parts(module) else nullcontext()
-        with suppress(Exception), training_mode(module, False), _replaced(layer, probe), to_its_end:  # the marker may not fit
+        finish_forward = _replaced_forward(module, ignoring_errors) if sharded_parts(module) else nullcontext()
+        with (
+            suppress(Exception),
+            training_mode(module, False),
+            _replaced_forward(layer, probe),
+            finish_forward,
+        ):  # the marker may not fit
             unchanged = torch.equal(module(torch.zeros(1, 2, dtype=torch.int64, device=device)), marker)
         reshard(module)
         if len(shapes) != 1 or shapes[0][:-1] != (1, 2):
@@ -91,9 +100,10 @@ class Savings:
         return self.tokens_at_once < math.inf
 
     def scores(self, score: Callable[..., Tensor], model: Layer, inputs: Tensor, targets: Tensor, *others: Tensor) -> Tensor:
-        """Returns the scores of all positions, ``[..., B, T]``, with zeros for those without a target.
+        """Returns the scores of all positions, ``[..., B, T]``, with zeros for positions without a target.
 
-        ``score(layer, hidden, targets, *others)`` gives those of n positions, ``[..., n]``. ``others`` are ``[B · T, ...]``.
+        ``score(layer, hidden, targets, *others)`` returns the scores of n positions, ``[..., n]``. ``others`` are
+        ``[B · T, ...]``.
         """
         assert isinstance(model, nn.Module)
         layer = output_layer(model)
@@ -101,15 +111,15 @@ class Savings:
         places = (targets.flatten() != UNSCORED).nonzero()[:, 0]
         rows = [each[places] for each in (targets.flatten(), *others)]
 
-        def of_scored(original: Layer, hidden: Tensor) -> Tensor:
+        def score_targets(original: Layer, hidden: Tensor) -> Tensor:
             return in_parts(partial(score, original), int(self.tokens_at_once), hidden.flatten(0, -2)[places], *rows)
 
-        with _replaced(layer, of_scored):
+        with _replaced_forward(layer, score_targets):
             found = model(inputs)
         return found.new_zeros(*found.shape[:-1], targets.numel()).index_copy(-1, places, found).unflatten(-1, targets.shape)
 
     def by_length(self, batches: Iterable[Batch], last_column: int | None = None) -> Iterable[Batch]:
-        """Deals samples anew into batches of the same size, each with rows of about one length, which need little padding."""
+        """Regroups samples into batches of the same size, each with rows of similar length, which need little padding."""
         if not self.skips_unscored:
             return batches
         every = list(batches)
@@ -137,12 +147,12 @@ def hidden_states(model: Layer, tokens: Tensor) -> tuple[Tensor, nn.Module]:
     assert isinstance(model, nn.Module)
     layer = output_layer(model)
     assert layer is not None
-    with _replaced(layer, lambda original, hidden: hidden):
+    with _replaced_forward(layer, lambda original, hidden: hidden):
         return model(tokens).flatten(0, -2), layer
 
 
 def in_parts(function: Callable[..., Tensor], size: int, *tensors: Tensor) -> Tensor:
-    """Returns ``function(*tensors)``, ``[…, n]``, computed for ``size`` of the n rows at a time, and again in backward."""
+    """Returns ``function(*tensors)``, ``[…, n]``, computed in chunks of ``size`` of the n rows, and recomputed in backward."""
     if len(tensors[0]) <= size:
         return function(*tensors)
     parts = zip(*(tensor.split(size) for tensor in tensors), strict=True)
@@ -150,11 +160,11 @@ def in_parts(function: Callable[..., Tensor], size: int, *tensors: Tensor) -> Te
 
 
 @contextmanager
-def _replaced(layer: nn.Module, forward: Callable[[Layer, Tensor], Tensor]) -> Iterator[None]:
+def _replaced_forward(layer: nn.Module, forward: Callable[[Layer, Tensor], Tensor]) -> Iterator[None]:
     """Inside this context, the layer calls ``forward`` with its original function and its input."""
     own = vars(layer).get("forward")
     replacement = partial(forward, layer.forward)
-    may_be_compiled = "torch._dynamo" in sys.modules  # which takes seconds to import
+    may_be_compiled = "torch._dynamo" in sys.modules  # torch.compiler.disable imports it, which takes seconds
     vars(layer)["forward"] = partial(_uncompiled_call(), replacement) if may_be_compiled else replacement
     try:
         yield

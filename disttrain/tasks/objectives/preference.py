@@ -1,7 +1,7 @@
 """Preference training: the model learns which of two answers is better, compared with a frozen copy of itself.
 
 The copy, called the reference, is the model as the run began. ``begin`` makes it, and checkpoints hold its hash. It shares a
-frozen base with the model, so under LoRA only the adapters exist twice. That of a sharded model is in `sharded_reference.py`.
+frozen base with the model, so under LoRA only the adapters exist twice. `sharded_reference.py` has the reference under FSDP.
 """
 
 from collections.abc import Iterable
@@ -30,6 +30,11 @@ from disttrain.tasks.objectives.sharded_reference import ShardedReference
 class Preference(LogitsObjective):
     """Mean loss of pairs of answers. The better answer should become likelier, compared with the other and with the model as it
     was when the run began.
+
+    Args:
+        loss: the loss of a pair, DPO by default.
+        label_smoothing: the share of pairs whose label may be wrong.
+        robust: whether to correct for the wrong labels.
     """
 
     name: Literal["preference"] = "preference"
@@ -76,6 +81,12 @@ class Preference(LogitsObjective):
         return result
 
     def against(self, reference: Model, sha256: str = "") -> "Preference":
+        """Returns a copy of this objective that compares with ``reference``.
+
+        Args:
+            reference: the frozen model, as a module or a function from tokens to logits.
+            sha256: identifies the reference in checkpoints. Resuming with another hash is refused.
+        """
         result = self.model_copy()
         result._reference, result._sha256 = reference, sha256
         return result
@@ -104,7 +115,7 @@ class Preference(LogitsObjective):
         return self._mean_loss(*self.compare(model, inputs, targets[..., :-1]), targets[:, 0, -1] / CERTAIN)
 
     def evaluate(self, model: Model, inputs: Tensor, targets: Tensor) -> dict[str, Tensor]:
-        """Adds the accuracy, in which a tie counts half, and the margin, by which the chosen answers have gained on others."""
+        """Returns the loss, the accuracy (a tie counts half), and the margin between the chosen and the rejected log-ratios."""
         chosen, rejected = self.compare(model, inputs, targets[..., :-1])
         margins = chosen.ratio - rejected.ratio
         accuracy = (margins.sign() + 1).mean() / 2
@@ -118,7 +129,13 @@ class Preference(LogitsObjective):
         return (preference * self.loss(chosen, rejected) + (1 - preference) * self.loss(rejected, chosen)).mean()
 
     def compare(self, model: Model, inputs: Tensor, targets: Tensor) -> tuple[Answers, Answers]:
-        """Compares model and reference on chosen and rejected answers, int64 ``[B, 2, T]`` with :data:`UNSCORED` around them."""
+        """Returns the scores of the chosen and of the rejected answers, relative to the reference.
+
+        Args:
+            model: maps tokens to logits.
+            inputs: int64 ``[B, 2, T]``, the prompt with the chosen answer, and with the rejected one.
+            targets: int64 ``[B, 2, T]``, the next tokens, with :data:`UNSCORED` for prompt and padding.
+        """
         assert self._reference is not None, "begin() makes the reference"
         answers = self._compare(model, self._reference, inputs, targets)
         if self._origin is None:
@@ -137,33 +154,33 @@ class Preference(LogitsObjective):
             tokens, answers = self._savings.cut(tokens, answers)
         if shortens and self._savings.replaces_layer:
             with torch.no_grad():
-                hidden_before, layer_before = (
+                reference_hidden, reference_layer = (
                     reference.hidden_states(tokens)
                     if isinstance(reference, ShardedReference)
                     else hidden_states(reference, tokens)
                 )
-            scores = self._savings.scores(partial(self._scores, layer_before), model, tokens, answers, hidden_before)
+            scores = self._savings.scores(partial(self._token_scores, reference_layer), model, tokens, answers, reference_hidden)
         else:
-            scores = self._scores(reference, model, tokens, answers, tokens)
+            scores = self._token_scores(reference, model, tokens, answers, tokens)
         sides = scores.view(3, *answers.shape).sum(-1).view(3, -1, 2)
         return Answers(*sides[..., 0].unbind()), Answers(*sides[..., 1].unbind())
 
-    def _scores(self, reference: Model, model: Model, inputs: Tensor, targets: Tensor, inputs_before: Tensor) -> Tensor:
+    def _token_scores(self, reference: Model, model: Model, inputs: Tensor, targets: Tensor, reference_inputs: Tensor) -> Tensor:
         """Returns log-ratio, count and drift of each target, ``[3, *targets.shape]``. Both models may also be output layers."""
         with torch.no_grad():
-            logits_before = self.logits(reference, inputs_before, targets)
-            losses_before = token_losses(logits_before, targets)
-            log_before = logits_before.log_softmax(-1) if self.loss.by_token else None
-            del logits_before  # they are as large as the model's
+            reference_logits = self.logits(reference, reference_inputs, targets)
+            reference_losses = token_losses(reference_logits, targets)
+            reference_log_probs = reference_logits.log_softmax(-1) if self.loss.by_token else None
+            del reference_logits  # they are as large as the model's
         logits, scored = self.logits(model, inputs, targets), targets != UNSCORED
-        ratios = losses_before - token_losses(logits, targets)
+        ratios = reference_losses - token_losses(logits, targets)
         drifts = torch.zeros_like(ratios)
-        if log_before is not None:
-            drifts = F.kl_div(logits.log_softmax(-1), log_before, log_target=True, reduction="none").sum(-1) * scored
+        if reference_log_probs is not None:
+            drifts = F.kl_div(logits.log_softmax(-1), reference_log_probs, log_target=True, reduction="none").sum(-1) * scored
         return torch.stack([ratios, scored.to(ratios.dtype), drifts])
 
 
 def _sha256_of(reference: nn.Module) -> str:
-    """Leaves out the base under an adapter, whose dtype may differ between hosts. Checkpoints have a hash of its values."""
+    """Hashes the reference, without the base under an adapter: its dtype may differ between hosts, and it has its own hash."""
     base = left_out(reference) if base_of(reference).adapter else set()
     return sha256_of({name: parameter for name, parameter in reference.named_parameters() if name not in base})

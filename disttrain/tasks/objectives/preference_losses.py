@@ -22,17 +22,18 @@ class Answers(NamedTuple):
     """How likely some answers are, compared with the reference; float32 ``[B]`` each."""
 
     ratio: Tensor
-    """L."""
+    """The log-ratio L."""
     tokens: Tensor
+    """The number of tokens in the answer."""
     drift: Tensor
-    """D, if the loss is ``by_token``; else 0."""
+    """The KL divergence D, if the loss is ``by_token``; else 0."""
 
 
 class PreferenceLoss(ComponentConfig):
     """Maps chosen and rejected answers to the loss of each pair ``[B]``; it is its own config."""
 
     in_nats: ClassVar[bool] = True
-    by_token: ClassVar[bool] = False
+    by_token: ClassVar[bool] = False  # whether the loss needs Answers.drift, a KL divergence at every token
 
     def __call__(self, chosen: Answers, rejected: Answers) -> Tensor:
         raise NotImplementedError
@@ -139,6 +140,10 @@ class R3M(BetaLoss):
 
     The minimum over δ ≥ 0 of −log σ(h + δ) + λδ, with h = β(L_w − L_l). The best δ is max(0, e − h), with e = log(1/λ − 1). So
     below e the loss is a line of slope −λ, the steepest there is.
+
+    Args:
+        beta: β, how strongly the model is held to the reference.
+        penalty: λ, the steepest slope of a pair's loss.
     """
 
     name: Literal["r3m"] = "r3m"
