@@ -1,16 +1,12 @@
-"""Federated training: a server, and many clients with data of their own, few of which take part in a round.
+"""Federated learning: a server, and many clients with private data, a few of which take part in each round.
 
-A round, from the outside in::
+Begin with ``work.py``, which defines an algorithm as three pure functions; FedAvg and the others are in ``algorithms/``.
+``rounds.py`` has the round loop, and ``config.py`` its settings. ``participation.py`` selects clients, ``curriculum.py`` orders
+them and their samples, and ``link_compression.py`` compresses what is sent. ``ray_engine.py`` computes clients on Ray, and
+``divergence.py`` detects a diverging loss. ``decentralized.py`` and ``member.py`` make rounds without a server.
 
-    section.py        the settings of a run
-    rounds.py         the round loop: ask, compute, decide, aggregate, keep. ray_engine.py: computes clients on a Ray cluster
-    participation.py  which clients are asked and which answer; curriculum.py: with easy clients or samples first
-    work.py           an algorithm as three pure functions, and what it can ask of clients. The algorithms are in algorithms/
-    links.py          compression of both ways, with error feedback
-    decentralized.py  rounds without a server. member.py: what each member does then
-
-``disttrain.training.simulation.federated`` is the run around them: it trains a config's model on a config's data.
-``disttrain.training.consortium`` makes the same rounds between real sites.
+The rounds here see only flat vectors. ``disttrain.training.simulation.federated`` runs them on a config's model and data, and
+``disttrain.training.consortium`` runs them between real sites.
 """
 
 from disttrain.federated.algorithms import fedamd, fedavg, feddyn, fedpage, mifa, rerce, scallion  # registers them

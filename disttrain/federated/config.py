@@ -1,4 +1,7 @@
-"""The section ``federated`` of a config: who takes part, what they do, and for how long."""
+"""The section ``federated`` of a config: the algorithm, the selection of clients, compression, and the engine.
+
+It also refuses the combinations of settings that cannot work.
+"""
 
 import math
 from collections.abc import Iterator
@@ -71,7 +74,7 @@ class FederatedConfig(RoundsConfig):
     """Clients that are computed together. It changes results in the last digits only."""
 
     def check_settings(self) -> None:
-        if problems := [*self._problems(), *self._problems_of_links(), *self._problems_of_the_mean()]:
+        if problems := [*self._problems(), *self._compression_problems(), *self._mean_problems()]:
             raise ValueError("; ".join(problems))
         self.participation.check(self.clients)
 
@@ -90,32 +93,32 @@ class FederatedConfig(RoundsConfig):
         if self.noise.up and algorithm.adds_up:
             yield f"{name} adds up what clients send, and noise.up with it: set 0 (noise.down is fine), or take mifa or fedavg"
         chosen = {algorithm.name, self.participation.name, self.waiting.name}
-        servers = self.dropout or self.min_completion or getattr(algorithm, "server_lr", 1) != 1
-        if self.decentralized is not None and (servers or not chosen <= {"fedavg", "fedprox", "uniform", "trace", "all"}):
+        needs_a_server = self.dropout or self.min_completion or getattr(algorithm, "server_lr", 1) != 1
+        if self.decentralized is not None and (needs_a_server or not chosen <= {"fedavg", "fedprox", "uniform", "trace", "all"}):
             fitting = "fedavg or fedprox, and participation uniform or trace"
             yield f"decentralized takes {fitting}, without server_lr, dropout, waiting and min_completion"
         if self.ordering.pacing.start < 1 and algorithm.large_batches:
             yield f"{name} has gradients computed on large batches, which have no order: set ordering.name=none"
-        asks_the_model = isinstance(self.participation, EasyClientsConfig) or (
+        orders_by_loss = isinstance(self.participation, EasyClientsConfig) or (
             isinstance(self.ordering, EasyFirstConfig) and self.ordering.expert is None
         )
-        if asks_the_model and "x" not in algorithm.broadcast(algorithm.init(torch.zeros(1))):
+        if orders_by_loss and "x" not in algorithm.broadcast(algorithm.init(torch.zeros(1))):
             yield f"{name} does not send clients the model, by whose loss samples or clients are to be ordered"
 
-    def _problems_of_links(self) -> Iterator[str]:
-        for way, compressor in (("up", self.up), ("down", self.down)):
+    def _compression_problems(self) -> Iterator[str]:
+        for link, compressor in (("up", self.up), ("down", self.down)):
             if not compresses(compressor):
                 continue
             if isinstance(compressor, PowerSGD) or isinstance(compressor.bound(2**20), Variance):
-                yield f"{way}: the error of {compressor.name} cannot be fed back here: take sign, low_bit, int8, top_k or cast"
-            if getattr(self.noise, way) or self.decentralized is not None:
-                yield f"{way} works neither with noise.{way} nor with decentralized: remove one of them"
+                yield f"{link}: the error of {compressor.name} cannot be fed back here: take sign, low_bit, int8, top_k or cast"
+            if getattr(self.noise, link) or self.decentralized is not None:
+                yield f"{link} works neither with noise.{link} nor with decentralized: remove one of them"
         if compresses(self.up) and hasattr(self.algorithm, "compressor"):
             yield f"{self.algorithm.name} compresses by itself: set algorithm.compressor in place of up"
         if compresses(self.up) and self.algorithm.name.startswith("rerce"):
             yield f"{self.algorithm.name} sends whole models, which up would spoil: remove it"
 
-    def _problems_of_the_mean(self) -> Iterator[str]:
+    def _mean_problems(self) -> Iterator[str]:
         if not self.mean.is_plain and (self.algorithm.client_vectors or self.decentralized is not None):
             who = self.algorithm.name if self.decentralized is None else "decentralized"
             yield f"{who} needs the exact sum of all replies: remove mean, or take fedavg or fedadam with a server"
@@ -124,7 +127,7 @@ class FederatedConfig(RoundsConfig):
 
     @property
     def quorum(self) -> int:
-        """The number of sound answers that a round needs."""
+        """The number of finite replies that a round needs."""
         return max(1, math.ceil(round(self.min_completion * self.cohort_size, 9)))
 
     @property
@@ -134,7 +137,7 @@ class FederatedConfig(RoundsConfig):
         return (*self.algorithm.client_vectors, *errors)
 
     def build(self, expert: Tensor | None = None) -> Clients:
-        """The clients' side of the algorithm, with the order of samples and clients and the compression around it."""
+        """Returns the clients' side of the algorithm, wrapped in the curriculum and the uplink's compression if these are set."""
         clients = self._ordered(expert)
         return Uplink(clients, self.algorithm.replied, self.up) if compresses(self.up) else clients
 

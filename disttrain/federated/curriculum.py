@@ -1,14 +1,14 @@
-"""Ordered learning: local steps draw from a client's easiest samples first, or its hardest, and later from all.
+"""Curriculum learning: local steps draw from a client's easiest samples first, or its hardest, and later from all.
 
-"When Do Curricula Work in Federated Learning?" (arXiv 2212.12712). It goes around any algorithm whose clients take local steps::
+"When Do Curricula Work in Federated Learning?" (arXiv 2212.12712). It wraps any algorithm whose clients take local steps::
 
     score    every sample of a client that is asked: its loss under the model that was just sent, or under an expert's
-    order    by score: easy ones first (curriculum), hard ones first (anti-curriculum); or by chance, with the same pacing
+    order    by score: easy ones first (curriculum), hard ones first (anti-curriculum); or at random, with the same pacing
     draw     samples of local steps from the first ⌈share(t) · n_i⌉ of these, a batch at least
 
 Scoring takes a forward pass over the client's data, which is counted. A client that can draw all of its samples is not scored. It
 takes bitwise the steps that it would take without an order. Clients, too, can be asked in such an order: by their mean loss under
-the global model, which each sends along.
+the global model, which each client adds to its reply.
 """
 
 import math
@@ -27,13 +27,13 @@ from disttrain.federated.work import AlgorithmConfig, Part, Problem, Reply, Vect
 
 First: TypeAlias = Literal["easy", "hard", "random"]
 ROUNDING = 1e-9
-"""The largest error of products of decimal fractions: 0.2 · 15 is 3, not a little more."""
+"""A tolerance for floating-point products, so that 0.2 · 15 is rounded up to 3, and not to 4."""
 LOSS = "loss"
-"""The name of a client's last mean loss, as the server knows it; infinite until then."""
+"""The key of a client's last mean loss, in its reply and its state. The loss is infinite until the server has received one."""
 
 
 class PacingConfig(Config):
-    """Which share of samples, or clients, can be drawn in a round. It rises linearly, until all can be drawn."""
+    """The share of samples, or clients, that can be drawn in a round. It rises linearly, until all can be drawn."""
 
     start: float = Field(0.2, gt=0, le=1)
     """The share that is available in the first round. 1: everything."""
@@ -41,12 +41,12 @@ class PacingConfig(Config):
     """The share of the run after which everything is available."""
 
     def share(self, round: int, rounds: int) -> float:
-        """In (0, 1], for a round counted from 0."""
-        way = self.until * (rounds - 1)
-        return 1.0 if round >= way - ROUNDING else self.start + (1 - self.start) * (round / way)
+        """Returns the available share, in (0, 1], for a round counted from 0."""
+        ramp_rounds = self.until * (rounds - 1)
+        return 1.0 if round >= ramp_rounds - ROUNDING else self.start + (1 - self.start) * (round / ramp_rounds)
 
     def count(self, n: int, round: int, rounds: int, least: int = 1) -> int:
-        """How many of ``n``, rounded up; never fewer than ``least``, as long as there are so many."""
+        """Returns how many of ``n`` are available, rounded up; at least ``least``, unless ``n`` is smaller."""
         return min(n, max(least, math.ceil(self.share(round, rounds) * n - ROUNDING)))
 
 
@@ -102,11 +102,11 @@ SampleOrder: TypeAlias = NoOrderingConfig | RandomOrderingConfig
 
 @dataclass(frozen=True)
 class Ordered:
-    """Clients of an algorithm that draw their samples in an order, or report their losses, or both."""
+    """Wraps an algorithm's clients, so that they draw their samples in an order, or report their losses, or both."""
 
     algorithm: AlgorithmConfig
     ordering: SampleOrder
-    reports: PacingConfig | None = None  # while it gives a share below 1, clients send their mean loss along; None: never
+    reports: PacingConfig | None = None  # clients report their mean loss while its share is below 1; None: they do not
     expert: Tensor | None = None  # [d], the model that scores samples; None: the one that was just sent
 
     def client_numbers(self, sizes: Tensor) -> Vectors:
@@ -141,9 +141,9 @@ class Ordered:
 
 
 class Eligible:
-    """A problem of which some ``clients [L]`` can draw a part of their samples; see :class:`~disttrain.federated.work.Problem`.
+    """Wraps a :class:`~disttrain.federated.work.Problem`, so that some ``clients [L]`` draw from a subset of their samples.
 
-    ``positions`` are the samples that each of them can draw, int64 ``[m_i]``. All others draw from all they have.
+    ``positions`` has each such client's subset, int64 ``[m_i]``. All other clients draw from all of their samples.
     """
 
     def __init__(self, problem: Problem, clients: Tensor, positions: Sequence[Tensor]) -> None:
@@ -152,7 +152,7 @@ class Eligible:
         self._table = torch.nn.utils.rnn.pad_sequence(list(positions), batch_first=True)
 
     def gradients(self, y: Tensor, clients: Tensor, draws: Tensor | None) -> tuple[Tensor, Tensor]:
-        """The problem's gradients, where a draw means one of the client's positions, and stays as random as it was."""
+        """Maps each draw to one of the client's eligible positions, and calls the problem. The draws can still seed dropout."""
         assert draws is not None, "checked: no large batches"
         same = clients[:, None] == self.clients
         partly, rows = same.any(-1, keepdim=True), same.int().argmax(-1)
@@ -165,7 +165,7 @@ class Eligible:
 
 
 def eligible(first: First, scores: Tensor, count: int) -> Tensor:
-    """The samples that can be drawn: positions of ``count`` of them by their scores ``[n]``, int64 ``[count]``, ascending."""
+    """Returns the positions of the ``count`` samples that come ``first`` by ``scores [n]``: int64 ``[count]``, ascending."""
     ranked = scores.argsort(stable=True)
     return (ranked.flip(0) if first == "hard" else ranked)[:count].sort().values
 
@@ -183,11 +183,10 @@ class EasyClientsConfig(UniformConfig):
     first: ClassVar[First] = "easy"
 
     def among(self, losses: Tensor, count: int, round: int, rounds: int) -> Tensor:
-        """The clients that can be asked, of all clients by their last known ``losses [n]``, if ``count`` will be: booleans
-        ``[n]``.
+        """Returns the clients from which a cohort of ``count`` is drawn, by their last known ``losses [n]``: booleans ``[n]``.
 
-        In the first rounds, as many as it takes to ask everybody once, clients never heard of (inf) come before all others.
-        Clients still not heard of after that, such as those that are always late, can be asked beside those whose turn it is.
+        Clients without a known loss (inf) come before all others, for as many rounds as it takes to ask everybody once. Later,
+        clients that still have none, such as those that are always late, can be asked in addition to the ranked ones.
         """
         unknown, number = losses.isinf(), self.pacing.count(len(losses), round, rounds, count)
         if number == len(losses):

@@ -1,4 +1,8 @@
-"""Runs of :class:`~disttrain.federated.member.Member`: in virtual time, or as processes that talk over TCP."""
+"""Runs federated rounds without a server, by driving one :class:`~disttrain.federated.member.Member` for each client.
+
+:class:`Members` is a discrete-event simulation in virtual time, on one thread. :class:`MemberProcesses` gives each member a
+process, in which a :class:`MemberProcess` exchanges messages over loopback TCP.
+"""
 
 import asyncio
 import hmac
@@ -31,20 +35,22 @@ from disttrain.worlds.process.shutdown import stop_with_parent
 from disttrain.worlds.process.start import start_cpu
 
 MESSAGE_SECONDS = 0.05
-"""How long a virtual message takes. Transfers of models are part of the time that local steps take."""
+"""The latency of a message in virtual time. Transfers of models are part of the time that local steps take."""
 
 Event = Callable[[Member, float], Iterator[MemberMessage]]
+"""A call on a member at a virtual time. It returns the messages that the member sends."""
 
 
 def train(engine: BlockEngine, plan: Plan, x: Tensor, members: list[int]) -> list[BlockResult | None]:
-    """Takes local steps from ``x [d]``, each member in a block of its own."""
+    """Takes local steps from ``x [d]`` for each of the ``members``, each in a block of its own."""
     return list(engine.run([Block(torch.tensor([member]), {"x": x}, {}, plan) for member in members]))
 
 
 class Members(Federation):
-    """Takes the place of a server: a round begins when members say so. A checkpoint has the model, not what was under way.
+    """Simulates all members in virtual time, with a heap of events. It takes the server's place in a run.
 
-    Members come and go as ``participation`` says; ``members`` has those that are there, by number.
+    This object only observes: a :meth:`step` ends when some member has begun a later round. A checkpoint has the model, but not
+    the messages in flight. Members join and leave as ``participation`` says; ``members`` has the present ones, by number.
     """
 
     def __init__(self, *arguments: Any, **more: Any) -> None:
@@ -70,6 +76,7 @@ class Members(Federation):
         return counts
 
     def note(self, event: MemberMessage | BlockResult) -> None:
+        """Counts a finished local training or a sent message. A message to ``WATCHER`` carries the model of a new round."""
         if isinstance(event, BlockResult):
             self._done.append(event)
         elif event.to == WATCHER:
@@ -78,36 +85,36 @@ class Members(Federation):
             self._sent[event.kind] += HEADER_BYTES + event.heard.nbytes + event.x.nbytes
 
     def member(self, number: int, is_new: bool = False) -> Member:
-        """One of those who begin the run, or a newcomer, who knows nothing of what has happened."""
+        """Returns a member that begins the run, or, if ``is_new``, a newcomer that has only the initial model."""
         round, x = (0, self._initial) if is_new else (self.round, self.x)
         heard, config = torch.where(self.sizes > 0, round - 1, -(2**30)).int(), self.config
         assert config.decentralized is not None
         return Member(number, config.decentralized, config.cohort_size, self.plan(0).seed, heard, x, self._now, is_new)
 
     def wait_for_round(self) -> float:
-        """Lets time pass until a later round than ``round`` has begun; returns the seconds that it took."""
-        self._come_and_go()
+        """Processes events until a later round than ``round`` has begun; returns the seconds that this took."""
+        self._update_membership()
         started = self._now
         while self._begun.round <= self.round:
             self._now, _, number, event = heappop(self._events)
             if member := self.members.get(number):
-                self._do(member, event)
+                self._dispatch(member, event)
         return self._now - started
 
-    def _come_and_go(self) -> None:
+    def _update_membership(self) -> None:
         plan, before, has_begun = self.plan(self.round), self.members, bool(self._events)
         clients, sizes = self.clients, self.sizes[self.clients]
-        there = self.config.participation.cohort(clients, sizes, len(clients), plan.seed, plan.round).tolist()
-        if not there:
+        present = self.config.participation.cohort(clients, sizes, len(clients), plan.seed, plan.round).tolist()
+        if not present:
             raise UserError(f"federated.participation: nobody is there in round {self.round}")
-        self.members = {number: before.get(number) or self.member(number, is_new=has_begun) for number in there}
+        self.members = {number: before.get(number) or self.member(number, is_new=has_begun) for number in present}
         for number in self.members.keys() - before.keys():
             self._at(self.members[number].due, number, Member.tick)
 
     def _at(self, time: float, number: int, event: Event) -> None:
         heappush(self._events, (time, next(self._numbers), number, event))
 
-    def _do(self, member: Member, event: Event) -> None:
+    def _dispatch(self, member: Member, event: Event) -> None:
         due = member.due
         for message in event(member, self._now):
             if message.kind == Kind.TRAIN:
@@ -120,7 +127,7 @@ class Members(Federation):
             self._at(member.due, member.number, Member.tick)
 
     def _finish(self, key: int, job: MemberMessage, member: Member, now: float) -> Iterator[MemberMessage]:
-        """Ends a member's local steps. All steps from the same model are computed at once, when the first of them end."""
+        """Ends a member's local training. All pending jobs from the same model are computed together, when the first one ends."""
         if key in self._jobs:
             together = [each for each, other in self._jobs.items() if other.x is job.x and other.round == job.round]
             members = [self._jobs.pop(each).to for each in together]
@@ -132,7 +139,11 @@ class Members(Federation):
 
 
 class MemberProcesses(Members):
-    """Gives each member a process of this host, which this one watches without taking part."""
+    """Runs each member in a process of this host. The parent process observes them, and takes no part in the rounds.
+
+    Each member copies its messages and results into a pipe. In the parent, one daemon thread for each pipe puts them into a
+    queue, followed by None when the pipe closes. The run's thread takes them from that queue, and alone changes the counts.
+    """
 
     processes: tuple[Any, ...] = ()
 
@@ -141,7 +152,7 @@ class MemberProcesses(Members):
         if not self.processes:
             self._start()
         while self._begun.round <= self.round:
-            if (event := self._heard.get()) is not None:
+            if (event := self._inbox.get()) is not None:
                 self.note(event)
             elif not any(process.is_alive() for process in self.processes):
                 raise EngineFailed("all members are lost")
@@ -151,54 +162,60 @@ class MemberProcesses(Members):
         return time.monotonic() - started
 
     def _start(self) -> None:
-        context, self._now, self._heard = get_context("forkserver"), time.monotonic(), SimpleQueue[Any]()
+        context, self._now, self._inbox = get_context("forkserver"), time.monotonic(), SimpleQueue[Any]()
         context.set_forkserver_preload([__name__, "disttrain.training.simulation.federated", "torch._dynamo"])
         secret, listeners = secrets.token_bytes(), [socket.create_server(("127.0.0.1", 0)) for _ in self.sizes]
         ports = [listener.getsockname()[1] for listener in listeners]
         plans = [self.plan(number) for number in range(self.config.rounds + 1)]
         for number, listener in enumerate(listeners):
             pipe, parent = context.Pipe(duplex=False)
-            job = pickle.dumps(MemberProcess(self.member(number), self.engine, plans, ports, secret))  # lest tensors be shared
-            self.processes += (context.Process(target=live, args=(job, listener, parent), daemon=True),)
+            # Pickled here, because multiprocessing would put the tensors into shared memory.
+            job = pickle.dumps(MemberProcess(self.member(number), self.engine, plans, ports, secret))
+            self.processes += (context.Process(target=run_member, args=(job, listener, parent), daemon=True),)
             self.processes[-1].start()
             parent.close()
-            Thread(target=self._listen, args=(pipe,), daemon=True).start()
+            Thread(target=self._read_pipe, args=(pipe,), daemon=True).start()
 
-    def _listen(self, pipe: Any) -> None:
+    def _read_pipe(self, pipe: Any) -> None:
         with suppress(EOFError, OSError):
             while True:
-                self._heard.put(pickle.loads(pipe.recv_bytes()))
-        self._heard.put(None)
+                self._inbox.put(pickle.loads(pipe.recv_bytes()))
+        self._inbox.put(None)
 
 
-def live(job: bytes, listener: socket.socket, parent: Any) -> None:
+def run_member(job: bytes, listener: socket.socket, parent: Any) -> None:
+    """The entry point of a member's process. ``job`` is a pickled :class:`MemberProcess`, and ``parent`` the pipe."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the parent
     stop_with_parent(signal.SIGKILL)
     start_cpu(1, 1)
-    asyncio.run(pickle.loads(job).live(listener, parent))
+    asyncio.run(pickle.loads(job).run(listener, parent))
 
 
 @dataclass
 class MemberProcess:
-    """A member that talks to others over TCP. Each message is signed with the run's secret."""
+    """Drives one member in an asyncio event loop, and exchanges its messages over TCP. Each is signed with the run's secret.
+
+    Only the event loop's thread touches the member, so there is no lock. Local training runs in one executor thread, so that the
+    member still answers meanwhile.
+    """
 
     member: Member
     engine: BlockEngine
     plans: list[Plan]  # of all rounds
     ports: list[int]  # of all members
     secret: bytes
-    lines: dict[int, list[asyncio.StreamWriter]] = field(default_factory=lambda: defaultdict(list))  # idle connections
+    idle_connections: dict[int, list[asyncio.StreamWriter]] = field(default_factory=lambda: defaultdict(list))  # by member
 
-    async def live(self, listener: socket.socket, parent: Any) -> None:
+    async def run(self, listener: socket.socket, parent: Any) -> None:
         self._parent = parent
-        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))  # which trains
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))  # the thread that trains
         await asyncio.start_server(self._serve, sock=listener)
         async with asyncio.TaskGroup() as self._tasks:
             while True:
-                self._do(self.member.tick(time.monotonic()))
+                self._dispatch(self.member.tick(time.monotonic()))
                 await asyncio.sleep(0.02)
 
-    def _do(self, messages: Iterator[MemberMessage]) -> None:
+    def _dispatch(self, messages: Iterator[MemberMessage]) -> None:
         for message in list(messages):
             self._tasks.create_task(self._train(message) if message.kind == Kind.TRAIN else self._send(message))
 
@@ -207,26 +224,26 @@ class MemberProcess:
         result = (await asyncio.to_thread(train, self.engine, plan, job.x, [job.to]))[0]
         assert result is not None, "only Ray loses blocks"
         self._parent.send_bytes(pickle.dumps(result))
-        self._do(self.member.trained(time.monotonic(), job, result.sums["delta"]))
+        self._dispatch(self.member.trained(time.monotonic(), job, result.sums["delta"]))
 
     async def _send(self, message: MemberMessage) -> None:
-        """Sends a message, or drops it if nobody is there: whoever waits for an answer will notice."""
+        """Sends a message, or drops it if the receiver is gone. A member that waits for the answer then times out."""
         if message.to == message.sender:
-            return self._do(self.member.hear(time.monotonic(), message))
+            return self._dispatch(self.member.hear(time.monotonic(), message))
         self._parent.send_bytes(pickle.dumps(message))
         if message.to != WATCHER:
             with suppress(OSError):
-                idle = self.lines[message.to]
-                line = idle.pop() if idle else (await asyncio.open_connection("127.0.0.1", self.ports[message.to]))[1]
-                line.write(message.signed(self.secret))
-                await line.drain()
-                idle.append(line)
+                idle = self.idle_connections[message.to]
+                writer = idle.pop() if idle else (await asyncio.open_connection("127.0.0.1", self.ports[message.to]))[1]
+                writer.write(message.signed(self.secret))
+                await writer.drain()
+                idle.append(writer)
         return None
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with suppress(OSError, EOFError, ValueError):  # a broken connection, or a stranger's
+        with suppress(OSError, EOFError, ValueError):  # a broken connection, or a wrong signature
             while True:
-                self._do(self.member.hear(time.monotonic(), await self._read(reader)))
+                self._dispatch(self.member.hear(time.monotonic(), await self._read(reader)))
         writer.close()
 
     async def _read(self, reader: asyncio.StreamReader) -> MemberMessage:

@@ -1,21 +1,31 @@
-"""Tells from a federated run's losses that it diverges, long before a number overflows, and which model was still sound."""
+"""Detects from a federated run's losses that it diverges, long before a number overflows.
+
+It also says which rounds were still *sound*, that is, had a loss near the lowest so far. The run exports its last sound model.
+"""
 
 import math
 from dataclasses import dataclass
 
 FACTOR, LEAST_RISE = 10, 10.0
-"""A loss is far too high if it is so many times the first one, and has risen by at least so much."""
+"""A loss is far too high if it exceeds FACTOR times the first loss, and has also risen by more than LEAST_RISE."""
 ROUNDS = 5
-"""A run has diverged after so many rounds in a row with such a loss. Fewer may be a spike, or unusual clients."""
+"""A run has diverged after this many rounds in a row with a far too high loss. Fewer may be a spike, or unusual clients."""
 JUMP = 0.5
-"""A loss is sound unless it exceeds the lowest running mean by this share of that, and by this much more."""
+"""A loss is sound if it is at most ``lowest + JUMP * (|lowest| + 1)``, where ``lowest`` is the lowest running mean."""
 MEMORY, DRIFT = 0.9, 0.003
 """The running mean's decay, and the rate at which its lowest value is forgotten, since harder data may have joined the run."""
 
 
 @dataclass
 class LossWatch:
-    """``first`` is the loss of the run's first model. If nobody has measured that, the first round's takes its place."""
+    """Follows a run's training loss, round by round. Its fields are saved in checkpoints.
+
+    Attributes:
+        first: the loss of the initial model. If that was not measured, the first round's loss takes its place.
+        usual: the running mean of the loss.
+        lowest: the lowest running mean, which slowly drifts upwards.
+        high_rounds: the number of rounds in a row whose loss was far too high.
+    """
 
     first: float | None = None
     usual: float | None = None
@@ -48,6 +58,7 @@ class LossWatch:
 
 
 def cure(weights: object) -> str:
+    """Returns the advice for a run that has diverged. ``weights`` is the file with its last sound model."""
     return (
         f"The last sound model is in {weights}. Begin a new run with a smaller federated.lr or server_lr, or with "
         "federated.clip_norm; training.initial_weights lets it begin from that model"

@@ -1,11 +1,11 @@
-"""Compression of both ways between server and clients, around any algorithm. No rounding error is lost.
+"""Compresses the uplink and the downlink of any federated algorithm, both with error feedback.
 
 ::
 
     up     q_i = C(u_i + e_i);   e_i ← u_i + e_i − q_i      for each vector u_i of a reply; e_i is part of the client's state
     down   q = C(v − w);         w ← w + q                  for each vector v that the server sends; clients hold w
 
-The second is EF21-P (arXiv 2209.15218). The server goes on with its exact v. The run's model is the w of x, which all hold.
+The downlink is EF21-P (arXiv 2209.15218). The server goes on with its exact v. The run's model is the w of x, which clients hold.
 Every client needs every q, also from the rounds in which it is not asked.
 """
 
@@ -20,9 +20,9 @@ from disttrain.core import random
 from disttrain.federated.work import AlgorithmConfig, Clients, Plan, Reply, Vectors, Work
 
 ERROR = "error_of_"
-"""Stands before the name of a reply's vector, in a client's state."""
+"""The key prefix of a reply vector's error e_i, in a client's state."""
 HELD = "held_"
-"""Stands before the name of a vector as clients hold it, in the server's state."""
+"""The key prefix of a vector's w, the copy that clients hold, in the server's saved state."""
 
 
 def compresses(compressor: Compressor) -> bool:
@@ -31,7 +31,7 @@ def compresses(compressor: Compressor) -> bool:
 
 @dataclass(frozen=True)
 class Uplink:
-    """Clients that compress the vectors ``names`` of their replies."""
+    """Wraps an algorithm's clients, so that they compress the vectors ``names`` of their replies."""
 
     inner: Clients
     names: tuple[str, ...]
@@ -48,7 +48,7 @@ class Uplink:
         for name in self.names:
             part, error = plain[name], state[ERROR + name]
             sends, owed = part.weights != 0, part.values + error
-            work.note(bytes_up=-owed[0].nbytes * sends.long())  # the algorithm has counted plain floats
+            work.note(bytes_up=-owed[0].nbytes * sends.long())  # takes back the uncompressed bytes that were counted
             reply[name] = work.send(owed, self.compressor, part.weights, sends)
             new[ERROR + name] = torch.where(sends[:, None], owed - reply[name].values, error)
         return reply, new
@@ -56,7 +56,10 @@ class Uplink:
 
 @dataclass(frozen=True)
 class Downlink:
-    """Brings the ``k`` vectors that clients hold up to date. Without compression, a payload has them whole."""
+    """Encodes and applies the payloads that update the ``k`` vectors which clients hold.
+
+    A payload has the compressed changes. Without compression, it has the vectors themselves.
+    """
 
     algorithm: AlgorithmConfig
     compressor: Compressor
@@ -66,7 +69,7 @@ class Downlink:
         return dict(sorted({"x": server["x"], **self.algorithm.broadcast(server)}.items()))
 
     def encode(self, server: Vectors, held: Vectors, plan: Plan) -> Tensor:
-        """Returns uint8 ``[k, bytes]``."""
+        """Returns the payload that moves ``held`` towards the server's vectors: uint8 ``[k, bytes]``."""
         wanted = self.published(server)
         if not compresses(self.compressor):
             return to_bytes(torch.stack(list(wanted.values())))

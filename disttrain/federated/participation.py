@@ -1,4 +1,4 @@
-"""Whom the server asks in a round, who answers, and for whom it waits: pure functions of the seed and the round.
+"""Client selection, latency, drop-outs and the server's waiting policy, all as pure functions of the seed and the round.
 
 ``uniform`` sorts all clients by a hash of (seed, round, client) and takes the first: a fair draw without replacement, which
 anybody who knows the members can repeat without a coordinator, as in "Decentralized Learning Made Practical with Client
@@ -35,7 +35,7 @@ class ParticipationConfig(ComponentConfig):
     """Whether clients with more samples are asked more often. Then all answers count the same."""
 
     def cohort(self, clients: Tensor, sizes: Tensor, count: int, seed: int, round: int) -> Tensor:
-        """The clients to ask: ``count`` different ones of ``clients [n]``, or all if there are fewer, int64 ``[S]``.
+        """Returns the clients to ask: ``count`` different ones of ``clients [n]``, or all if there are fewer, int64 ``[S]``.
 
         ``sizes [n]`` are their numbers of samples. Rounds, from 0, may come in any order: the result depends on the arguments
         alone.
@@ -43,7 +43,7 @@ class ParticipationConfig(ComponentConfig):
         raise NotImplementedError(f"{type(self).__name__} must define cohort()")
 
     def check(self, num_clients: int) -> None:
-        """Raises ValueError if its file cannot be read, or is not for so many clients."""
+        """Raises ValueError if the settings do not fit ``num_clients``, or name a file that cannot be read."""
 
 
 participations = Registry(ParticipationConfig, "participation")
@@ -145,23 +145,26 @@ class LatencyConfig(Config):
     """How much one client's speed differs from round to round, in the same unit."""
 
     def draw(self, clients: Tensor, steps: int, seed: int, round: int = 0) -> Tensor:
-        """Seconds from being asked to having answered, float64 ``[S]``."""
+        """Returns each client's seconds from being asked to having answered, float64 ``[S]``."""
         own = random.normal(random.key(seed, random.Stream.LATENCY, 0, clients), 1)[:, 0]
         now = random.normal(random.key(seed, random.Stream.LATENCY, round + 1, clients), 1)[:, 0] if self.round_spread else 0.0
         return self.seconds * steps * (self.client_spread * own + self.round_spread * now).exp()
 
 
 class Arrivals(NamedTuple):
+    """The outcome of the server's wait for a cohort."""
+
     used: Tensor  # booleans [S], whose replies the server takes
     seconds: float  # how long the round takes, in virtual time
 
 
 class WaitingConfig(ComponentConfig):
     def invited(self, cohort: int) -> int:
+        """Returns how many clients are asked, if ``cohort`` replies are wanted."""
         return cohort
 
     def decide(self, answers: Tensor, seconds: Tensor, cohort: int) -> Arrivals:
-        """The replies that are taken, of ``cohort`` that are wanted.
+        """Returns which replies are taken and how long the server waits, if it wants ``cohort`` replies.
 
         ``answers``, booleans ``[S]``, says who answers at all, and ``seconds``, float64 ``[S]``, when.
         """
@@ -196,7 +199,7 @@ class DeadlineConfig(WaitingConfig):
 
 @waitings.register
 class OvercommitConfig(WaitingConfig):
-    """The server asks more clients than it needs, and takes the first answers. Fast clients are then heard more often."""
+    """The server asks more clients than it needs, and takes the first answers. Fast clients then count more often."""
 
     name: Literal["overcommit"] = "overcommit"
     factor: float = Field(1.3, ge=1)
@@ -215,6 +218,6 @@ class OvercommitConfig(WaitingConfig):
 
 
 def answering(clients: Tensor, dropout: float, seed: int, round: int) -> Tensor:
-    """Which clients answer at all, booleans ``[S]``, when each is lost with probability ``dropout``."""
+    """Returns which clients answer at all, booleans ``[S]``, when each drops out with probability ``dropout``."""
     keys = random.key(seed, random.Stream.DROPOUT, round, clients)
     return random.uniform(keys, 1)[:, 0] >= dropout

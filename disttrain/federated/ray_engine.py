@@ -1,8 +1,8 @@
-"""Blocks as tasks of Ray, on this machine or a cluster.
+"""Computes blocks of federated clients as Ray tasks, on this machine or a cluster.
 
-The driver keeps everything: server, clients' states, which blocks are where. A task gets a block with its clients' states and
-gives back its sums and new states, so a process that dies takes nothing with it. Results are added in the blocks' order, so their
-bits are those of one process, for any number of processes.
+Ray's driver process keeps all state, the server's and the clients'. A task gets a block with its clients' states, and returns
+their sums and new states, so no state is lost when a process dies. Results are added in the blocks' order, so they are bitwise
+identical for any number of processes.
 
 ::
 
@@ -35,25 +35,25 @@ RETRIES = 2
 
 
 class RayEngine:
-    """Computes blocks in processes of Ray, with ``threads`` CPUs each, as ``inner`` would in this one.
+    """Runs the engine ``inner`` in Ray's processes, with ``threads`` CPUs each.
 
-    When no block is done for ``timeout`` seconds, those that are left are given up.
+    If no block finishes for ``timeout`` seconds, the remaining blocks are cancelled and count as lost.
     """
 
     def __init__(self, inner: BlockEngine, threads: int = 1, timeout: float = 300.0) -> None:
         self.timeout, self._inner, self._threads = timeout, inner, threads
-        self._job: Any = None
+        self._engine_ref: Any = None
 
     def run(self, blocks: Sequence[Block]) -> list[BlockResult | None]:
-        """The results in the order of the blocks, which have the same message; None where a block was lost.
+        """Returns the results in the order of the blocks, which must have the same message; None for a block that was lost.
 
         Raises :class:`EngineFailed` if the clients' code raises, or cannot be sent.
         """
         import ray
 
-        self._job = self._job or self._sent()
+        self._engine_ref = self._engine_ref or self._put_engine()
         message, task = ray.put(packed(blocks[0].message)), ray.remote(num_cpus=self._threads, max_retries=RETRIES)(compute)
-        parts = [[self._job, message, ray.put(packed(replace(block, message={})))] for block in blocks]
+        parts = [[self._engine_ref, message, ray.put(packed(replace(block, message={})))] for block in blocks]
         calls = waiting = [task.remote(each, self._threads, sys.path) for each in parts]
         done = True
         while waiting and done:
@@ -62,7 +62,7 @@ class RayEngine:
             ray.cancel(call, force=True)
         return [None if call in waiting else _result(call, block) for call, block in zip(calls, blocks, strict=True)]
 
-    def _sent(self) -> Any:
+    def _put_engine(self) -> Any:
         import ray
 
         try:
@@ -86,11 +86,12 @@ def _result(call: Any, block: Block) -> BlockResult | None:
 
 
 def compute(parts: list[Any], threads: int, search_path: list[str]) -> Any:
-    """The packed result of a block. An exception of the clients' code becomes an :class:`EngineFailed`, for the driver may not be
-    able to import its own class.
+    """Computes one block as a Ray task, and returns its packed result.
 
-    ``parts`` are references of engine, message and block. Inside a list, Ray does not fetch them before the user's own modules
-    can be found, along the driver's ``search_path``.
+    An exception of the clients' code becomes an :class:`EngineFailed`, because the driver may be unable to import its class.
+
+    ``parts`` are object references of the engine, the message and the block. They come in a list, so that Ray does not fetch them
+    itself. The user's modules must first be importable, through the driver's ``search_path``.
     """
     import ray
 
@@ -101,32 +102,32 @@ def compute(parts: list[Any], threads: int, search_path: list[str]) -> Any:
     except UserError:
         raise
     except Exception as error:
-        raise EngineFailed(_in_words(error)) from None
+        raise EngineFailed(_describe(error)) from None
 
 
 @functools.lru_cache(maxsize=1)
-def _engine(job: Any, threads: int) -> BlockEngine:
+def _engine(engine_ref: Any, threads: int) -> BlockEngine:
     import ray
 
     start_cpu(threads, 1)
-    return ray.get(job, timeout=FETCH_SECONDS)
+    return ray.get(engine_ref, timeout=FETCH_SECONDS)
 
 
-def _in_words(error: Exception) -> str:
+def _describe(error: Exception) -> str:
     frame = traceback.extract_tb(error.__traceback__)[-1]
     reason = (str(error).strip().splitlines() or [""])[0]
     return f"{type(error).__name__}: {reason} ({Path(frame.filename).name}, line {frame.lineno}, in {frame.name})"
 
 
-# --- tensors on their way ------------------------------------------------------------------------------------------------
+# --- serializing tensors -------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
 class _Packed:
-    """A tensor that travels as its bytes, out of band; unpickling it gives the tensor itself.
+    """A tensor that is pickled as its bytes, out of band; unpickling it gives the tensor itself.
 
-    Ray then keeps large ones in shared memory, once a machine, where they are read without a copy. So tensors that arrive must
-    not be written to, which neither algorithms nor the round loop do.
+    Ray then keeps large tensors in shared memory, once on each machine, where they are read without a copy. So tensors that
+    arrive must not be written to, which neither algorithms nor the round loop do.
     """
 
     tensor: Tensor
@@ -138,7 +139,7 @@ class _Packed:
 
 def _unpack(raw: np.ndarray[Any, Any], dtype: torch.dtype, shape: tuple[int, ...]) -> Tensor:
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", UserWarning)  # that the memory is read-only, which is what is wanted
+        warnings.simplefilter("ignore", UserWarning)  # torch warns that the memory is read-only, which is intended
         return torch.from_numpy(raw).view(dtype).view(shape)
 
 

@@ -1,17 +1,17 @@
-"""The round loop, which stands here once: ask, compute, decide, aggregate, keep.
+"""The round loop of all federated algorithms (:class:`Federation`), and the engines that compute its clients.
 
-::
+A round has four stages::
 
-    cohort    the clients that the server asks, by (seed, round)
-    arrivals  the clients that answer in time, in virtual time; the others only cost what they were sent
-    blocks    those that answer, in the cohort's order; any engine computes them
-    server    takes the sums, if enough have answered, and only then clients' new states are kept
+    select     the server asks a cohort of clients, chosen by (seed, round)
+    wait       some of them answer in time, in virtual time; the others cost only the bytes that they were sent
+    compute    an engine computes the clients that answer, block by block
+    aggregate  if enough have answered, the server takes their sums, and only then are the clients' new states kept
 
-A round in which too few answer is void: nothing moves and nothing is kept, but the round counts, and so does what was sent.
-Rounds depend on their number and the state alone, so continuing from a checkpoint needs no generators.
+A round in which too few answer is *void*: neither the model nor any state changes, but the round and its bytes are counted.
+Rounds depend on their number and the state alone, so a checkpoint needs no random generators.
 
 **Blocks.** A round's clients are cut into blocks of a fixed size, in the cohort's order. Replies are added client by client
-inside a block, then block by block. So the result has the same bits whoever computes which block, and when.
+inside a block, then block by block. So the result is bitwise identical, whichever process computes which block, and when.
 """
 
 import functools
@@ -37,7 +37,7 @@ from disttrain.federated.work import Clients, Ledger, Part, Plan, Problem, Reply
 
 @dataclass(frozen=True)
 class Block:
-    """Everything that is needed to compute some clients; nothing in it is changed."""
+    """The inputs for computing L clients. An engine must not change them."""
 
     clients: Tensor  # int64 [L], in the cohort's order
     message: Vectors  # of the server, [d] each
@@ -52,31 +52,31 @@ class BlockResult:
     clients: Tensor
     accepted: Tensor  # booleans [L]: clients whose reply was finite; the others are not in the sums
     sums: Mapping[str, Sum]  # of each vector of the replies
-    state: Vectors  # each client's new one, not yet kept
+    state: Vectors  # the clients' new states, which the server has not yet committed
     ledger: Ledger
 
 
 class EngineFailed(RuntimeError):
-    """No more can be computed; the message says why, in a line."""
+    """The engine cannot compute any more blocks. The message says why, in one line."""
 
 
 class BlockEngine(Protocol):
     """Computes blocks, which are independent of each other. All engines give the same results; they differ in speed."""
 
     def run(self, blocks: Sequence[Block]) -> Sequence[BlockResult | None]:
-        """The results in the order of the blocks; None for a block that was lost, whose clients then count as lost."""
+        """Returns the results in the order of the blocks; None for a block that was lost, whose clients then count as lost."""
 
 
 @dataclass(frozen=True)
 class BatchedEngine:
-    """Fastest for small models, where a step is mostly torch's overhead: it is paid once for all clients of a group.
+    """Computes many clients at once, as rows. It is fastest for small models, whose steps are mostly torch's overhead.
 
     A client's row does not depend on the others', so the sums do not depend on which blocks are computed together.
     """
 
     clients: Clients
     problem: Problem
-    together: int = 0  # blocks are computed together up to so many clients; a larger block is computed alone
+    together: int = 0  # blocks are computed together up to this many clients; a larger block is computed alone
 
     def run(self, blocks: Sequence[Block]) -> list[BlockResult]:
         return [result for group in self._groups(blocks) for result in self._run(group)]
@@ -104,7 +104,7 @@ class BatchedEngine:
 
 
 class SerialEngine(BatchedEngine):
-    """Fastest for models whose one step is long: a client's rows then fit the caches, and vmap has nothing to gain."""
+    """Computes one client after another. It is fastest for large models: one client fits the caches, and vmap gains nothing."""
 
     def compute(self, block: Block) -> tuple[Reply, Vectors, Ledger]:
         rows = [slice(row, row + 1) for row in range(len(block.clients))]
@@ -113,7 +113,7 @@ class SerialEngine(BatchedEngine):
 
 
 def reduce(block: Block, reply: Reply, state: Vectors, ledger: Ledger) -> BlockResult:
-    """Adds the replies up, client by client, without those that are not finite."""
+    """Adds up a block's replies, client by client, and leaves out the replies that are not finite."""
     accepted = torch.ones(len(block.clients), dtype=torch.bool)
     for part in reply.values():
         accepted &= all_finite(part.values) | (part.weights == 0)
@@ -134,6 +134,7 @@ for each_kind in (Part, Sum, Ledger, Block, BlockResult):
 
 
 def joined(trees: list[Any]) -> Any:
+    """Concatenates the tensors of pytrees of one structure, along the axis of clients."""
     return tree_map(lambda *parts: torch.cat(parts), *trees) if len(trees) > 1 else trees[0]
 
 
@@ -142,7 +143,7 @@ def rows_in(tree: Any, rows: Tensor | slice) -> Any:
 
 
 LARGE_BYTES = 2**30
-"""From this size on, clients' vectors are in memory-mapped files, if there is a folder for them."""
+"""The total size from which the clients' vectors are kept in memory-mapped files, if there is a folder for them."""
 
 
 @dataclass(frozen=True)
@@ -165,16 +166,24 @@ class Counts:
 
 
 class Federation:
-    """A server, its clients' states, and the rounds between them.
+    """The server, its clients' states, and the round loop. Each :meth:`step` makes one round.
 
-    ``x [d]`` is the initial model, ``sizes [N]`` each client's samples; a client without any is never asked. ``lr`` gives the
-    local learning rate of a round.
+    Args:
+        config: the settings.
+        clients: the clients' side of the algorithm, from ``config.build()``.
+        engine: computes the clients.
+        x: the initial model ``[d]``.
+        sizes: each client's number of samples ``[N]``. A client without any is never asked.
+        seed: the run's seed.
+        lr: returns the local learning rate of a round.
+        folder: the place for the clients' vectors, if they are large enough to be memory-mapped.
 
     Attributes:
+        server: the server's vectors ``[d]`` by name.
         kept: the clients' vectors ``[N, d]`` and numbers ``[N, w]`` by name.
-        change: the payload that has last changed what clients hold, if ``federated.down`` compresses.
+        change: the last payload of the downlink, if ``federated.down`` compresses.
         totals: the cost of all rounds so far.
-        loss: of the last round, the mean over the clients used of their batches' losses before each local step; may be NaN.
+        loss: the last round's mean loss, over the clients used and their batches before each local step; may be NaN.
     """
 
     def __init__(
@@ -252,9 +261,9 @@ class Federation:
         return counts
 
     def ask(self, plan: Plan) -> tuple[Tensor, Arrivals]:
-        """The clients that are asked, int64 ``[S]``, and how long the server waits for which of them."""
+        """Returns the clients that are asked, int64 ``[S]``, and which of them answer in time."""
         config, seed, number = self.config, plan.seed, plan.round
-        if self.algorithm.meets_everybody and number == 0:  # an introduction: the server waits for all
+        if self.algorithm.meets_everybody and number == 0:  # the server needs a first reply of every client
             seconds = config.latency.draw(self.clients, plan.steps, seed)
             return self.clients, Arrivals(torch.ones(len(self.clients), dtype=torch.bool), float(seconds.max()))
         wanted = len(self.clients) if self.algorithm.with_everybody(plan) else config.cohort_size
@@ -265,7 +274,7 @@ class Federation:
         return cohort, config.waiting.decide(answering(cohort, config.dropout, seed, number), seconds, wanted)
 
     def candidates(self, count: int, plan: Plan) -> Tensor:
-        """The clients that can be asked: all, unless their losses decide."""
+        """Returns the clients that can be asked: all, unless a curriculum selects by their losses."""
         if not isinstance(participation := self.config.participation, EasyClientsConfig):
             return self.clients
         losses = self.kept[LOSS][self.clients, 0]
@@ -297,7 +306,7 @@ class Federation:
                 self.kept[name][result.clients[result.accepted]] = rows[result.accepted]
 
     def state(self) -> tuple[dict[str, Tensor], dict[str, Tensor], dict[str, float]]:
-        """For a checkpoint: the server's vectors, the clients', and plain facts."""
+        """Returns the parts of a checkpoint: the server's vectors, the clients' vectors, and the counters."""
         server = dict(self.server) | {HELD + name: vector for name, vector in self._held.items()}
         return server, dict(self.kept), asdict(self.totals) | {"round": self.round}
 
@@ -317,7 +326,10 @@ class Federation:
 
 
 class ObedientFederation(Federation):
-    """Makes the rounds that real sites have decided. Before each, it is told who counts, in order, and who was asked in vain."""
+    """Makes rounds whose participants were decided elsewhere, by a run of real sites.
+
+    Before each step, the caller sets ``used``, the clients that count, in order, and ``lost``, the others that were asked.
+    """
 
     used: Sequence[int] = ()
     lost: Sequence[int] = ()
@@ -342,7 +354,7 @@ def first_states(
 
 
 def _zeros(num_clients: int, x: Tensor, file: Path | None) -> Tensor:
-    """A vector like ``x [d]`` for each client, all zero: ``[N, d]``."""
+    """Returns zeros ``[N, d]``, a vector like ``x [d]`` for each client. With a ``file``, they are memory-mapped."""
     if file is None:
         return x.new_zeros(num_clients, len(x))
     file.parent.mkdir(parents=True, exist_ok=True)

@@ -1,12 +1,12 @@
-"""A federated algorithm, and the work of its clients.
+"""The interface of a federated algorithm (:class:`AlgorithmConfig`), and the operations of its clients (:class:`Work`).
 
-An algorithm is three pure functions over flat vectors:
-
-::
+An algorithm is three pure functions over flat vectors::
 
     message          = broadcast(server)                   sent to the clients
     reply, state'    = client(message, state, work)        the clients of one block, as rows [L, d]
     server'          = aggregate(server, replies, plan)    from sums over all clients that answered
+
+There are N clients and d parameters. A *block* is L clients that are computed at once. Each takes K local steps at the rate η_l.
 
 The server is a few vectors ``[d]`` by name; one of them, ``x``, is the model. Each client has a few vectors of its own, too. The
 algorithm does not know who computes which block, nor what happens to clients that do not answer: it gets sums of what arrived.
@@ -17,8 +17,8 @@ SCAFFOLD's c = mean c_i, would no longer match the clients. A client's state may
 
 **Clients** compute gradients of their own losses, take local steps, and send vectors. An algorithm sees its clients' data through
 :class:`Work` alone. It does not know whether a loss is a network's or a quadratic, nor how many clients are computed at once.
-Every draw is keyed by (seed, stream, round, client), so a block that is computed again, elsewhere or together with others, draws
-the same.
+Every random draw is keyed by (seed, stream, round, client), so a block that is computed again, elsewhere or together with others,
+gets the same numbers.
 """
 
 from collections.abc import Callable, Mapping
@@ -41,7 +41,7 @@ CLIPPING_EPSILON = 1e-6  # of torch.nn.utils.clip_grads_with_norm_
 Count = Annotated[int, Field(ge=1)]
 Share = Annotated[float, Field(gt=0, lt=1)]
 Direction: TypeAlias = Callable[[Tensor, Tensor], Tensor]
-"""From minibatch gradients ``[L, d]`` and the points ``[L, d]`` where they were taken to the directions to go against."""
+"""Maps minibatch gradients ``[L, d]`` and the points ``[L, d]`` where they were taken to the directions that a step subtracts."""
 
 
 class NoiseConfig(Config):
@@ -82,14 +82,14 @@ class RoundsConfig(Config):
 
 @dataclass(frozen=True)
 class Plan:
-    """One round; all its clients have the same."""
+    """The settings of one round, which are the same for all of its clients."""
 
     config: RoundsConfig
     num_clients: int  # N, without clients that have no samples
     seed: int  # the run's
     round: int  # its number, from 0
     lr: float  # η_l in this round
-    by_samples: bool = True  # whether clients count by their samples; not if these have decided already who is asked
+    by_samples: bool = True  # whether replies are weighted by samples; not if the selection of clients already is
 
     @property
     def steps(self) -> int:
@@ -101,16 +101,17 @@ class Problem(Protocol):
 
     @property
     def sizes(self) -> Tensor:
-        """int64 ``[N]``: how many samples each client has."""
+        """Each client's number of samples, int64 ``[N]``."""
 
     def gradients(self, y: Tensor, clients: Tensor, draws: Tensor | None) -> tuple[Tensor, Tensor]:
-        """Each client's mean loss ``[L]`` at its own point ``y [L, d]``, and its gradient, a fresh tensor ``[L, d]``.
+        """Returns each client's mean loss ``[L]`` at its own point ``y [L, d]``, and its gradient, a new tensor ``[L, d]``.
 
-        ``draws``, int64 ``[L, b]``, uniform in [0, 2⁶³), say which samples, modulo the client's number of them; None: all it has.
+        ``draws``, int64 ``[L, b]``, are uniform in [0, 2⁶³). Modulo a client's number of samples, they index its minibatch. With
+        None, the gradient is over all of its samples.
         """
 
     def sample_losses(self, y: Tensor, clients: Tensor) -> list[Tensor]:
-        """Each client's loss on every sample it has, at its own point ``y [L, d]``: ``[n_i]`` each, in the order of draws.
+        """Returns each client's loss on every sample, at its own point ``y [L, d]``: ``[n_i]`` each, indexed as draws are.
 
         A client's result must not depend on the others. Only a curriculum needs these losses.
         """
@@ -122,27 +123,32 @@ class Part:
 
     values: Tensor  # [L, d], after compression and noise
     weights: Tensor  # [L], by which the server adds them up; 0: this client has sent no such vector
-    payload: Tensor | None = None  # uint8 [L, bytes], of which a compressor has made the values
+    payload: Tensor | None = None  # uint8 [L, bytes], from which the values were decoded, if compressed
 
 
 @dataclass(frozen=True)
 class Ledger:
-    """Counts of each client of a block; every entry is ``[L]``."""
+    """The counters of a block's clients; every field is ``[L]``."""
 
     evaluations: Tensor  # gradients of single samples
     loss_sums: Tensor  # losses of sampled batches, before each step, added up; float64
-    losses: Tensor  # how many losses that are
+    losses: Tensor  # the number of losses in that sum
     scored: Tensor  # samples whose loss alone was computed
     bytes_up: Tensor  # sent to the server
 
 
 @dataclass(frozen=True)
 class Work:
+    """The operations that an algorithm's ``client()`` can ask of L clients: gradients, local steps, and sending.
+
+    Each operation adds its cost to the ``ledger``.
+    """
+
     problem: Problem
     plan: Plan
     clients: Tensor  # int64 [L]
-    ledger: Ledger  # of the block that they belong to
-    rows: Tensor | slice  # their places in the ledger
+    ledger: Ledger  # of the whole block
+    rows: Tensor | slice  # these clients' rows in the ledger
 
     @classmethod
     def of_block(cls, problem: Problem, plan: Plan, clients: Tensor) -> "Work":
@@ -151,7 +157,7 @@ class Work:
         return cls(problem, plan, clients, ledger, slice(None))
 
     def among(self, which: Tensor) -> "Work":
-        """The same work for some of the clients, booleans ``[L]``; it is noted in the same ledger."""
+        """Returns the same work for a subset of the clients, booleans ``[L]``. It counts in the same ledger."""
         rows = torch.arange(len(self.ledger.losses))[self.rows][which]
         return Work(self.problem, self.plan, self.clients[which], self.ledger, rows)
 
@@ -169,35 +175,35 @@ class Work:
     # --- local steps -------------------------------------------------------------------------------------------------
 
     def descend(self, start: Tensor, direction: Direction | None = None, first: int = 0) -> Tensor:
-        """The last of K times y ← y − η_l · direction(∇f_i(y; ξ_k), y), ``[L, d]``, from ``start``, which is not changed.
+        """Makes K steps y ← y − η_l · direction(∇f_i(y; ξ_k), y) from ``start [L, d]``, which is not changed; returns the last y.
 
-        Momentum and weight decay work as in torch.optim.SGD: v ← momentum · v + direction + decay · y replaces the direction.
-        Samples are drawn by the steps' numbers, from ``first`` on, where a round has several such descents.
+        Momentum and weight decay work as in torch.optim.SGD: v ← momentum · v + direction + decay · y replaces the direction. A
+        step's number decides its minibatch. The numbers begin at ``first``, so that several descents in a round can differ.
         """
         config, y, velocity = self.plan.config, start, torch.zeros(())
         for step in range(first, first + self.plan.steps):
             gradient = self.gradient(y, step)
-            gone = gradient if direction is None else direction(gradient, y)
+            update = gradient if direction is None else direction(gradient, y)
             if config.weight_decay:
-                gone = gone + config.weight_decay * y
+                update = update + config.weight_decay * y
             if config.momentum:
-                gone = velocity = config.momentum * velocity + gone
+                update = velocity = config.momentum * velocity + update
             # in place where nobody else holds the tensor, which saves a pass over memory
             # not torch.sub(alpha=): it fuses the product and the sum, and older processors would round differently
-            y = y - (gone.mul_(self.plan.lr) if gone is gradient else self.plan.lr * gone)
+            y = y - (update.mul_(self.plan.lr) if update is gradient else self.plan.lr * update)
         return y
 
     def sum_of_directions(self, start: Tensor, direction: Direction | None = None) -> Tensor:
-        """The sums ``[L, d]`` of the directions of K plain steps as in :meth:`descend`.
+        """Returns the sums ``[L, d]`` of the directions of K plain steps, as :meth:`descend` makes them.
 
         That is (start − y) / η_l, but without the rounding, and for any η_l.
         """
         total = torch.zeros_like(start)
 
         def added(gradient: Tensor, y: Tensor) -> Tensor:
-            gone = gradient if direction is None else direction(gradient, y)
-            total.add_(gone)
-            return gone
+            update = gradient if direction is None else direction(gradient, y)
+            total.add_(update)
+            return update
 
         self.descend(start, added)
         return total
@@ -205,7 +211,7 @@ class Work:
     # --- gradients ---------------------------------------------------------------------------------------------------
 
     def gradient(self, y: Tensor, step: int, clip: bool = True) -> Tensor:
-        """Gradients at ``y [L, d]`` of the clients' minibatches of a local step; the same step draws the same samples.
+        """Returns the minibatch gradients of a local step at ``y [L, d]``. The same ``step`` draws the same samples.
 
         An algorithm that takes differences of gradients clips the result instead (``clip=False``): differences of clipped
         gradients estimate nothing.
@@ -220,13 +226,13 @@ class Work:
         return self.clipped(gradients) if clip else gradients
 
     def large_gradient(self, y: Tensor) -> Tensor:
-        """Gradients at ``y [L, d]`` of all local data; never clipped, for no step is along them."""
+        """Returns the gradients at ``y [L, d]`` over all local data. They are never clipped, because no step follows them."""
         losses, gradients = self.problem.gradients(y, self.clients, None)
         self.note(evaluations=self.sizes, loss_sums=losses.double(), losses=1)
         return gradients
 
     def clipped(self, gradients: Tensor) -> Tensor:
-        """``[L, d]``, of norm ``clip_norm`` at most: torch's formula, client by client."""
+        """Scales each row of ``[L, d]`` down to a norm of at most ``clip_norm``, by torch's formula."""
         if (most := self.plan.config.clip_norm) is None:
             return gradients
         norms = torch.linalg.vector_norm(gradients, dim=-1, keepdim=True)
@@ -239,7 +245,7 @@ class Work:
     # --- links -------------------------------------------------------------------------------------------------------
 
     def receive(self, message: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Vectors ``[d]`` that are sent to all clients, as they arrive: fresh rows ``[L, d]``, with each client's own noise."""
+        """Returns the server's vectors ``[d]`` as they arrive at the clients: new rows ``[L, d]``, each with its own noise."""
         arrived = {name: vector.repeat(len(self), 1) for name, vector in message.items()}
         if variance := self.plan.config.noise.down:
             for number, rows in enumerate(arrived.values()):
@@ -281,7 +287,7 @@ class Work:
 
     @cached_property
     def _draws(self) -> Tensor | None:
-        """Draws of all local steps at once, which takes little longer than those of one step, unless they are very many."""
+        """The draws of all local steps, made at once, which takes little longer than for one step; None if they are too many."""
         each = self.plan.config.batch_size * self.plan.steps
         return random.bits(self._batch_keys, each) if len(self) * each <= MOST_DRAWS else None
 
@@ -307,7 +313,7 @@ class Sum:
 
     @property
     def mean(self) -> Tensor:
-        """The weighted mean ``[d]``; only where somebody has sent something."""
+        """The weighted mean ``[d]``. It is defined only if the weight is not 0."""
         return self.vector / self.weight
 
     def __add__(self, other: "Sum") -> "Sum":
@@ -326,12 +332,15 @@ class Clients(Protocol):
 
 
 class AlgorithmConfig(ComponentConfig):
-    """Base of all algorithms. The fields are the settings, and the methods the algorithm, which keeps no state in itself."""
+    """The base of all federated algorithms. Its fields are the settings, and its methods the algorithm; it keeps no state.
+
+    A subclass overrides :meth:`client` and :meth:`aggregate`, and the class variables whose defaults do not fit.
+    """
 
     client_vectors: ClassVar[tuple[str, ...]] = ()
     """Names of the vectors ``[d]`` that are kept for each client, all zero at first."""
     server_vectors: ClassVar[tuple[str, ...]] = ()
-    """Names of those that the server keeps beside the model ``x``."""
+    """Names of the vectors that the server keeps in addition to the model ``x``."""
     sent: ClassVar[tuple[str, ...]] = ("x",)
     """Names of the server's vectors that are sent to every client of the cohort."""
     replied: ClassVar[tuple[str, ...]] = ("delta",)
@@ -341,33 +350,46 @@ class AlgorithmConfig(ComponentConfig):
     clips: ClassVar[bool] = True
     """Whether gradients or steps can be clipped."""
     adds_up: ClassVar[bool] = False
-    """Whether the server adds up what clients send for the whole run, and each client does the same for itself. Noise on the way
-    up would be in the server's sum only, and the two would drift apart."""
+    """Whether the server accumulates what clients send over the whole run, and each client does the same for itself. Noise on the
+    uplink would be in the server's sum only, and the two would drift apart."""
     large_batches: ClassVar[bool] = False
     """Whether clients compute gradients on all their data, too."""
     meets_everybody: ClassVar[bool] = False
-    """Whether round 0 is with all clients, and the server waits for each of them."""
+    """Whether round 0 asks all clients, and the server waits for each of them."""
 
     def init(self, x: Tensor) -> Vectors:
-        """The server's vectors, given the initial model ``[d]``."""
+        """Returns the server's first vectors, given the initial model ``[d]``."""
         return {"x": x.clone()} | {name: torch.zeros_like(x) for name in self.server_vectors}
 
     def client_numbers(self, sizes: Tensor) -> Vectors:
-        """A few more numbers ``[N, w]`` to keep for each client, by name, with their first values; ``sizes [N]`` in samples."""
+        """Returns the first values ``[N, w]`` of any small per-client state, by name. ``sizes [N]`` count samples."""
         return {}
 
     def broadcast(self, server: Vectors) -> Vectors:
         return {name: server[name] for name in self.sent}
 
     def client(self, message: Vectors, state: Vectors, work: Work) -> tuple[Reply, Vectors]:
-        """One round of a block's clients: returns the reply, and the state that each client will have if its reply is accepted.
+        """Computes one round of a block's L clients. It must not change its arguments.
 
-        ``message`` is what arrived at these clients, ``state`` what is kept for them, ``[L, d]`` each; neither may be changed.
+        Args:
+            message: the server's vectors as they arrived at these clients, ``[L, d]`` each.
+            state: the vectors that are kept for these clients, ``[L, d]`` each.
+            work: computes their gradients and local steps, and sends their vectors.
+
+        Returns:
+            The reply, with a result of ``work.send`` for each name, and the state that each client keeps if its reply is
+                accepted.
         """
         raise NotImplementedError(f"{type(self).__name__} must define client()")
 
     def aggregate(self, server: Vectors, replies: Replies, plan: Plan) -> Vectors:
-        """The server's new vectors; the old ones are not changed."""
+        """Returns the server's new vectors. It must not change the old ones.
+
+        Args:
+            server: the server's vectors ``[d]`` by name; ``x`` is the model.
+            replies: for each vector of a reply, the weighted :class:`Sum` over all accepted clients.
+            plan: the round's number and settings.
+        """
         raise NotImplementedError(f"{type(self).__name__} must define aggregate()")
 
     @staticmethod
@@ -382,7 +404,7 @@ class AlgorithmConfig(ComponentConfig):
         return self.meets_everybody and plan.round == 0
 
     def bytes_down(self, message: Vectors, plan: Plan, clients: Tensor) -> Tensor:
-        """Bytes sent to each client, int64 ``[L]``; by default those of the whole message."""
+        """Returns the bytes sent to each client, int64 ``[L]``; by default the size of the whole message."""
         return torch.full_like(clients, sum(each.numel() * each.element_size() for each in message.values()))
 
 

@@ -1,4 +1,11 @@
-"""Optimizers and learning-rate schedules."""
+"""Optimizers and learning-rate schedules. Muon, SOAP and COSMOS are torch optimizers that also work without the rest.
+
+Begin with ``base.py``, which sorts parameters into groups and has the base of all optimizers' configs. ``torch_optimizers.py``
+has the configs of AdamW, SGD and imported classes, and ``schedules.py`` the schedules.
+
+``muon.py``, ``soap.py`` and ``cosmos.py`` hold only their mathematics. Their common step loop is in ``matrix_optimizer.py``,
+which uses ``matrices.py`` to find the matrices, ``sharded_matrices.py`` under FSDP, and ``wide_adamw.py`` for other parameters.
+"""
 
 from disttrain.optim.base import ROLES, GroupRow, OptimizerConfig, build_param_groups, optimizers, table
 from disttrain.optim.cosmos import COSMOS, COSMOSConfig

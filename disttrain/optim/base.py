@@ -41,7 +41,7 @@ Role = Literal["embedding", "head", "norm", "bias", "conv", "other", "matrix"]
 ROLES: tuple[Role, ...] = get_args(Role)
 
 SPARED: frozenset[Role] = frozenset({"embedding", "norm", "bias"})
-"""The roles that weight decay spares, as most language models are trained."""
+"""The roles without weight decay, as most language models are trained."""
 EMBEDDINGS = (nn.Embedding, nn.EmbeddingBag)
 NORMS = (nn.LayerNorm, nn.RMSNorm, nn.GroupNorm, _NormBase)  # _NormBase: all batch and instance norms
 
@@ -49,7 +49,7 @@ NORMS = (nn.LayerNorm, nn.RMSNorm, nn.GroupNorm, _NormBase)  # _NormBase: all ba
 def build_param_groups(module: nn.Module, roles: Mapping[str, Role] | None = None) -> list[dict[str, Any]]:
     """Sorts every trainable parameter of ``module`` into exactly one group per role, in the order of ``ROLES``.
 
-    Embeddings, norms and biases have a ``"weight_decay"`` of 0; the others take the optimizer's.
+    Embeddings, norms and biases have a ``"weight_decay"`` of 0; the other groups take the optimizer's.
 
     Args:
         module: any module that is not yet wrapped by DDP, which would prefix the names.
@@ -74,8 +74,8 @@ def build_param_groups(module: nn.Module, roles: Mapping[str, Role] | None = Non
                 found[parameter] = min(found.get(parameter, role), role, key=ROLES.index)
     if not found:
         raise UserError(f"{type(module).__name__} has no trainable parameter: nothing for an optimizer to do")
-    _correct(found, names, roles or {})
-    members = {role: [(names[each][0], each) for each, its in found.items() if its == role] for role in ROLES}
+    _apply_overrides(found, names, roles or {})
+    members = {role: [(names[each][0], each) for each, own_role in found.items() if own_role == role] for role in ROLES}
     spared = {role: {"weight_decay": 0.0} for role in SPARED}
     return [{"params": pairs, "role": role} | spared.get(role, {}) for role, pairs in members.items() if pairs]
 
@@ -116,8 +116,8 @@ def find_head(module: nn.Module) -> nn.Module | None:
 def _role(owner: nn.Module, leaf: str, parameter: nn.Parameter, is_head: bool) -> Role:
     """Returns the role of ``owner.leaf``, by the rows of the table at the top, in order."""
     kind, axes = type(owner).__name__.lower(), parameter.ndim
-    has_its_name = any(word.startswith("emb") for word in leaf.lower().split("_"))  # pos_emb, embeddings … but not ensemble
-    if isinstance(owner, EMBEDDINGS) or (axes >= 2 and ("embed" in kind or has_its_name)):
+    is_named_embedding = any(word.startswith("emb") for word in leaf.lower().split("_"))  # pos_emb, embeddings … but not ensemble
+    if isinstance(owner, EMBEDDINGS) or (axes >= 2 and ("embed" in kind or is_named_embedding)):
         return "embedding"
     if is_head and axes == 2:
         return "head"
@@ -130,7 +130,7 @@ def _role(owner: nn.Module, leaf: str, parameter: nn.Parameter, is_head: bool) -
     return "other" if axes > 2 else "matrix"
 
 
-def _correct(found: dict[nn.Parameter, Role], names: Mapping[nn.Parameter, list[str]], roles: Mapping[str, Role]) -> None:
+def _apply_overrides(found: dict[nn.Parameter, Role], names: Mapping[nn.Parameter, list[str]], roles: Mapping[str, Role]) -> None:
     """Gives each parameter the role of the first pattern that matches one of its names."""
     for pattern, role in reversed(list(roles.items())):
         matching = [each for each in found if any(fnmatchcase(name, pattern) for name in names[each])]
@@ -156,13 +156,14 @@ class OptimizerConfig(ComponentConfig):
         raise NotImplementedError
 
     def share(self, optimizer: Optimizer, world: World, replicated: bool) -> None:
-        """Divides an optimizer's work among the workers, if it can; ``replicated`` tells whether all make the same steps."""
+        """Divides an optimizer's work among the workers, if it can. ``replicated`` says whether all make the same steps."""
 
 
 optimizers = Registry(OptimizerConfig, "optimizer")
 
 
 def refuse_closures(optimizer: Optimizer) -> None:
+    """Raises ValueError for an optimizer whose ``step()`` needs a closure, such as LBFGS."""
     closure = signature(type(optimizer).step).parameters.get("closure")
     if closure is not None and closure.default is Parameter.empty:
         raise ValueError(f"{type(optimizer).__name__} calls the model several times per step, which no strategy can follow")

@@ -1,6 +1,6 @@
 """COSMOS (Liu et al., COSMOS: A Hybrid Adaptive Optimizer for Memory-Efficient Training of LLMs, arXiv 2502.17410).
 
-The leading r directions of a gradient's row space are stepped as by SOAP: Adam's quotient in a slowly turning basis U. The
+The leading r directions of a gradient's row space are stepped as by SOAP: Adam's quotient in a slowly rotating basis U. The
 remaining directions are stepped as by Muon, with Newton–Schulz. Besides the momentum it keeps r(m + n) + r² numbers per matrix,
 where SOAP keeps 2mn + 2m² + 2n² in all.
 
@@ -14,7 +14,7 @@ With gradient G ``[m, n]``, momentum M, basis U ``[n, r]``, S ≈ Uᵀ·EMA(Gᵀ
 
 The paper's own text was not available to us: this follows the public code (lliu606/COSMOS, of 2026-02-01), but:
 
-- State owns its memory (there the basis is a view of a full n × n matrix).
+- State owns its memory (in that code, the basis is a view of a full n × n matrix).
 - ``nesterov=False`` has momentum.
 - Gradients are not overwritten.
 - The rank is clamped to the matrix's smaller side.
@@ -79,10 +79,10 @@ class COSMOS(OrthogonalMomentum):
     It needs little more memory than Muon. ``rank`` is the number of leading directions (arXiv 2502.17410).
 
     Args:
-        params: parameters, or groups of them. In the result of ``build_param_groups(model)``, all that are no matrices go to
-            AdamW. So does a group of your own with ``algorithm="adamw"``.
-        **settings: those of :class:`COSMOSConfig`, with the same defaults, except ``name``, ``roles`` and ``sharding``. AdamW's
-            begin with ``adamw_``.
+        params: parameters, or groups of them. Of the groups from ``build_param_groups(model)``, AdamW steps all that are not
+            matrices. It also steps a group of your own with ``algorithm="adamw"``.
+        **settings: the keys of :class:`COSMOSConfig`, with the same defaults, except ``name``, ``roles`` and ``sharding``.
+            AdamW's settings begin with ``adamw_``.
 
     Example::
 
@@ -115,7 +115,7 @@ class COSMOS(OrthogonalMomentum):
         state["basis"], state["gram"], projected = turn_basis(g, state["basis"], state["gram"], step, group)
         momentum, basis = state["momentum"].lerp_(g, 1 - beta1), state["basis"]
         state["second"] = torch.lerp(state["second"], projected.square(), 1 - beta2)
-        # Newton–Schulz needs no division by the bias.
+        # Newton–Schulz normalises its input, so it needs no bias correction.
         biased = torch.lerp(g, momentum, beta1) if group["nesterov"] else momentum
         z = product(biased, basis)
         denominator = (state["second"] / (1 - beta2**step)).sqrt()
@@ -150,7 +150,7 @@ def turn_basis(g: Tensor, basis: Tensor, gram: Tensor, step: int, group: dict[st
 
 
 def add_residual_(direction: Tensor, residual: Tensor, inside: Tensor, group: dict[str, Any]) -> None:
-    """Adds γB to A, for the part of Ĝ outside the basis, and the norm of the part ``inside``."""
+    """Adds γB to ``direction``, which is A. ``residual`` is Ĝ outside the basis, and ``inside`` the norm of the rest of Ĝ."""
     norm = _norm(residual)
     rest = newton_schulz(residual, getattr(torch, group["ns_dtype"]), norm).to(residual.dtype)
     counts = norm > LEAST_RESIDUAL * torch.hypot(norm, inside)  # the norm of the whole, by Pythagoras

@@ -1,13 +1,15 @@
-"""The matrices of a model: where they are, which worker steps them, and the settings that Muon, SOAP and COSMOS share.
+"""Finds the matrices that Muon, SOAP and COSMOS step, divides them among workers, and defines the three's common settings.
 
-A block is one matrix, or several alike: a whole parameter, the slices of stacked experts, a flattened convolution, or a part of a
-fused QKV.
+A *block* is one matrix, or several of one shape: a whole parameter, the slices of stacked experts, a flattened convolution, or a
+part of a fused QKV.
 
-**Sharding.** Under data parallelism every worker has the same gradients and would do the same work. The owners are a pure
-function of the matrices' order and costs and the number of workers: longest processing time first, so that no worker has more
-than the mean plus the largest matrix (Graham, 1969).
+**Sharding** (``optimizer.sharding``). Under data parallelism every worker has the same gradients, and would do the same work. So
+each block gets one owner, which computes its direction. The owners are a pure function of the matrices' order and costs and the
+number of workers: longest processing time first, so that no worker has more than the mean plus the largest matrix (Graham, 1969).
 
 Directions are rounded to the dtype in which they are sent. The owner applies the rounded value, too, so replicas stay equal.
+
+Parameters that FSDP has sharded are another case: see ``sharded_matrices.py``.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -69,6 +71,7 @@ def state_dtype(parameter: Tensor) -> torch.dtype:
 
 
 def blocks(group: Mapping[str, Any]) -> Iterator[MatrixBlock]:
+    """Yields the blocks of a parameter group. Raises a UserError for a parameter that cannot be stepped as a matrix."""
     for name, parameter in named(group):
         _check(name, parameter, group["role"])
         parts = next((parts for pattern, parts in group["split"].items() if fnmatchcase(name, pattern)), 1)
@@ -106,7 +109,7 @@ Key = TypeVar("Key")
 
 
 def deal(costs: Mapping[Key, float], workers: int, loads: list[float] | None = None) -> dict[Key, int]:
-    """Assigns an owner to each key: the costliest first, each to the worker with the least work so far, which ``loads`` keeps."""
+    """Assigns an owner to each key: the costliest first, each to the worker with the least load. Updates ``loads`` if given."""
     loads, owners = loads or [0.0] * workers, {}
     for key in sorted(costs, key=lambda key: -costs[key]):
         owners[key] = loads.index(min(loads))
@@ -115,19 +118,23 @@ def deal(costs: Mapping[Key, float], workers: int, loads: list[float] | None = N
 
 
 class Sharding:
-    """The owner of each block of matrices, by the ``costs`` of their steps, and the exchange of directions in ``dtype``."""
+    """Assigns each block an owner by the ``costs`` of the blocks' steps, and all-gathers the owners' directions in ``dtype``."""
 
     def __init__(self, world: World, costs: Mapping[MatrixBlock, float], dtype: WireDtype) -> None:
         self._world, self._dtype, self._rank = world, getattr(torch, dtype), int(world.positions[0])
-        dealt = deal(costs, world.size)
-        self.owners = {block: dealt[block] for block in costs}
-        self._shares = [[block for block in costs if dealt[block] == rank] for rank in range(world.size)]
+        assigned = deal(costs, world.size)
+        self.owners = {block: assigned[block] for block in costs}
+        self._shares = [[block for block in costs if assigned[block] == rank] for rank in range(world.size)]
 
     def owns(self, block: MatrixBlock) -> bool:
         return self.owners[block] == self._rank
 
     def exchange(self, moves: Mapping[MatrixBlock, Tensor]) -> Iterator[tuple[MatrixBlock, Tensor]]:
-        """Yields the directions ``[count, m, n]`` of all blocks that move, rounded alike; in every step, on every worker."""
+        """Yields the directions ``[count, m, n]`` of all blocks that move, rounded alike on all workers.
+
+        ``moves`` has the directions of this worker's own blocks. This is a collective: every worker must iterate over it in every
+        step.
+        """
         # A flag before each block says whether it moves; its owner decides that for all workers.
         sizes = [[1 + prod(block.matrices) for block in share] for share in self._shares]
         row = torch.zeros(1, max(map(sum, sizes)), dtype=self._dtype, device=next(iter(self.owners)).parameter.device)
@@ -152,13 +159,14 @@ ADAMW = "adamw"
 OF_THE_MODULE = ("name", "roles", "sharding")
 """Settings that ``build`` and ``share`` use; the optimizer's class does not take them."""
 OF_ALL_GROUPS = (*OF_THE_MODULE, "conv", "experts")
+"""Settings of the whole optimizer, which a single parameter group cannot override."""
 
 
 class MatrixOptimizerConfig(OptimizerConfig):
-    """Base of the configs. The optimizer's class takes the same settings, and checks them here."""
+    """The base of the configs of Muon, SOAP and COSMOS. Each optimizer's constructor checks its arguments by its config."""
 
     optimizer: ClassVar[type[Optimizer]]
-    """The class that takes these settings; it sets this itself."""
+    """The optimizer class that takes these settings. That class sets this variable when it is defined."""
 
     weight_decay: float = Field(0.1, ge=0)
     """Each step removes lr × weight_decay of a matrix."""
@@ -188,7 +196,7 @@ class MatrixOptimizerConfig(OptimizerConfig):
     def of_group(self, algorithm: str, own: Mapping[str, Any]) -> dict[str, Any]:
         """Returns all settings of a parameter group: its own, and otherwise this config's; both are checked.
 
-        AdamW's settings are those that begin with ``adamw_``; the group has them without that.
+        AdamW's settings are those that begin with ``adamw_``; the group has them without that prefix.
         """
         prefix = "adamw_" if algorithm == ADAMW else ""
         fields = [name for name in type(self).model_fields if name not in OF_ALL_GROUPS]

@@ -1,4 +1,4 @@
-"""The common base of Muon, SOAP and COSMOS: groups, state, stacks of equal matrices, and the step. Each adds its mathematics.
+"""The common base of Muon, SOAP and COSMOS: groups, state, stacks of equal matrices, and the step. Each adds its update rule.
 
 One optimizer holds all parameters of a model. A group's ``algorithm`` says how it is stepped: by the optimizer's own algorithm,
 for matrices, or by ``"adamw"``, for the rest. Matrices of one shape are stacked and computed together: ``[k, m, n]``.
@@ -7,7 +7,8 @@ The optimizer's ``defaults``, which schedulers read, are the settings of the mat
 State is float32 whatever the parameters' dtype (float64 for float64), exists from the start, and each tensor owns its memory.
 Gradients are never written to. If a gradient is not finite, the step changes neither parameters nor state.
 
-Parameters may be DTensors: see ``sharded_matrices.py``.
+Parameters may be DTensors: see ``sharded_matrices.py``. Then, and after ``shard()``, a step has collectives, so all processes
+must make it.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -43,12 +44,12 @@ from disttrain.worlds.shards import holds_everywhere
 from disttrain.worlds.world import World
 
 STRUCTURE = {"params", "param_names", "role", "algorithm"}
-"""What a group has besides its settings."""
-OF_SCHEDULERS = {"initial_lr", "max_lr", "min_lr", "base_momentum", "max_momentum", "swa_lr"}
-"""What torch's schedulers keep in a group. One that begins at a later ``last_epoch`` expects the caller to have put it there."""
+"""The keys of a parameter group that are not settings."""
+SCHEDULER_KEYS = {"initial_lr", "max_lr", "min_lr", "base_momentum", "max_momentum", "swa_lr"}
+"""The keys that torch's schedulers keep in a group. A scheduler with a later ``last_epoch`` expects the caller to set them."""
 STACK_ENTRIES = 2**22
-"""The most entries of parameters that are computed together, unless one parameter has more. A stack needs some 30 bytes for each
-of them. A larger one saves no time: already a single matrix of this size keeps a GPU busy."""
+"""The maximum number of entries in a stack, unless one parameter has more. A stack needs some 30 bytes for each entry. A larger
+stack saves no time: a single matrix of this size already keeps a GPU busy."""
 State = dict[str, Tensor]
 Group = dict[str, Any]
 
@@ -60,28 +61,28 @@ class MatrixOptimizer(Optimizer):
 
     Args:
         params: parameters, or groups of them, which may have settings of their own. AdamW steps groups with
-            ``algorithm="adamw"``, and in the result of ``build_param_groups(module)`` all that are no matrices. Its settings
-            begin with ``adamw_``; inside such a group they have their plain names.
+            ``algorithm="adamw"``, and all groups from ``build_param_groups(module)`` that are not matrices.
+        **settings: the keys of the config. AdamW's begin with ``adamw_``; inside a group of AdamW they have their plain names.
     """
 
     config_class: ClassVar[type[MatrixOptimizerConfig]]
     decay_follows: ClassVar[bool] = False
     """Whether weights decay after the step rather than before."""
     normalises_steps: ClassVar[bool] = False
-    """Whether a fading momentum is scaled back to a full step. Then a matrix whose gradient is all zeros, like an expert that got
-    no token, does not move along it. Its weights still decay and its state fades, as with AdamW."""
+    """Whether even a tiny momentum is scaled up to a full step. If so, a matrix whose gradient is all zeros, like an expert that
+    got no token, is kept from moving along its momentum. Its weights and its state still decay, as with AdamW."""
     __signature__: ClassVar[Signature]
     sharding: Sharding | None = None
     checks_gradients: bool = True
-    """Whether a step looks first whether all gradients are finite; not needed where somebody else has looked."""
+    """Whether a step first checks that all gradients are finite. The driver turns this off, because it checks them itself."""
     _automatic: tuple[int, ...] = ()
     """The numbers of the groups with ``ns_dtype=auto``. They hold the dtype that was chosen, so a saved state keeps it."""
     _choice: ChosenDtype | None = None
-    _is_loaded = _announces = False
+    _is_loaded = _logs_choice = False
 
     def __init_subclass__(cls) -> None:
-        """Tells the config which class it builds, and gives the class the config's settings as its signature."""
-        if not hasattr(cls, "config_class"):  # a base of others
+        """Registers the subclass with its config class, and makes the config's settings the subclass's signature."""
+        if not hasattr(cls, "config_class"):  # an abstract base
             return
         if "config_class" in vars(cls):
             cls.config_class.optimizer = cls
@@ -112,11 +113,11 @@ class MatrixOptimizer(Optimizer):
         raise NotImplementedError
 
     def scale(self, m: int, n: int, group: Group) -> float:
-        """The factor by which the direction is multiplied, besides the learning rate, before it is subtracted."""
+        """Returns the factor by which the direction is multiplied, besides the learning rate, before it is subtracted."""
         return 1.0
 
     def cost(self, count: int, m: int, n: int, group: Group) -> float:
-        """The cost of a step of ``count`` matrices, in any unit; here the products of Newton–Schulz."""
+        """Returns the cost of a step of ``count`` matrices, in any unit; by default that of Newton–Schulz's products."""
         small, large = sorted((m, n))
         return float(count * small * small * (2 * large + small))
 
@@ -126,14 +127,14 @@ class MatrixOptimizer(Optimizer):
         """Adds a group, with its state. If a setting or a parameter is refused, the optimizer stays as it was."""
         if self.sharding is not None:
             raise ValueError("add groups before shard(): the work is dealt out already")
-        group = self._completed(param_group)
+        group = self._with_settings(param_group)
         of_matrices_only = self.defaults.keys() - group.keys()
-        # torch's wrapper only hides the method from its compiler, and needs over a second to import that.
+        # torch's wrapper only hides the method from its compiler, and needs over a second to import the compiler.
         unwrap(Optimizer.add_param_group)(self, group)
         for key in of_matrices_only:  # torch has filled in all defaults, also in a group of AdamW
             del group[key]
         try:
-            self._begin(group)
+            self._init_state(group)
         except ValueError:
             self.param_groups.pop()
             raise
@@ -142,12 +143,12 @@ class MatrixOptimizer(Optimizer):
             self._automatic += (len(self.param_groups) - 1,)
             group["ns_dtype"] = self._choice.dtype
 
-    def _completed(self, given: Group) -> Group:
+    def _with_settings(self, given: Group) -> Group:
         role = given.get("role", "matrix")
         algorithm = given.get("algorithm", self.config.name if role in self.config.matrix_roles else ADAMW)
         if algorithm not in (self.config.name, ADAMW):
             raise ValueError(f"algorithm={algorithm!r}: a group of {type(self).__name__} has {self.config.name!r} or {ADAMW!r}")
-        own = {key: value for key, value in given.items() if key not in STRUCTURE | OF_SCHEDULERS}
+        own = {key: value for key, value in given.items() if key not in STRUCTURE | SCHEDULER_KEYS}
         return {**given, "role": role, "algorithm": algorithm, **self.config.of_group(algorithm, own)}
 
     def _groups(self) -> Iterator[Group]:
@@ -163,7 +164,7 @@ class MatrixOptimizer(Optimizer):
     def _owns(self, block: MatrixBlock) -> bool:
         return self.sharding is None or self.sharding.owns(block)
 
-    def _begin(self, group: Group) -> None:
+    def _init_state(self, group: Group) -> None:
         """Gives a group's parameters zero state, but only for the blocks that this worker steps."""
         if odd := [name for name, parameter in named(group) if not parameter.is_floating_point()]:
             raise ValueError(f"{odd[0]} is not of a real floating-point dtype")
@@ -179,7 +180,7 @@ class MatrixOptimizer(Optimizer):
     def _zeros(self, block: MatrixBlock, group: Group) -> State:
         like: dict[str, Any] = {"dtype": state_dtype(block.parameter), "device": block.parameter.device}
         shapes = self.state_shapes(block.shape, group)
-        if self._sharded.is_anothers(block):  # torch's checkpoints expect the same names on all processes
+        if self._sharded.is_owned_elsewhere(block):  # torch's checkpoints expect the same names on all processes
             shapes = dict.fromkeys(shapes, (0,))
         entries = {f"{entry}{block.suffix}": torch.zeros(shape, **like) for entry, shape in shapes.items()}
         return {f"step{block.suffix}": torch.tensor(0.0, device="cpu"), **entries}
@@ -226,17 +227,17 @@ class MatrixOptimizer(Optimizer):
     def agree(self, world: World) -> None:
         """Makes ``ns_dtype=auto`` the same on all workers of ``world``, which must all call this. A loaded state keeps its own.
 
-        The first worker logs the choice in its next step, when a checkpoint has been loaded.
+        The worker that writes the run folder logs the choice in its next step, by when any checkpoint has been loaded.
         """
         if not self._automatic:
             return
         self._choice = ChosenDtype.on(self._device).agreed(world)
-        self._announces = world.leads
+        self._logs_choice = world.leads
         for number in () if self._is_loaded else self._automatic:
             self.param_groups[number]["ns_dtype"] = self._choice.dtype
 
     def chosen_keys(self, number: int) -> tuple[str, ...]:
-        """The settings of a group that the optimizer has chosen itself. A resumed run keeps their saved values."""
+        """Returns the settings of a group that the optimizer has chosen itself. A resumed run keeps their saved values."""
         return ("ns_dtype",) if number in self._automatic else ()
 
     @property
@@ -261,8 +262,8 @@ class MatrixOptimizer(Optimizer):
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
-        if self._announces:
-            self._announces = False
+        if self._logs_choice:
+            self._logs_choice = False
             logger.info(self.description)
         gradients = [parameter.grad for parameter in self._parameters() if parameter.grad is not None]
         if self.checks_gradients and not _finite(gradients):
@@ -286,22 +287,22 @@ class MatrixOptimizer(Optimizer):
     def _directions(
         self, gradients: Mapping[MatrixBlock, Tensor], groups: Mapping[MatrixBlock, Group]
     ) -> Iterator[tuple[MatrixBlock, Tensor]]:
-        for age, alike in self._stacks(gradients, groups):  # one stack after the other
-            yield from self._advance(groups[alike[0]], alike, gradients, age)
+        for num_steps, alike in self._stacks(gradients, groups):  # one stack after the other
+            yield from self._advance(groups[alike[0]], alike, gradients, num_steps)
 
     def _stacks(self, own: Iterable[MatrixBlock], groups: Mapping[MatrixBlock, Group]) -> Iterator[tuple[int, list[MatrixBlock]]]:
-        """Yields blocks that are computed together, which are alike, and the number of their updates so far."""
+        """Yields each stack's number of steps so far, and its blocks, which agree in steps, group, shape, dtype and device."""
         alike: dict[Any, list[MatrixBlock]] = {}
         for block in own:
-            age = int(self.state[block.parameter][f"step{block.suffix}"])
-            kind = (age, id(groups[block]), block.matrices[1:], block.parameter.dtype, block.parameter.device)
+            num_steps = int(self.state[block.parameter][f"step{block.suffix}"])
+            kind = (num_steps, id(groups[block]), block.matrices[1:], block.parameter.dtype, block.parameter.device)
             alike.setdefault(kind, []).append(block)
-        for (age, *_), each in alike.items():
+        for (num_steps, *_), each in alike.items():
             most = max(1, STACK_ENTRIES // max(prod(block.matrices) for block in each))
-            yield from ((age, each[start : start + most]) for start in range(0, len(each), most))
+            yield from ((num_steps, each[start : start + most]) for start in range(0, len(each), most))
 
     def _advance(
-        self, group: Group, alike: list[MatrixBlock], gradients: Mapping[MatrixBlock, Tensor], age: int
+        self, group: Group, alike: list[MatrixBlock], gradients: Mapping[MatrixBlock, Tensor], num_steps: int
     ) -> Iterable[tuple[MatrixBlock, Tensor]]:
         """Updates the state with the gradients; returns the blocks that move, with their directions ``[count, m, n]``."""
         dtype = state_dtype(alike[0].parameter)
@@ -311,8 +312,8 @@ class MatrixOptimizer(Optimizer):
             for entry in self.state_shapes(alike[0].shape, group)
         }
         state = {entry: _stacked([value.reshape(-1, *value.shape[-2:]) for value in values]) for entry, values in held.items()}
-        with torch.autocast(g.device.type, enabled=False):  # a script may step inside one, which would overrule ns_dtype
-            moved = self.direction(g, state, age + 1, group)
+        with torch.autocast(g.device.type, enabled=False):  # a script's autocast would overrule ns_dtype
+            moved = self.direction(g, state, num_steps + 1, group)
         counts = [block.matrices[0] for block in alike]
         for entry, values in held.items():
             for value, new in zip(values, state[entry].split(counts), strict=True):
@@ -321,10 +322,11 @@ class MatrixOptimizer(Optimizer):
         if moved is None:
             return ()
         if self.normalises_steps:
-            moved = moved * g.any(dim=(-2, -1), keepdim=True)  # no branch, so that nobody waits for a GPU
+            moved = moved * g.any(dim=(-2, -1), keepdim=True)  # a branch would make the host wait for the GPU
         return zip(alike, moved.split(counts), strict=True)
 
     def _move(self, group: Group, block: MatrixBlock, part: Tensor, direction: Tensor, moves: Tensor | float = 1.0) -> None:
+        """Applies weight decay and the direction to ``part``. If ``moves`` is 0, the direction is zero, and nothing decays."""
         lr = float(group["lr"])
         decay = moves * (1 - lr * group["weight_decay"]) + (1 - moves)
         if not self.decay_follows:
@@ -333,13 +335,14 @@ class MatrixOptimizer(Optimizer):
         if self.decay_follows:
             part.mul_(decay)
 
-    # --- dealing the work out ----------------------------------------------------------------------------------------------
+    # --- dividing the work among workers -----------------------------------------------------------------------------------
 
     def shard(self, world: World, dtype: WireDtype = "bfloat16") -> None:
-        """Divides the matrices among the workers of ``world``, whose gradients must be the same; before the first step.
+        """Divides the matrices among the workers of ``world``, whose gradients must be the same.
 
-        Each worker computes the directions of its own matrices and keeps their state. All directions are gathered once a step, in
-        this dtype. The owner applies the rounded values, too, so all workers stay equal.
+        All workers must call this before the first step. Each then computes the directions of its own matrices, and keeps their
+        state. All directions are gathered once a step, in ``dtype``. The owner applies the rounded values, too, so all workers
+        stay equal.
         """
         if self._sharded:
             raise ValueError("the matrices are sharded, so their work is dealt out already: leave out shard()")
@@ -348,11 +351,11 @@ class MatrixOptimizer(Optimizer):
             raise ValueError("there is no matrix to deal out")
         self.sharding = Sharding(world, costs, dtype)
         for group in self._groups():
-            self._begin(group)
+            self._init_state(group)
 
     @property
     def owners(self) -> dict[Tensor, list[int]]:
-        """The workers that keep the state of a parameter's matrices, in their order; empty unless they are dealt out."""
+        """The owner of each of a parameter's blocks, in the order of their rows; empty if every process steps all matrices."""
         owners: dict[Tensor, list[int]] = {}
         for block, owner in (self.sharding or self._sharded).owners.items():
             owners.setdefault(block.parameter, []).append(owner)

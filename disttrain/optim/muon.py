@@ -27,7 +27,7 @@ from disttrain.optim.matrices import MatrixOptimizerConfig, NSDtype, blocks
 from disttrain.optim.matrix_optimizer import MatrixOptimizer, State
 
 COEFFICIENTS = (3.4445, -4.7750, 2.0315)
-"""a, b and c, by Jordan. Five iterations multiply small σ by 485, and bring the largest to at most 1.2."""
+"""Jordan's coefficients a, b and c. Five iterations multiply small σ by 485, and bring the largest to at most 1.2."""
 ITERATIONS = 5
 LEAST_NORM = 1e-15
 """The smallest norm to divide by; a zero matrix stays zero."""
@@ -46,7 +46,7 @@ def newton_schulz(x: Tensor, dtype: torch.dtype = torch.bfloat16, norm: Tensor |
 
 
 def iterated(x: Tensor, dtype: torch.dtype, norm: Tensor | None, is_for_gram: Callable[[Tensor], bool]) -> Tensor:
-    """Does :func:`newton_schulz`, on the Gram matrix if ``is_for_gram`` says so of the wide matrices ``[k, a, b]``."""
+    """Computes :func:`newton_schulz`. ``is_for_gram`` gets the wide matrices ``[k, a, b]``, and chooses :func:`_on_gram`."""
     transposed = x.shape[-2] > x.shape[-1]
     x = x.mT if transposed else x  # so that XXᵀ has the size of the smaller side
     norm = torch.linalg.vector_norm(x, dim=(-2, -1), keepdim=True) if norm is None else norm
@@ -91,10 +91,11 @@ def _is_for_gram(x: Tensor) -> bool:
 
 
 def pull_(momentum: Tensor, own: Tensor, mean: Tensor, share: float) -> None:
-    """Moves momenta ``[k, m, n]`` a ``share`` of the way to the workers' mean, estimated from ``own`` and ``mean`` deltas.
+    """Moves momenta ``[k, m, n]`` a ``share`` of the way to the workers' mean momentum, without exchanging any momentum.
 
-    A momentum is B = PU, and Muon steps along U. So the own delta is about D = cU, and BDᵀ about cP. Workers have much the same
-    P, because it holds the sizes of their gradients. The gap is then P(D̄ − D)/c, where c follows from ‖P‖ = ‖B‖.
+    The gap is estimated from this worker's ``own`` delta D and the workers' ``mean`` delta D̄. A momentum has the polar
+    decomposition B = PU, and Muon steps along U. So D is about cU, and BDᵀ about cP. Workers have much the same P, because it
+    holds the sizes of their gradients. The gap is then P(D̄ − D)/c, where c follows from ‖P‖ = ‖B‖.
     """
     norms = torch.stack([torch.linalg.matrix_norm(x, keepdim=True) for x in (momentum, own, mean)])
     size, own_size, mean_size = norms.clamp_(min=LEAST_NORM)
@@ -107,7 +108,7 @@ def pull_(momentum: Tensor, own: Tensor, mean: Tensor, share: float) -> None:
 
 
 class OrthogonalMomentum(MatrixOptimizer):
-    """The base of optimizers whose steps are about their orthogonalised momentum, so that :func:`pull_` suits them."""
+    """The base of optimizers that step roughly along their orthogonalised momentum, so that :func:`pull_` applies to them."""
 
     normalises_steps = True
 
@@ -116,10 +117,10 @@ class OrthogonalMomentum(MatrixOptimizer):
     ) -> None:
         """Moves momenta this ``share`` of the way to the workers' mean. ``deltas`` has each parameter's own and mean delta.
 
-        Deltas may have some rows only, from the parameter's entry in ``first_rows`` on. Those count as a matrix of their own.
+        A delta may cover only some rows, from the parameter's entry in ``first_rows`` on. These rows count as one matrix.
         """
         for block in (block for group in self._groups() for block in blocks(group)):
-            if block.parameter not in deltas or not self._owns(block) or self._sharded.is_anothers(block):
+            if block.parameter not in deltas or not self._owns(block) or self._sharded.is_owned_elsewhere(block):
                 continue
             both, first = deltas[block.parameter], (first_rows or {}).get(block.parameter, 0)
             start, stop = max(block.start, first), min(block.stop, first + len(both[0]))
@@ -127,7 +128,7 @@ class OrthogonalMomentum(MatrixOptimizer):
                 momentum = self.state[block.parameter][f"momentum{block.suffix}"][start - block.start : stop - block.start]
                 momentum = momentum.view(-1, *momentum.shape[-2:])
                 own, mean = (x[start - first : stop - first].view_as(momentum).to(momentum) for x in both)
-                with torch.autocast(momentum.device.type, enabled=False):  # a script may step inside one
+                with torch.autocast(momentum.device.type, enabled=False):  # a script may step inside autocast
                     pull_(momentum, own, mean, share)
 
 
@@ -157,10 +158,10 @@ class Muon(OrthogonalMomentum):
     mixes a matrix's entries: masking their gradients freezes whole rows or columns, but not single entries.
 
     Args:
-        params: parameters, or groups of them. In the result of ``build_param_groups(model)``, all that are no matrices go to
-            AdamW. So does a group of your own with ``algorithm="adamw"``.
-        **settings: those of :class:`MuonConfig`, with the same defaults, except ``name``, ``roles`` and ``sharding``. AdamW's
-            begin with ``adamw_``.
+        params: parameters, or groups of them. Of the groups from ``build_param_groups(model)``, AdamW steps all that are not
+            matrices. It also steps a group of your own with ``algorithm="adamw"``.
+        **settings: the keys of :class:`MuonConfig`, with the same defaults, except ``name``, ``roles`` and ``sharding``.
+            AdamW's settings begin with ``adamw_``.
 
     Example::
 

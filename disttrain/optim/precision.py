@@ -1,6 +1,6 @@
-"""The dtype of Newton–Schulz for ``ns_dtype=auto``: bfloat16 where a device has matrix units for it, and otherwise float32.
+"""Chooses the dtype of Newton–Schulz for ``ns_dtype=auto``: bfloat16 if the device has matrix units for it, else float32.
 
-Elsewhere bfloat16 is emulated, and a step takes several times as long as in float32.
+Without such units, bfloat16 is emulated, and a step takes several times as long as in float32.
 """
 
 import os
@@ -29,8 +29,11 @@ class ChosenDtype:
         return cls("float32", f"{device.type} has no matrix units for bfloat16 here")
 
     def agreed(self, world: World) -> "ChosenDtype":
-        """Returns the choice of all workers: bfloat16 only if each has made it. A newcomer follows those that began the run."""
-        dtypes = [facts["ns_dtype"] for facts in world.exchange_metadata({"ns_dtype": self.dtype})][: world.size]
+        """Returns the common choice: bfloat16 only if every worker has chosen it. All workers must call this.
+
+        A newcomer to an elastic run follows the workers that began the run.
+        """
+        dtypes = [metadata["ns_dtype"] for metadata in world.exchange_metadata({"ns_dtype": self.dtype})][: world.size]
         if set(dtypes) == {self.dtype}:
             return self
         if "float32" in dtypes:

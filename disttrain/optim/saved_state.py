@@ -1,4 +1,7 @@
-"""Turns the state of Muon, SOAP and COSMOS into what torch's ``state_dict()`` has, and back."""
+"""The hooks by which Muon, SOAP and COSMOS save and load their state through torch's ``state_dict()``.
+
+They keep the state in float32, check that a loaded state fits, and convert the state of sharded matrices to DTensors and back.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -13,11 +16,14 @@ from disttrain.optim.sharded_matrices import ShardedMatrices
 from disttrain.worlds.shards import placed_like
 
 OwnersEntries = Mapping[tuple[Tensor, str], tuple[MatrixBlock, tuple[int, ...]]]
-"""The block and the shape of each entry of a parameter's state that only the owner of a sharded matrix has."""
+"""Maps a parameter and the name of a state entry to the entry's block and full shape, for sharded matrices only."""
 
 
 class StateHooks:
-    """The hooks for one call of an optimizer's ``state_dict()`` or ``load_state_dict()``."""
+    """The hooks for one call of an optimizer's ``state_dict()`` or ``load_state_dict()``.
+
+    They run inside that call. With sharded matrices they use collectives, so all processes must make the call.
+    """
 
     def __init__(self, optimizer: Optimizer, sharded: ShardedMatrices, owners_entries: OwnersEntries) -> None:
         self._groups, self._own = optimizer.param_groups, dict(optimizer.state)
@@ -32,14 +38,14 @@ class StateHooks:
             states[numbers[parameter]] = state | {entry: self._sharded.for_saving(block, state[entry], shape)}
 
     def before_loading(self, _: Optimizer, given: dict[str, Any]) -> dict[str, Any]:
-        """Checks the state, and keeps it from torch, which would round it."""
+        """Checks the given state, and hides it from torch, which would round it. :meth:`after_loading` then loads it."""
         numbers = [number for group in given["param_groups"] for number in group["params"]]
         self._saved = dict(zip(self._parameters, map(given["state"].get, numbers), strict=False))
         for group, other in zip(self._groups, given["param_groups"], strict=False):
             if other.get("algorithm") != group["algorithm"]:  # state of the same name may mean something else
                 raise ValueError(f"the state is of {other.get('algorithm')!r}, this optimizer's of {group['algorithm']!r}")
             for name, parameter in named(group):
-                if self._saved.get(parameter):  # without any state, it starts anew
+                if self._saved.get(parameter):  # a parameter without saved state starts from zeros
                     self._check_fits(name, parameter)
         return given | {"state": {}}
 

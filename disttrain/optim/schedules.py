@@ -28,7 +28,7 @@ FALL: dict[Shape, Callable[[float], float]] = {
     "linear": lambda x: 1 - x,
     "cosine": lambda x: (1 + math.cos(math.pi * x)) / 2,
 }
-"""The function g by its name."""
+"""The decay function g, by the name of its shape."""
 
 
 class ScheduleConfig(ComponentConfig):

@@ -1,10 +1,11 @@
 """Steps matrices that torch's FSDP has sharded, although Muon, SOAP and COSMOS need them whole.
 
 Each matrix has one owner among the processes that hold it, and only the owner has its state. In a step, one all-to-all brings the
-gradients to their owners, and another takes the directions back (as in Dion, arXiv 2504.05295). That happens in waves, so that a
-process has few matrices whole at a time.
+gradients to their owners, and another takes the directions back (as in Dion, arXiv 2504.05295). This is done in *waves* of a few
+matrices, so that no process holds many whole matrices at a time.
 
-A saved state knows no owners: its tensors are DTensors, which torch's checkpoints can give to any number of processes.
+A saved state does not depend on the owners. Its tensors are DTensors, which torch's checkpoints can reshard for any number of
+processes.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -24,6 +25,8 @@ Directions = Callable[[Mapping[MatrixBlock, Tensor]], Iterable[tuple[MatrixBlock
 
 
 class _Place(NamedTuple):
+    """The location of a block: the processes that hold its shards, its owner among them, and how it is cut into shards."""
+
     holders: Holders
     owner: int
     cost: float
@@ -33,23 +36,29 @@ class _Place(NamedTuple):
 
 
 class Move(NamedTuple):
+    """The update of this process's shard of one block."""
+
     block: MatrixBlock
     part: Tensor
     """This process's part of the block."""
     direction: Tensor
     moves: Tensor
-    """1 or 0. It stays a tensor, so that nobody waits for a GPU."""
+    """1 if the block moves in this step, else 0. It stays a tensor, so that the host need not wait for a GPU."""
 
 
 class ShardedMatrices:
-    """The blocks of an optimizer that are divided among processes. All of these must make the same calls."""
+    """The blocks of an optimizer that FSDP has sharded, with their owners.
+
+    :meth:`moves`, :meth:`for_saving` and :meth:`from_saved` use collectives. All processes must make the same calls, in the same
+    order.
+    """
 
     def __init__(self) -> None:
         self._places: dict[MatrixBlock, _Place] = {}
         self._loads: dict[Holders, list[float]] = {}
 
     def add(self, costs: Mapping[MatrixBlock, float]) -> None:
-        """Gives owners to those of the blocks that are sharded, by the ``costs`` of their steps."""
+        """Assigns an owner to each block of ``costs`` that is sharded, by the costs of the blocks' steps."""
         divided = {block: division for block in costs if (division := division_of(block.parameter))}
         for holders in dict.fromkeys(holders for holders, _ in divided.values()):
             theirs = {block: costs[block] for block in divided if divided[block][0] == holders}
@@ -67,14 +76,17 @@ class ShardedMatrices:
     def owners(self) -> dict[MatrixBlock, int]:
         return {block: self._places[block].owner for block in sorted(self._places, key=lambda block: block.start)}
 
-    def is_anothers(self, block: MatrixBlock) -> bool:
+    def is_owned_elsewhere(self, block: MatrixBlock) -> bool:
         place = self._places.get(block)
         return place is not None and place.owner != place.holders.rank
 
     # --- a step ------------------------------------------------------------------------------------------------------
 
     def moves(self, directions: Directions, most_entries: int) -> Iterator[Move]:
-        """Yields a move for each block with a gradient. An owner takes ``most_entries`` at a time, or the largest block's."""
+        """Yields a move for each block with a gradient.
+
+        In one wave, an owner gets at most ``most_entries`` entries, or as many as the largest block has if that is more.
+        """
         alike: dict[tuple[Holders, torch.dtype], list[MatrixBlock]] = {}
         for block, place in sorted(self._places.items(), key=lambda item: -item[1].cost):
             if block.parameter.grad is not None:
@@ -88,7 +100,7 @@ class ShardedMatrices:
     def _wave(self, holders: Holders, blocks: list[MatrixBlock], directions: Directions) -> Iterator[Move]:
         places = [self._places[block] for block in blocks]
         cuts, owners = [place.cut for place in places], [place.owner for place in places]
-        own = [block for block in blocks if not self.is_anothers(block)]
+        own = [block for block in blocks if not self.is_owned_elsewhere(block)]
         parts = [own_gradient(block.parameter)[place.rows] for block, place in zip(blocks, places, strict=True)]
         gradients = zip(own, holders.collect(cuts, owners, parts), strict=True)
         found = dict(directions({block: gradient.view(block.matrices) for block, gradient in gradients}))
@@ -105,16 +117,16 @@ class ShardedMatrices:
         """Returns a copy of an entry of the owner's state, sharded by its rows."""
         holders, owner, *_ = self._places[block]
         cut = holders.cut(shape)
-        [part] = holders.spread([cut], [owner], [] if self.is_anothers(block) else [held], held)
+        [part] = holders.spread([cut], [owner], [] if self.is_owned_elsewhere(block) else [held], held)
         return holders.joined(part.clone(), cut)
 
     def from_saved(self, block: MatrixBlock, saved: Tensor, held: Tensor) -> Tensor:
-        """Returns what this process is to hold of a saved entry, which may be whole, in place of ``held``."""
+        """Returns the new value of the state entry ``held`` in this process. ``saved`` may be a DTensor or a whole tensor."""
         if division := division_of(saved):
             holders, owner, *_ = self._places[block]
             wholes = holders.collect([division[1]], [owner], [shard_of(saved).to(held)])
             return wholes[0] if wholes else held
-        return held if self.is_anothers(block) else shard_of(saved).to(held, copy=True)
+        return held if self.is_owned_elsewhere(block) else shard_of(saved).to(held, copy=True)
 
 
 def _portions(blocks: Iterable[MatrixBlock], most_entries: int) -> Iterator[list[MatrixBlock]]:

@@ -57,10 +57,10 @@ class SOAP(MatrixOptimizer):
     It keeps 2mn + 2m² + 2n² numbers for a matrix [m, n]. The first step only makes the bases, and moves no matrix.
 
     Args:
-        params: parameters, or groups of them. In the result of ``build_param_groups(model)``, all that are no matrices go to
-            AdamW. So does a group of your own with ``algorithm="adamw"``.
-        **settings: those of :class:`SOAPConfig`, with the same defaults, except ``name``, ``roles`` and ``sharding``. AdamW's
-            begin with ``adamw_``.
+        params: parameters, or groups of them. Of the groups from ``build_param_groups(model)``, AdamW steps all that are not
+            matrices. It also steps a group of your own with ``algorithm="adamw"``.
+        **settings: the keys of :class:`SOAPConfig`, with the same defaults, except ``name``, ``roles`` and ``sharding``.
+            AdamW's settings begin with ``adamw_``.
 
     Example::
 
@@ -84,7 +84,7 @@ class SOAP(MatrixOptimizer):
 
     def direction(self, g: Tensor, state: State, step: int, group: dict[str, Any]) -> Tensor | None:
         """Returns Adam's quotient, rotated back and corrected for bias; None for the first gradient."""
-        (beta1, beta2), updates = group["betas"], step - 1  # the first gradient is no update
+        (beta1, beta2), updates = group["betas"], step - 1  # the first gradient only makes the bases
         moved = None
         if updates:
             rotated = into(g, _bases(state))
@@ -125,7 +125,7 @@ def _bases(state: State) -> Bases:
 
 
 def into(x: Tensor, bases: Bases) -> Tensor:
-    """Returns Q_LᵀXQ_R; None is the identity."""
+    """Rotates X into the bases: returns Q_LᵀXQ_R. A basis that is None is the identity."""
     left, right = bases
     x = x if left is None else product(left.mT, x)
     return x if right is None else product(x, right)

@@ -1,4 +1,4 @@
-"""An orthonormal basis of the leading right singular vectors of a sequence of gradients, updated step by step.
+"""Orthonormal bases for SOAP and COSMOS: the leading right singular vectors of a gradient, and a QR that is fast on GPUs.
 
 All functions take stacks: any number of leading axes, the matrices in the last two.
 """
@@ -12,12 +12,12 @@ from disttrain.core.random import uniform
 ROUNDS = 4
 """Iterations for a first basis: 0.1 s for 768 × 3072 on one core. A more exact basis does not lower the loss."""
 SHIFT = 1e-13
-"""Added to the squared lengths of r columns, r times: more than the Gram matrix's rounding errors."""
+"""The shift of Cholesky QR: r times this is added to the diagonal of an r × r Gram matrix, to exceed its rounding errors."""
 FAST_FLOAT64 = {(6, 0), (7, 0), (8, 0), (9, 0), (10, 0)}
 """Compute capabilities of GPUs with float64 at half the speed of float32: P100, V100, A100, H100, H200, B200. Others, like L4,
 L40S, RTX and B300, have a 32nd or 64th."""
 THIN = 128
-"""Up to so many columns, as adapters and the bases of COSMOS have them, even slow float64 is a small part of a step."""
+"""Up to this many columns, as in adapters and the bases of COSMOS, even slow float64 is a small part of a step."""
 
 
 def initial_basis(g: Tensor, rank: int) -> Tensor:
@@ -50,17 +50,17 @@ def cholesky_qr2(p: Tensor) -> Tensor:
 
     Dependent columns would stop the first factorisation, so its Gram matrix is shifted ("Shifted CholeskyQR for computing the QR
     factorization of ill-conditioned matrices", arXiv 1809.11085). What these columns then lack in length is filled up with noise
-    from outside the span. So it always works, and the host need not wait for a GPU to ask whether it has.
+    from outside the span. So it always succeeds, and the host need not wait for a GPU to check for a failure.
     """
-    q = _cholesky_qr(_of_length_one(p.double()), SHIFT * p.shape[-1])
+    q = _cholesky_qr(_unit_columns(p.double()), SHIFT * p.shape[-1])
     missing = torch.eye(p.shape[-1], dtype=q.dtype, device=q.device) - q.mT @ q
     noise = uniform(torch.arange(p.shape[-1], device=q.device), p.shape[-2]).mT.to(q.dtype).sub_(0.5)
     noise = (noise - q @ (q.mT @ noise)) * (12 / p.shape[-2]) ** 0.5  # columns about as long as those of q
     return _cholesky_qr(q + noise @ (missing @ missing)).to(p.dtype)  # squared, rounding errors vanish
 
 
-def _of_length_one(p: Tensor) -> Tensor:
-    """Scales columns to length 1, unless they are zero. Those of an idle matrix fade until their squares would underflow."""
+def _unit_columns(p: Tensor) -> Tensor:
+    """Scales nonzero columns to length 1, in two steps. An idle matrix's columns decay until their squares would underflow."""
     tiny = torch.finfo(p.dtype).tiny
     p = p / p.abs().amax(-2, keepdim=True).clamp_(min=tiny)
     return p.div_(torch.linalg.vector_norm(p, dim=-2, keepdim=True).clamp_(min=tiny))

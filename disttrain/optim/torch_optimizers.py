@@ -1,4 +1,4 @@
-"""Optimizers that are torch's own, or another package's, with weight decay on matrices only."""
+"""The configs of torch's AdamW and SGD, and of any imported optimizer class. Embeddings, norms and biases do not decay."""
 
 import inspect
 from typing import Annotated, Literal

@@ -1,4 +1,7 @@
-"""AdamW for what is no matrix: torch's own function, with state in float32 whatever the parameters' dtype."""
+"""AdamW for the parameters that Muon, SOAP and COSMOS do not step as matrices.
+
+It calls torch's functional AdamW, with state in float32 even for parameters of a narrower dtype.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -20,7 +23,7 @@ def adamw_state(parameter: nn.Parameter) -> dict[str, Tensor]:
 
 
 def step_adamw(group: Mapping[str, Any], state: Mapping[Tensor, Mapping[str, Tensor]]) -> None:
-    """Updates the parameters that have a gradient, or this process's shards; those of fewer than 32 bits in a float32 copy."""
+    """Updates the parameters that have a gradient, or this process's shards. 16-bit parameters are stepped in a float32 copy."""
     stepped = [p for p in group["params"] if p.grad is not None]
     own = [shard_of(p) for p in stepped]
     wide = [p.to(state_dtype(p)) for p in own]  # the parameter itself if it is wide enough

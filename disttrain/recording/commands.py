@@ -1,4 +1,4 @@
-"""Parts of commands that are printed for a user to paste. Whatever a path contains, the shell and the config read it as text."""
+"""Quotes the arguments of commands that are printed for a user to paste, so that shell and YAML read any path as plain text."""
 
 import json
 import re
@@ -6,7 +6,7 @@ import shlex
 from pathlib import Path
 
 PLAIN = re.compile(r"(?!(true|false|null|none|yes|no|on|off)$)[a-z][\w./-]*|[\w.-]*/[\w./-]*", re.IGNORECASE)
-"""Paths that YAML reads as the text that they are."""
+"""Matches the paths that YAML reads as strings without quotes."""
 
 
 def directory_override(folder: Path) -> str:

@@ -1,4 +1,4 @@
-"""The lines on the screen. A terminal shows a progress bar; elsewhere, each logged step is a line."""
+"""A run's console output. A terminal shows a progress bar; a file or pipe gets a line for each logged step."""
 
 import sys
 import time
@@ -17,19 +17,26 @@ SECONDS_BETWEEN_LINES = 1.0
 
 
 class Display:
-    """Worker 0's console; silent unless ``speaks``. The file ``log`` receives every line too, a bar's records as plain lines.
+    """Prints a run's progress and messages, and copies them to a log file.
 
-    It also receives the logger's messages, of any worker, unless that worker's stderr is a log in the same folder.
+    The training loop's thread calls all methods, and a thread of rich redraws the bar. Any thread that uses the logger also
+    appends to the log file. That needs no lock, because the file is opened anew for each line.
+
+    Args:
+        total_steps: the length of the bar.
+        speaks: whether to print. In a run, only the worker that writes the run folder does.
+        log: the file that gets every line, and the bar's records as plain lines. It also gets the logger's messages, even without
+            ``speaks``, unless this worker's stderr is already a file in the same folder.
     """
 
     def __init__(self, total_steps: int, speaks: bool, log: Path | None = None) -> None:
-        # Names are a user's text: neither [old] nor :100: means anything.
+        # Lines contain a user's names, so rich must not read [old] as markup, or :100: as an emoji.
         self.console = Console(quiet=not speaks, soft_wrap=not sys.stdout.isatty(), highlight=False, markup=False, emoji=False)
         self._total, self._log, self._speaks = total_steps, log, speaks
         self.unit: str | None = None
         self.step_name = "step"
         line = TextColumn("{task.description}", markup=False)
-        # Rich prints what it redirects above the bar. A stderr that is a file must stay one.
+        # Rich prints redirected output above the bar. If stderr is a file, its output must stay in that file.
         self._bar = Progress(BarColumn(30), TaskProgressColumn(), line, console=self.console, redirect_stderr=sys.stderr.isatty())
         self._task = self._bar.add_task("", total=total_steps)
         self._has_bar = speaks and self.console.is_terminal
@@ -40,9 +47,9 @@ class Display:
 
     def say(self, text: str) -> None:
         self.console.print(text)
-        self._keep(text)
+        self._copy_to_log(text)
 
-    def _keep(self, text: str) -> None:
+    def _copy_to_log(self, text: str) -> None:
         if self._speaks:
             self._write(text)
 
@@ -55,22 +62,23 @@ class Display:
         except OSError:
             self._log = None  # the line is on the screen anyway
 
-    def announce(self, facts: dict[str, str]) -> None:
-        for name, text in facts.items():
+    def announce(self, lines: dict[str, str]) -> None:
+        """Prints a line for each label and its text, and leaves out empty texts."""
+        for name, text in lines.items():
             if text:
                 self.say(f"{name:<9} {text}")
 
     def table(self, columns: tuple[str, ...], rows: Sequence[Sequence[object]]) -> None:
         table = Table(*columns, box=None, pad_edge=False, header_style="bold")
-        self._keep("  ".join(columns))
+        self._copy_to_log("  ".join(columns))
         for row in rows:
             cells = [f"{cell:,}" if isinstance(cell, int) else str(cell) for cell in row]
             table.add_row(*cells)
-            self._keep("  ".join(cells))
+            self._copy_to_log("  ".join(cells))
         self.console.print(table)
 
     def advance(self, step: int) -> None:
-        """Moves the bar to ``step``, and starts it if need be. It keeps the last record's numbers. Without a bar, does nothing.
+        """Moves the bar to ``step``, and starts the bar if need be. The last record's metrics stay. Without a bar, does nothing.
 
         This is cheap enough for every step, because a thread draws the bar.
         """
@@ -80,9 +88,9 @@ class Display:
             self._bar.start()
 
     def step(self, record: dict[str, Any], seconds_left: float | None) -> None:
-        """Shows a record. Without a bar, fast steps get a line about once a second, and those with a validation always do."""
+        """Shows a record. Without a bar, prints at most a line a second, but always one for a validation and the last step."""
         line, now = progress_line(record, self._total, seconds_left, self.unit), time.monotonic()
-        self._keep(line)
+        self._copy_to_log(line)
         if self._has_bar:
             self._details = _details(record, seconds_left, self.unit)
             self.advance(record["step"])
@@ -124,12 +132,12 @@ def _details(record: dict[str, Any], seconds_left: float | None, unit: str | Non
 
 
 def counted_things(unit: str | None) -> str:
-    """The name of what ``tokens`` counts in records: bytes count as tokens, but samples with classes do not."""
+    """Returns the word for what a record's ``tokens`` counts: "samples" in classification, and "tokens" for tokens or bytes."""
     return "samples" if unit == "sample" else "tokens"
 
 
 def readable_seconds(seconds: float) -> str:
-    """``3725`` as ``1h02m``, ``65`` as ``1m05s``."""
+    """Formats ``3725`` as ``1h02m``, and ``65`` as ``1m05s``."""
     whole = round(seconds)
     if whole >= 3600:
         return f"{whole // 3600}h{whole % 3600 // 60:02d}m"
@@ -141,7 +149,7 @@ def _number(value: float | str | None) -> str:
 
 
 def _shown(value: float | str, form: str, unit: str = "") -> str:
-    """A metric in this format and with its unit; or as it is, if a script has given text."""
+    """Formats a metric, with its unit. A metric that a script has given as text is returned unchanged."""
     return value if isinstance(value, str) else f"{value:{form}}{unit}"
 
 

@@ -1,6 +1,7 @@
-"""Sends a run's numbers to file, screen and trackers, and writes the summary and the pictures at the end.
+"""Writes a run's metrics to ``metrics.jsonl``, the console and the trackers, and its summary and report at the end.
 
-A script's own metrics in a record, beside disttrain's keys, which they never replace: resuming and the report go by those.
+A *record* is the dict of metrics of one logged step. A script may add metrics of its own. These never replace disttrain's keys,
+because resuming and the report rely on those keys.
 """
 
 import shlex
@@ -19,11 +20,11 @@ IN_SOME_RECORDS = frozenset({
     "bytes_up", "communication_seconds", "compute", "interface_received_bytes", "interface_sent_bytes", "mean_loss",
     "overlap_ratio",
 })  # fmt: skip
-"""Keys that are disttrain's also in records that lack them."""
+"""Keys that only some records have. A script's metrics cannot take these names in any record."""
 
 
 def free_names(metrics: Mapping[str, Any], record: Mapping[str, Any]) -> dict[str, str]:
-    """Returns the key for each metric: its name, or that with :data:`PREFIX` if disttrain uses the name itself."""
+    """Returns the record's key for each metric: its name, with :data:`PREFIX` if disttrain uses that name itself."""
     keys = {}
     for name in metrics:
         key = name
@@ -34,39 +35,47 @@ def free_names(metrics: Mapping[str, Any], record: Mapping[str, Any]) -> dict[st
 
 
 RECORDS_CHECKED = 1000
-"""A run that continues looks for damage in so many of its last records. So that takes no longer after a month."""
+"""A resumed run checks only this many of its last records for damage, so resuming a long run takes no longer."""
 
 
 class Recorder:
-    """Writes a run's settings, each logged step's record, and the summary, for every kind of run. A folder has one recorder.
+    """Writes the settings, the records and the summary of any kind of run. A run folder has one recorder.
 
-    Nothing that fails here stops training: it is reported once. The config, as plain values, chooses trackers, which show all of
-    it. Records after ``step``, from which the run continues, are removed: they will be written again. ``last`` is the newest
-    record.
+    A failure to write a record, or of a tracker, never stops training: it is reported once.
+
+    Args:
+        folder: the run's folder.
+        display: the console.
+        config: the run's config as plain values. It chooses the trackers, which also show all of it.
+        step: the step from which the run resumes. Later records are removed, because they will be written again.
+
+    Attributes:
+        last: the newest record.
     """
 
     def __init__(self, folder: RunFolder, display: Display, config: dict[str, Any], step: int = 0) -> None:
         self._folder, self._display, self._reported = folder, display, set[str]()
-        self._draws = config["recording"]["report"]
+        self._writes_report = config["recording"]["report"]
         self.last: dict[str, Any] = {}
         self._trackers = Trackers(config, folder.path, step, self._report)
         self.guard(folder.metrics.name, self._continue_from, step)
 
     def guard(self, what: str, action: Callable[..., None], *arguments: Any) -> None:
-        """Writes the file ``what`` by ``action``, and only warns if that fails."""
+        """Calls ``action``, which writes the file named ``what``. If that fails, only warns."""
         try:
             action(*arguments)
         except Exception as error:  # no space, no permission …
             self._report(what, error)
 
     def _report(self, what: str, error: Exception) -> None:
-        """Warns of the first error of ``what``."""
+        """Warns of the first error of the file or tracker named ``what``."""
         if what not in self._reported:
             self._reported.add(what)
             reason = f"{type(error).__name__}: {error}".splitlines()[0]
             self._display.say(f"warning: {what} is incomplete ({reason})")
 
     def _continue_from(self, step: int) -> None:
+        """Removes the records after ``step``, and damaged lines. At step 0, renames the file of an earlier start instead."""
         path = self._folder.metrics
         if not path.exists():
             return
@@ -98,7 +107,7 @@ class Recorder:
         write_atomically(self._folder.summary, to_json(summary, indent=2) + "\n")
 
     def log(self, record: dict[str, Any], seconds_left: float | None = None, metrics: Mapping[str, Any] | None = None) -> None:
-        """Writes a record. Further ``metrics``, whose names a script may have chosen, never replace a key of it."""
+        """Writes a record, with further ``metrics``. A script may have named these, and they never replace the record's keys."""
         record = record | self._renamed(metrics or {}, record)
         self.last = record
         self.guard(self._folder.metrics.name, self._append, record)
@@ -123,7 +132,7 @@ class Recorder:
             self.write_summary(summary | {"unit": unit})
         finally:
             self._trackers.finish(summary)
-        if self._draws:
+        if self._writes_report:
             self.guard(self._folder.report.name, draw_pictures, self._folder)
         for line in summary_lines(summary, unit):
             self._display.say(line)
@@ -131,11 +140,11 @@ class Recorder:
         if (summary.get("cut_off") or {}).get("others_may_go_on"):
             self._display.say("to come back     join again, as before. Continue from here only if no other host trains any more")
         if summary["status"] == "stopped" and (self._folder.checkpoints / step_folder(summary["steps"])).exists():
-            self._say_how_to_continue(is_elastic="lost_workers" in summary, is_script="own_model" in summary)
+            self._print_resume_command(is_elastic="lost_workers" in summary, is_script="own_model" in summary)
 
-    def _say_how_to_continue(self, is_elastic: bool, is_script: bool) -> None:
+    def _print_resume_command(self, is_elastic: bool, is_script: bool) -> None:
         command = "the same command with"
-        if is_elastic and not is_script:  # a host that has joined has no command of its own that could begin the run again
+        if is_elastic and not is_script:  # a host that has only joined cannot restart the run with its own command
             command = shlex.join(["disttrain", "train", str(self._folder.config), "--elastic"])
         self._display.say(f"to continue      {command} {resuming_options(self._folder.path)}")
         if is_elastic:

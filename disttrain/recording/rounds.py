@@ -1,7 +1,8 @@
-"""A run's ``rounds.jsonl``, with a line for each round: its step, its sites, and the names and hosts of those that are new.
+"""Writes a run's ``rounds.jsonl``, which the report and ``--repeat`` read.
 
-A round of deltas also has its tick, its fragment, and the log's numbers of its workers and its coordinator. By these a
-simulation repeats it.
+Each round has a line with its step, its contributing sites, and the names and hosts of new sites. A round of deltas also has its
+tick, its fragment, and the numbers that its workers and its coordinator have in the run's log. A simulation needs these to replay
+the round.
 """
 
 import json
@@ -14,6 +15,12 @@ from disttrain.recording.run_folder import RunFolder
 
 
 class RoundsFile:
+    """Appends the lines. It has no lock, so one thread at a time may call it.
+
+    In an elastic run, the lane job that has received a round's record calls :meth:`note`. In a federated run between sites, the
+    round loop calls :meth:`note_federated`.
+    """
+
     def __init__(self, folder: RunFolder) -> None:
         self._path = folder.rounds
         self._named: set[int] = set()
@@ -29,11 +36,11 @@ class RoundsFile:
         if new := [each for each in sites if each.number not in self._named]:
             self._named |= {each.number for each in new}
             line |= {"hosts": {each.number: each.host for each in new}, "names": {each.number: each.name for each in new}}
-        with suppress(OSError):  # a full disk is reported by the records
+        with suppress(OSError):  # the recorder warns of a full disk
             self._append(line)
 
     def note_federated(self, line: Mapping[str, object], names: Mapping[int, str]) -> None:
-        """Adds a line that replaces an earlier one of its round, with all ``names`` if one is new. Raises an OSError."""
+        """Appends a line, which supersedes an earlier one of its round. Adds all ``names`` if they changed. May raise OSError."""
         self._append({**line, **({} if names == self._names else {"names": names})})
         self._names = names
 

@@ -1,6 +1,6 @@
-"""A run's folder, and the files in it.
+"""The layout of a run's folder: creates the folder, names its files, and reads and writes their JSON.
 
-Scripts rely on the names of the files. ``metrics.jsonl`` has one record for each logged step.
+Users' scripts rely on the names of the files. ``metrics.jsonl`` has one record for each logged step.
 """
 
 import json
@@ -15,20 +15,20 @@ from disttrain.core.errors import UserError
 
 
 def to_json(value: Any, indent: int | None = None) -> str:
-    """JSON for plain values. Numbers that JSON lacks (NaN, infinity) become null."""
+    """Returns plain values as JSON. Numbers that JSON lacks (NaN, infinity) become null."""
     return json.dumps(json.loads(json.dumps(value), parse_constant=lambda name: None), indent=indent)
 
 
 def read_metrics(path: Path) -> Iterator[dict[str, Any]]:
-    """The records of a ``metrics.jsonl``, in order. Skips damaged lines: a crash while writing leaves half a line."""
+    """Yields the records of a ``metrics.jsonl`` in order. Skips damaged lines: a crash while writing leaves half a line."""
     with path.open("rb") as file:
         yield from filter(None, map(_record_in, file))
 
 
 def from_the_end(path: Path) -> Iterator[tuple[int, dict[str, Any] | None]]:
-    """Yields the lines of such a file backwards: where each ends, and its record, which is None if it is damaged.
+    """Yields the lines of a ``metrics.jsonl`` backwards: the offset where each ends, and its record, or None if it is damaged.
 
-    So the end of a long run's file is found at once. A missing file has no lines.
+    So the last records of a long run are found without reading the whole file. A missing file has no lines.
     """
     if not (path.is_file() and (end := path.stat().st_size)):
         return
@@ -48,7 +48,7 @@ def _record_in(line: bytes) -> dict[str, Any] | None:
 
 
 def read_object(path: Path) -> dict[str, Any]:
-    """The object in a small JSON file; empty if the file is missing or damaged, as a full disk leaves it."""
+    """Returns the object in a small JSON file; empty if the file is missing or damaged, as a full disk leaves it."""
     try:
         content = json.loads(path.read_bytes())
     except (OSError, ValueError, RecursionError):
@@ -78,6 +78,8 @@ TRAINERS_RECORDS = "disttrain_logs"
 
 
 class RunFolder:
+    """The paths of the files in a run's folder. The constructor does not touch the disk."""
+
     def __init__(self, path: Path) -> None:
         self.path = path
         self.config, self.metrics, self.summary = path / "config.yaml", path / "metrics.jsonl", path / "summary.json"
@@ -90,6 +92,7 @@ class RunFolder:
         self.timelines = path / "timelines"
 
     def claim(self, resume: bool) -> None:
+        """Creates the folder. Raises a UserError if it is not writable, or holds a run that this one would overwrite."""
         try:
             if any(each.exists() for each in (self.config, self.metrics, self.checkpoints)) and not resume:
                 how = "continue it" if self.holds_checkpoints() else "it has no checkpoint, so start it anew"
@@ -128,6 +131,7 @@ def unused_directory(name: str, parent: Path = Path("runs")) -> Path:
 
 
 def refuse_used(output: Path | None) -> None:
+    """Raises a UserError if a command's ``--output`` exists and is not an empty folder."""
     if output is not None and output.exists() and (not output.is_dir() or any(output.iterdir())):
         raise UserError(f"--output {output} holds something already: name a new folder")
 

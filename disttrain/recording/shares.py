@@ -1,4 +1,7 @@
-"""A run's ``shares.json``: who trained on how many samples, and in how many steps. ``training.shares`` can repeat it."""
+"""Writes and reads a run's ``shares.json``: how many samples and steps each worker trained on.
+
+A later run can divide its work in the same way, through ``training.shares``.
+"""
 
 import json
 import os
@@ -10,11 +13,12 @@ from typing import Any
 from disttrain.recording.run_folder import RunFolder, read_object, write_atomically
 
 Changes = Sequence[tuple[int, Sequence[int]]]
+"""The changes of a setting during a run: when each took effect, and each worker's new value."""
 
 
 def write_shares(folder: RunFolder, shares: Changes, pace: Changes) -> None:
-    """Writes the file, whose entries are values of the settings with their names. A run of equal workers has none."""
-    with suppress(OSError):  # a full disk is reported by the records
+    """Writes the file, with values for ``training.shares`` and ``training.pace``. A run of equal workers has no such file."""
+    with suppress(OSError):  # the recorder warns of a full disk
         if shares or pace:
             write_atomically(folder.shares, json.dumps({"shares": shares or "equal", "pace": pace or "equal"}) + "\n")
         else:
@@ -22,8 +26,8 @@ def write_shares(folder: RunFolder, shares: Changes, pace: Changes) -> None:
 
 
 def read_shares(path: Path) -> dict[str, Any]:
-    """Returns ``shares`` and ``pace`` of a run's folder, or of its file. Raises ValueError if it is neither."""
-    if not os.path.exists(path):  # unlike Path's, this takes any text
+    """Returns ``shares`` and ``pace`` from a run's folder or its ``shares.json``. Raises ValueError for any other path."""
+    if not os.path.exists(path):  # unlike Path.exists, this never raises, whatever the text
         raise ValueError(f"{str(path)[:200]!r} does not exist")
     folder = RunFolder(path)
     if path.is_dir() and not folder.shares.exists():

@@ -1,8 +1,7 @@
-"""A run's summary.json, and the closing lines that tell it.
+"""Builds the common part of a run's ``summary.json``, and formats a summary as the lines printed at the end of a run.
 
-Tells each worker's speed and share, from a run's summary: for its closing lines, and for the report.
-
-Tells of a run's sites: their names, their figures on their own held-out data, and their faults.
+The lines cover losses, bytes and waiting, each worker's speed and share, and each site's validation loss and faults. The report
+reuses the workers' rows and the sites' names.
 """
 
 import math
@@ -17,10 +16,12 @@ from disttrain.recording.display import _shown, counted_things, readable_bytes, 
 from disttrain.worlds.process.memory import peak_memory_bytes as peak_memory_bytes
 
 MOST_LINES = 8
-"""With more workers, the closing lines name the fastest and the slowest only."""
+"""The maximum number of workers in the closing lines. With more workers, only the fastest and the slowest are named."""
 
 
 class WorkerRow(NamedTuple):
+    """A worker's number, its speed and its share of the work, each as text."""
+
     worker: str
     speed: str
     share: str
@@ -61,9 +62,9 @@ def _rates(summary: Mapping[str, Any]) -> dict[str, float]:
     return {str(worker): count / max(counts) for worker, count in enumerate(counts) if count}
 
 
-def _speed(facts: Any, counts_samples: bool) -> str:
-    """Without shares, the batches were a loop's own, and their sizes may be unknown."""
-    work, steps, busy = (_positive(_by_worker(facts).get(key)) for key in ("work", "steps", "busy_seconds"))
+def _speed(measured: Any, counts_samples: bool) -> str:
+    """Formats a worker's speed. A run without shares used a loop's own batches of unknown size, so it may count steps."""
+    work, steps, busy = (_positive(_by_worker(measured).get(key)) for key in ("work", "steps", "busy_seconds"))
     if not (busy and steps):
         return ""
     speed, things = (work / busy, "samples") if counts_samples or work != steps else (steps / busy, "steps")
@@ -84,17 +85,18 @@ def label_in(summary: Mapping[str, Any], worker: int | str) -> str:
     return name if isinstance(name, str) else f"worker {worker}"
 
 
-def figures_text(figures: Mapping[int, Mapping[str, Any]], label: Callable[[int], str]) -> str:
-    return "; ".join(f"{_figure(each)} at {label(site)}" for site, each in sorted(figures.items()))
+def figures_text(validations: Mapping[int, Mapping[str, Any]], label: Callable[[int], str]) -> str:
+    """Formats the sites' validation losses as one line. ``label`` returns a site's name."""
+    return "; ".join(f"{_validation_text(each)} at {label(site)}" for site, each in sorted(validations.items()))
 
 
 def site_lines(summary: Mapping[str, Any]) -> list[str]:
-    """Returns closing lines."""
+    """Returns the closing lines about each site's validation loss, and about this site's non-finite or left-out updates."""
     lines = []
     for site, each in summary.get("site_validation", {}).items():
         when = "" if each["step"] == summary["steps"] else f", at step {each['step']}"
         alone = f"; trained alone, {each['alone']:.4f} at best" if "alone" in each else ""
-        lines.append(f"validation at    {label_in(summary, site)}: loss {_figure(each)}{when}{alone}")
+        lines.append(f"validation at    {label_in(summary, site)}: loss {_validation_text(each)}{when}{alone}")
     if count := summary.get("non_finite_steps"):
         lines.append(f"not finite       the gradients of {count:,} step{'s' * (count > 1)} here, which changed nothing")
     if count := summary.get("recoveries"):
@@ -102,9 +104,9 @@ def site_lines(summary: Mapping[str, Any]) -> list[str]:
     return lines
 
 
-def _figure(figure: Mapping[str, Any]) -> str:
-    loss = "unknown" if figure["loss"] is None else f"{figure['loss']:.4f}"
-    return f"{loss} on {figure['samples']:,} sample{'s' * (figure['samples'] != 1)}"
+def _validation_text(validation: Mapping[str, Any]) -> str:
+    loss = "unknown" if validation["loss"] is None else f"{validation['loss']:.4f}"
+    return f"{loss} on {validation['samples']:,} sample{'s' * (validation['samples'] != 1)}"
 
 
 MEASURED = ("validation_", "worker_validation_", "mean_model_")
@@ -112,7 +114,7 @@ MEASURED = ("validation_", "worker_validation_", "mean_model_")
 
 
 def summary_of(completed: bool, step: int, last: Mapping[str, Any], module: nn.Module, device: torch.device) -> dict[str, Any]:
-    """The common part of ``summary.json``, for a run that has made ``step`` steps; ``last`` is its last record."""
+    """Returns the common part of ``summary.json``, for a run that has made ``step`` steps; ``last`` is its last record."""
     return {
         "status": "finished" if completed else "stopped",
         "steps": step,
@@ -125,6 +127,7 @@ def summary_of(completed: bool, step: int, last: Mapping[str, Any], module: nn.M
 
 
 def summary_lines(summary: dict[str, Any], unit: str | None) -> list[str]:
+    """Returns all lines that are printed at the end of a run. ``unit`` is what the loss is counted per, such as a byte."""
     seconds, things = summary["seconds"], "rounds" if "bytes_up" in summary else "steps"
     tokens = f", {summary['tokens']:,} {counted_things(unit)}" if summary["tokens"] else ""
     discarded = summary.get("discarded_steps", 0)

@@ -1,7 +1,9 @@
-"""A worker's timeline in an elastic run with late rounds: what it did in each step, and at which step it made each tick.
+"""Writes and reads a worker's timeline in an elastic run with late rounds, for ``disttrain simulate --repeat``.
 
-With the run's ``rounds.jsonl``, the timelines of all workers are all that the clock has decided. A line holds only what has
-changed, so a run in which nothing is late has a few.
+A timeline says what the worker did in each step, and at which step it made each tick. All workers' timelines and the run's
+``rounds.jsonl`` together hold every decision that depended on timing.
+
+The file has one JSON object a line. A line holds only the fields that have changed, so a run without late rounds has few lines.
 """
 
 import json
@@ -22,31 +24,38 @@ class Entry(BaseModel):
 
 
 class Head(Entry):
+    """The first line of a timeline."""
+
     worker: NonNegativeInt
-    """Its number in the log."""
+    """The worker's number in the run's log."""
     site: NonNegativeInt
     founders: PositiveInt
+    """The number of workers that began the run."""
     run: str = ""
-    """Equal for the workers of one run."""
+    """An id that is equal for all workers of one run."""
 
 
 class Step(Entry):
+    """A worker's action in one step. ``warm_up`` is a factor for the learning rate."""
+
     does: Literal["trains", "skips", "misses"] = "trains"
     samples: dict[NonNegativeInt, NonNegativeInt] = {}
-    """The shares of the sites whose slots are divided."""
+    """The shares of the sites that divide their samples among them. Every other site trains on the equal share."""
     lacks_founders: bool = False
     warm_up: NonNegativeFloat = 1.0
 
 
 class Tick(Entry):
+    """A worker's state at one tick: by how many steps the tick was ``late``, and the ``work`` by which its delta is weighted."""
+
     late: NonNegativeInt = 0
     work: NonNegativeFloat = 1.0
     timetable: tuple[int, ...] = ()
-    """As it is after the tick, if it can change."""
+    """The strategy's timetable after the tick; empty if the timetable cannot change."""
 
 
 class Jump(Entry):
-    """A snapshot has taken the worker from one tick to another, and to a step."""
+    """A jump to another tick and step, which a worker has made by loading a snapshot."""
 
     from_tick: NonNegativeInt
     from_step: NonNegativeInt
@@ -58,7 +67,7 @@ E = TypeVar("E", Step, Tick)
 
 
 class Changes(Generic[E]):
-    """An entry for each step or tick, from 1 on."""
+    """A sequence with an entry for each step or tick, from 1 on. It stores only the entries that differ from the one before."""
 
     def __init__(self, first: E) -> None:
         self.entries: list[tuple[int, E]] = [(0, first)]
@@ -74,7 +83,7 @@ class Changes(Generic[E]):
 
 
 class Timeline:
-    """``obstacle`` says what has happened that a simulation cannot repeat."""
+    """One worker's timeline, as read from its file. ``obstacle`` names an event that a simulation cannot replay, if any."""
 
     def __init__(self, head: Head) -> None:
         self.head = head
@@ -84,7 +93,7 @@ class Timeline:
 
 
 def read_timeline(path: Path) -> Timeline:
-    """Raises a ValueError if the file is damaged. The last line may be cut, as a worker that is killed leaves it."""
+    """Reads a timeline; raises a ValueError if it is damaged. The last line may be cut short, as a killed worker leaves it."""
     try:
         first, *lines = _lines_of(path)
         timeline = Timeline(Head(**TIMELINE.upgraded(first, path)))
@@ -97,7 +106,7 @@ def read_timeline(path: Path) -> Timeline:
                 timeline.obstacle = timeline.obstacle or str(line["obstacle"])
             else:
                 timeline.jumps.append(Jump(**line))
-    except UserError:  # of a newer release
+    except UserError:  # the file is of a newer release
         raise
     except (OSError, ValueError, TypeError, AttributeError, RecursionError):
         raise ValueError(f"{path} cannot be read as a timeline: copy it again from its host") from None
@@ -113,6 +122,8 @@ def _lines_of(path: Path) -> list[Any]:
 
 
 class TimelineFile:
+    """Appends to a worker's timeline, from the training loop's thread. It ignores errors of the disk."""
+
     def __init__(self, folder: Path, head: Head) -> None:
         self._path = folder / f"worker{head.worker}.jsonl"
         self._last: dict[str, dict[str, Any]] = {"step": dict(Step()), "tick": dict(Tick())}
@@ -133,6 +144,7 @@ class TimelineFile:
         self._write(dict(jump))
 
     def end_with(self, obstacle: str) -> None:
+        """Records why a simulation cannot replay this run. Nothing more is written afterwards."""
         self._write({"obstacle": obstacle})
         self._is_over = True
 
@@ -143,5 +155,5 @@ class TimelineFile:
 
     def _write(self, line: dict[str, Any]) -> None:
         if not self._is_over:
-            with suppress(OSError), self._path.open("a") as file:  # a full disk is reported by the records
+            with suppress(OSError), self._path.open("a") as file:  # the recorder warns of a full disk
                 file.write(json.dumps(line) + "\n")

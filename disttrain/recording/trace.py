@@ -1,7 +1,7 @@
 """Writes ``trace.json``: each worker's activity over time, for https://ui.perfetto.dev or chrome://tracing. Both work offline.
 
 The format is Chrome's "Trace Event Format": a process for each rank, a thread for each row, and complete events in microseconds.
-Every worker writes its part to a file of its own. The first worker of a folder joins them at the end.
+Every worker writes its part to a file of its own. The worker that writes the run folder joins the parts at the end.
 """
 
 import json
@@ -15,11 +15,11 @@ from disttrain.recording.run_folder import RunFolder, write_atomically
 from disttrain.worlds.trace import Span, Trace
 
 ROWS = ("step", "compute", "optimizer", "strategy", "exposed communication")
-"""The rows from the top. The others follow by name, lanes first."""
-PATIENCE_SECONDS = 10.0
+"""The first rows, from the top. All other rows follow by name, lanes first."""
+TIMEOUT_SECONDS = 10.0
 POLL_SECONDS = 0.05
 TOUCHING = 1e-4
-"""Seconds by which spans may overlap and still share a row: clocks are read one after the other. The later one is shortened."""
+"""Seconds by which spans may overlap and still share a row: clocks are read one after the other. The later span is shortened."""
 
 
 def write_part(directory: Path, rank: int, trace: Trace) -> None:
@@ -32,9 +32,9 @@ def write_part(directory: Path, rank: int, trace: Trace) -> None:
     write_atomically(_part(directory, rank), json.dumps({"dropped": trace.dropped, "epoch": trace.epoch, "rows": rows}))
 
 
-def join_parts(directory: Path, ranks: Sequence[int], folder: RunFolder, timeouts: float = PATIENCE_SECONDS) -> list[int]:
+def join_parts(directory: Path, ranks: Sequence[int], folder: RunFolder, timeout: float = TIMEOUT_SECONDS) -> list[int]:
     """Joins the parts that arrive in time into ``trace.json``, and removes them. Returns the ranks whose parts are missing."""
-    deadline = time.monotonic() + timeouts
+    deadline = time.monotonic() + timeout
     while (missing := [rank for rank in ranks if not _part(directory, rank).exists()]) and time.monotonic() < deadline:
         time.sleep(POLL_SECONDS)
     parts = {rank: json.loads(_part(directory, rank).read_text()) for rank in ranks if rank not in missing}
@@ -52,7 +52,7 @@ def _part(directory: Path, rank: int) -> Path:
 
 
 def _rows(trace: Trace) -> Iterator[tuple[str, list[Span]]]:
-    """The spans of each row, in order. Overlapping spans go to further rows with the same name and a number."""
+    """Yields the spans of each row, in order. Overlapping spans go to further rows with the same name and a number."""
     named: dict[str, list[list[Span]]] = {}
     for span in sorted(trace.spans, key=lambda each: each.start):
         rows = named.setdefault(span.row, [])
@@ -67,7 +67,7 @@ def _rows(trace: Trace) -> Iterator[tuple[str, list[Span]]]:
 
 
 def _events(rank: int, rows: Sequence[tuple[str, list[Any]]], ahead: float) -> Iterator[dict[str, Any]]:
-    """The trace events of one worker, whose clock began ``ahead`` microseconds after the first worker's."""
+    """Yields the trace events of one worker, whose clock began ``ahead`` microseconds after the earliest worker's."""
     yield {"ph": "M", "pid": rank, "name": "process_name", "args": {"name": f"rank {rank}"}}
     yield {"ph": "M", "pid": rank, "name": "process_sort_index", "args": {"sort_index": rank}}
     for thread, (row, spans) in enumerate(rows):

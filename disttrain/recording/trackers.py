@@ -1,7 +1,10 @@
-"""Sends a run's records to wandb and TensorBoard, and closes them however the run ends.
+"""Sends a run's records to wandb and TensorBoard, and closes these trackers however the run ends.
 
-Workers exit by ``os._exit`` or ``MPI_Abort``, so no exit handler runs, and what a tracker has buffered would be lost. Whoever
-exits in that way calls :func:`close_trackers` first.
+Workers exit by ``os._exit`` or ``MPI_Abort``, so no exit handler runs, and what a tracker has buffered would be lost. Code that
+exits in that way must call :func:`close_trackers` first.
+
+The training loop's thread logs and finishes the trackers. :func:`close_trackers` runs after the loop has ended: at a worker's
+exit, in ``sys.excepthook`` or in an ``atexit`` handler. So nothing here has a lock.
 """
 
 import atexit
@@ -80,14 +83,17 @@ TRACKERS: dict[str, type[Tracker]] = {"wandb": Wandb, "tensorboard": TensorBoard
 
 
 class Trackers:
-    """The trackers that a config chooses. One that fails is given to ``report``. It gets no more records, but is finished."""
+    """The trackers that a config chooses.
+
+    A tracker's error is passed to ``report``. That tracker then gets no more records, but is still finished at the end.
+    """
 
     def __init__(self, config: dict[str, Any], directory: Path, step: int, report: Callable[[str, Exception], None]) -> None:
         self._directory = directory
         self._report = report
         self._trackers: dict[str, Tracker] = {}
         self._failed: set[str] = set()
-        if directory in _unfinished:  # a worker leads again, or a script starts again; wandb opens an id only once
+        if directory in _unfinished:  # this process opens the folder a second time, and wandb opens an id only once
             _unfinished[directory].finish(None)
         for name in filter(config["recording"].get, TRACKERS):
             with self._guarded(name):
@@ -123,7 +129,10 @@ _unfinished: dict[Path, Trackers] = {}
 
 
 def close_trackers(has_failed: bool = True) -> None:
-    """Finishes the trackers of this process that have got no summary, because their run has failed or another worker leads it."""
+    """Finishes this process's trackers that got no summary, because the run has failed or another worker now writes its folder.
+
+    Each run's trackers are finished in a daemon thread, so that this waits at most :data:`CLOSING_SECONDS` for them.
+    """
     for trackers in list(_unfinished.values()):
         closing = threading.Thread(target=trackers.finish, args=[None if has_failed else {}], daemon=True)
         try:
@@ -135,7 +144,7 @@ def close_trackers(has_failed: bool = True) -> None:
 
 
 def close_trackers_on_errors() -> None:
-    """Makes an uncaught error finish the trackers before it reaches the present hook, which may never return."""
+    """Wraps ``sys.excepthook``, so that an uncaught error finishes the trackers first. The wrapped hook may never return."""
     next_hook = sys.excepthook
 
     def hook(*error: Any) -> None:

@@ -1,8 +1,10 @@
-"""Weights in safetensors files, and how they are loaded into a module of the same kind.
+"""Saves a module's weights as a safetensors file, and loads them into a module of the same kind.
 
-A file leaves out a frozen base, and has its hash in the metadata instead (see `disttrain/core/frozen_base.py`).
+A file leaves out a frozen base, such as the pretrained model under LoRA, and has the base's hash in its metadata instead. See
+``disttrain/core/frozen_base.py``.
 
-Writes safetensors files tensor by tensor, byte for byte as that library does, which needs all of them at once.
+The safetensors library needs all tensors in memory at once. This module writes the same bytes tensor by tensor, so a sharded
+model is never gathered as a whole.
 """
 
 import json
@@ -29,7 +31,7 @@ DTYPES = {
     torch.int16: "I16", torch.float8_e4m3fn: "F8_E4M3", torch.float8_e5m2: "F8_E5M2", torch.int8: "I8", torch.uint8: "U8",
     torch.bool: "BOOL",
 }  # fmt: skip
-"""The format's names, in the order in which a file has them. So every tensor is aligned."""
+"""The safetensors name of each dtype. A file stores its tensors in this order, which keeps every tensor aligned."""
 HEADER_START = 8
 """The bytes before a file's header, which hold its length."""
 
@@ -37,31 +39,33 @@ HEADER_START = 8
 def write_tensors(
     tensors: Mapping[str, Tensor], path: Path, metadata: Mapping[str, str], writes: bool = True, floats: torch.dtype | None = None
 ) -> None:
-    """Writes a file, with all ``floats`` in one dtype if that is given; a reader sees the old file or the new one.
+    """Writes a safetensors file atomically. If ``floats`` is given, all floating-point tensors are converted to that dtype.
 
-    Sharded tensors are gathered one at a time. All of their processes must call this then, and one of them ``writes``.
+    Sharded tensors are gathered one at a time. All of their processes must then call this function, and only one of them
+    ``writes``.
     """
-    pieces, beside = _pieces(tensors, metadata, floats), path.with_name(f".{path.name}")
+    pieces, temporary = _pieces(tensors, metadata, floats), path.with_name(f".{path.name}")
     try:
         if writes:
-            beside.unlink(missing_ok=True)
-            with beside.open("wb") as file:
+            temporary.unlink(missing_ok=True)
+            with temporary.open("wb") as file:
                 file.writelines(pieces)
                 file.flush()
                 os.fsync(file.fileno())
-            beside.replace(path)
+            temporary.replace(path)
     except OSError as error:
         with suppress(OSError):
-            beside.unlink()
+            temporary.unlink()
         raise OSError(error.errno, error.strerror, str(path)) from None
     finally:
-        for _ in pieces:  # the others gather to the end
+        for _ in pieces:  # a process that does not write, or has failed to, must still join every gather
             pass
 
 
 def _pieces(
     tensors: Mapping[str, Tensor], metadata: Mapping[str, str], floats: torch.dtype | None
 ) -> Iterator[bytes | memoryview]:
+    """Yields the bytes of the file: the header, then each tensor. Advancing it gathers a sharded tensor."""
     dtypes = {name: floats if floats and each.is_floating_point() else each.dtype for name, each in tensors.items()}
     if unknown := [name for name, each in tensors.items() if each.dtype not in DTYPES]:
         raise UserError(f"{unknown[0]} has {tensors[unknown[0]].dtype}, which a file of weights cannot hold: take another dtype")
@@ -85,11 +89,11 @@ BASE = "base"
 def _first_names(module: nn.Module) -> dict[str, str]:
     """Maps each name of a ``state_dict`` to the first name of its tensor, which tied weights share."""
     first: dict[Any, str] = {}
-    return {name: first.setdefault(_place_of(each) or name, name) for name, each in module.state_dict(keep_vars=True).items()}
+    return {name: first.setdefault(_memory_key(each) or name, name) for name, each in module.state_dict(keep_vars=True).items()}
 
 
-def _place_of(tensor: Tensor) -> Any:
-    """Returns what is equal for tensors with the same memory; None if there is none."""
+def _memory_key(tensor: Tensor) -> Any:
+    """Returns a key that is equal for tensors with the same memory; None for an empty tensor."""
     if is_sharded(tensor):
         return id(tensor)
     return (tensor.untyped_storage()._cdata, tensor.storage_offset(), tensor.shape) if tensor.numel() else None
@@ -104,19 +108,19 @@ def stored_weights(module: nn.Module, whole: bool = False) -> dict[str, Tensor]:
 def export_weights(module: nn.Module, path: Path) -> None:
     """Writes :func:`stored_weights` as safetensors. Unless a base is left out, ``safetensors.torch.load_model`` reads them.
 
-    All processes of a sharded module must call it, and the first one writes.
+    All processes of a sharded module must call it, and rank 0 of its device mesh writes.
     """
     write_weights(stored_weights(module), path, sha256_of_base(module, left_out(module)))
 
 
 def write_weights(tensors: dict[str, Tensor], path: Path, base_hash: str = "", floats: torch.dtype | None = None) -> None:
-    """Writes tensors as safetensors, one at a time, and converts ``floats``; a reader sees the old file or the new one."""
+    """Writes weights and their base's hash by :func:`write_tensors`. All processes of sharded tensors must call this."""
     sharded: list[Any] = [each for each in tensors.values() if is_sharded(each)]
     writes = not sharded or sharded[0].device_mesh.get_local_rank() == 0
     try:
         write_tensors(tensors, path, {"format": "pt"} | ({BASE: base_hash} if base_hash else {}), writes, floats)
     finally:
-        in_any_process(False, sharded)  # nobody goes on before the file is there
+        in_any_process(False, sharded)  # a barrier: no process goes on before the file exists
 
 
 def _file_of(path: Path) -> Path:
@@ -136,7 +140,7 @@ def read_weights(path: Path) -> dict[str, Tensor]:
 
 
 def read_base_hash(path: Path) -> str:
-    """Returns the hash of what a file of weights leaves out; empty if it is whole."""
+    """Returns the hash of the frozen base that a file of weights leaves out; empty if the file has all weights."""
     file = _file_of(path)
     try:
         with safe_open(file, "pt") as opened:
@@ -146,7 +150,10 @@ def read_base_hash(path: Path) -> str:
 
 
 def load_weights(module: nn.Module, path: Path) -> None:
-    """Loads the weights that :func:`export_weights` wrote into a module of the same kind, tied weights too."""
+    """Loads the weights that :func:`export_weights` wrote into a module of the same kind, tied weights too.
+
+    All processes of a sharded module must call it.
+    """
     try:
         load_tensors(module, *_read_by_all(path, list(module.state_dict().values())))
     except UserError as error:
@@ -168,14 +175,17 @@ def _read_by_all(path: Path, own: list[Tensor]) -> tuple[dict[str, Tensor], str]
 
 
 def load_tensors(module: nn.Module, found: Mapping[str, Tensor], base_hash: str = "") -> None:
-    """Loads weights, or changes nothing. Those of a model without adapters also fit the same model with adapters."""
+    """Loads weights, or raises and changes nothing. Weights without adapters also fit the same model with adapters."""
     own, stored = module.state_dict(), _fitting(module, found, base_hash)
     before_loading(module, stored)
     module.load_state_dict({name: placed_like(each, own[name]) for name, each in stored.items()}, strict=False)
 
 
 def adopt_tensors(module: nn.Module, found: Mapping[str, Tensor], base_hash: str = "") -> None:
-    """Like :func:`load_tensors`, but without a copy: the module, which may be an outline, gets the tensors with their dtypes."""
+    """Loads like :func:`load_tensors`, but without a copy: the module takes the tensors themselves, with their dtypes.
+
+    The module may be on the meta device.
+    """
     own, stored = module.state_dict(keep_vars=True), _fitting(module, found, base_hash)
     take_out_changed(module, stored)
     for name, tensor in stored.items():
@@ -187,7 +197,7 @@ def adopt_tensors(module: nn.Module, found: Mapping[str, Tensor], base_hash: str
 
 
 def _fitting(module: nn.Module, found: Mapping[str, Tensor], base_hash: str) -> dict[str, Tensor]:
-    """Returns weights under a module's names, tied ones once. Raises a UserError if they are of another model."""
+    """Returns the weights under the module's names, tied ones once. Raises a UserError if they are of another model."""
     own, first, adapter = module.state_dict(), _first_names(module), base_of(module).adapter
     may_lack = set() if adapter & found.keys() else adapter
     unknown = found.keys() - (map(plain_name, own) if may_lack else own.keys())

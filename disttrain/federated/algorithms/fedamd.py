@@ -1,4 +1,4 @@
-"""FedAMD: some clients anchor, the others mine.
+"""FedAMD: some clients ("anchors") compute a large-batch gradient, and the others ("miners") take local steps along it.
 
 "Anchor Sampling for Federated Learning with Partial Client Participation" (arXiv 2206.05891), algorithm 1::
 
@@ -10,13 +10,13 @@
              up: Δ_i = y_K − x
     server:  x ← x + η_s · mean of the miners' Δ_i, if there is any;  ḡ ← ḡ + (1/N) Σ (v_i' − v_i)
 
-Anchors of a round count from the next one on. Where all anchor, x stays where it is: that is not a step of large-batch descent.
-Rounds of anchors and of miners with K = 1 and everybody, in turns, amount to such steps.
+Both words are the paper's; this anchor is not the glossary's. A round's anchors count from the next round on. If all clients
+anchor, x does not move. With K = 1 and all clients, alternating rounds of anchors and of miners are large-batch gradient descent.
 
 *Constant*: every client tosses a coin in every round. *Sequential* (algorithm 1 with p ∈ {0, 1}): all anchor in every
 ``period``-th round, and mine in the others. p = 0 would never renew ḡ, and diverges; p = 1 never moves.
 
-Round 0 is with all N clients, who all anchor: the paper starts from v_i = ∇f_i(x_0). It costs a large batch and d floats of each
+In round 0, all N clients anchor, because the paper starts from v_i = ∇f_i(x_0). It costs a large batch and d floats of each
 client, and is counted. A client that does not answer leaves its cache as it was.
 
 ``clip_norm`` clips the step, y ← y − η_l clip(g), as in SPIDER (arXiv 1807.01695), not the gradients of which g is made:
@@ -46,7 +46,7 @@ class _AnchorsAndMiners(AlgorithmConfig):
     large_batches: ClassVar = True
 
     def anchors(self, plan: Plan, clients: Tensor) -> Tensor:
-        """Which clients anchor in the round: booleans ``[L]``."""
+        """Returns which clients are anchors in this round: booleans ``[L]``."""
         raise NotImplementedError(f"{type(self).__name__} must define anchors()")
 
     def bytes_down(self, message: Vectors, plan: Plan, clients: Tensor) -> Tensor:
@@ -73,7 +73,7 @@ class _AnchorsAndMiners(AlgorithmConfig):
 
 
 def mine(x: Tensor, direction: Tensor, work: Work) -> Tensor:
-    """K recursive steps from ``x``, the first along ``direction``; returns how far they have gone; all of them ``[L, d]``."""
+    """Makes a miner's K recursive steps from ``x [L, d]``, the first along ``direction [L, d]``. Returns y_K − x, ``[L, d]``."""
     before, y, g = x, x, direction
     for step in range(work.plan.steps):
         if step:  # at step 0 both points are x, and the difference is zero

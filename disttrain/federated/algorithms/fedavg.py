@@ -1,10 +1,10 @@
-"""FedAvg, and what differs from it by one step: FedProx at the client, FedAvgM and FedOpt at the server.
+"""FedAvg and its variants: FedProx changes the client's step, FedAvgM and FedOpt change the server's.
 
 "Communication-Efficient Learning of Deep Networks from Decentralized Data" (arXiv 1602.05629), algorithm 1; "Federated
 Optimization in Heterogeneous Networks" (arXiv 1812.06127), algorithm 2::
 
     down: x
-    client:  y ← x;  K times  y ← y − η_l (∇f_i(y; ξ) + μ (y − x));  up: Δ_i = y − x          μ = 0 but in FedProx
+    client:  y ← x;  K times  y ← y − η_l (∇f_i(y; ξ) + μ (y − x));  up: Δ_i = y − x          μ = 0 except in FedProx
     server:  Δ̄ = Σ w_i Δ_i / Σ w_i over the clients that answered
 
     FedAvg   x ← x + η Δ̄
@@ -12,9 +12,9 @@ Optimization in Heterogeneous Networks" (arXiv 1812.06127), algorithm 2::
     FedOpt   m ← β₁ m + (1 − β₁) Δ̄        x ← x + η m / (√v + τ)                              arXiv 2003.00295, algorithm 2
              v ← β₂ v + (1 − β₂) Δ̄²  (Adam),   v + Δ̄²  (Adagrad),   v − (1 − β₂) Δ̄² sign(v − Δ̄²)  (Yogi)
 
-w_i is the client's number of samples, or 1 if these have decided already who is asked. FedProx's paper lets the local problem be
-solved inexactly by any means; here it is K steps, as everywhere. v begins at τ², and there is no bias correction, as in FedOpt's
-paper; Flower's begin at 0 and are corrected.
+w_i is the client's number of samples, or 1 if clients are already selected in proportion to that number. FedProx's paper allows
+any inexact solver for the local problem; here it is K steps, as in all algorithms. As in FedOpt's paper, v begins at τ², and
+there is no bias correction. In Flower, the moments begin at 0 and are corrected.
 """
 
 from typing import ClassVar, Literal

@@ -1,4 +1,4 @@
-"""FedPAGE: now and then a large gradient of everybody; in between, a few clients carry it on.
+"""FedPAGE: now and then all clients compute a large-batch gradient. In between, a cohort updates that gradient recursively.
 
 "FedPAGE: A Fast Local Stochastic Gradient Method for Communication-Efficient Federated Learning" (arXiv 2108.04755), after PAGE
 (arXiv 2008.10898)::
@@ -14,11 +14,11 @@
     server:  g ← mean u_i;   x⁻ ← x;   x ← x − η_s η_l K g
 
 So every round goes as far as K local steps, and p = 1 is large-batch gradient descent with steps of η_s η_l K; K = 1 is PAGE over
-clients. The paper's text was not at hand: rounds and the large batch of the first difference are as in the code of FedAMD's
+clients. The paper's text was not available. The rounds and the large batch of the first difference follow the code of FedAMD's
 authors (HarliWu/FedAMD, algo/fedpage.py), whose large steps are not in proportion to K.
 
-An error in g, such as noise of the links, stays there until the next round of everybody. That costs N large batches; with p of
-about S / (N + S) it makes as much, on average, as what the cohorts send.
+An error in g, such as noise of the links, stays until the next round with all clients. Such a round costs N large batches. With
+cohorts of S clients and p of about S / (N + S), both kinds of rounds send about equally much on average.
 """
 
 from typing import ClassVar, Literal
@@ -53,7 +53,7 @@ class FedPAGE(AlgorithmConfig):
         return whole // len(message) if self.with_everybody(plan) else whole  # the model is enough for a large gradient
 
     def with_everybody(self, plan: Plan) -> bool:
-        """In round 0, then by one coin of the server."""
+        """Whether all clients are asked: always in round 0, and later by one coin toss of the server."""
         keys = torch.tensor([random.key(plan.seed, random.Stream.COIN, plan.round)])
         return plan.round == 0 or float(random.uniform(keys, 1)) < self.probability
 

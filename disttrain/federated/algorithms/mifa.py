@@ -1,13 +1,13 @@
-"""MIFA: the server remembers each client's last answer.
+"""MIFA: the server remembers each client's last update, and uses it while that client is absent.
 
 "Fast Federated Learning in the Presence of Arbitrary Device Unavailability" (arXiv 2106.04159), algorithm 1::
 
     down: x
     client:  y ← x;  K times  y ← y − η_l ∇f_i(y; ξ);   up: G_i = (x − y) / η_l
-    server:  G_i ← what arrived, for the others the last;   x ← x − η_s η_l · (1/N) Σ over all N of G_i
+    server:  G_i ← what arrived, or else the last G_i;   x ← x − η_s η_l · (1/N) Σ over all N of G_i
 
-A client that does not answer is represented by its last G_i. Every client is needed once before the first step, so round 0 is
-with all of them; a client that is lost even then counts as zero until it answers. The server keeps N · d floats, as it has
+A client that does not answer is represented by its last G_i. Every client is needed once before the first step, so round 0
+asks all of them. A client that is lost even then counts as zero until it answers. The server keeps N · d floats, as it has
 received them: with the noise of the links.
 """
 

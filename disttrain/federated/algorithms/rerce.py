@@ -1,7 +1,7 @@
 """RERCE-Fed: consensus by ADMM over noisy links, without dual variables.
 
 "Noise-Robust and Resource-Efficient ADMM-based Federated Learning" (arXiv 2409.13451). Two consecutive steps of ADMM for
-min Σ f_k(x_k) with all x_k = z, subtracted, eliminate the duals, and with them one of two noisy vectors that travel::
+min Σ f_k(x_k) with all x_k = z, subtracted, eliminate the duals, and with them one of two noisy vectors that are sent::
 
     round 0, all clients:  x_k ← argmin f_k(x) + ρ/2 ‖x − x_0‖²;   z⁻ = x_0
     down: s
@@ -13,21 +13,21 @@ For least squares that is the paper's x_k ← (I − ρB_k) x_k + ρB_k s with B
 
     y ← s;   K times:  y ← y − η_l (∇f_k(y; ξ) − g_k + ρ (y − s));      x_k ← y;   g_k ← g_k − ρ (x_k − s),  at first 0
 
-After an exact minimisation the two are the same. After K steps they are not, and it must be g_k: rounds of everybody conserve
-Σ g_k + ρ N (z − z⁻) = 0, so where all comes to rest Σ ∇f_k is 0, however few the steps. With ∇f_k(x_k) in its place, models that
-are the same for all stay what they are after the first round, and a network learns nothing.
+After an exact minimisation, g_k equals ∇f_k(x_k). After K steps they differ, and only g_k works. Rounds with all clients conserve
+Σ g_k + ρ N (z − z⁻) = 0, so Σ ∇f_k is 0 at a fixed point, however few the steps. With ∇f_k(x_k) in place of g_k, a model that all
+clients share stops changing after the first round, and a network learns nothing.
 
-*Continual local updates*, for few participants: a client goes on, in every round in which it is not asked, with the last s that
-it has heard, and the server counts clients that are not asked with the last vector that it has heard of them::
+*Continual local updates*, for few participants: in every round in which a client is not asked, it goes on with the last s that
+it has received. For such a client, the server uses the last vector that it has received from that client::
 
     down: w
     client:  x⁻ ← x_k;   x_k as above, with s = w;     up: s_k = 2 x_k − x⁻
     server:  w ← (1/N) Σ over all N of the last s_k
 
-With everybody, both are dual ADMM. Here a client catches up when it is asked again, which comes to the same.
+With all clients, both variants are dual ADMM. Here a client makes its missed updates when it is next asked, with the same result.
 
 Beware of few participants. In closed form, any x that all clients share is a fixed point, whether or not it minimises anything.
-Σ B_k⁻¹ x_k − ρ N z⁻ picks the minimum; rounds of everybody conserve it, but other rounds, and noise, let it drift, as they do
+Σ B_k⁻¹ x_k − ρ N z⁻ picks the minimum; rounds with all clients conserve it. Other rounds, and noise, let it drift, as they do
 Σ g_k. The drift is small where ρ is small against the curvature of f_k, the paper's setting, and not otherwise.
 """
 
@@ -61,7 +61,7 @@ class RERCE(AlgorithmConfig):
         return {"model": work.send(model)}, kept
 
     def move(self, state: Vectors, s: Tensor, work: Work, number: int = 0) -> tuple[Tensor, dict[str, Tensor]]:
-        """The next model of each client, given s, and what it keeps; ``number`` tells a round's moves of one client apart."""
+        """Returns each client's next model, given s, and its new dual. ``number`` gives each move in a round its own batches."""
         dual = state["dual"]
         model = work.descend(s, lambda gradient, y: gradient - dual + self.rho * (y - s), number * work.plan.steps)
         return model, {"dual": dual - self.rho * (model - s)}
@@ -91,18 +91,18 @@ class ContinualRERCE(RERCE):
         before = {**state, "model": w} if number == 0 else self.caught_up(state, work)
         model, moved = self.move(before, w, work)
         sent = work.send(2 * model - before["model"])
-        change = replace(sent, values=sent.values - state["memory"])  # the server has the old ones
+        change = replace(sent, values=sent.values - state["memory"])  # the server's mean holds the old vectors
         rounds = torch.full_like(state["rounds"], number + 1)
         return {"change": change}, {**moved, "model": model, "heard": w, "memory": sent.values, "rounds": rounds}
 
     def caught_up(self, state: Vectors, work: Work) -> dict[str, Tensor]:
-        """The clients' own vectors ``[L, d]`` before the round, after the rounds in which they went on alone."""
-        state, heard, missed = dict(state), state["heard"], work.plan.round - state["rounds"][:, 0]
+        """Returns the clients' vectors ``[L, d]`` after making the updates of the rounds in which they were not asked."""
+        state, received, missed = dict(state), state["heard"], work.plan.round - state["rounds"][:, 0]
         state |= {name: state[name].clone() for name in ("model", "dual")}
         for number in range(int(missed.max())):
             late = missed > number
             own = {name: each[late] for name, each in state.items()}
-            state["model"][late], moved = self.move(own, heard[late], work.among(late), number + 1)
+            state["model"][late], moved = self.move(own, received[late], work.among(late), number + 1)
             state["dual"][late] = moved["dual"]
         return state
 

@@ -9,8 +9,9 @@
     up: d_i = C(δ_i);   c_i ← c_i + d_i
     server:    x ← x − η_g η_l K (mean d_i + c);   c ← c + (1/N) Σ d_i        the old c in both
 
-All begin at zero, so c is always the mean of all c_i, whoever takes part and whatever C drops: a client's c_i moves by what the
-server has decoded, and only if it was accepted. Note 1/N in c, over all clients, and the mean over those that answered in x.
+c and all c_i begin at zero, so c is always the mean of all c_i, whoever takes part and whatever C drops. A client's c_i moves
+by what the server has decoded, and only if its reply was accepted. Note that the update of c divides by all N clients, while that
+of x takes the mean over the clients that answered.
 
 Without α, β and C this is SCAFFOLD (arXiv 1910.06378, algorithm 1, option II): c_i + δ_i = u + c_i − c is the mean of the
 client's raw gradients, and mean δ_i + c = mean u. SCAFFOLD as published sends Δy and Δc, two vectors where this sends one.
@@ -54,7 +55,7 @@ class SCAFFOLD(AlgorithmConfig):
         return {"news": sent}, {"control": control + sent.values, **memory}
 
     def news(self, mean_direction: Tensor, c: Tensor, state: Vectors) -> tuple[Tensor, Vectors]:
-        """δ_i ``[L, d]``, and the client's other new vectors."""
+        """Returns δ_i ``[L, d]``, the change of the control variate before compression, and the client's other new vectors."""
         return mean_direction - c, {}
 
     def send(self, delta: Tensor, work: Work) -> Part:
@@ -70,7 +71,8 @@ class _Compressed(SCAFFOLD):
     compressor: Compressor = Identity()
     """The compressor for the vector that a client sends."""
     kind: ClassVar[str]
-    """The compressors that it is for. SCALLION's proof needs E C(x) = x. SCAFCOM's memory would add up their variance."""
+    """The kind of compressor that is allowed. SCALLION's proof needs E C(x) = x. SCAFCOM's memory would accumulate the variance
+    of such an unbiased compressor."""
 
     def check_settings(self) -> None:
         if isinstance(self.compressor, PowerSGD):

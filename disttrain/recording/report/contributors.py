@@ -1,4 +1,4 @@
-"""The report's picture of who contributed to which exchange of an elastic run. A loss curve does not show a missing host."""
+"""Plots which site contributed to which exchange of an elastic run. A loss curve alone does not show a missing host."""
 
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -10,7 +10,7 @@ from disttrain.recording.report.rounds import Contributor
 
 MOST_ROWS = 48
 MOST_BARS = 300
-"""Gaps that are narrower than this part of the axis cannot be seen, so they are closed. The shares stay exact."""
+"""A gap narrower than 1 / MOST_BARS of the axis would be invisible, so it is closed. The labels' percentages stay exact."""
 
 Spans = Sequence[tuple[int, int]]
 
@@ -39,7 +39,7 @@ def _draw(run: RunRecord, shown: Sequence[Contributor], colour: str, axes: Any) 
 
 
 def draw_bars(rows: Sequence[tuple[str, Mapping[str, Spans]]], axes: Any, unseen: Spans = ()) -> None:
-    """Draws rows that each have a label, and spans of steps by their colour. ``unseen`` is grey behind all rows."""
+    """Draws a row of bars for each label, from its spans of steps by colour. The spans ``unseen`` are grey behind all rows."""
     narrowest = max((end for _, bars in rows for spans in bars.values() for _, end in spans), default=0) / MOST_BARS
     for row, (_, bars) in enumerate(rows):
         for colour, spans in bars.items():
@@ -55,7 +55,7 @@ def draw_bars(rows: Sequence[tuple[str, Mapping[str, Spans]]], axes: Any, unseen
 
 
 def _bars(spans: Spans, narrowest: float) -> list[tuple[int, int]]:
-    """Returns each bar's start and width."""
+    """Returns each bar's start and width, after closing the gaps below ``narrowest``."""
     joined: list[tuple[int, int]] = []
     for start, end in spans:
         if joined and start - joined[-1][1] < narrowest:
@@ -65,5 +65,6 @@ def _bars(spans: Spans, narrowest: float) -> list[tuple[int, int]]:
 
 
 def short(host: str, longest: int = 14) -> str:
+    """Makes a host's name printable, and cuts out its middle if it is too long for a label."""
     host = "".join(character if character.isprintable() else "?" for character in host)
     return host if len(host) <= longest else f"{host[: longest // 2 - 1]}…{host[-longest // 2 :]}"

@@ -1,8 +1,6 @@
-"""Draws the report's figures, each as an SVG, and the loss alone as a PNG, for the run folder and the README.
+"""Draws the report's figures as SVG, and the loss alone as a PNG for the run folder and the README.
 
-Curves show runs against their cost in steps, tokens, seconds or bytes. matplotlib is imported when it is needed.
-
-The sentences under the titles of the report's figures, for metrics whose names do not explain them.
+Curves show runs against their cost in steps, tokens, seconds or bytes. matplotlib is imported only when it is needed.
 """
 
 import io
@@ -44,6 +42,7 @@ CAPTIONS = {
     "clients_dropped": "The answers so far that were lost with the process that computed them.",
     "void_rounds": "The rounds so far that had no effect.",
 }
+"""The sentence under a figure's title, for each metric whose name does not explain it."""
 
 
 COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#B8860B", "#56B4E9", "#000000", "#8C564B")
@@ -55,11 +54,14 @@ WIDE_RATIO = 20.0
 START_SHARE = 0.08
 """The share of a run's first records that the loss axis need not show."""
 MOST_INTERVALS = 5
-"""A curve's x axis has at most so many intervals. With more, numbers such as 0.0025 or 250000 would touch."""
+"""The maximum number of intervals on a curve's x axis. With more, labels such as 0.0025 or 250000 would touch."""
 MOST_MARKED = 40
+"""A curve gets markers only if it has fewer points than this."""
 
 
 class Axis(NamedTuple):
+    """An x axis: the key of a record that it shows, its label, its figure's title, and a factor for the values."""
+
     key: str
     label: str
     title: str
@@ -81,6 +83,7 @@ VIRTUAL_SECONDS = Axis("virtual_seconds", "virtual time (s)", "Against virtual t
 
 
 def axes_of(runs: Sequence[RunRecord]) -> list[Axis]:
+    """Returns the x axes that suit these runs, and for which some record has a value."""
     tokens = TOKENS if any((run.number("tokens") or 0) >= 1e6 for run in runs) else FEW_TOKENS
     counted = SAMPLES if all(run.text("unit") == "sample" for run in runs) else tokens
     federated = [GRADIENTS, VIRTUAL_SECONDS, SENT_BY_CLIENTS] if any(run.federated for run in runs) else []
@@ -127,7 +130,7 @@ def _style(index: int) -> dict[str, Any]:
 
 
 def leave_out_the_start(axes: Any, losses: Sequence[Sequence[float]]) -> None:
-    """Limits the axis to each run's losses after the first :data:`START_SHARE`. The steep start would hide the rest."""
+    """Fits the y axis to each run's losses after the first :data:`START_SHARE`. The steep start would hide the rest."""
     tops = [max(own[int(START_SHARE * len(own)) :]) for own in losses if len(own) >= 20]
     if tops and len(tops) == sum(map(bool, losses)):
         low, high = axes.get_ylim()
@@ -141,9 +144,9 @@ def points(run: RunRecord, axis: Axis, key: str) -> list[tuple[float, float]]:
 INCHES = (4.5, 3.1)
 PARTS = {"compute": "#9db8d2", "optimizer": "#4c7aa8", "waiting for the network": "#D55E00"}
 OTHER_WAITS = {"waiting for slower workers": "#E69F00", "waiting for other causes": "#CC79A7"}
-"""A further part, of runs that have measured their workers' speeds."""
+"""Further parts of a step's time, which are drawn only if some run has measured them."""
 NOT_OF_A_SINGLE_RUN = ("tokens", "seconds", "virtual_seconds")
-"""Axes that look like the first one's if a run has a constant speed."""
+"""The x axes that ``loss.png`` leaves out. At a constant speed, their curves look like the one against steps."""
 LOOK: Any = {
     "font.size": 10,
     "axes.spines.top": False,
@@ -160,14 +163,18 @@ LOOK: Any = {
     "axes.formatter.limits": (-4, 6),
     "text.parse_math": False,  # a $ in a name does not start a formula
 }
+"""The style of all SVG figures, as matplotlib's ``rcParams``."""
 MARGINS = {"left": 0.175, "right": 0.94, "bottom": 0.17, "top": 0.955}
-"""The right one has room for half of a number at the axis's end."""
+"""The margins of a curve's figure. The right one has room for half of the label at the axis's end."""
 ABOVE: Any = {"frameon": False, "loc": "outside upper left", "fontsize": 9, "ncols": 2, "handlelength": 1}
+"""The arguments for a legend above the axes."""
 LEGEND_INCHES = 0.2
 """The height of a legend's second row."""
 
 
 class Figure(NamedTuple):
+    """A finished plot for the page, with its title and the note below that."""
+
     title: str
     svg: str
     note: str = ""
@@ -227,7 +234,7 @@ def metric_figures(runs: Sequence[RunRecord], keys: Sequence[str], labels: dict[
 
 
 def _unit(key: str) -> tuple[str, float]:
-    """The label and the factor for a key's values. The last word of a key may be its unit."""
+    """Returns the y label and the factor for a key's values. The last word of a key may be its unit."""
     words, _, last = key.replace("_", " ").rpartition(" ")
     unit, scale = {"bytes": ("MB", 1e-6), "seconds": ("s", 1.0), "ratio": ("share", 1.0)}.get(last, ("", 1.0))
     return (f"{words} ({unit})", scale) if unit and words else (key.replace("_", " "), 1.0)
@@ -250,7 +257,7 @@ def bytes_figure(runs: Sequence[RunRecord]) -> list[Figure]:
 
 
 def split_of(run: RunRecord) -> dict[str, float] | None:
-    """Seconds per step on worker 0, by the names of :data:`PARTS`; None if waiting was not measured.
+    """Returns worker 0's seconds per step, by the names of :data:`PARTS`; None if waiting was not measured.
 
     Compute is the remainder: forward and backward, loading, and the strategy's arithmetic. Validation and checkpoints count in no
     part, if the run has measured them.
@@ -258,7 +265,7 @@ def split_of(run: RunRecord) -> dict[str, float] | None:
     last = run.records[-1]
     if any(last.get(key) is None for key in ("seconds", "exposed_seconds")) or last["step"] <= 0:
         return None
-    optimizer, exposed = last.get("optimizer_seconds") or 0.0, last["exposed_seconds"]  # on a GPU, it is part of compute
+    optimizer, exposed = last.get("optimizer_seconds") or 0.0, last["exposed_seconds"]  # a GPU's optimizer counts as compute
     overhead = last.get("evaluation_seconds", 0.0) + last.get("checkpoint_seconds", 0.0)
     compute = max(0.0, last["seconds"] - overhead - optimizer - exposed)
     others = min(exposed, run.total("waits"))
@@ -269,6 +276,7 @@ def split_of(run: RunRecord) -> dict[str, float] | None:
 
 
 def split_figure(runs: Sequence[RunRecord]) -> list[Figure]:
+    """Plots how each run's step time divides into compute, optimizer and waiting."""
     splits = [split_of(run) for run in runs]
     if not any(splits):
         return []
@@ -306,8 +314,8 @@ def _height(runs: Sequence[RunRecord]) -> tuple[float, float]:
 def to_svg(draw: Callable[[Any], None], inches: tuple[float, float] | None = None) -> str:
     """Calls ``draw`` with new axes; returns the drawing as an ``<svg>`` element that scales to its container's width.
 
-    Without a size of its own, a figure has fixed margins that suit a curve. Fitting them to the labels would take longer than
-    drawing.
+    Without ``inches``, a figure has fixed margins that suit a curve. Fitting them to the labels would take longer than drawing.
+    This function changes matplotlib's global settings while it runs, so only one thread at a time may call it.
     """
     from matplotlib import rc_context
     from matplotlib.figure import Figure as Canvas

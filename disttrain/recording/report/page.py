@@ -1,6 +1,7 @@
-"""Builds the report's tables, and puts them and the figures into ``page.html``, which escapes every text from a run.
+"""Builds the report's tables, and puts them and the figures into the template ``page.html``.
 
-The report's table of sites: each one's loss on its own held-out data, and the rounds in which it has counted.
+The tables show the runs' results, the settings in which runs differ, and each site's validation loss and rounds. The template
+escapes every text that comes from a run.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -19,20 +20,24 @@ from disttrain.recording.summary import label_in, worker_rows
 
 MOST_SPANS = 8
 NOTHING = "–"
-FIGURES = (("loss", ".4f"), ("alone", ".4f"), ("samples", ",.0f"), ("step", ",.0f"))
+SITE_METRICS = (("loss", ".4f"), ("alone", ".4f"), ("samples", ",.0f"), ("step", ",.0f"))
+"""The keys of a site's validation metrics in the summary, each with its number format."""
 
 
 def site_table(run: RunRecord) -> list[tuple[str, ...]]:
-    """Returns the titles and a row for each site, without empty columns; nothing if no site has a figure of its own."""
-    figures = run.summary.get("site_validation")
-    if not isinstance(figures, dict) or not figures:
+    """Returns the table of sites: titles, then a row for each site. It is empty if no site has validated on its own data.
+
+    A row has the site's loss on its own held-out data, and the rounds to which it contributed. Empty columns are left out.
+    """
+    metrics = run.summary.get("site_validation")
+    if not isinstance(metrics, dict) or not metrics:
         return []
     unit, spans = "round" if run.federated else "step", {str(each.worker): each.spans for each in run.rounds.contributors}
     titles = ["Site", "Validation loss", "Trained alone", "Held-out samples", f"After {unit}", f"Counted in {unit}s"]
     rows = [titles]
-    for site in dict.fromkeys([*figures, *spans]):
-        own = RunRecord(site, [], figures[site] if isinstance(figures.get(site), dict) else {})
-        numbers = [NOTHING if (value := own.number(key)) is None else format(value, form) for key, form in FIGURES]
+    for site in dict.fromkeys([*metrics, *spans]):
+        own = RunRecord(site, [], metrics[site] if isinstance(metrics.get(site), dict) else {})
+        numbers = [NOTHING if (value := own.number(key)) is None else format(value, form) for key, form in SITE_METRICS]
         rows.append([label_in(run.summary, site), *numbers, _spans_text(spans.get(site, []))])
     columns = [column for column in zip(*rows, strict=True) if set(column[1:]) != {NOTHING}]
     return list(zip(*columns, strict=True))
@@ -51,16 +56,18 @@ TASK = ("data.", "objective.", "model.", "partition.")
 
 
 class Column(NamedTuple):
+    """A column of the summary table, which has a row for each run."""
+
     title: str
     value: Callable[[RunRecord], float | str | None]
-    """A run's value; None if it has none."""
+    """Returns a run's value; None if it has none."""
     show: Callable[[float], str] = lambda value: f"{value:,.0f}"
     best: Callable[[Sequence[float]], float] | None = None
     """Chooses the best value, which is marked; None: no value is better than another."""
     verdict: str = ""
     """The headline for the best run; empty: none."""
     judges_quality: bool = False
-    """Whether only runs of the same task can be compared by it."""
+    """Whether the values are comparable only among runs of the same task."""
 
 
 class Cell(NamedTuple):
@@ -70,6 +77,8 @@ class Cell(NamedTuple):
 
 
 class Headline(NamedTuple):
+    """A card at the top of a page: a title, a large value, and a remark below it."""
+
     title: str
     value: str
     more: str
@@ -117,7 +126,7 @@ COLUMNS = (
 
 
 def summary_table(runs: Sequence[RunRecord]) -> tuple[list[list[Cell]], list[Headline]]:
-    """A row of cells for each run, and headlines for the most important results. Columns without any value are left out."""
+    """Returns a row of cells for each run, and headlines for the main results. Columns without any value are left out."""
     columns, headlines = list[list[Cell]](), list[Headline]()
     comparable = same_task(runs)
     for column in COLUMNS:
@@ -166,7 +175,7 @@ def same_task(runs: Sequence[RunRecord]) -> bool:
 
 
 def differences(runs: Sequence[RunRecord]) -> list[tuple[str, list[str]]]:
-    """Settings in which the runs differ, with each run's value. A dash stands for a setting that a run does not have."""
+    """Returns the settings in which the runs differ, with each run's value. A dash means that a run lacks the setting."""
     keys = dict.fromkeys(key for run in runs for key in run.config)
     rows = [(key, [run.config.get(key, "–") for run in runs]) for key in keys if key not in NAMES]
     return [(key, values) for key, values in rows if len(set(values)) > 1]
@@ -174,13 +183,14 @@ def differences(runs: Sequence[RunRecord]) -> list[tuple[str, list[str]]]:
 
 HERE = Path(__file__).parent
 OF_SEVERAL = Path("runs/report.html")
+"""The default path of a report on several runs."""
 IN_OTHER_FIGURES = {
     *("step", "tokens", "loss", "validation_loss", "seconds", "payload_bytes", "wire_bytes", "exposed_seconds"),
     *("optimizer_seconds", "evaluation_seconds", "checkpoint_seconds", "bytes_up", "bytes_down"),
     *("gradient_evaluations", "samples_scored", "virtual_seconds", VALIDATED_AT),
 }
 OF_EVERY_RUN = ("learning_rate", "gradient_norm", "tokens_per_second", "skipped_steps")
-"""Keys of records that do not come from the strategy."""
+"""The keys of records that do not come from the strategy. Their figures are in the optimizer's section."""
 LABELS = {
     "validation_accuracy": "accuracy (share)",
     "gradient_norm": "norm of the gradient",
@@ -200,7 +210,7 @@ def draw_pictures(folder: RunFolder) -> None:
 
 
 def report_on(paths: Sequence[Path], output: Path | None) -> Path:
-    """``disttrain report``: writes the page about runs that have ended or are still going on; returns its path."""
+    """Implements ``disttrain report``: writes the page about runs that have ended or are still going on; returns its path."""
     runs = read_runs(paths)
     target = output or (RunFolder(paths[0]).report if len(paths) == 1 else OF_SEVERAL)
     if target.is_dir():
@@ -222,7 +232,7 @@ def render(runs: Sequence[RunRecord]) -> str:
 
 
 def fill(template: str, **contents: Any) -> str:
-    """Returns one of this folder's templates with its contents, whose texts are escaped."""
+    """Renders one of this folder's templates, and escapes the texts in ``contents``."""
     return _templates().get_template(template).render(**contents)
 
 
@@ -270,6 +280,6 @@ def _sections(runs: Sequence[RunRecord]) -> Iterable[tuple[str, list[figures.Fig
 
 
 def _metrics(runs: Sequence[RunRecord]) -> list[str]:
-    """The metrics that deserve a figure: they are drawn nowhere else, and change in the course of a run."""
+    """Returns the metrics that get a figure of their own: they are drawn nowhere else, and change in the course of a run."""
     keys = dict.fromkeys(key for run in runs for record in run.records for key in record if key not in IN_OTHER_FIGURES)
     return [key for key in keys if any(len({record[key] for record in run.records if key in record}) > 1 for run in runs)]

@@ -18,13 +18,15 @@ from disttrain.recording.report.rounds import RecordedRounds, read_rounds
 from disttrain.recording.run_folder import TRAINERS_RECORDS, RunFolder, read_metrics, read_object
 
 MOST_RECORDS = 300
-"""The maximum number of a run's records, and so of a curve's points. More would be invisible and make the page large."""
+"""The maximum number of records kept of a run, and so of a curve's points. More would be invisible and make the page large."""
 VALIDATED_AT = "validated_at_step"
-"""Added to a record that has a validation, so that it keeps its step if it is joined with later ones."""
+"""A key added to each record that has a validation, so that the validation keeps its step when records are merged."""
 
 
 @dataclass(frozen=True)
 class RunRecord:
+    """The contents of one run folder, as the report needs them. ``records`` are the numbers of ``metrics.jsonl``."""
+
     name: str
     records: list[dict[str, float]]
     summary: dict[str, Any] = field(default_factory=dict)
@@ -35,12 +37,12 @@ class RunRecord:
     """The contributors of an elastic run."""
 
     def total(self, key: str) -> float:
-        """The sum of the positive numbers in one of the summary's tables."""
+        """Returns the sum of the positive numbers in one of the summary's tables."""
         table = self.summary.get(key)
         return sum(max(0.0, _finite(each) or 0.0) for each in table.values()) if isinstance(table, dict) else 0.0
 
     def number(self, *keys: str) -> float | None:
-        """The first of these numbers that is known: from the summary, or else from the last record that has it."""
+        """Returns the value of the first key that has one: in the summary, or else in the last record with that key."""
         for key in keys:
             if (value := _finite(self.summary.get(key))) is not None:
                 return value
@@ -95,15 +97,15 @@ def read_run(path: Path, name: str | None = None) -> RunRecord:
 
 
 def read_records(path: Path) -> Iterator[dict[str, float]]:
-    """The finite numbers of each record with a step; of a long run, as if it had been recorded less often.
+    """Yields the finite numbers of each record, but at most :data:`MOST_RECORDS` records.
 
-    Neighbouring records are then joined into one, which has the newest value of each key, and the mean of their training losses.
+    In a longer run, neighbouring records are merged into one. It has the newest value of each key, and the mean training loss.
     """
     with path.open("rb") as file:
-        together = -(-sum(1 for _ in file) // MOST_RECORDS)
+        group_size = -(-sum(1 for _ in file) // MOST_RECORDS)
     records = (numbers for record in read_metrics(path) if "step" in (numbers := _numbers(record)))
     records = (each | {VALIDATED_AT: each["step"]} if "validation_loss" in each else each for each in records)
-    while some := list(islice(records, together)):
+    while some := list(islice(records, group_size)):
         losses = [record["loss"] for record in some if "loss" in record]
         yield reduce(or_, some) | ({"loss": fmean(losses)} if losses else {})
 
@@ -113,7 +115,7 @@ def _numbers(record: Mapping[str, Any]) -> dict[str, float]:
 
 
 def _finite(value: Any) -> float | None:
-    """The value as a float, if it is a number and finite as a float; else None."""
+    """Returns the value as a float, if it is a number and finite as a float; else None."""
     try:
         return float(value) if type(value) in (int, float) and math.isfinite(value) else None  # type(): a bool is no number
     except OverflowError:

@@ -1,4 +1,4 @@
-"""Reads ``rounds.jsonl``, in which a host of an elastic run notes the contributors of every round."""
+"""Reads ``rounds.jsonl``, in which a host of an elastic run records the contributors of every round."""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -13,7 +13,7 @@ _LARGEST = 2**53
 
 @dataclass
 class Contributor:
-    """A worker, the number of rounds with its contribution, and the spans of steps that these cover."""
+    """A worker, the number of rounds to which it contributed, and the spans of steps that these rounds cover."""
 
     worker: int
     host: str
@@ -23,7 +23,10 @@ class Contributor:
 
 @dataclass(frozen=True)
 class RecordedRounds:
-    """``unseen`` are the spans of steps whose rounds the host has skipped, by loading a snapshot."""
+    """The number of rounds in the file, and their contributors.
+
+    ``unseen`` are the spans of steps whose rounds the host has skipped, by loading a snapshot.
+    """
 
     count: int = 0
     contributors: list[Contributor] = field(default_factory=list)
@@ -37,7 +40,7 @@ class _Round(NamedTuple):
 
 
 def read_rounds(folder: Path) -> RecordedRounds:
-    """Returns the rounds that count: a resume replaces those after its checkpoint. Lines that make no sense are skipped."""
+    """Reads a run folder's rounds. A resumed run's rounds replace the old ones after its checkpoint. Bad lines are skipped."""
     rounds: list[_Round] = []
     for each in _lines(RunFolder(folder).rounds):
         has_resumed = bool(rounds) and (each.number <= rounds[-1].number or each.step < rounds[-1].step)

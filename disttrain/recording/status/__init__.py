@@ -1,4 +1,7 @@
-"""``disttrain status``: tells of an elastic run from its log alone. It only reads, so the run does not notice.
+"""``disttrain status``: monitors an elastic run through the log in its store. It only reads, so the run does not notice.
 
-`watch.py` makes one view of the run (`view.py`). The lines on the screen, the JSON and the live page all show that view.
+Begin with ``watch.py``, which connects to the store. ``reader.py`` follows the log in background threads, and adds the records of
+rounds to ``history.py``. ``view.py`` turns both into a ``RunView``, the run's state at one moment.
+
+Three outputs show that view: terminal text (``text.py``), JSON, and a live page (``page.py``, served by ``server.py``).
 """

@@ -1,4 +1,8 @@
-"""The course of a run in bounded memory. Neighbouring exchanges are joined, the more the longer the run is."""
+"""The losses, bytes and participation of an elastic run over time, in bounded memory.
+
+Each exchange has one record in the run's log. Neighbouring exchanges are summed up in a *stretch*, like a histogram's bin, which
+gives one point of each curve. Whenever there would be too many stretches, their width doubles.
+"""
 
 import math
 from collections import Counter
@@ -10,18 +14,18 @@ from disttrain.hub.protocol.messages import Record, Validation
 from disttrain.hub.protocol.sites import SiteSlot
 
 RECENT_ROUNDS = 50
-"""So many of the newest records are kept whole."""
+"""The number of newest records that are kept whole."""
 MOST_STRETCHES = 160
-"""A curve has at most so many points."""
+"""The maximum number of stretches, and so of a curve's points."""
 
 Part = Literal["counted", "late", "left_out"]
-"""A site's part in an exchange."""
+"""The outcome of an exchange for one site: its update counted, came too late, or was left out."""
 Points = list[tuple[int, float]]
-"""Steps, each with a value."""
+"""A curve, as pairs of a step and a value."""
 
 
 class Share(NamedTuple):
-    """One worker's share of an exchange. The bytes are those of payloads, without headers and snapshots."""
+    """One worker's part in one exchange. The bytes are payloads only, without headers and snapshots."""
 
     worker: int
     part: Part
@@ -32,13 +36,15 @@ class Share(NamedTuple):
 
 
 class HistorySpan(NamedTuple):
+    """A range of steps in which a site's exchanges had the same outcome."""
+
     start: int
     end: int
     part: Part
 
 
 def shares_of(record: Record) -> Iterator[Share]:
-    """Yields the workers that have had a part in an exchange. Each fetches the mean, or else all payloads of others."""
+    """Yields an entry for each worker of an exchange. A worker downloads the coordinator's mean, or else all other payloads."""
     size = max((each.size for each in record.contributions), default=0)
     senders = [*record.contributors, *(each.worker for each in record.refused)]
 
@@ -47,10 +53,10 @@ def shares_of(record: Record) -> Iterator[Share]:
         return Share(worker, part, sent, record.mean.size if record.mean else size * len(senders) - sent)
 
     for each in record.contributions:
-        figure = each.progress.validation
-        has_figure = figure is not None and finite(figure.loss) is not None
+        result = each.progress.validation
+        is_finite = result is not None and finite(result.loss) is not None
         part: Part = "left_out" if record.is_withheld else "counted"
-        yield share(each.worker, part)._replace(loss=finite(each.progress.loss), validation=figure if has_figure else None)
+        yield share(each.worker, part)._replace(loss=finite(each.progress.loss), validation=result if is_finite else None)
     yield from (share(each.worker, "left_out") for each in record.refused)
     yield from (share(worker, "late") for worker in record.late.keys() - set(senders))
 
@@ -60,31 +66,34 @@ def finite(value: float | None) -> float | None:
 
 
 class SiteValidation(NamedTuple):
-    """A site's figure, and the run's step at the last exchange that has brought it."""
+    """A site's validation result, and the run's step at the last exchange that carried this result."""
 
-    figure: Validation
+    validation: Validation
     step: int
 
 
 class Pooled(NamedTuple):
-    """The loss of the held-out samples of so many sites together, and the step of the newest of their figures."""
+    """The validation loss over the held-out samples of ``num_sites`` sites, and the step of the newest of their results."""
 
     step: int
     loss: float
     num_sites: int
 
 
-def pooled(heard: Collection[SiteValidation], validate_together: bool) -> Pooled | None:
-    """Pools the figures that say something about the newest model that was validated.
+def pooled(reported: Collection[SiteValidation], validate_together: bool) -> Pooled | None:
+    """Averages the sites' validation losses for the newest validated step, weighted by their samples.
 
-    These are the ones of its step, if sites ``validate_together`` or share their data, so that figures have no samples. Scripts
-    validate when they like. There an earlier figure counts too, if its site was still there at that step.
+    Only results of that step count if the sites ``validate_together``, or if they share their data, so that results have no
+    samples. Scripts validate whenever they like. Among scripts, an earlier result counts too, if its site was still in the run at
+    that step.
     """
-    if not heard:
+    if not reported:
         return None
-    newest = max(each.figure.step for each in heard)
+    newest = max(each.validation.step for each in reported)
     counting = [
-        figure for figure, step in heard if figure.step == newest or (figure.samples and step >= newest and not validate_together)
+        validation
+        for validation, step in reported
+        if validation.step == newest or (validation.samples and step >= newest and not validate_together)
     ]
     known = [(each.samples, each.loss) for each in counting if each.loss is not None]
     parts = [(samples, loss) for samples, loss in known if samples] or [(1, loss) for _, loss in known]
@@ -93,31 +102,31 @@ def pooled(heard: Collection[SiteValidation], validate_together: bool) -> Pooled
 
 @dataclass
 class _Stretch:
-    """Sums over neighbouring exchanges. ``sums`` and ``counts`` have a name and a site as their key; None is the run."""
+    """Sums over neighbouring exchanges. Keys of ``sums`` and ``counts`` are a metric and a site; the site None is the run."""
 
     step: int = 0
     sums: dict[tuple[str, int | None], float] = field(default_factory=dict)
     counts: Counter[tuple[str, int | None]] = field(default_factory=Counter)
-    figures: dict[int, SiteValidation] = field(default_factory=dict)
+    validations: dict[int, SiteValidation] = field(default_factory=dict)
 
     def add(self, name: str, site: int | None, value: float | None, weight: int) -> None:
         if value is not None:
             self.sums[name, site] = self.sums.get((name, site), 0.0) + weight * value
             self.counts[name, site] += weight
 
-    def note(self, site: int, heard: SiteValidation) -> None:
-        known = self.figures.get(site, heard)
-        self.figures[site] = max(heard, known, key=lambda each: (each.figure.step, each.step))
+    def note(self, site: int, reported: SiteValidation) -> None:
+        known = self.validations.get(site, reported)
+        self.validations[site] = max(reported, known, key=lambda each: (each.validation.step, each.step))
 
     def absorb(self, other: "_Stretch") -> None:
         self.step = max(self.step, other.step)
         for key, count in other.counts.items():
             self.add(*key, other.sums[key] / count, count)
-        for site, heard in other.figures.items():
-            self.note(site, heard)
+        for site, reported in other.validations.items():
+            self.note(site, reported)
 
     def part_of(self, site: int) -> Part | None:
-        """Returns the site's usual part; None if that is absence. Being left out is rare and grave, so it always shows."""
+        """Returns the site's usual outcome; None if mostly absent. Being left out is rare and serious, so it always shows."""
         if self.counts["left_out", site]:
             return "left_out"
         counted, late = self.counts["counted", site], self.counts["late", site]
@@ -127,11 +136,16 @@ class _Stretch:
 
 
 class History:
-    """Takes records in any order, each once. Sites ``validate_together`` if the run has a config.
+    """Sums up the records of a run. They may come in any order, but each only once.
+
+    It has no lock of its own: the threads that add and read records all hold the ``connection.changed`` of its ``LogReader``.
+
+    Args:
+        validate_together: whether all sites validate at the same steps, as they do in a run with a config.
 
     Attributes:
-        num_read: the records so far.
-        width: the number of exchanges in a point of a curve.
+        num_read: the number of records added so far.
+        width: the number of exchanges in a stretch.
         recent: the newest records, by their numbers.
         sent_bytes, received_bytes: each site's totals.
     """
@@ -146,7 +160,7 @@ class History:
         self._stretches: dict[int, _Stretch] = {}
 
     def add(self, record: Record, site_slots: Sequence[SiteSlot], weight: int = 1) -> None:
-        """Adds a record that stands for ``weight`` exchanges, of which the others are not read."""
+        """Adds a record. With ``weight`` above 1, it is a sample that stands for that many exchanges."""
         self.num_read += 1
         self.recent[record.number] = record
         oldest = max(self.recent) - RECENT_ROUNDS
@@ -183,28 +197,30 @@ class History:
         return [(each.step, each.sums[key] / each.counts[key]) for each in self._in_order() if key in each.sums]
 
     def validation_curve(self, site: int | None = None) -> Points:
-        """Returns a site's curve, or the run's."""
+        """Returns the validation loss of a site, or of the whole run."""
         latest: dict[int, SiteValidation] = {}
         points: dict[int, float] = {}
         for stretch in self._in_order():
-            latest |= stretch.figures if site is None else {site: stretch.figures[site]} if site in stretch.figures else {}
+            latest |= (
+                stretch.validations if site is None else {site: stretch.validations[site]} if site in stretch.validations else {}
+            )
             if point := pooled(latest.values(), self._validate_together):
                 points[point.step] = point.loss
         return sorted(points.items())
 
-    def figures(self) -> Mapping[int, Validation]:
+    def validations(self) -> Mapping[int, Validation]:
         """Returns each site's latest validation."""
-        return {site: heard.figure for site, heard in self._latest().items()}
+        return {site: each.validation for site, each in self._latest().items()}
 
     def validation(self) -> Pooled | None:
-        """Returns the run's latest."""
+        """Returns the latest validation loss of the whole run."""
         return pooled(self._latest().values(), self._validate_together)
 
     def _latest(self) -> dict[int, SiteValidation]:
-        return {site: heard for stretch in self._in_order() for site, heard in stretch.figures.items()}
+        return {site: reported for stretch in self._in_order() for site, reported in stretch.validations.items()}
 
     def spans(self, site: int) -> list[HistorySpan]:
-        """Returns the steps in which a site has had a part."""
+        """Returns the ranges of steps in which a site took part, each with its outcome."""
         spans: list[HistorySpan] = []
         start = 0
         for stretch in self._in_order():

@@ -1,6 +1,8 @@
-"""The view of a run as a page. Its frame asks for the parts again and again; the templates escape every text from a run.
+"""Renders a ``RunView`` as the live page of ``disttrain status --web``.
 
-The figures of the live page. They are drawn by the report's functions.
+The browser loads an empty frame once, and then polls for HTML fragments: :func:`news` has the text and tables, and
+:class:`FigureCache` the plots, which the report's functions draw. The templates are in ``../report/``, and escape every text that
+comes from a run. The server's request threads call this module.
 """
 
 import threading
@@ -22,7 +24,7 @@ from disttrain.recording.status.view import Curves, RunView, SiteView
 INK = "#1c2330"
 SITE_COLOURS = tuple(colour for colour in COLOURS if colour != "#000000")
 ONE_OF_MANY = "#8fb3d1"
-"""The colour of all sites, if there are more than colours."""
+"""The colour of all sites, if there are more sites than colours."""
 PART_COLOURS: dict[Part, str] = {"counted": "#7fa9cf", "late": "#f0b23e", "left_out": "#b3261e"}
 PART_WORDS: dict[Part, str] = {"counted": "counted", "late": "late", "left_out": "left out"}
 MOST_ROWS = 128
@@ -49,7 +51,7 @@ def curve_figures(view: RunView) -> list[Figure]:
 
 def _draw_losses(view: RunView, name: str, points_of: Callable[[Curves], Points], axes: Any) -> None:
     for site in view.sites:
-        gid = f"{name}-site-{site.number}"  # by which the page highlights it
+        gid = f"{name}-site-{site.number}"  # the SVG id by which the page's script highlights this curve
         draw_curve(axes, points_of(site.curves), color=colour_of(view, site), linewidth=0.9, markersize=2, gid=gid)
     draw_curve(axes, points_of(view.curves), color=INK)
     drawn = (points_of(each.curves) for each in view.sites)
@@ -74,8 +76,8 @@ def _name_axes(view: RunView, axes: Any, label: str) -> None:
     axes.set_ylabel(label)
 
 
-def parts_figure(view: RunView) -> list[Figure]:
-    """Returns the picture of who has had which part in which exchange. Of very many sites, the most absent are shown."""
+def participation_figure(view: RunView) -> list[Figure]:
+    """Plots each site's outcome in each exchange. With too many sites, it shows the ones that counted least often."""
     if not view.exchanges:
         return []
     shown = sorted(sorted(view.sites, key=lambda site: site.counted)[:MOST_ROWS], key=lambda site: site.number)
@@ -100,10 +102,10 @@ TONES = {
 }
 """The colours of the run's and the sites' states. Others are grey."""
 MOST_NAMED = 4
-"""So many sites in trouble are named at the top."""
+"""The maximum number of sites in trouble that are named at the top of the page."""
 SECONDS_BETWEEN_DRAWINGS = 2.0
 DRAWING_SHARE = 0.1
-"""Drawing takes at most this share of a core, for the machine may train, too."""
+"""Drawing takes at most this share of a core, because the machine may also be training."""
 
 
 def tone_of(state: str) -> str:
@@ -115,7 +117,7 @@ def frame(title: str) -> str:
 
 
 def news(view: RunView) -> dict[str, str]:
-    """Returns the parts without figures, by the ids of their places."""
+    """Returns the HTML fragments that have no plots, by the ids of their elements in the frame."""
     troubled = [site for tone in ("bad", "warning") for site in view.sites if tone_of(site.state) == tone]
     contents = {
         "view": view,
@@ -131,11 +133,14 @@ def news(view: RunView) -> dict[str, str]:
     return {part: fill("page.live_parts.html", part=part, **contents) for part in ("summary", "sites")}
 
 
-class Drawings:
-    """The parts with figures. They are drawn when a browser asks, and only if there is something new."""
+class FigureCache:
+    """The HTML fragments with plots. They are redrawn when a browser asks, but only if the run has changed, and not too often.
+
+    Several request threads may call :meth:`of` at once. The lock guards the cache, and lets only one thread use matplotlib.
+    """
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()  # matplotlib's settings are those of the whole process
+        self._lock = threading.Lock()  # matplotlib's settings are global
         self._parts: dict[str, str] = {}
         self._shown: object = None
         self._due = 0.0
@@ -144,7 +149,7 @@ class Drawings:
         shown = (view.exchanges, view.exchanges_read, len(view.sites))
         with self._lock:
             if shown != self._shown and time.monotonic() >= self._due:
-                import_module("matplotlib.figure")  # which takes longer than drawing, but only once
+                import_module("matplotlib.figure")  # before timing: the first import takes longer than drawing
                 began = time.thread_time()
                 self._parts, self._shown = _draw(view), shown
                 self._due = time.monotonic() + max(SECONDS_BETWEEN_DRAWINGS, (time.thread_time() - began) / DRAWING_SHARE)
@@ -155,7 +160,7 @@ def _draw(view: RunView) -> dict[str, str]:
     legend = [(PART_WORDS[part], colour) for part, colour in PART_COLOURS.items()]
     return {
         "curves": fill("page.live_parts.html", part="curves", figures=curve_figures(view)),
-        "parts": fill("page.live_parts.html", part="parts", figures=parts_figure(view), legend=legend),
+        "parts": fill("page.live_parts.html", part="parts", figures=participation_figure(view), legend=legend),
     }
 
 

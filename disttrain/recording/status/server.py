@@ -1,4 +1,4 @@
-"""Serves the live page on the loopback."""
+"""The HTTP server of ``disttrain status --web``. It listens on the loopback interface only."""
 
 import json
 import re
@@ -17,7 +17,8 @@ from disttrain.recording.status import page
 from disttrain.recording.status.watch import Watch
 
 OWN_HOST = re.compile(r"(127\.0\.0\.1|localhost|\[::1\])(:[0-9]+)?", re.IGNORECASE)
-"""A foreign page can point its own name at the loopback, but not send one of these. The port may be a tunnel's."""
+"""The accepted ``Host`` headers, against DNS rebinding. A foreign page can point its own name at the loopback, but cannot send
+one of these. Any port is allowed, because it may be a tunnel's."""
 HEADERS = {
     "Content-Security-Policy": (
         "default-src 'none'; style-src 'unsafe-inline'; script-src 'self'; connect-src 'self'; img-src data:; "
@@ -38,13 +39,16 @@ def serve_page(store: Store, title: str, port: int) -> None:
 
 
 class PageServer(socketserver.ThreadingTCPServer):
-    """Listens at once. Port 0 is any that is free."""
+    """Binds its port in the constructor; port 0 takes any free one.
+
+    Each request gets a thread of its own, which calls :meth:`content`. The ``Watch`` and the ``FigureCache`` do the locking.
+    """
 
     allow_reuse_address = daemon_threads = True
 
     def __init__(self, watch: Watch, title: str, port: int = 0) -> None:
         self._watch, self._title = watch, title
-        self._drawings = page.Drawings()
+        self._figures = page.FigureCache()
         try:
             super().__init__(("127.0.0.1", port), _Handler)
         except (OSError, OverflowError) as error:
@@ -53,7 +57,7 @@ class PageServer(socketserver.ThreadingTCPServer):
         self.url = f"http://127.0.0.1:{self.server_address[1]}/"
 
     def content(self, path: str) -> tuple[str, str] | None:
-        """Returns the type and the text of what is at ``path``."""
+        """Returns the content type and the body for ``path``; None if there is no such page."""
         match path:
             case "/":
                 return "text/html", page.frame(self._title)
@@ -62,7 +66,7 @@ class PageServer(socketserver.ThreadingTCPServer):
             case "/news":
                 return "application/json", json.dumps(page.news(self._watch.view()))
             case "/figures":
-                return "application/json", json.dumps(self._drawings.of(self._watch.view()))
+                return "application/json", json.dumps(self._figures.of(self._watch.view()))
             case "/status.json":
                 return "application/json", self._watch.view().model_dump_json(indent=2)
         return None
@@ -93,4 +97,4 @@ class _Handler(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Says nothing, for an open page asks every second."""
+        """Logs nothing, because an open page sends a request every second."""

@@ -1,4 +1,4 @@
-"""The view of a run as lines for a terminal. The page shares its sentences."""
+"""Formats a ``RunView`` as the terminal output of ``disttrain status``. The live page reuses some of the sentences."""
 
 from disttrain.hub.protocol.clock import Clock
 from disttrain.hub.protocol.connection import Timeouts
@@ -9,7 +9,7 @@ from disttrain.recording.status.watch import look
 
 
 def status(store: Store, timeouts: Timeouts | None = None, clock: Clock | None = None) -> str:
-    """Returns some lines about the run, and closes ``store``."""
+    """Returns the whole output about the run in ``store``, and closes ``store``."""
     view = look(store, timeouts, clock)
     if not view.sites:
         return view.says
@@ -18,7 +18,7 @@ def status(store: Store, timeouts: Timeouts | None = None, clock: Clock | None =
 
 
 def remarks(view: RunView) -> list[str]:
-    """Returns sentences about those who steer the run."""
+    """Returns sentences about the run's coordinator, a request to stop, and the limits of a private site's view."""
     lines = []
     if view.coordinator is not None and not view.is_over:
         lines.append(f"A coordinator on {view.coordinator} closes the rounds.")
@@ -41,7 +41,7 @@ def validation_text(site: SiteView) -> str:
 
 
 def validated_text(view: RunView) -> str:
-    """Says what the run's validation loss has measured. A report may have that of another step."""
+    """Returns the step and the number of sites of the run's validation loss. A report may show the loss of another step."""
     is_partial = view.seen_by is None and view.validation_sites != len(view.sites)
     return f"at step {view.validation_step:,}" + f" by {view.validation_sites} of {len(view.sites)} sites" * is_partial
 
@@ -50,16 +50,16 @@ def _progress(view: RunView) -> str:
     if not view.exchanges:
         return "Nothing has been exchanged yet."
     total = f" of {view.steps:,}" if view.steps else ""
-    facts = [f"Step {view.step:,}{total}", f"{view.exchanges:,} exchanges"]
+    phrases = [f"Step {view.step:,}{total}", f"{view.exchanges:,} exchanges"]
     if view.discarded_steps:
-        facts.insert(1, f"{view.discarded_steps:,} of them discarded")
+        phrases.insert(1, f"{view.discarded_steps:,} of them discarded")
     if view.loss is not None:
-        facts.append(f"loss {view.loss:.4f}")
+        phrases.append(f"loss {view.loss:.4f}")
     if view.validation_loss is not None:
-        facts.append(f"validation loss {view.validation_loss:.4f} {validated_text(view)}")
+        phrases.append(f"validation loss {view.validation_loss:.4f} {validated_text(view)}")
     if view.seconds_left is not None:
-        facts.append(f"about {readable_seconds(view.seconds_left)} left")
-    return ", ".join(facts) + "."
+        phrases.append(f"about {readable_seconds(view.seconds_left)} left")
+    return ", ".join(phrases) + "."
 
 
 def _bytes(view: RunView) -> list[str]:

@@ -1,4 +1,7 @@
-"""The view of a run at one moment. Its fields are the keys of ``status --json``, except the curves, which only the page shows."""
+"""``RunView``, the state of an elastic run at one moment, and how it is derived from the run's log.
+
+A view's fields are the keys of ``status --json``, except the excluded ones, such as the curves for the live page.
+"""
 
 import re
 from collections import Counter, defaultdict
@@ -57,7 +60,10 @@ class Curves(_ViewModel):
 
 
 class SiteView(_ViewModel):
-    """A site. ``counted``, ``late`` and ``left_out`` count recent exchanges, and the bytes are totals."""
+    """The state of one site. ``counted``, ``late`` and ``left_out`` count recent exchanges, and the bytes are totals.
+
+    ``says`` is the ``state`` in words for a user.
+    """
 
     number: int
     name: str
@@ -81,7 +87,10 @@ class SiteView(_ViewModel):
 
 
 class RunView(_ViewModel):
-    """A run. The bytes are those of one site in a recent exchange."""
+    """The state of the whole run. The bytes per exchange are those of one site, averaged over recent exchanges.
+
+    ``says`` is the ``state`` in words for a user.
+    """
 
     state: RunCondition
     says: str
@@ -104,7 +113,7 @@ class RunView(_ViewModel):
     stop_asked_on: str | None = None
     sites: list[SiteView] = []
     seen_by: str | None = Field(None, exclude=True)
-    """The site of a private run whose figures are the only ones here."""
+    """The site whose view of a private run this is. All losses here are then that site's alone."""
     curves: Curves = Field(Curves(), exclude=True)
     exchanges_per_point: int = Field(1, exclude=True)
 
@@ -115,7 +124,7 @@ class RunView(_ViewModel):
 
 
 def plain(text: str) -> str:
-    """Returns words from a site or a server, without a secret, and without what could steer a terminal."""
+    """Sanitises text from a site or a server: hides secrets, removes terminal control characters, and limits the length."""
     printable = "".join(character if character.isprintable() else " " for character in text)
     return SECRET.sub(r"\1-…@", printable)[:LONGEST_TEXT]
 
@@ -131,7 +140,7 @@ def state_of(reader: LogReader) -> RunCondition:
         return "abandoned"
     if reader.is_full:
         return "hub_full"
-    if _gathers_its_sites(run_state) and not reader.is_alive:
+    if _awaits_first_federated_round(run_state) and not reader.is_alive:
         return "waiting"
     if not reader.is_alive:
         return "unknown" if reader.is_alive is None else "silent"
@@ -140,21 +149,21 @@ def state_of(reader: LogReader) -> RunCondition:
     return "waiting" if rules.are_too_few(run_state.spec, newest, run_state.notices) else "training"
 
 
-def _gathers_its_sites(run_state: RunState) -> bool:
-    """A federated run has no founders, and its sites do not beat before the first round."""
+def _awaits_first_federated_round(run_state: RunState) -> bool:
+    """Whether this is a federated run, which has no founders, before its first round. Its sites send no heartbeats yet."""
     return not (run_state.spec.founders or run_state.newest.number > run_state.spec.start)
 
 
-def _what_it_waits_for(run_state: RunState) -> str:
-    if _gathers_its_sites(run_state) and run_state.spec.start:
+def _waiting_sentence(run_state: RunState) -> str:
+    if _awaits_first_federated_round(run_state) and run_state.spec.start:
         return f"The run goes on after round {run_state.spec.start:,}, once its owner and its sites are back."
-    if _gathers_its_sites(run_state):
+    if _awaits_first_federated_round(run_state):
         return "No round has closed yet. The first one needs the owner, and as many sites as federated.clients says."
     return f"The run waits until {run_state.spec.least} workers are there."
 
 
 def view_of(reader: LogReader, state: RunCondition, says: str = "") -> RunView:
-    """Returns the view in this state. The caller holds ``connection.changed``."""
+    """Builds the view of a run that is in ``state``. The caller must hold ``connection.changed``."""
     run_state, history = reader.run_state, reader.history
     newest = run_state.newest
     recent = [record for _, record in sorted(history.recent.items())]
@@ -164,7 +173,7 @@ def view_of(reader: LogReader, state: RunCondition, says: str = "") -> RunView:
     coordinator, stopper = run_state.coordinator, rules.stopper(run_state.notices)
     return RunView(
         state=state,
-        says=says or SENTENCES.get(state) or _what_it_waits_for(run_state),
+        says=says or SENTENCES.get(state) or _waiting_sentence(run_state),
         step=max(run_state.step, run_state.spec.start),
         steps=newest.steps or None,
         discarded_steps=newest.discarded.steps,
@@ -195,7 +204,7 @@ def view_of(reader: LogReader, state: RunCondition, says: str = "") -> RunView:
 
 
 def _seconds_left(recent: Sequence[Record]) -> float | None:
-    """Hosts' clocks differ, so the pace is measured between two records of one author."""
+    """Estimates the remaining time. Hosts' clocks differ, so the speed is measured between two records of one author."""
     if not recent or not recent[-1].steps:
         return None
     by_author = defaultdict[tuple[int | None, int | None], list[Record]](list)
@@ -211,17 +220,17 @@ def _sites(reader: LogReader, run: RunCondition, recent: Sequence[Record], share
     parts = Counter((site, share.part) for site, share in known)
     losses = {site: share.loss for site, share in known if share.loss is not None}
     reasons = {each.worker: each.reason for record in recent for each in record.refused}
-    figures, ended, present = history.figures(), run_state.ended, run_state.present
+    validations, ended, present = history.validations(), run_state.ended, run_state.present
     views = []
     for site, worker in sites.holders(site_slots).items():
         if ending := ended.get(worker):
             state: SiteCondition = "gone" if ending.kind == "gone" else "done"
             says = {"done": "done", "halt": "has stopped the run"}.get(ending.kind, f"gone: {ending.text}")
         else:
-            state, says = _member_state(reader, worker, run) if worker in present else _outsider_state(run_state, worker)
+            state, says = _member_state(reader, worker, run) if worker in present else _non_member_state(run_state, worker)
             if worker in reasons and state != "left_out":
                 says += f"; {parts[site, 'left_out']} left out, the last as {reasons[worker]}"
-        figure = figures.get(site)
+        validation = validations.get(site)
         views.append(
             SiteView(
                 number=site,
@@ -230,9 +239,9 @@ def _sites(reader: LogReader, run: RunCondition, recent: Sequence[Record], share
                 state=state,
                 says=plain(says),
                 loss=losses.get(site),
-                validation_loss=figure.loss if figure else None,
-                validation_step=figure.step if figure else None,
-                validation_samples=(figure.samples or None) if figure else None,
+                validation_loss=validation.loss if validation else None,
+                validation_step=validation.step if validation else None,
+                validation_samples=(validation.samples or None) if validation else None,
                 counted=parts[site, "counted"],
                 late=parts[site, "late"],
                 left_out=parts[site, "left_out"],
@@ -247,6 +256,7 @@ def _sites(reader: LogReader, run: RunCondition, recent: Sequence[Record], share
 
 
 def _member_state(reader: LogReader, worker: int, run: RunCondition) -> tuple[SiteCondition, str]:
+    """Returns the state of a worker that the open round waits for, and that state in words."""
     newest = reader.run_state.newest
     if run in ("finished", "stopped"):
         return "ending", "ending"
@@ -261,7 +271,7 @@ def _member_state(reader: LogReader, worker: int, run: RunCondition) -> tuple[Si
     return "training", "trains"
 
 
-def _outsider_state(run_state: RunState, worker: int) -> tuple[SiteCondition, str]:
+def _non_member_state(run_state: RunState, worker: int) -> tuple[SiteCondition, str]:
     """Returns the state of a worker that the open round does not wait for."""
     newest = run_state.newest
     news = rules.news(newest, run_state.notices).get(worker)

@@ -1,4 +1,7 @@
-"""Makes views of the run in a store: once, or for as long as a page is served. A store that does not answer is a state, too."""
+"""Connects to a run's store and makes ``RunView`` objects: once, or for as long as the live page is served.
+
+A store that does not answer is shown as a state of the run, such as ``unreachable`` or ``hub_gone``.
+"""
 
 import math
 from collections.abc import Iterator
@@ -14,11 +17,12 @@ from disttrain.hub.store.hub_requests import ROOM, Room
 from disttrain.recording.status.reader import LogReader
 from disttrain.recording.status.view import OVER, SENTENCES, RunView, plain, state_of, view_of
 
-EARLIER_FOR_A_LOOK = 48
+EARLIER_FOR_ONE_VIEW = 48
 EARLIER_FOR_A_PAGE = 2000
-"""So many records from before the recent ones are read at most. With 32 sites, they have about 20 MB."""
+"""The maximum number of records before the recent ones that are read. With 32 sites, 2000 records have about 20 MB."""
 SILENCES_AFTER_THE_END = 3
-"""A run that is over is read for so long, to hear of its last sites. A bucket would bill further looks."""
+"""A run that is over is followed for this many times ``timeouts.silence``, to see its last sites end. A bucket would bill any
+further polls."""
 FIRST_HOST_REFUSES = "The run is over, or cut off from here. Its first host has served the hub, and nobody listens there now."
 
 
@@ -27,33 +31,41 @@ class HubGone(UserError):
 
 
 def look(store: Store, timeouts: Timeouts | None = None, clock: Clock | None = None) -> RunView:
-    """Returns the view of a run, and closes ``store``. Waits for a sign of life, at most about ``timeouts.silence``."""
+    """Returns one view of a run, and closes ``store``. Waits for a round or a heartbeat, at most about ``timeouts.silence``."""
     with closing(Watch(store, timeouts or Timeouts(unreachable=Timeouts.silence), clock)) as watch:
         try:
-            return watch.look_once()
+            return watch.view_once()
         except HubGone:
             return RunView(state="hub_gone", says=SENTENCES["hub_gone"])
 
 
 class Watch:
-    """Owns ``store``. By default, it waits for ever for one that has answered before."""
+    """Follows the run in ``store``, and closes the store when it is closed itself.
+
+    By default, it retries for ever if a store that has answered before becomes unreachable.
+
+    Call either :meth:`view_once`, which blocks, or :meth:`start`. The latter starts a thread that polls for liveness, and
+    replaces the ``LogReader`` when the run begins again. Any thread may then call :meth:`view`, which holds the reader's
+    ``connection.changed`` while it builds the view.
+    """
 
     def __init__(self, store: Store, timeouts: Timeouts | None = None, clock: Clock | None = None) -> None:
         self._timeouts = timeouts or Timeouts(unreachable=math.inf)
         self._clock = clock or Clock()
-        self._store = _Heeded(store, self._clock)
+        self._store = _FailureTrackingStore(store, self._clock)
         self._root = self._connect(self._timeouts)
         self._reader: LogReader | None = None
         self._failed_attempts = 0
         self._has_begun = True
 
-    def look_once(self) -> RunView:
-        self._knock()
+    def view_once(self) -> RunView:
+        """Waits until the run's state is known and its records are read, and returns the view."""
+        self._probe_store()
         with as_user_errors():
-            reader = self._read(EARLIER_FOR_A_LOOK)
+            reader = self._start_reader(EARLIER_FOR_ONE_VIEW)
             with suppress(Cancelled):
                 while state_of(reader) == "unknown" and not self._hub_is_gone:
-                    reader.look_for_life(self._timeouts.heartbeat / 2)
+                    reader.poll_liveness(self._timeouts.heartbeat / 2)
                 reader.connection.wait_for(lambda: not reader.num_backlogs or self._hub_is_gone)
         view = self.view()
         if reader.connection.given_up and not view.is_over:
@@ -62,10 +74,10 @@ class Watch:
 
     def start(self) -> None:
         """Follows the run in the background, also one that has yet to begin. Raises a UserError if it cannot be read."""
-        self._has_begun = self._knock()
+        self._has_begun = self._probe_store()
         if self._has_begun:
             with as_user_errors():
-                self._read(EARLIER_FOR_A_PAGE)
+                self._start_reader(EARLIER_FOR_A_PAGE)
         self._root.spawn(self._follow)
 
     def close(self) -> None:
@@ -75,24 +87,26 @@ class Watch:
         self._store.close()
 
     def view(self) -> RunView:
+        """Returns the view of what has been read so far. It makes no request to the store."""
         reader = self._reader
         if reader is None:
-            trouble = self._trouble(self._root)
-            return RunView(state="unreachable" if trouble else "not_begun", says=trouble or SENTENCES["not_begun"])
+            outage = self._outage_sentence(self._root)
+            return RunView(state="unreachable" if outage else "not_begun", says=outage or SENTENCES["not_begun"])
         with reader.connection.changed:
             state, newest = state_of(reader), reader.run_state.newest
             if state in OVER:
                 return view_of(reader, state)
-            if self._hub_is_gone and reader.run_state.spec.serves_hub:  # it may have ended before its last notice was read
+            if self._hub_is_gone and reader.run_state.spec.serves_hub:  # the hub may have ended before its last notice
                 if newest.is_near_the_end:
                     return view_of(reader, "finished")
                 if newest.stop_at is not None:
                     return view_of(reader, "stopped")
                 return view_of(reader, "hub_gone", FIRST_HOST_REFUSES)
-            trouble = self._trouble(reader.connection)
-            return view_of(reader, "unreachable" if trouble else state, trouble)
+            outage = self._outage_sentence(reader.connection)
+            return view_of(reader, "unreachable" if outage else state, outage)
 
-    def _trouble(self, connection: Connection) -> str:
+    def _outage_sentence(self, connection: Connection) -> str:
+        """Returns a sentence on why the store cannot be read; empty if it can."""
         if reason := connection.given_up or self._root.given_up:
             return f"The run cannot be read any more. The reason: {plain(reason)}."
         error = self._store.failure(self._timeouts.heartbeat / 2)
@@ -104,10 +118,10 @@ class Watch:
 
     def _connect(self, timeouts: Timeouts) -> Connection:
         connection = Connection(self._store, timeouts, self._clock)
-        connection.speaks = False  # its words are for workers
+        connection.speaks = False  # the connection's warnings are worded for workers
         return connection
 
-    def _knock(self) -> bool:
+    def _probe_store(self) -> bool:
         """Returns whether a run has begun. Raises a UserError soon if the store does not answer."""
         brief = replace(self._timeouts, unreachable=self._timeouts.silence, refused=self._timeouts.heartbeat / 4)
         try:
@@ -117,7 +131,8 @@ class Watch:
                 raise HubGone(SENTENCES["hub_gone"]) from None
             raise UserError(str(error)) from None
 
-    def _read(self, most_earlier: int) -> LogReader:
+    def _start_reader(self, most_earlier: int) -> LogReader:
+        """Starts a reader for the run's newest attempt, and stops the previous reader."""
         spec, self._failed_attempts = read_spec(self._store, self._timeouts, None, self._clock, only_reads=True)
         reader = LogReader(RunState(self._connect(self._timeouts), spec, self._failed_attempts), most_earlier)
         reader.start()
@@ -127,23 +142,28 @@ class Watch:
         return reader
 
     def _follow(self) -> None:
+        """Runs in the background thread until the run is over. A run that has failed early may begin a new attempt."""
         if not self._has_begun:
             self._root.await_object(name_of_spec(self._root.first_free("attempt/", 0)))
-        reader = self._reader or self._read(EARLIER_FOR_A_PAGE)
+        reader = self._reader or self._start_reader(EARLIER_FOR_A_PAGE)
         while state_of(reader) not in OVER:
-            reader.look_for_life(self._timeouts.heartbeat)
+            reader.poll_liveness(self._timeouts.heartbeat)
             if (reader.is_full or not reader.is_alive) and (
                 ended := self._root.first_free("attempt/", self._failed_attempts)
             ) > self._failed_attempts:
                 self._root.await_object(name_of_spec(ended))
-                reader = self._read(EARLIER_FOR_A_PAGE)
+                reader = self._start_reader(EARLIER_FOR_A_PAGE)
         reader.connection.wait_for(never, SILENCES_AFTER_THE_END * self._timeouts.silence)
         reader.connection.wait_for(lambda: not reader.num_backlogs)
         reader.run_state.stop_following()
 
 
-class _Heeded(Store):
-    """Reads another store, and remembers the requests that keep failing."""
+class _FailureTrackingStore(Store):
+    """A read-only wrapper of a store, which remembers since when each request has been failing.
+
+    All threads of a watch call it, without a lock. They only set and remove single entries of a dict, and :meth:`failure` reads a
+    copy of that dict.
+    """
 
     def __init__(self, inner: Store, clock: Clock) -> None:
         self._inner, self._clock = inner, clock
@@ -153,24 +173,24 @@ class _Heeded(Store):
         self._failures: dict[str, tuple[float, Unreachable]] = {}
 
     def failure(self, seconds: float) -> Unreachable | None:
-        """Returns the last error of a request that has failed for so long."""
+        """Returns the last error of a request that has been failing for at least ``seconds``; None if there is none."""
         now = self._clock.monotonic()
         return next((error for since, error in self._failures.copy().values() if now - since >= seconds), None)
 
     def get(self, name: str, wait: float = 0.0) -> bytes | None:
-        with self._heeding(name):
+        with self._tracking(name):
             return self._inner.get(name, 0.0 if name in self._failures else wait)  # so that an outage's end shows at once
 
     def last(self, series: str) -> int | None:
-        with self._heeding(series):
+        with self._tracking(series):
             return self._inner.last(series)
 
     def room(self) -> Room | None:
-        with self._heeding(ROOM):
+        with self._tracking(ROOM):
             return self._inner.room()
 
     @contextmanager
-    def _heeding(self, name: str) -> Iterator[None]:
+    def _tracking(self, name: str) -> Iterator[None]:
         try:
             yield
         except Unreachable as error:

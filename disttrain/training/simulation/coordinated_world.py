@@ -1,4 +1,7 @@
-"""A recorded world in which coordinators have closed some rounds. It makes their means with the class that they run."""
+"""A simulated world for replaying an elastic run in which a coordinator averaged some of the rounds.
+
+It computes those rounds' means by ``PayloadAverager``, as a real coordinator does.
+"""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -14,14 +17,14 @@ from disttrain.worlds.weighing import Weights
 
 
 class Closed(NamedTuple):
-    """The rows that count in a round, and the number of the coordinator that has averaged them."""
+    """The outcome of a round: the rows that count, and the number of the coordinator that averaged them, if there was one."""
 
     rows: Sequence[int]
     coordinator: int | None = None
 
 
 class CoordinatedWorld(RecordedWorld):
-    """``next_round`` returns how the next round of a fragment closes."""
+    """A ``RecordedWorld`` that also follows the recorded coordinators. ``next_round`` returns a fragment's next outcome."""
 
     def __init__(self, sites: Sequence[int], founders: int, next_round: Callable[[int], Closed]) -> None:
         super().__init__(sites, founders, self._rows_of_next)

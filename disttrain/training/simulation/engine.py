@@ -57,7 +57,7 @@ class Engine:
 
     @torch.no_grad()
     def share_buffers(self) -> None:
-        """Runs before the forward passes of a step: see `driver/model_state/buffer_broadcast.py`."""
+        """Broadcasts changed buffers before a step's forward passes, as `driver/model_state/buffer_broadcast.py` does."""
         if shares_buffers(self.strategy):
             self._buffers.look()
             for name in sorted(self._buffers.changed):
@@ -160,9 +160,9 @@ class RowOptimizer:
         return [self._stacked] if self._stacked else self._single
 
     def step(self, gradients: Tensor, moves: Tensor, skipping: Collection[int] = ()) -> None:
-        """Steps the workers ``moves``, bool ``[N]``, with ``gradients``, ``[N, d]`` or ``[1, d]`` for all.
+        """Steps the workers for which ``moves``, bool ``[N]``, is true. ``gradients`` is ``[N, d]``, or ``[1, d]`` for all.
 
-        For those of them that are ``skipping``, only the schedule goes on.
+        For the workers among them that are ``skipping``, only the schedule goes on.
         """
         start, counted = time.perf_counter(), moves
         if skipping:
@@ -171,7 +171,7 @@ class RowOptimizer:
             self._split()  # from now on the workers' learning rates and step counts differ
         if self._stacked is None:
             for worker in moves.nonzero().flatten().tolist():
-                self._replicas.g[worker] = gradients[worker % len(gradients)]  # where the module's parameters have theirs
+                self._replicas.g[worker] = gradients[worker % len(gradients)]  # the parameters' .grad are views of this row
                 self._set_rates(self._single[worker], int(self.updates[worker]))
                 self._single[worker].step()
         elif moves.all():
@@ -186,8 +186,8 @@ class RowOptimizer:
         self._single[row].step()
 
     def _step_all(self, optimizer: Optimizer, gradients: Tensor) -> None:
-        everybodys = gradients.expand(len(self._replicas), -1)
-        for name, gradient in self._replicas.layout.named(everybodys):
+        expanded = gradients.expand(len(self._replicas), -1)
+        for name, gradient in self._replicas.layout.named(expanded):
             self._parameters[name].grad = gradient
         self._set_rates(optimizer, int(self.updates[0]))
         optimizer.step()
@@ -227,7 +227,7 @@ class RowOptimizer:
 
 
 def _is_elementwise(optimizer: Optimizer) -> bool:
-    """Fused kernels do not count: on a CPU they round a tensor's last entries differently, so stacking would change results."""
+    """Whether one call can step all workers. Fused kernels cannot: on a CPU they round a tensor's last entries differently."""
     return type(optimizer) in ELEMENTWISE and not any(group.get("fused") for group in optimizer.param_groups)
 
 

@@ -1,6 +1,7 @@
-"""``disttrain federated``: a run of many clients from a config, whose rounds are its steps.
+"""``disttrain federated``: trains a config's model with many simulated clients. Each round is a step of the run.
 
-A federated algorithm sees a model's losses as functions of flat vectors.
+:class:`ModelProblem` presents the model and its data to a federated algorithm, as losses and gradients of flat vectors.
+:class:`FederatedRun` adds validation, records and checkpoints to the round loop of ``disttrain.federated``.
 """
 
 import secrets
@@ -44,10 +45,11 @@ from disttrain.worlds.process.start import start_cpu
 
 
 class ModelProblem:
-    """See :class:`~disttrain.federated.work.Problem`. Parameters have no padding, so that what is sent is what there is.
+    """A :class:`~disttrain.federated.work.Problem` of a model, and a data set that is partitioned among the clients.
 
     Each client owns the samples of its part, and at most ``rows`` clients are computed at once. Without a ``method`` to compute
-    gradients, one is chosen for the model; ``reason`` says why.
+    gradients, one is chosen for the model; ``reason`` says why. The flat vectors have no padding, so only real parameters are
+    counted as sent.
     """
 
     def __init__(
@@ -77,7 +79,7 @@ class ModelProblem:
             raise UserError(RUNNING_STATISTICS)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickles the constructor's arguments: the tensors here are views of one vector."""
+        """Pickles the constructor's arguments instead of the tensors, which must stay views of one vector."""
         module, rows = self.replicas.fresh_module(), len(self.replicas)
         return ModelProblem, (module, self._objective, self._dataset, self._parts, self._seed, rows, self.method)
 
@@ -87,7 +89,7 @@ class ModelProblem:
 
     def gradients(self, y: Tensor, clients: Tensor, draws: Tensor | None) -> tuple[Tensor, Tensor]:
         if draws is None:
-            rows = [self._on_all(y[row : row + 1], int(client)) for row, client in enumerate(clients)]
+            rows = [self._full_gradient(y[row : row + 1], int(client)) for row, client in enumerate(clients)]
             return torch.stack([loss for loss, _ in rows]), torch.cat([gradient for _, gradient in rows])
         return self._at(y, self._samples[self._starts[clients, None] + draws % self.sizes[clients, None]], draws[:, 0])
 
@@ -97,7 +99,7 @@ class ModelProblem:
 
     @torch.no_grad()
     def _losses(self, x: Tensor, samples: Tensor) -> Tensor:
-        """The losses ``[n]`` of a model ``[d]`` on single samples, in evaluation mode; all at once where torch can."""
+        """Returns the losses ``[n]`` of a model ``[d]`` on single samples, in evaluation mode; by vmap if the model allows it."""
         parameters = {f"module.{name}": p[0] for name, p in self.replicas.layout.named(x[None])}
 
         def loss(inputs: Tensor, targets: Tensor) -> Tensor:
@@ -107,13 +109,13 @@ class ModelProblem:
         if self._scores_at_once:
             try:
                 return vmap(loss)(*batch)
-            except Exception:  # whatever a model's code may raise on tensors that are not quite tensors
+            except Exception:  # a model's code may raise anything when it gets vmap's tensors
                 self._scores_at_once = False
-        with torch.random.fork_rng(devices=[]):  # a model may draw numbers even so, which must not depend on what came before
+        with torch.random.fork_rng(devices=[]):  # a model may draw random numbers even in evaluation mode: fix them
             torch.manual_seed(0)
             return torch.stack([loss(*sample) for sample in zip(*batch, strict=True)])
 
-    def _on_all(self, y: Tensor, client: int) -> tuple[Tensor, Tensor]:
+    def _full_gradient(self, y: Tensor, client: int) -> tuple[Tensor, Tensor]:
         self._gradients.method = "loop"
         own, loss, gradient = self._own[client], torch.zeros(()), torch.zeros_like(y)
         for number, piece in enumerate(own.split(PIECE)):
@@ -125,7 +127,7 @@ class ModelProblem:
         return loss, gradient
 
     def _at(self, y: Tensor, samples: Tensor, keys: Tensor) -> tuple[Tensor, Tensor]:
-        """Losses and gradients on samples, int64 ``[L, b]``; a model that draws numbers is seeded by keys, int64 ``[L]``."""
+        """Returns losses and gradients on ``samples``, int64 ``[L, b]``. ``keys``, int64 ``[L]``, seed dropout and the like."""
         if len(y) == 1 and self._gradients.method == "vmap":  # torch rounds a batch of one in another way
             losses, gradients = self._at(y.expand(2, -1), samples.expand(2, -1), keys.expand(2))
             return losses[:1], gradients[:1]
@@ -136,9 +138,9 @@ class ModelProblem:
 
 VALIDATION_BATCH = 512
 MOST_TOGETHER, TOGETHER_BYTES = 64, 2 << 20
-"""Blocks are computed together up to so many clients, as long as all their models fit a processor's cache."""
+"""The limits for computing blocks together: the number of clients, and the bytes of their models, to fit a processor's cache."""
 MOST_FAILURES = 10
-"""Rounds in a row without any answer that can be used, before the run ends."""
+"""The run ends after this many rounds in a row in which every reply was non-finite or lost by the engine."""
 METHODS: dict[str, Method] = {"serial": "loop", "batched": "vmap"}
 UNUSED = {
     "optimizer": "clients take the steps that federated.lr, momentum and weight_decay describe",
@@ -155,11 +157,11 @@ UNUSED = {
     "training.validation_batches": "all validation data are used",
     **dict.fromkeys(("recording.trace", "recording.trace_from", "recording.trace_steps"), "clients' time is virtual"),
 }
-"""Settings of other runs, and what there is instead."""
+"""The settings that a federated run would ignore, each with the advice that its refusal gives."""
 
 
 def check(loaded: LoadedConfig, processes: bool = False) -> None:
-    """Checks what the section cannot see alone, before anything is built. Raises a ConfigError if settings would be ignored."""
+    """Checks the section ``federated`` against the rest of the config. Raises a ConfigError if a setting would be ignored."""
     config, section = loaded.config, loaded.config.federated
     if section is None:
         raise ConfigError([f"{loaded.path}: no section federated, which `disttrain federated` is about: write `federated: {{}}` "
@@ -189,7 +191,7 @@ def check(loaded: LoadedConfig, processes: bool = False) -> None:
 
 
 def site_paths(config: RunConfig) -> list[str]:
-    """Returns each client's own data; nothing if a partition divides common ones."""
+    """Returns the path of each client's own data; an empty list if a partition divides a common data set."""
     return getattr(config.data, "paths", []) if config.partition.name == "none" else []
 
 
@@ -199,7 +201,10 @@ def local_lr(config: RunConfig, round: int) -> float:
 
 
 class FederatedRun(InProcessRun):
-    """A run of all its clients, in this process or on Ray, with a config that passed :func:`check`; to be closed."""
+    """A run of all clients, in this process or on Ray. Its config must have passed :func:`check`, and the caller must close it.
+
+    With ``processes``, each member of a decentralized run gets a process of its own.
+    """
 
     mode = "federated"
 
@@ -208,7 +213,7 @@ class FederatedRun(InProcessRun):
         assert section is not None, "checked"
         self._processes = processes
         self._section = section
-        # One thread is Ray's default, too. Bits must not depend on the number of processes, so these cannot share the cores.
+        # Results must not depend on the number of Ray's processes, so neither may their threads. One is Ray's default, too.
         self._threads = start_cpu(config.launch.threads or (1 if section.engine == "ray" else None), local_world_size=1)
         super().__init__(config, folder, stop_request, section.rounds)
         self.display.step_name = "round"
@@ -219,8 +224,8 @@ class FederatedRun(InProcessRun):
         self._store.forget_leftovers()
         self._loss, self._failures = LossMean(), 0
         self._losses = LossWatch()
-        self._sound: Tensor | None = None  # the last model whose round had a sound loss
-        self._is_sound = True  # whether the last round had one
+        self._last_sound_model: Tensor | None = None  # see `federated/divergence.py`
+        self._is_sound = True  # whether the last round's loss was sound
 
     def close(self) -> None:
         self._resources.close()
@@ -235,10 +240,10 @@ class FederatedRun(InProcessRun):
         rows = max(section.block_size, min(MOST_TOGETHER, TOGETHER_BYTES // (4 * num_trainable(module))))
         self._problem = ModelProblem(module, self.objective, data, parts, config.training.seed, rows, METHODS.get(section.engine))
         clients = f"{config.partition.name}: {describe(parts, data, 'clients')}"
-        self._say_what(self.corpus.description, clients, num_trainable(module))
+        self._announce_setup(self.corpus.description, clients, num_trainable(module))
         return self._build(resources)
 
-    def _say_what(self, data: str, clients: str, num_parameters: int) -> None:
+    def _announce_setup(self, data: str, clients: str, num_parameters: int) -> None:
         section, config = self._section, self.config
         steps = f"{section.local_steps} local steps of {section.batch_size} samples"
         self.display.announce({
@@ -267,7 +272,7 @@ class FederatedRun(InProcessRun):
         return kind(section, clients, engine, problem.start, problem.sizes, self.config.training.seed, self._lr, folder)
 
     def _on_ray(self, engine: BlockEngine, resources: ExitStack) -> RayEngine:
-        """The same engine on a Ray cluster, or a Ray on this machine, for as long as the run lasts."""
+        """Returns the same engine on a Ray cluster, or on a new Ray on this machine. The connection lasts until :meth:`close`."""
         timeout = self.config.launch.timeout
         cluster = resources.enter_context(joined(self._section.ray.address, "federated.ray.address", timeout))
         if self._threads > cluster.cpus:
@@ -279,7 +284,7 @@ class FederatedRun(InProcessRun):
         return local_lr(self.config, number)
 
     def _expert(self) -> Tensor | None:
-        """The parameters ``[d]`` of the model that says which samples are easy, if there is one."""
+        """Returns the parameters ``[d]`` of the model that scores samples for a curriculum, if the config names one."""
         if (path := getattr(self._section.ordering, "expert", None)) is None:
             return None
         module = self._problem.replicas.fresh_module()
@@ -300,8 +305,8 @@ class FederatedRun(InProcessRun):
         before = self.federation.x.clone()
         counts = self.federation.step()
         self._is_sound = self._losses.note(self.federation.loss)
-        if self._is_sound or self._sound is None:
-            self._sound = before
+        if self._is_sound or self._last_sound_model is None:
+            self._last_sound_model = before
         if counts.clients_used:
             self._loss.add(self.federation.loss, 1)
         self._failures = 0 if counts.clients_used else self._failures + (counts.clients_refused + counts.clients_dropped > 0)
@@ -318,13 +323,17 @@ class FederatedRun(InProcessRun):
 
     def _validated(self) -> dict[str, float]:
         measured = super()._validated()
-        if self.completed and self._sound is not None and self._losses.is_far_too_high(loss := measured["validation_loss"]):
+        if (
+            self.completed
+            and self._last_sound_model is not None
+            and self._losses.is_far_too_high(loss := measured["validation_loss"])
+        ):
             self._end_as_diverged(self._losses.words(loss, self.steps_made))
         return measured
 
     def _end_as_diverged(self, words: str) -> NoReturn:
-        assert self._sound is not None
-        export_weights(self._module_at(self._sound), self.folder.weights)
+        assert self._last_sound_model is not None
+        export_weights(self._module_at(self._last_sound_model), self.folder.weights)
         raise Diverged(f"{words}. {cure(self.folder.weights)}")
 
     def validate(self) -> dict[str, float]:
@@ -345,12 +354,13 @@ class FederatedRun(InProcessRun):
         server, clients, counts = self.federation.state()
         shared = {"config": self.config.model_dump(mode="json"), "seconds": self.clock.seconds, "unlogged": self._loss.state()}
         shared |= {"server": server, "federation": counts, "objective": self.objective.state_dict()}
-        shared |= {"losses": asdict(self._losses)} | ({} if self._is_sound else {"sound": self._sound})
+        shared |= {"losses": asdict(self._losses)} | ({} if self._is_sound else {"sound": self._last_sound_model})
         self._store.save(self.steps_made, Snapshot(shared, clients), lambda seconds: True)
 
     def resume(self) -> None:
-        """Continues from the newest checkpoint that is whole. Rounds depend on their number and the state alone, so the run's
-        result is bitwise that of a run without interruption.
+        """Continues from the newest complete checkpoint.
+
+        Rounds depend on their number and the state alone, so the result is bitwise identical to that of an uninterrupted run.
         """
         if self.config.training.resume != "auto":
             return
@@ -366,7 +376,7 @@ class FederatedRun(InProcessRun):
         for key, old, new in refuse_other_run(saved["config"], self.config.model_dump(mode="json"), self.config.strategy):
             self.display.say(f"note: {key} is {new} now, was {old}")
         self._losses = LossWatch(**saved.get("losses", {}))
-        self._sound, self._is_sound = saved.get("sound"), "sound" not in saved
+        self._last_sound_model, self._is_sound = saved.get("sound"), "sound" not in saved
         if "objective" in saved:
             self.objective.load_state_dict(saved["objective"])
         if (number := saved["federation"]["round"]) > self.total_steps:

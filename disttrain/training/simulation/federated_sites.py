@@ -1,4 +1,4 @@
-"""Simulates a federated run of real sites, with one entry of ``data.paths`` for each, or repeats one from its records."""
+"""Simulates a federated run of real sites, with one entry of ``data.paths`` for each, or replays one from its records."""
 
 from contextlib import ExitStack
 from pathlib import Path
@@ -17,12 +17,15 @@ from disttrain.worlds.process.shutdown import StopRequest
 
 
 class SitesRun(FederatedRun):
-    """Each client holds out validation data of its own. With ``repeated``, rounds have the clients of that owner's folder."""
+    """A federated run in which each client has its own training and validation data.
+
+    ``repeated`` is the owner's folder of a real run. If it is given, each round has the clients that contributed in that run.
+    """
 
     def __init__(self, loaded: LoadedConfig, folder: RunFolder, stop_request: StopRequest, repeated: Path | None = None) -> None:
         self._paths = site_paths(loaded.config)
         self._recorded = None if repeated is None else recorded_clients(repeated, len(self._paths))
-        self._figures: dict[int, dict[str, Any]] = {}
+        self._site_validation: dict[int, dict[str, Any]] = {}
         super().__init__(loaded, folder, stop_request)
         if self._recorded is not None:
             self.total_steps = min(self.total_steps, len(self._recorded))
@@ -36,7 +39,7 @@ class SitesRun(FederatedRun):
         section, seed, module = self._section, self.config.training.seed, self.build_model()
         self._own = problem = OwnDataProblem(module, self.objective, dict(enumerate(self._corpora)), seed, section.batch_size)
         data = "; ".join(each.description for each in self._corpora)
-        self._say_what(data, f"one for each of {', '.join(self._paths)}", len(problem.start))
+        self._announce_setup(data, f"one for each of {', '.join(self._paths)}", len(problem.start))
         self.engine_name, clients = "serial", section.build()
         kind = Federation if self._recorded is None else ObedientFederation
         engine, folder = SerialEngine(clients, problem), self.folder.path / "clients"
@@ -48,10 +51,10 @@ class SitesRun(FederatedRun):
         return super().step()
 
     def validate(self) -> dict[str, float]:
-        """Clients count by their held-out samples, as real sites do."""
+        """Validates on each client's held-out data, and weights the results by their samples, as real sites do."""
         parts = [(len(each.validation), self._own.validate(self.federation.x, each)) for each in self._corpora]
         for client, (size, measured) in enumerate(parts):
-            self._figures[client] = {"step": self.steps_made, "loss": measured["loss"], "samples": size}
+            self._site_validation[client] = {"step": self.steps_made, "loss": measured["loss"], "samples": size}
         total = sum(size for size, _ in parts)
         return {f"validation_{name}": sum(size * each[name] for size, each in parts) / total for name in parts[0][1]}
 
@@ -59,7 +62,7 @@ class SitesRun(FederatedRun):
         return self._own.module_at(x)
 
     def summary(self) -> dict[str, Any]:
-        return super().summary() | {"sites": dict(enumerate(self._paths)), "site_validation": self._figures}
+        return super().summary() | {"sites": dict(enumerate(self._paths)), "site_validation": self._site_validation}
 
 
 def recorded_clients(folder: Path, num_clients: int) -> list[list[int]]:

@@ -1,4 +1,4 @@
-"""Computes every worker's gradient of its own loss on its own batch.
+"""Computes every simulated worker's gradient of its own loss on its own batch, by one of two methods.
 
 ``vmap``  a chunk of workers at once, by ``vmap(grad(loss))``: two to five times as fast for small models
 ``loop``  worker by worker, on modules whose parameters are rows, as a process would; faster for large models
@@ -26,8 +26,8 @@ from disttrain.training.simulation.replicas import Replicas
 
 Method: TypeAlias = Literal["vmap", "loop"]
 LARGE_PARAMETERS = 500_000
-"""From this size on, a worker's own work outweighs torch's overhead: on one core, the loop was 1.4 times as fast at 1,000,000
-parameters, and half as fast at 80,000."""
+"""The model size from which a worker's own work outweighs torch's overhead. On one core, the loop was 1.4 times as fast as vmap
+at 1,000,000 parameters, and half as fast at 80,000."""
 
 
 class ModuleLoss(nn.Module):
@@ -61,11 +61,10 @@ class WorkerGradients:
         self.method: Method = "loop"
 
     def __call__(self, inputs: Tensor, targets: Tensor, passes: int = 1, accumulate: bool = False) -> Tensor:
-        """Returns every worker's mean loss ``[N]`` on its batch ``[N, b, ...]``, and writes its gradient into its row of
-        ``replicas.g``.
+        """Returns every worker's mean loss ``[N]`` on its batch ``[N, b, ...]``, and writes the gradients into ``replicas.g``.
 
-        With several ``passes``, losses are divided by their number, and all but the first ``accumulate``: they add to the
-        gradients.
+        For gradient accumulation, ``passes`` is the number of passes in the step, by which losses are divided. With
+        ``accumulate``, the gradients are added to those of the earlier passes.
         """
         if self.method == "loop":
             if not accumulate:
@@ -74,7 +73,7 @@ class WorkerGradients:
             return torch.stack([self._backward(worker, *batch, passes) for worker, batch in batches])
         losses = []
         for rows in chunks(len(inputs), self._chunk):
-            loss, gradients = self._at_once(self._replicas.x[rows], rows, inputs[rows], targets[rows], passes)
+            loss, gradients = self._by_vmap(self._replicas.x[rows], rows, inputs[rows], targets[rows], passes)
             losses.append(loss)
             for name, place in self._replicas.layout.named(self._replicas.g[rows]):
                 if accumulate:
@@ -96,7 +95,7 @@ class WorkerGradients:
         if self.method == "loop":
             self._replicas.x[: len(x)] = x
             return self(inputs, targets), self._replicas.g[: len(x)].clone()
-        losses, gradients = self._at_once(x, slice(len(x)), inputs, targets)
+        losses, gradients = self._by_vmap(x, slice(len(x)), inputs, targets)
         return losses, torch.cat([gradients[unit.name].flatten(1) for unit in self._replicas.layout.units], 1)
 
     @torch.no_grad()
@@ -124,7 +123,7 @@ class WorkerGradients:
         if self.method == "loop":
             return reason
         obstacle = "the model draws random numbers, and every worker has its own generator" if draws else ""
-        obstacle = obstacle or self._refusal(inputs[:2], targets[:2])
+        obstacle = obstacle or self._vmap_obstacle(inputs[:2], targets[:2])
         if obstacle and method is not None:
             raise UserError(f"gradients cannot be computed for several workers at once: {obstacle}; compute them one by one")
         self.method = "loop" if obstacle else "vmap"
@@ -149,7 +148,7 @@ class WorkerGradients:
             self._generators[worker] = torch.get_rng_state()
         return loss.detach()
 
-    def _at_once(
+    def _by_vmap(
         self, x: Tensor, rows: slice, inputs: Tensor, targets: Tensor, passes: int = 1
     ) -> tuple[Tensor, dict[str, Tensor]]:
         """Returns losses ``[L]`` and gradients by parameter of models ``x [L, d]``, with the buffers of the workers ``rows``."""
@@ -164,11 +163,11 @@ class WorkerGradients:
         gradients, losses = vmap(grad_and_value(loss))(dict(self._replicas.layout.named(x)), buffers, inputs, targets)
         return losses, gradients
 
-    def _refusal(self, inputs: Tensor, targets: Tensor) -> str:
-        """The reason why torch.func refuses the model; empty if it does not."""
+    def _vmap_obstacle(self, inputs: Tensor, targets: Tensor) -> str:
+        """Returns the reason why torch.func refuses the model; empty if it does not."""
         buffers = {name: stacked.clone() for name, stacked in self._replicas.buffers.items()}
         try:
-            self._at_once(self._replicas.x[: len(inputs)], slice(0, len(inputs)), inputs, targets)
+            self._by_vmap(self._replicas.x[: len(inputs)], slice(0, len(inputs)), inputs, targets)
         except UserError:
             raise
         except Exception as error:  # a model's code may raise anything when it gets vmap's tensors
@@ -181,9 +180,9 @@ class WorkerGradients:
     def _draws_randomly(self, inputs: Tensor, targets: Tensor) -> bool:
         """Whether a forward pass draws from torch's generator.
 
-        Raises a UserError if it draws from Python's or numpy's generator, which all workers would share, or if a trainable
-        parameter gets no gradient. A process would never step it. Here its gradient would be zero, and the optimizer would step
-        it.
+        Raises a UserError if the model draws from Python's or numpy's generator, which all workers would share. Also raises one
+        if a trainable parameter gets no gradient. A real process would never step that parameter, but here the optimizer would
+        step it with a gradient of zero.
         """
         module, before, others = self._replicas.fresh_module(), torch.get_rng_state(), _other_generators()
         with self._autocast():
@@ -211,7 +210,7 @@ def _other_generators() -> tuple[object, ...]:
 
 
 def chunks(workers: int, chunk: int) -> list[slice]:
-    """Divides all workers into parts of ``chunk``, but never leaves one worker alone.
+    """Divides all workers into slices of ``chunk``, and avoids a slice of a single worker.
 
     Torch multiplies a batch of one matrix differently from a batch of several, and in layers of width 1 the results would differ.
     """

@@ -1,4 +1,4 @@
-"""The loop, records and result of a run inside this process: of simulated workers, or of federated clients."""
+"""The training loop that all simulations share: it steps, validates, logs, saves, and exports the result."""
 
 from abc import ABC, abstractmethod
 from typing import Any, ClassVar
@@ -28,9 +28,10 @@ class Diverged(RuntimeError):
 
 
 class InProcessRun(ABC):
-    """Base class of these runs. A subclass sets up in its constructor and defines the abstract methods.
+    """The base of runs inside one process. A subclass sets up in its constructor, and defines the abstract methods.
 
-    The folder must be claimed already. In a federated run, steps are rounds.
+    The folder must be claimed already. In a federated run, steps are rounds. A signal handler only sets ``stop_request``, which
+    the loop checks before each step.
     """
 
     mode: ClassVar[str]
@@ -50,7 +51,7 @@ class InProcessRun(ABC):
         return self.config.build_corpus()
 
     def build_model(self) -> nn.Module:
-        """Builds the initial model, the same as in a run of processes, and lets the objective begin with it."""
+        """Builds the initial model, the same as in a run of processes, and passes it to the objective's ``begin``."""
         module = first_model(self.config, self.corpus.task)
         self.objective = self.objective.begin(module)
         return module
@@ -71,7 +72,7 @@ class InProcessRun(ABC):
 
     @abstractmethod
     def numbers(self, seconds_per_step: float) -> dict[str, Any]:
-        """The subclass's part of a record, including the mean loss since the last record."""
+        """Returns the subclass's metrics for a record, including the mean loss since the last record."""
 
     @abstractmethod
     def result(self) -> nn.Module: ...
@@ -79,11 +80,11 @@ class InProcessRun(ABC):
     @abstractmethod
     def summary(self) -> dict[str, Any]: ...
 
-    def resume(self) -> None: ...  # noqa: B027 - a simulation has no checkpoints
+    def resume(self) -> None: ...  # noqa: B027 - only federated runs have checkpoints
 
     def save(self) -> None: ...  # noqa: B027
 
-    def close(self) -> None: ...  # noqa: B027 - nor anything that runs elsewhere
+    def close(self) -> None: ...  # noqa: B027 - only federated runs use other processes
 
     # --- the run -----------------------------------------------------------------------------------------------------
 

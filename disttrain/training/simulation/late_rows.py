@@ -1,6 +1,6 @@
-"""Simulates an elastic run whose rounds are late, from its workers' timelines and each round's contributors.
+"""Replays an elastic run whose rounds were late, from its workers' timelines and each round's contributors.
 
-It goes tick by tick. Before each, every row makes the steps that its worker had made by then.
+The replay goes tick by tick. Before each tick, every row makes the steps that its worker had made by then.
 """
 
 from collections.abc import Callable, Sequence
@@ -30,11 +30,13 @@ from disttrain.training.worker.assembly import batch_rules
 
 
 class LateRows:
-    """A row for each timeline. ``contributors`` returns who is in the next round of a tick and a fragment.
+    """The workers of a replayed run, as one row for each timeline.
+
+    ``contributors`` takes a tick and a fragment, and returns the outcome of their next round.
 
     Attributes:
-        steps: each row's so far.
-        losses: those of all steps since the caller has last cleared them.
+        steps: each row's number of steps so far.
+        losses: the losses of all steps since the caller last cleared this list.
     """
 
     def __init__(
@@ -53,20 +55,21 @@ class LateRows:
         self.losses: list[float] = []
         sites = [each.head.site for each in timelines]
         self.world = CoordinatedWorld(sites, self._founders, lambda fragment: contributors(self.ticks, fragment))
-        self.replicas, self.strategy = Replicas(module, len(timelines)), _without_a_clock(config).build_strategy()
+        self.replicas, self.strategy = Replicas(module, len(timelines)), _with_fixed_timings(config).build_strategy()
         self.strategy.context.tell = lambda _: None
         self.strategy.context.may_be_late = True
         optimizing = config.optimizer.build, config.lr_multiplier, training.clip_norm, training.seed
         self.engine = Engine(self.replicas, self.strategy, self.world, *optimizing)
         if not isinstance(self.strategy, TrainsOn) or self.strategy.backlog is None:
             raise ValueError("no round of this strategy is ever late: take auto, or thin_link with waits=false")
-        self._late, self._backlog = self.strategy, self.strategy.backlog
+        self._late_strategy, self._backlog = self.strategy, self.strategy.backlog
         self._order = make_order(config.partition, corpus.train, self._founders, training.seed)
         self._weigh, self._least = weigher(objective, corpus.train), batch_rules(config, module, self.strategy).least
         self._gradients = WorkerGradients(self.replicas, objective, training.seed, 1, partial(training.autocast, "cpu"))
         self._gradients.choose(*stacked_batches(corpus.train, self._slot(1, Step(), 0)[None]), "loop")
         self._gradients.reseed(key(training.seed, Stream.WORKER, 0, self.world.ids))
-        self._away: dict[int, tuple[int, int, Tensor, Any]] = {}  # until which tick and step, and with what model and backlog
+        # For each row that is loading a snapshot: the tick and step at which it returns, and its model and backlog until then.
+        self._away: dict[int, tuple[int, int, Tensor, Any]] = {}
         self._jumps = [list(each.jumps) for each in timelines]
 
     def tick(self) -> None:
@@ -92,12 +95,12 @@ class LateRows:
         self.strategy.work = torch.tensor([each.ticks[tick].work for each in self._timelines], dtype=torch.float64)
 
     def _timetable(self) -> tuple[int, ...]:
-        """Returns the timetable that this tick has changed to, if it has. Workers that were gone by then have an older one."""
+        """Returns the new timetable, if this tick has changed it. Workers that had left by then have not recorded the change."""
         pairs = ((each.ticks[self.ticks - 1].timetable, each.ticks[self.ticks].timetable) for each in self._timelines)
         return next((now for before, now in pairs if now != before), ())
 
     def _follow_jumps(self, row: int) -> None:
-        """A worker that loads a snapshot takes no part in the ticks that this has in it."""
+        """Replays a row's loading of a snapshot. The row takes no part in the ticks that the snapshot covers."""
         jumps, x = self._jumps[row], self.replicas.x
         if row not in self._away and jumps and jumps[0].from_tick == self.ticks:
             jump = jumps.pop(0)
@@ -106,7 +109,7 @@ class LateRows:
         if row in self._away and self._away[row][0] == self.ticks:
             self.strategy.settle()
             _, self.steps[row], x[row], self._backlog.rows[row] = self._away.pop(row)
-            self._late.rejoin(row)
+            self._late_strategy.rejoin(row)
             self._follow_jumps(row)
 
     def _train(self, row: int, last_step: int) -> None:
@@ -117,7 +120,7 @@ class LateRows:
             if entry.does == "trains":
                 self._compute(row, step, entry)
                 self.engine.step_alone(row, step - 1, entry.warm_up)
-            self._late.count_step(entry.does == "misses", row)
+            self._late_strategy.count_step(entry.does == "misses", row)
 
     def _compute(self, row: int, step: int, entry: Step) -> None:
         shares = Row(self._training.batch_size // self._founders, entry.samples)
@@ -133,8 +136,8 @@ class LateRows:
         return slot_among(self._order, self._training, self._founders, entry.lacks_founders, step - 1, site)
 
 
-def _without_a_clock(config: RunConfig) -> RunConfig:
-    """Keeps ``auto`` from choosing by this process's times. The timelines have what it chose."""
+def _with_fixed_timings(config: RunConfig) -> RunConfig:
+    """Keeps ``auto`` from choosing by this process's timings. The timelines have what it chose in the real run."""
     if not isinstance(config.strategy, AutoConfig):
         return config
     given = {"link": 1e12, "latency": 0.0, "step_time": 1.0, "adapts": False}

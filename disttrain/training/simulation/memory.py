@@ -18,7 +18,7 @@ from disttrain.strategies.roles import rounds_of
 from disttrain.tasks.objectives import Objective
 from disttrain.worlds import StackedWorld
 
-CHUNK_BYTES = 32 << 20  # activations and gradients of a chunk: more gained nothing
+CHUNK_BYTES = 32 << 20  # the limit for a chunk's activations and gradients; larger chunks are no faster
 
 
 @dataclass(frozen=True)
@@ -49,7 +49,7 @@ def forecast(
 ) -> MemoryForecast:
     """Forecasts a simulation's memory by measuring copies of one worker's ``module``, with as few workers as possible.
 
-    :func:`activation_bytes` must be those for one worker's whole batch.
+    ``activation_bytes`` is the result of :func:`activation_bytes` for one worker's whole batch.
     """
     flat, strategy = FlatParameters(copy_sharing_base(module)), build_strategy()
     few = rounds_of(strategy).group_size

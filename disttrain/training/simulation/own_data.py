@@ -1,4 +1,7 @@
-"""Clients that each have a corpus of their own. A real site computes by this class, and so does its simulation."""
+"""Computes the gradients of federated clients that each have a corpus of their own.
+
+A real site and its simulation both use :class:`OwnDataProblem`, so they compute the same.
+"""
 
 from collections.abc import Callable, Iterable, Mapping
 
@@ -16,7 +19,7 @@ from disttrain.tasks.objectives import Objective
 from disttrain.training.config import RunConfig
 
 PIECE = 512
-"""Samples of a client that are computed at a time, where a gradient or losses of all it has are asked for."""
+"""The number of samples in one forward pass, when a gradient or losses over all of a client's data are needed."""
 RUNNING_STATISTICS = (
     "the model keeps running statistics (BatchNorm), which no client has and the server would not get: take "
     "another normalisation, such as model.norm=layer or group"
@@ -33,10 +36,12 @@ def first_model(config: RunConfig, task: Task) -> nn.Module:
 
 
 class OwnDataProblem:
-    """See :class:`~disttrain.federated.work.Problem`. One module computes, on its device; vectors are on the CPU.
+    """A :class:`~disttrain.federated.work.Problem` with a corpus for each client.
+
+    One module computes all clients in turn, on its own device. The flat vectors are on the CPU.
 
     Attributes:
-        corpora: by the numbers of the clients that are computed here.
+        corpora: the data of the clients that are computed here, by their numbers.
         on_pass: is called before each forward pass, and may raise to end the work.
     """
 
@@ -65,7 +70,11 @@ class OwnDataProblem:
         for row, client in enumerate(clients.tolist()):
             self.module_at(y[row])
             data = self.corpora[client].train
-            rows.append(self._on_all(client) if draws is None else self._on(data, draws[row] % len(data), int(draws[row, 0])))
+            rows.append(
+                self._full_gradient(client)
+                if draws is None
+                else self._gradient_on(data, draws[row] % len(data), int(draws[row, 0]))
+            )
         return torch.stack([loss for loss, _ in rows]), torch.stack([gradient for _, gradient in rows])
 
     def sample_losses(self, y: Tensor, clients: Tensor) -> list[Tensor]:
@@ -87,20 +96,22 @@ class OwnDataProblem:
             ).cpu()
 
     def _pieces(self, corpus: Corpus, data: Dataset) -> Iterable[Tensor]:
-        """A language model's memory may hold no more than a local step's batch."""
+        """Splits a data set into batches of indices. A language model may have memory for no more than a local step's batch."""
         return torch.arange(len(data)).split(PIECE if isinstance(corpus.task, ClassificationTask) else self._batch_size)
 
-    def _on_all(self, client: int) -> tuple[Tensor, Tensor]:
+    def _full_gradient(self, client: int) -> tuple[Tensor, Tensor]:
         data = self.corpora[client].train
         loss, gradient = torch.zeros(()), torch.zeros_like(self.start)
         for number, piece in enumerate(self._pieces(self.corpora[client], data)):
-            its_loss, its_gradient = self._on(data, piece, random.key(self._seed, random.Stream.LARGE_BATCH, number, client))
-            loss = loss + its_loss * (len(piece) / len(data))
-            gradient = gradient + its_gradient * (len(piece) / len(data))
+            piece_loss, piece_gradient = self._gradient_on(
+                data, piece, random.key(self._seed, random.Stream.LARGE_BATCH, number, client)
+            )
+            loss = loss + piece_loss * (len(piece) / len(data))
+            gradient = gradient + piece_gradient * (len(piece) / len(data))
         return loss, gradient
 
-    def _on(self, data: Dataset, samples: Tensor, key: int) -> tuple[Tensor, Tensor]:
-        """The ``key`` seeds dropout, so that two gradients of one batch have the same."""
+    def _gradient_on(self, data: Dataset, samples: Tensor, key: int) -> tuple[Tensor, Tensor]:
+        """Returns the loss and gradient ``[d]`` of a batch. ``key`` seeds dropout, so two gradients of one batch share a mask."""
         batch = self._batch(data, samples)
         torch.default_generator.manual_seed(key)
         if self._flat.x.is_cuda:

@@ -1,4 +1,4 @@
-"""``disttrain simulate --repeat``: an elastic run once more, with its rounds as late as its hosts' folders say they were."""
+"""``disttrain simulate --repeat``: replays an elastic run in one process, with the timing that its hosts have recorded."""
 
 from collections import defaultdict, deque
 from collections.abc import Sequence
@@ -37,7 +37,10 @@ class _RecordedRound(BaseModel):
 
 
 class Recording:
-    """All that the clock has decided in a finished run. Raises a UserError if its hosts' ``folders`` do not have that."""
+    """The timelines and rounds of a finished run: every decision that depended on timing.
+
+    The constructor reads them from the hosts' run ``folders``, and raises a UserError if something is missing.
+    """
 
     def __init__(self, folders: Sequence[Path]) -> None:
         hosts = [RunFolder(each) for each in folders]
@@ -61,7 +64,10 @@ class Recording:
         self.last_tick = max(tick for tick, _ in self._rounds)
 
     def contributors(self, tick: int, fragment: int) -> Closed:
-        """The last ones stand for any further exchanges at the end, whose number depends on the weights."""
+        """Returns the outcome of the next round of a fragment at a tick.
+
+        The last outcome is repeated for any further exchanges at the end of the run, whose number depends on the weights.
+        """
         if not (rounds := self._rounds[tick, fragment]):
             raise UserError(f"the run had no round of fragment {fragment} at tick {tick}: take its own config, and {ALL_FOLDERS}")
         return rounds.popleft() if len(rounds) > 1 else rounds[0]
@@ -82,7 +88,7 @@ def _timelines(hosts: Sequence[RunFolder]) -> list[Timeline]:
 
 
 def _rounds(hosts: Sequence[RunFolder]) -> list[_RecordedRound]:
-    """A host lacks the rounds that it has passed by a snapshot."""
+    """Merges the rounds of all hosts. One host's file lacks the rounds that this host has skipped by loading a snapshot."""
     rounds: dict[int, _RecordedRound] = {}
     for path in (host.rounds for host in hosts if host.rounds.exists()):
         try:
@@ -93,7 +99,7 @@ def _rounds(hosts: Sequence[RunFolder]) -> list[_RecordedRound]:
 
 
 class Repetition(InProcessRun):
-    """Its step is that of the worker that has come furthest."""
+    """The replay as a run with a folder and records. Its step is that of the worker that has come furthest."""
 
     mode = "simulated"
 

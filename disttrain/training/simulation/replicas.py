@@ -19,7 +19,7 @@ class Replicas:
     Attributes:
         template: the initial module. It stays usable, and :meth:`load` puts results into it for evaluation.
         x: ``[N, d]``, the live parameters.
-        g: ``[N, d]``, room for gradients.
+        g: ``[N, d]``, the workers' gradients.
         buffers: the workers' buffers by name, each ``[N, ...]``.
     """
 
@@ -37,7 +37,7 @@ class Replicas:
         return self.num_workers
 
     def module(self, worker: int) -> nn.Module:
-        """A module whose parameters, gradients and buffers are views of one worker's rows; frozen parameters are shared."""
+        """Returns a module whose parameters, gradients and buffers are views of a worker's rows. Frozen weights are shared."""
         if worker not in self._modules:
             self._modules[worker] = self._build_module(worker)
         return self._modules[worker]
@@ -81,7 +81,10 @@ def measure(training: TrainingConfig, dataset: Dataset, objective: Objective, mo
 
 
 def validate(replicas: Replicas, exported: Tensor, evaluate: Evaluate) -> tuple[dict[str, float], dict[int, float]]:
-    """Measures the exported model ``[1, d]``, the mean of all models, and a sample of them, whose losses are returned, too."""
+    """Validates the exported model ``[1, d]``, the mean of all workers' models, and a sample of single workers' models.
+
+    Returns the metrics for a record, and the loss of each sampled worker.
+    """
     measured = evaluate(replicas.load(exported))
     record = {f"validation_{name}": value for name, value in measured.items()}
     mean = evaluate(replicas.load(rank_ordered_mean(replicas.x)[None]))

@@ -1,7 +1,7 @@
 """``disttrain simulate``: a run of N workers in this process, recorded like any other run.
 
 Config, data, order, initial parameters, strategy and optimizer are those of ``disttrain train``. So with the same number of
-workers the weights are bitwise identical to those of a run of processes, wherever the gradients are.
+workers, the weights are bitwise identical to those of a run of processes whenever the gradients are bitwise identical.
 """
 
 from functools import cached_property, partial
@@ -86,7 +86,7 @@ class Simulation(InProcessRun):
             self._order = make_order(config.partition, self.corpus.train, workers, training.seed)
             module = self.build_model()
             expect_samples(module, training, workers)
-            self._say_what(module)
+            self._announce_setup(module)
             self.memory = self._forecast(module)
             self.display.say(f"memory    {self.memory}")
             self._replicas = Replicas(module, workers)
@@ -144,7 +144,7 @@ class Simulation(InProcessRun):
             raise UserError(f"--workers {self._world.size} needs {memory}; this machine has {have} left: take fewer workers")
         return memory
 
-    def _say_what(self, module: nn.Module) -> None:
+    def _announce_setup(self, module: nn.Module) -> None:
         config, say = self.config, self.display.say
         self.display.announce({
             "data": self.corpus.description,

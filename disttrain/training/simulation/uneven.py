@@ -1,4 +1,4 @@
-"""The gradients of simulated workers whose batches differ, as ``training.shares`` and ``training.pace`` give them."""
+"""Computes the gradients of simulated workers whose batches differ, as ``training.shares`` and ``training.pace`` set them."""
 
 from functools import partial
 
@@ -17,6 +17,8 @@ from disttrain.training.simulation.gradients import WorkerGradients
 
 
 class UnevenRows:
+    """Cuts a step's samples into the workers' shares. Such batches cannot be stacked, so workers are computed one by one."""
+
     def __init__(
         self, training: TrainingConfig, strategy: Strategy, balancer: Balancer, order: Order, corpus: Corpus, objective: Objective
     ) -> None:
@@ -25,20 +27,20 @@ class UnevenRows:
         self._weigh = weigher(objective, corpus.train)
 
     def compute(self, gradients: WorkerGradients) -> tuple[Tensor, Tensor, int]:
-        """Writes all gradients. Returns the workers' losses ``[N]``, by how much each counts ``[N]``, and the step's tokens."""
+        """Writes all gradients. Returns the workers' losses ``[N]``, the losses' weights ``[N]``, and the step's tokens."""
         balancer, row, world = self._balancer, self._balancer.row, self._strategy.world
         slots = self._order.batch(balancer.step, self._training.batch_size, world.ids)
-        everybodys = [row.indices(worker, slots.__getitem__) for worker in range(world.size)]
-        weighed = balancer.weigh(lambda worker: self._weigh(everybodys[worker]))
-        sizes = torch.tensor(weighed or [len(each) for each in everybodys], dtype=torch.float32)
+        all_indices = [row.indices(worker, slots.__getitem__) for worker in range(world.size)]
+        weighed = balancer.weigh(lambda worker: self._weigh(all_indices[worker]))
+        sizes = torch.tensor(weighed or [len(each) for each in all_indices], dtype=torch.float32)
         weights = sizes / (sizes.mean() if weighed else row.slot)
         if isinstance(self._strategy, ForwardOnly):
-            inputs, targets = zip(*map(self._dataset.batch, everybodys), strict=True)
+            inputs, targets = zip(*map(self._dataset.batch, all_indices), strict=True)
             losses = self._strategy.probe(partial(gradients.losses, inputs, targets))
             return losses, weights, sum(units_in(self._task, each) for each in targets)
         size, weigh = row.slot // self._training.gradient_accumulation, None if row.is_even else self._weigh
         each_loss, tokens = [], 0
-        for worker, indices in enumerate(everybodys):
+        for worker, indices in enumerate(all_indices):
             parts = passes_of(indices, size, weigh, balancer.rules.least)
             passes = [(*self._dataset.batch(each.indices), each.divisor) for each in parts]
             each_loss.append(gradients.of_passes(worker, passes))
