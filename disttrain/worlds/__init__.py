@@ -1,4 +1,14 @@
-"""The workers that train together, and every byte between them."""
+"""The communication layer. A ``World`` stands for all workers of a run, much like torch's default process group.
+
+Begin with `world.py`, which defines the collectives and the lanes that run them in the background. Its implementations:
+
+- `stacked_world.py`: simulated workers, as the rows of tensors in one process;
+- `torch_world.py`: one process for each worker, connected by ``torch.distributed``;
+- `elastic_world.py`: workers that may join and leave, connected through a hub or a bucket;
+- `site_world.py`: wraps one of the last two, for a worker that is sharded over several processes.
+
+`process/` starts, connects and ends the processes themselves.
+"""
 
 from disttrain.worlds.elastic_world import ElasticWorld
 from disttrain.worlds.stacked_world import StackedWorld

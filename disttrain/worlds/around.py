@@ -1,4 +1,4 @@
-"""The base of worlds that change a few things of another one."""
+"""The base class of worlds that wrap another world and override some of its behaviour."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -10,7 +10,7 @@ from disttrain.worlds.world import Lane, MixingRound, World
 
 
 class WorldAround(World):
-    """Has the workers of the ``inner`` world, and makes every exchange there, through :meth:`once`."""
+    """A wrapper with the workers of the ``inner`` world. It forwards every exchange to that world, through :meth:`once`."""
 
     def __init__(self, inner: World) -> None:
         self.inner = inner
@@ -47,8 +47,8 @@ class WorldAround(World):
     def give_up(self, reason: str) -> None:
         self.inner.give_up(reason)
 
-    def exchange_metadata(self, facts: dict[str, Any]) -> list[dict[str, Any]]:
-        return self.once(lambda world: world.exchange_metadata(facts))
+    def exchange_metadata(self, metadata: dict[str, Any]) -> list[dict[str, Any]]:
+        return self.once(lambda world: world.exchange_metadata(metadata))
 
     def exchange(self, x: Tensor, round: MixingRound) -> Tensor:
         return self.once(lambda world: world.exchange(x, round)).to(x.device)

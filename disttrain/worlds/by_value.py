@@ -1,6 +1,6 @@
-"""Compares tensors that hosts hold in different dtypes: a base in bfloat16 here, and in float16 or float32 there.
+"""Compares tensors that hosts hold in different dtypes, such as a frozen base model in bfloat16 here and float32 there.
 
-No hash is equal after every such rounding. So a sample of the entries has to agree as far as 16 bits can tell.
+Rounding to another dtype changes any hash. So a sample of the entries has to agree within the precision of 16 bits.
 """
 
 from collections.abc import Mapping
@@ -14,10 +14,11 @@ DTYPES = (torch.float16, torch.bfloat16, torch.float32)
 RELATIVE, ABSOLUTE = 2.0**-7, 2.0**-23
 """Twice the largest rounding error of bfloat16, and twice the smallest number of float16."""
 SAMPLED_OF_A_MODEL = 512
+"""The number of entries that are sampled from all frozen tensors together."""
 
 
 def sample_of(tensor: Tensor, size: int) -> Tensor:
-    """Returns ``size`` entries from the first to the last, as float32 on the host."""
+    """Returns ``size`` evenly spaced entries, as float32 on the CPU."""
     if not tensor.numel():
         return torch.zeros(size, dtype=torch.float32, device="cpu")
     places = torch.linspace(0, tensor.numel() - 1, size, dtype=torch.float64, device="cpu").long()

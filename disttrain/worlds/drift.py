@@ -1,9 +1,9 @@
 """Notices that replicas have drifted apart, and makes them equal again.
 
-Workers that average their gradients stay equal only if they compute the optimizer's step with equal bits. Unlike processors
+Workers that average their gradients stay equal only if they compute the optimizer's step with equal bits. Different processors
 round differently. With AdamW, the difference stays in the last bits. Matrix optimizers amplify it, SOAP by orders of magnitude.
 
-Every 100 steps, in which such workers have waited for each other 100 times, they compare a hash of a sample of their parameters.
+Every 100 steps, the workers compare a hash of a sample of their parameters. That adds little, since they synchronize every step.
 Equal replicas send nothing else, and are never written to.
 """
 
@@ -46,7 +46,7 @@ class Drift:
         return steps % STEPS_BETWEEN == 0
 
     def check(self, steps: int, x: Tensor, state: Iterable[Tensor]) -> None:
-        """Gives all workers the parameters ``x [1, d]`` and the ``state`` of worker 0, if the former have drifted."""
+        """Gives all workers the parameters ``x [1, d]`` and the ``state`` of worker 0, if the parameters have drifted."""
         if (distance := self._distance(x)) <= TOLERANCES.get(self._dtype or x.dtype, TOLERANCES[torch.float32]):
             return
         if not self._has_warned and speaks(self._world):
@@ -67,7 +67,7 @@ class Drift:
 
     def _distance(self, x: Tensor) -> float:
         """Estimates the largest distance from worker 0's parameters, relative to their length; bitwise equal on all workers."""
-        stride = x.shape[1] // SAMPLE_SIZE | 1  # odd, so that it does not keep to one column of a matrix
+        stride = x.shape[1] // SAMPLE_SIZE | 1  # odd, so that the sample is not just one column of a matrix
         sample = x[:, ::stride].detach().to("cpu", torch.float64 if x.dtype == torch.float64 else torch.float32).contiguous()
         hashes = self._world.gather(torch.tensor([[checksum(sample)]], device="cpu"))
         if (hashes == hashes[:, :1]).all():

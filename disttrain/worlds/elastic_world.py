@@ -1,13 +1,14 @@
-"""A world whose workers come and go. They share nothing but a log in a hub or bucket; see `hub/protocol/`.
+"""A world whose workers may join and leave. They share nothing but a log in a hub or bucket; see `hub/protocol/`.
 
 Its one primitive is the gather, from which the mean and the broadcast follow. Who has contributed is known only afterwards.
 
-- A gather on a lane is a round of the log. All lanes are one, so every worker goes through the same rounds in the same order.
-  Jobs that were started beside each other send their payloads without waiting for the earlier rounds to close.
-- A gather on the world itself is for what does not enter the model. It is named by its step, so a worker that skips steps may
-  skip it too.
+- A gather on a lane is a *round* of the log. There is only one lane, so every worker goes through the same rounds in the same
+  order. Pipelined jobs send their payloads without waiting for the earlier rounds to close.
+- A gather on the world itself is a *meeting*, on the side channel for values that do not change the model. A meeting is named by
+  its step, so a worker that misses steps may miss their meetings too.
 
-A worker that is cut off hears only itself. So it always reaches the end of its step, where it can save or load a snapshot.
+A worker that is cut off gets back only its own row. So it always reaches the end of its step, where it can save or load a
+snapshot.
 """
 
 import hashlib
@@ -34,18 +35,24 @@ from disttrain.worlds.round_lane import RoundLane
 from disttrain.worlds.traffic import Traffic
 from disttrain.worlds.world import CPU, Lane, World
 
-SILENCES_TO_START = 6
-ALL_SAID = "complete"
-OF_THE_HOST = ("host", "directory", "gpu")
-"""In a private run, the site's name stands in place of these facts."""
+SILENT_PERIODS_AT_START = 6
+"""A newcomer stops waiting for the founders' metadata after this many ``Timeouts.silence`` without a sign of life."""
+METADATA_COMPLETE = "complete"
+"""The name of an empty object, which worker 0 creates once it has written all its start-up metadata."""
+HOST_METADATA = ("host", "directory", "gpu")
+"""Keys of the metadata that describe a host. A private run stores the site's name in place of their values."""
 
 
 class ElasticWorld(GatheringWorld):
-    """The workers of an elastic run. ``size`` is the number that began it, and ``rank`` this site's own number.
+    """The workers of an elastic run. ``size`` is the number of *founders*, which began it, and ``rank`` this site's number.
 
-    All numbers here are those of sites, which stay when a process is started again. Only the log counts processes.
+    This class numbers sites, which keep their numbers when their processes restart. The log numbers processes, as ``worker``.
 
-    :meth:`enter` makes one. ``membership`` is this worker's ``Log``, and a ``timeout`` replaces the patience of its connection.
+    The training thread calls the primitives. The lane's jobs pass each round's record to :meth:`note_members`, which replaces the
+    list of members in one assignment, without a lock.
+
+    :meth:`enter` creates an instance. ``membership`` is this worker's ``Log``, and ``timeout`` overrides its connection's
+    timeouts.
     """
 
     def __init__(
@@ -60,7 +67,7 @@ class ElasticWorld(GatheringWorld):
         log: Log = getattr(membership, "log", membership)  # a Membership of version 0.1 has one
         super().__init__(log, traffic or Traffic(), device, debug)
         self.name = name
-        self._facts_folder = log.run_state.folder_of("start", 0)
+        self._metadata_folder = log.run_state.folder_of("start", 0)
         self.timeout = timeout
         if timeout is not None:
             log.run_state.set_timeouts(Timeouts.from_timeout(timeout.total_seconds()))
@@ -99,10 +106,10 @@ class ElasticWorld(GatheringWorld):
         self.rounds = self.rounds or RoundLane(self)
         return self.rounds
 
-    # --- who is there ------------------------------------------------------------------------------------------------
+    # --- membership --------------------------------------------------------------------------------------------------
 
     def note_members(self, record: Record) -> None:
-        if not self.participant.is_leaving:  # otherwise one neighbour after the other would take the lead
+        if not self.participant.is_leaving:  # otherwise the workers of a leaving host would each lead in turn
             self._last_members = record.members
 
     def _note(self, record: Record) -> None:
@@ -137,7 +144,7 @@ class ElasticWorld(GatheringWorld):
         self.participant.fail(reason)
 
     def leave(self, is_done: bool = False) -> None:
-        """Tells the others, unless this worker has done so or is cut off, and closes the connection."""
+        """Announces that this worker leaves, unless it has done so or is cut off, and closes the connection."""
         if not self.log.connection.given_up:
             self.log.run_state.post_briefly("done" if is_done else "gone", self.log.worker, "" if is_done else LEFT)
         self.log.run_state.close()
@@ -149,13 +156,14 @@ class ElasticWorld(GatheringWorld):
 
     @property
     def _dead(self) -> set[int]:
+        """The log's workers that have failed or have been replaced, except this one."""
         run_state = self.log.run_state
         failed = {worker for worker, notice in run_state.ended.items() if notice.kind == "gone" and notice.text != LEFT}
         replaced = set(range(len(run_state.site_slots))) - set(sites.holders(run_state.site_slots).values())
         return (failed | replaced) - {self.log.worker}
 
     def neighbours(self) -> list[int]:
-        """Returns the sites that save into this host's folder together. The first one writes for all."""
+        """Returns the sites that share this host's run folder. The first of them writes for all."""
         return [self.site_of(worker) for worker in self._neighbours()]
 
     def _neighbours(self) -> list[int]:
@@ -181,24 +189,24 @@ class ElasticWorld(GatheringWorld):
 
     @property
     def lost(self) -> dict[int, str]:
-        """The sites that have been there and are not any more, with the reason."""
+        """The sites that were members and are not any more, each with the reason."""
         run_state = self.log.run_state
         gone = {worker: notice.text for worker, notice in run_state.ended.items() if notice.kind == "gone"}
         reasons = {worker: printable(reason) for worker, reason in run_state.lost_by(self.log.last).items()} | gone
         latest = sites.holders(run_state.site_slots).items()
         return {site: reasons[worker] for site, worker in latest if worker in reasons and site != self.site_of(self.log.worker)}
 
-    # --- exchanges that do not enter the model -----------------------------------------------------------------------
+    # --- meetings: exchanges on the side channel ---------------------------------------------------------------------
 
     def begin(self) -> None:
         """Notes that training begins after the present step."""
         self._first_step = self.participant.step
         self.end_step()
         if self.log.worker == 0:
-            self.log.connection.spawn(self.log.connection.create, self._facts_folder + ALL_SAID, b"")
+            self.log.connection.spawn(self.log.connection.create, self._metadata_folder + METADATA_COMPLETE, b"")
 
     def pass_meetings(self) -> None:
-        """Notes that this worker comes to no more exchanges inside the present step."""
+        """Notes that this worker joins no more meetings inside the present step."""
         self.log.next_meeting = Meeting(step=self.participant.meeting_step, is_after=True)
 
     def end_step(self) -> None:
@@ -215,6 +223,7 @@ class ElasticWorld(GatheringWorld):
             return super()._call(name, x, wire_bytes, primitive)
 
     def _meet(self, payload: memoryview, message: Message | None = None) -> Outcome | None:
+        """Gathers on the side channel. A meeting is named by its step, whether that has ended, and a running number."""
         starts, step = self.is_starting, self.participant.meeting_step
         if starts and (self.size == 1 or not self.log.is_founder):
             return None
@@ -230,22 +239,22 @@ class ElasticWorld(GatheringWorld):
             raise RuntimeError(self.log.connection.given_up or "a worker was lost before all had begun to train")
         return outcome
 
-    def exchange_metadata(self, facts: dict[str, Any]) -> list[dict[str, Any]]:
-        """Before training, a newcomer hears what the founders have said with the same keys, followed by its own facts."""
+    def exchange_metadata(self, metadata: dict[str, Any]) -> list[dict[str, Any]]:
+        """Gathers metadata. Before training, a newcomer gets what the founders have stored for these keys, then its own."""
         if not self.is_starting:
-            return super().exchange_metadata(facts)
-        name = f"{self._facts_folder}{hashlib.sha256(' '.join(facts).encode()).hexdigest()[:16]}"
+            return super().exchange_metadata(metadata)
+        name = f"{self._metadata_folder}{hashlib.sha256(' '.join(metadata).encode()).hexdigest()[:16]}"
         with as_user_errors():
             if not self.log.is_founder:
-                return [*self._founders_facts(name), facts]
-            everybody = super().exchange_metadata(facts)
+                return [*self._founders_metadata(name), metadata]
+            everybody = super().exchange_metadata(metadata)
             if self.log.worker == 0:
-                hidden = {key: self.site_slot.name for key in OF_THE_HOST if key in facts and self.is_private}
+                hidden = {key: self.site_slot.name for key in HOST_METADATA if key in metadata and self.is_private}
                 self.log.connection.create(name, SharedMetadata(everybody=[each | hidden for each in everybody]).encode())
         return everybody
 
-    def _founders_facts(self, name: str) -> list[dict[str, Any]]:
-        """Waits for them while the first worker is still starting. Returns none if that one has not said them."""
+    def _founders_metadata(self, name: str) -> list[dict[str, Any]]:
+        """Reads the founders' metadata, and waits for it while worker 0 is still starting. Returns [] if it was never written."""
         run_state, connection = self.log.run_state, self.log.connection
         data = connection.get(name)
         if data is None and not (run_state.newest.number or 0 in run_state.ended or self._has_waited_in_vain):
@@ -254,13 +263,16 @@ class ElasticWorld(GatheringWorld):
             self._has_waited = True
             found: list[bytes] = []
 
-            def look_for(each: str) -> None:
+            def wait_for_object(each: str) -> None:
                 found.append(connection.await_object(each, unless=lambda: found or run_state.newest.number > 0))
 
-            for each in (name, self._facts_folder + ALL_SAID):  # a founder with another optimizer may never say these
-                connection.spawn(look_for, each)
+            for each in (
+                name,
+                self._metadata_folder + METADATA_COMPLETE,
+            ):  # a founder with another optimizer may never write `name`
+                connection.spawn(wait_for_object, each)
             run_state.wait_while_anybody_lives(
-                lambda: found or run_state.newest.number or 0 in run_state.ended, SILENCES_TO_START
+                lambda: found or run_state.newest.number or 0 in run_state.ended, SILENT_PERIODS_AT_START
             )
             data = connection.get(name)
             self._has_waited_in_vain = data is None and not found

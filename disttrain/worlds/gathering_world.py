@@ -1,4 +1,4 @@
-"""The common part of an elastic world and of its lane: primitives that follow from the gather."""
+"""The base class of an elastic world and of its lane, which derive all primitives from one gather through the store."""
 
 import threading
 import zlib
@@ -18,16 +18,21 @@ from disttrain.worlds.traffic import Traffic
 from disttrain.worlds.weighing import Weights, rank_ordered_mean
 
 SAMPLED_ENTRIES = 4096
-"""So many entries of the anchor are compared in a round, and other ones in the next."""
+"""The number of the anchor's entries that workers compare in a round, to detect divergence. Each tick samples other ones."""
 
 
 def sampled_places(entries: int, tick: int) -> slice:
+    """Returns the slice of a vector of ``entries`` that all workers sample at this tick."""
     stride = entries // SAMPLED_ENTRIES + 1
     return slice(zlib.crc32(str(tick).encode()) % stride, None, stride)
 
 
 class Participant:
-    """The training's side of an elastic run, as its world sees it. This one stands for a program that says nothing of itself."""
+    """The interface by which an elastic world queries and notifies the training. These defaults serve a world without a driver.
+
+    `driver/elastic/member.py` implements it. Jobs of the lane call :meth:`take_back` and :meth:`note_record`, and read
+    :attr:`is_leaving`, while training goes on. The training thread calls the rest.
+    """
 
     @property
     def step(self) -> int:
@@ -41,12 +46,12 @@ class Participant:
 
     @property
     def meeting_step(self) -> int:
-        """The step at which the others expect this worker, for an exchange that does not enter the model."""
+        """The step at which the others expect this worker for a meeting, which is an exchange on the side channel."""
         return self.step
 
     @property
     def may_miss_meetings(self) -> bool:
-        """Whether it rather trains on than waits out an outage for such an exchange."""
+        """Whether this worker skips a meeting and trains on, if the store does not answer."""
         return False
 
     @property
@@ -64,24 +69,26 @@ class Participant:
         return False
 
     def take_progress(self) -> Progress:
-        """Returns what rides with the next round."""
+        """Returns the progress report to piggyback on the next round."""
         return Progress()
 
     def take_back(self, progress: Progress) -> None:
-        """Runs on the lane, if a round has closed without what was to ride with it."""
+        """Takes back a progress report whose round has closed without this worker, so that it can be sent again."""
 
     def note_record(self, record: Record) -> None:
-        """Runs for every record that this worker goes through."""
+        """Receives the record of every round that this worker takes part in or replays, in order."""
 
     def fail(self, reason: str) -> None:
         """Leaves the run, because this worker cannot go on."""
 
 
 class GatheringWorld(TorchWorld):
-    """The primitives of a world that can only gather.
+    """A world whose only collective is a gather through the run's log. A subclass implements that gather as :meth:`_meet`.
+
+    It inherits ``TorchWorld``'s staging of GPU tensors and its accounting, but has no process group.
 
     Attributes:
-        participant: whoever trains in it.
+        participant: the training that uses this world.
     """
 
     elastic = True
@@ -97,20 +104,21 @@ class GatheringWorld(TorchWorld):
         self.timeout = None
         self._pinned = PinnedCopy()
         self.participant = Participant()
-        self._counted_bytes, self._counting = 0, threading.Lock()
+        self._counted_bytes, self._count_lock = 0, threading.Lock()
 
     @property
     def has_nccl(self) -> bool:
         return False
 
     def count_sent_bytes(self) -> None:
-        with self._counting:
+        """Adds to ``traffic`` what the store has sent since the last call. Both the training thread and jobs call it."""
+        with self._count_lock:
             sent = self.log.connection.store.traffic.sent_bytes
             self.traffic.wire_bytes += sent - self._counted_bytes
             self._counted_bytes = sent
 
     def _meet(self, payload: memoryview, message: Message | None = None) -> Outcome | None:
-        """Sends a payload, which may be that of a ``message``. Returns None if this worker hears only itself."""
+        """Sends a payload, perhaps that of a ``message``, and waits for the others'. Returns None if this worker is alone."""
         raise NotImplementedError
 
     def exchange_update(self, message: Message) -> Result:
@@ -142,7 +150,7 @@ class GatheringWorld(TorchWorld):
 
     def _payload_of(self, x: Tensor) -> memoryview:
         if self.device.type == "cuda":
-            x = x.clone()  # the buffer through which a GPU sends, which the next job may need meanwhile
+            x = x.clone()  # x is the pinned staging buffer, which the next job may overwrite meanwhile
         return raw(x.contiguous()).numpy().data
 
     def _gather(self, x: Tensor) -> Tensor:

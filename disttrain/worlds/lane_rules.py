@@ -1,4 +1,4 @@
-"""The rules that jobs of a lane must obey, and the checks of them in debug mode; see `world.py`."""
+"""The debug checks that a lane's jobs obey the two rules of `world.py`: arguments stay unchanged, and results are fresh."""
 
 import time
 from typing import Any
@@ -30,9 +30,9 @@ def owned(result: Any, job: str) -> Any:
     memories = [(list(each.shape), StorageWeakRef(each.untyped_storage())) for each in tensors_in(result)]  # type: ignore[no-untyped-call]
     copy = tree_map_only(Tensor, torch.clone, result)
     del result
-    patience = time.monotonic() + LETTING_GO_SECONDS  # gloo's own thread lets go of a message a moment after it is complete
+    deadline = time.monotonic() + LETTING_GO_SECONDS  # gloo's own thread releases a message a moment after it is complete
     for shape, memory in memories:
-        while not memory.expired() and time.monotonic() < patience:  # type: ignore[no-untyped-call]
+        while not memory.expired() and time.monotonic() < deadline:  # type: ignore[no-untyped-call]
             time.sleep(1e-3)
         if not memory.expired():  # type: ignore[no-untyped-call]
             raise LaneError(f"the result {shape} of {job} shares memory with a tensor that lives on: return a copy")

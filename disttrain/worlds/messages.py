@@ -1,9 +1,10 @@
-"""The values of :meth:`World.exchange_update`: the message that a strategy hands to its world, and the result that it gets.
+"""The argument and the result of :meth:`World.exchange_update`, by which a strategy exchanges model updates.
 
     result = lane.exchange_update(Message(delta, Floats(), Header(fragment, work, update)))
     result.rows, result.attendance.left_out
 
-A message says all that the world has to know to weigh, guard, relay or average it. A result says all that has happened to it.
+A ``Message`` has all that a world needs to weigh, guard, relay or average an update. A ``Result`` has the mean or the gathered
+rows, and says who has contributed. *Work* is a worker's weight in a mean: the samples or tokens behind its update.
 """
 
 from collections.abc import Callable, Sequence
@@ -27,7 +28,7 @@ def length_of(x: Tensor) -> float:
 
 
 class Codec:
-    """The way in which a row holds an update. The rows of this base mean nothing to a world, which gathers them."""
+    """The format in which a row encodes an update. With this base class, rows are opaque to a world, which only gathers them."""
 
     is_averaged = False
     """Whether the result is always the mean of the rows."""
@@ -41,11 +42,11 @@ class Codec:
         return None
 
     def places(self, layout: Layout) -> tuple[dict[str, slice], int]:
-        """Returns where a row for these parameters has each of them, and its length."""
+        """Returns the slice of a row that each parameter of ``layout`` takes, and the row's length."""
         raise ValueError("this message cannot be divided by parameters")
 
     def of(self, layout: Layout) -> "Codec":
-        """Returns the codec of a like message with other parameters."""
+        """Returns the same kind of codec for the parameters of another ``layout``."""
         return self
 
     @property
@@ -59,7 +60,7 @@ class Codec:
 
 
 class Floats(Codec):
-    """A row is a plain vector."""
+    """A row is a plain vector, and the world averages the rows."""
 
     is_averaged = True
 
@@ -89,7 +90,7 @@ class Vectors(Codec):
 
 @dataclass(frozen=True)
 class Packed(Codec):
-    """A row has one parameter after another, without gaps. ``size_of`` gives each one's share from its number of entries."""
+    """A row has one parameter after another, without gaps. ``size_of`` maps a parameter's ``numel`` to its size in the row."""
 
     size_of: Callable[[int], int] = int
 
@@ -110,16 +111,19 @@ class Update(NamedTuple):
     """Describes a delta to the guards of an elastic run: see `hub/protocol/guards.py`."""
 
     steps: int
+    """The training steps behind the delta."""
     scale: float
+    """The reference for the guards' absolute bound on the delta's length."""
     leeway: float
+    """A factor that widens that bound."""
     norm: float | None = None
     """The delta's length, if the message's rows do not show it."""
     long_rows: tuple[int, ...] = ()
-    """The workers here whose deltas are long: see `strategies/backlog.py`."""
+    """The rows of this process whose deltas are long: see `strategies/backlog.py`."""
     may_be_late: bool = False
     """Whether a worker's next delta has this one's work too, if the round closes without it."""
     changed_rows: tuple[int, ...] = ()
-    """The workers here whose payloads do not continue their last ones: see `compression/estimates.py`."""
+    """The rows of this process whose payloads do not continue their last ones: see `compression/estimates.py`."""
 
 
 class Header(NamedTuple):
@@ -130,15 +134,15 @@ class Header(NamedTuple):
     work: Tensor | None = None
     """``[L]``: the work by which each row counts. With None on all workers, they count equally, and nothing more is sent."""
     update: Update | None = None
-    """Lets the guards of an elastic run leave out rows that are not sound. Other runs need all rows, and ignore it."""
+    """Lets the guards of an elastic run leave out rows that are not finite, or far too large. Other runs ignore it."""
 
 
 PLAIN = Header()
-"""Rows count equally, and no guard judges them."""
+"""The default header: rows count equally, and no guard checks them."""
 
 
 class Refusal(NamedTuple):
-    """Why the guards have left out this worker's delta, and whether they have left out all others too."""
+    """The reason why the guards have left out this worker's delta, and whether they have left out all others too."""
 
     reason: str
     is_of_all: bool
@@ -149,7 +153,7 @@ class Attendance:
     """The contributors of an exchange, their weights, and the workers that it has left out."""
 
     contributors: Sequence[int]
-    """In the order of their rows. In an elastic run, a process that is started again has a new number here."""
+    """The workers that count, in the order of their rows. In an elastic run, a restarted process has a new number here."""
     places: Sequence[int | None]
     """For each worker of this process, its place among the contributors; None if it was left out."""
     weights: Weights
@@ -160,36 +164,36 @@ class Attendance:
     coordinator: int | None = None
     """The number of the coordinator that has made the mean."""
     is_robust: bool = False
-    """Whether that mean is not linear in the rows, as a median."""
+    """Whether the coordinator's mean is not linear in the rows, such as a median."""
     is_guarded: bool = False
-    """Whether guards have left out the rows that are not sound."""
+    """Whether guards have checked the rows, and have left out the bad ones."""
 
     @property
     def left_out(self) -> list[int]:
-        """The rows of the workers here that are no contributors."""
+        """The rows of this process whose workers are not contributors."""
         return [row for row, place in enumerate(self.places) if place is None]
 
     def after(self, earlier: "Attendance") -> "Attendance":
-        """Sums up an exchange of several messages. A worker that has missed one of them is left out."""
+        """Combines this attendance with an ``earlier`` one of the same exchange. A worker that has missed either is left out."""
         places = [None if before is None else place for before, place in zip(earlier.places, self.places, strict=True)]
         return replace(self, places=places, refusal=self.refusal or earlier.refusal)
 
 
 class Result(NamedTuple):
     rows: Tensor
-    """The contributors' rows ``[n, b]``, or their mean in one row. The mean of nobody's floats is zero."""
+    """The contributors' rows ``[n, b]``, or their mean in one row. Without contributors, the mean of floats is zero."""
     is_mean: bool
     attendance: Attendance
 
 
 class Message(NamedTuple):
-    """The ``rows [L, b]`` of the workers that live in this process."""
+    """The updates of this process's workers as ``rows [L, b]``, with their format and metadata."""
 
     rows: Tensor
     codec: Codec = Codec()
     header: Header = PLAIN
 
-    # --- for worlds that gather: the work then rides with the rows ---------------------------------------------------
+    # --- for worlds that gather: the work piggybacks on the rows -----------------------------------------------------
 
     def payloads(self) -> Tensor:
         return self.rows if self.header.work is None else with_work(self.rows, self.header.work)
@@ -198,11 +202,11 @@ class Message(NamedTuple):
         return self.codec.norm_of(payload) if self.header.work is None else norm_beside_work(self.codec.norm_of, payload)
 
     def recipe(self) -> CodecSpec | None:
-        recipe = self.codec.recipe(self.rows)
-        return recipe if recipe is None or self.header.work is None else recipe.model_copy(update={"has_work": True})
+        spec = self.codec.recipe(self.rows)
+        return spec if spec is None or self.header.work is None else spec.model_copy(update={"has_work": True})
 
     def result(self, payloads: Tensor, attendance: Attendance) -> Result:
-        """Takes the contributors' ``payloads [n, b]``, from which it also learns their weights."""
+        """Builds the result from the contributors' ``payloads [n, b]``, whose piggybacked work gives the weights."""
         if not attendance.contributors:
             rows = torch.zeros_like(self.rows[: int(self.codec.is_averaged)])
             return Result(rows, self.codec.is_averaged, attendance)

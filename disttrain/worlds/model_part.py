@@ -1,4 +1,4 @@
-"""Answers a strategy's questions about all of its worker's model, of which its vector may have only a part."""
+"""Lets a strategy compute with its worker's whole model, although under sharding its vector has only a part of that."""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -13,17 +13,18 @@ from disttrain.worlds.messages import length_of
 Deltas = dict[Tensor, tuple[Tensor, Tensor]]
 """A worker's own delta of each parameter, and the mean one."""
 FILLER = ""
-"""The name of one entry that stays zero, in a process that keeps nothing of a fragment. So all go through the same code."""
+"""The name of a dummy parameter with one zero, in a process that owns nothing of a fragment. So all run the same code."""
 
 
 class ModelPart:
-    """The part of a worker's model in this process's vector. Here it is all of it; `driver/sharded/` has the other kinds.
+    """The part of a worker's model that this process's vector has. In this base class it is the whole; see `driver/sharded/`.
 
-    A strategy calls these methods from the loop's thread, and never from a job.
+    A strategy calls these methods from the training thread, and never from a job. In a sharded worker they may be collectives, so
+    all processes must make the same calls.
     """
 
     is_joined = False
-    """Whether a message of this process is joined with those of others, before it leaves the worker."""
+    """Whether this process's message is joined with those of the worker's other processes before it is sent."""
     has_all_rows = True
     """Whether the worker's messages have whole matrices. Otherwise other workers exchange the other rows."""
 
@@ -40,18 +41,18 @@ class ModelPart:
         return nullcontext()
 
     def length(self, fragment: Fragment, vector: Tensor) -> Tensor:
-        """Returns the length ``[1, 1]`` of the whole of a fragment's vector ``[1, d]``, without waiting for a GPU where it can.
+        """Returns the norm ``[1, 1]`` of a fragment's vector ``[1, d]`` over all processes, if possible without a GPU sync.
 
-        It is summed parameter by parameter, so that its last bits do not depend on the processes that keep these.
+        The norm is summed parameter by parameter, so that its last bits do not depend on the sharding.
         """
         return lengths(torch.cat([lengths(unit.flat(vector)) for unit in fragment.layout.units], dim=1))
 
     def measure(self, number: int, vector: Tensor) -> tuple[float, int]:
-        """Returns the length of the whole of a fragment's vector, and the number of its entries."""
+        """Returns the norm and the number of entries of fragment ``number``'s vector, over all processes."""
         return length_of(vector), vector.numel()
 
     def sample(self, fragment: Fragment, vector: Tensor, places: Callable[[int], slice]) -> Tensor:
-        """Returns some entries ``[1, k]`` of the whole of a fragment's vector. ``places`` chooses them, given their number."""
+        """Returns entries ``[1, k]`` of a fragment's vector over all processes. ``places`` maps its size to the chosen slice."""
         return vector[:, places(vector.shape[1])]
 
     def norms(self, **vectors: Tensor) -> dict[str, float]:
@@ -61,5 +62,5 @@ class ModelPart:
     def at_their_momenta(
         self, deltas: Deltas, fragment: Fragment, owners: Mapping[Tensor, Sequence[int]], names: Mapping[Tensor, str]
     ) -> Deltas:
-        """Takes this part's deltas of the parameters in ``names``. Returns those whose momenta this process owns."""
+        """Moves the deltas of the parameters in ``names`` to the processes that own their momenta. Returns this process's."""
         return deltas

@@ -1,4 +1,7 @@
-"""A lane on which a job may send its message while earlier ones wait for their answers."""
+"""A lane that pipelines its jobs: one may send its message while earlier ones still wait for their answers.
+
+So several rounds can be in flight at once, and their latencies overlap.
+"""
 
 import threading
 from collections.abc import Callable, Iterator
@@ -11,23 +14,32 @@ from disttrain.worlds.world import InFlight, LaneThread, name_of
 
 
 class PipelinedJob(InFlight):
+    """A job of a :class:`PipelinedLane`, with the events that keep it in order."""
+
     is_pipelined: bool
     has_sent: threading.Event
-    """Is set once the next job may begin beside this one."""
+    """Set once this job has sent its message, or has ended. The next pipelined job may then begin."""
     earlier_have_run: threading.Event
+    """Set once all jobs that were started before this one have ended."""
 
 
 class PipelinedLane(TorchLane):
-    """Jobs send in the order of their starts, and receive in that order too.
+    """A lane whose jobs send in the order in which they were started, and receive in that order too.
 
-    The loop's thread starts jobs, and the lane's thread runs them. A job that was started beside others has a thread of its own.
-    Only one job computes at a time: it holds a baton, which it puts down while it waits for its answer.
+    Threads:
+
+    - The training thread starts jobs, which puts them into a queue.
+    - The lane's thread takes them from the queue. It runs an ordinary job itself, after all earlier jobs have ended.
+    - A pipelined job gets a thread of its own. The lane's thread takes the next job as soon as this one has sent.
+
+    A job holds ``_compute_lock`` while it runs, so jobs need no locks for the state that they share. Only inside
+    :meth:`receiving` does a pipelined job release the lock, so that others can compute and send while it waits.
     """
 
     def _open(self, name: str) -> None:
         super()._open(name)
-        self._baton = threading.Lock()
-        self._computing: PipelinedJob | None = None  # the job that holds the baton
+        self._compute_lock = threading.Lock()
+        self._computing: PipelinedJob | None = None  # the job that holds the compute lock
         self._all_have_run, self._last_is_pipelined = threading.Event(), False
         self._all_have_run.set()
 
@@ -50,9 +62,10 @@ class PipelinedLane(TorchLane):
 
     @property
     def is_inside(self) -> bool:
-        return self._computing is not None and self._worker == threading.get_ident()
+        return self._computing is not None and self._job_thread_id == threading.get_ident()
 
     def _run(self, in_flight: InFlight) -> None:
+        """Dispatches one job, in the lane's thread. Only consecutive pipelined jobs overlap."""
         assert isinstance(in_flight, PipelinedJob)
         in_flight.earlier_have_run, self._all_have_run = self._all_have_run, threading.Event()
         if not (in_flight.is_pipelined and self._last_is_pipelined):
@@ -65,36 +78,41 @@ class PipelinedLane(TorchLane):
             self._run_job(in_flight, self._all_have_run)
 
     def _run_job(self, flight: PipelinedJob, has_run: threading.Event) -> None:
-        self._take_the_baton(flight)
+        """Runs a job under the compute lock. Sets ``has_run`` once this job and all earlier ones have ended."""
+        self._acquire_compute_lock(flight)
         with self.traffic.during(self.row, name_of(flight.job)):
             if self._broken is None:
                 self._broken = flight.run() or self._broken
             else:
                 flight.fail(self._broken)
-        self._put_down_the_baton()
+        self._release_compute_lock()
         flight.has_sent.set()
         flight.earlier_have_run.wait()
         has_run.set()
 
-    def _take_the_baton(self, flight: PipelinedJob) -> None:
-        self._baton.acquire()
-        self._worker = threading.get_ident()  # first, so that the last holder never takes itself for the present one
+    def _acquire_compute_lock(self, flight: PipelinedJob) -> None:
+        self._compute_lock.acquire()
+        self._job_thread_id = threading.get_ident()  # first, or is_inside would be true for the previous holder
         self._computing = flight
 
-    def _put_down_the_baton(self) -> None:
+    def _release_compute_lock(self) -> None:
         self._computing = None  # or it would keep the result alive
-        self._baton.release()
+        self._compute_lock.release()
 
     @contextmanager
     def receiving(self, send: Callable[[], object] = lambda: None) -> Iterator[None]:
-        """Context in which a job waits for its answer, while other jobs go on. So they do during a ``send`` that may block."""
+        """Calls ``send``, and opens the context in which a job waits for its answer.
+
+        A pipelined job releases the compute lock for both, because ``send`` may block too. It enters the context only after all
+        earlier jobs have ended, so answers are received in order.
+        """
         flight = self._computing
         assert flight is not None, "primitives run in jobs"
         if not flight.is_pipelined:
             send()
             yield
             return
-        self._put_down_the_baton()
+        self._release_compute_lock()
         try:
             send()
             flight.has_sent.set()
@@ -103,4 +121,4 @@ class PipelinedLane(TorchLane):
                 raise self._broken
             yield
         finally:
-            self._take_the_baton(flight)
+            self._acquire_compute_lock(flight)

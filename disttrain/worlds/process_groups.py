@@ -1,7 +1,8 @@
-"""Makes every process group of ours, in a way that does not depend on how a script has made its own.
+"""Creates all of disttrain's process groups, in a way that does not depend on how a script has created its own.
 
-Only a group's members take part. torch's default wants all processes, and if the default group is bound to a GPU, it sends the
-others into a split of nccl's communicator. Before torch 2.16 it does so even for a gloo group, whose members never come.
+Only a group's members take part. By default, torch's ``new_group`` needs all processes. If the default group is bound to a GPU,
+torch makes the non-members join a split of nccl's communicator. Before torch 2.16 it does so even for a gloo group, whose members
+never join that split.
 """
 
 import hashlib

@@ -1,4 +1,4 @@
-"""An elastic world of stacked rows, in which records that are known beforehand say who is in each round."""
+"""Simulates an elastic run in one process. Workers are rows of tensors, and each round's contributors are known beforehand."""
 
 from collections.abc import Callable, Sequence
 
@@ -15,9 +15,9 @@ Contributors = Callable[[int], Sequence[int]]
 
 
 class RecordedWorld(StackedLane):
-    """It is its own lane, as all lanes of an elastic run are one. Exchanges of anything but deltas have all rows.
+    """A stacked world that is its own lane, because an elastic run has only one. Only exchanges of deltas leave out rows.
 
-    ``sites`` has each row's. As in a real run, ``size`` is the number of workers that began it.
+    ``sites`` has each row's site number. As in a real run, ``size`` is the number of workers that began it.
     """
 
     elastic = True

@@ -1,4 +1,8 @@
-"""The lane of an elastic run, on which every gather is a round of the log."""
+"""The lane of an elastic run. Every gather on it is one round of the run's log in the store.
+
+A job uploads this worker's payload, and waits until a record closes the round and names its contributors. The worker's progress
+and a checksum of its anchor piggyback on the payload.
+"""
 
 import math
 import time
@@ -24,17 +28,19 @@ from disttrain.worlds.world import CPU, InFlight, name_of
 
 
 class RoundJob(PipelinedJob):
-    """A job of the lane, with the step and the tick at which it was started, and what rides with it."""
+    """A job of the round lane. Its fields hold the training's state from when it was started, because it runs later."""
 
     step: int
     tick: int
     due_tick: int
-    """The tick by which all workers have read its record."""
+    """The tick by which all workers have read this round's record."""
     started_at: float
     held_up_by: Cause | None = None
+    """The reason why the round was slow, if that was not the network. Time spent waiting for this job is attributed to it."""
     progress: Progress
+    """The progress report that piggybacks on the payload."""
     sample: Tensor | None
-    """Some entries of the anchor at that tick."""
+    """Some entries of the anchor at ``tick``. Workers compare their checksum to detect divergence."""
 
     @property
     def is_taken(self) -> bool:
@@ -54,7 +60,12 @@ class RoundJob(PipelinedJob):
 
 
 class RoundLane(GatheringWorld, PipelinedLane):
-    """The lane of an elastic run. Each of its jobs is a :class:`RoundJob`."""
+    """The lane of an elastic run. Each of its jobs is a :class:`RoundJob`.
+
+    The training thread starts jobs and waits for them. Only that thread uses ``_started``, which therefore has no lock.
+    :meth:`_meet` runs inside a job: it sends under the compute lock of :class:`PipelinedLane`, and receives after all earlier
+    jobs have ended. So rounds open and close in order, as the log requires.
+    """
 
     def __init__(self, world: GatheringWorld) -> None:
         super().__init__(world.log, world.traffic, world.device, world.debug)
@@ -64,7 +75,7 @@ class RoundLane(GatheringWorld, PipelinedLane):
 
     def _new_job(self, job: Callable[..., Any], arguments: tuple[Any, ...]) -> RoundJob:
         participant = self._world.participant
-        tick, sample = participant.tick, participant.sample_of_the_anchor()  # on a GPU, before the point that the job waits for
+        tick, sample = participant.tick, participant.sample_of_the_anchor()  # before RoundJob marks the CUDA stream
         round = RoundJob(self.traffic, job, arguments, self._stream, self.debug)
         round.step, round.tick, round.started_at = participant.step, tick, time.monotonic()
         round.progress, round.sample = participant.take_progress(), sample
@@ -73,22 +84,23 @@ class RoundLane(GatheringWorld, PipelinedLane):
         return round
 
     def wait_for_rounds(self, up_to_tick: int) -> None:
-        """Waits until this worker has been through all rounds that it has started up to that tick."""
+        """Waits until all rounds have run that this worker has started up to ``up_to_tick``."""
         while self._started and self._started[0].tick <= up_to_tick:
             self._started.popleft().wait()
 
     def wait_for_due_rounds(self, tick: int) -> None:
-        """Waits for the rounds that could name ``tick`` as the last. Each has its own lag, for the delay may change."""
+        """Waits for the rounds whose records could end the run at ``tick``. Each has its own lag, as the delay may change."""
         if (last := self.last_needed(tick)) is not None:
             self.wait_for_rounds(last.tick)
 
     def last_needed(self, tick: int, flights: Collection[InFlight] = ()) -> RoundJob | None:
-        """Returns the round after which those that are due by ``tick`` have run, and the ``flights`` too."""
+        """Returns the last round to wait for, so that all ``flights`` and all rounds due by ``tick`` have run, or None."""
         needed = max((round.tick for round in self._started if round.due_tick <= tick or round in flights), default=-1)
         return next((round for round in reversed(self._started) if round.tick <= needed), None)
 
     @property
     def last_open(self) -> RoundJob | None:
+        """The newest round that has not ended yet, if any."""
         return next((round for round in reversed(self._started) if not round.has_run), None)
 
     @property
@@ -101,12 +113,12 @@ class RoundLane(GatheringWorld, PipelinedLane):
         assert isinstance(round, RoundJob), "primitives run in jobs"
         if round.has_sent.is_set():
             raise LaneError(f"{name_of(round.job)} was started beside other jobs, and so may call only one primitive")
-        progress, guard, recipe = round.progress, None, None
+        progress, guard, codec_spec = round.progress, None, None
         if message is not None and (update := message.header.update) is not None:
-            progress = progress.model_copy(update=_said_of(update, message.header.fragment))
-            guard, recipe = _guard_for(update, message), message.recipe()
+            progress = progress.model_copy(update=_progress_fields(update, message.header.fragment))
+            guard, codec_spec = _guard_for(update, message), message.recipe()
         with_anchor = progress.model_copy(update={"anchor": _checksum(round.sample)})
-        sent = self.log.send(round.step, payload, with_anchor, round.step - round.tick, guard, recipe)
+        sent = self.log.send(round.step, payload, with_anchor, round.step - round.tick, guard, codec_spec)
         with self.receiving():
             outcome = self.log.receive(sent, guard)
         self._world.count_sent_bytes()
@@ -114,11 +126,11 @@ class RoundLane(GatheringWorld, PipelinedLane):
             self._world.participant.take_back(progress)
         round.held_up_by = round.held_up_by or (None if outcome is None else outcome.held_up_by)
         lasting = {name: getattr(progress, name) for name in ("wish", "lag", "validation")}
-        round.progress, round.sample = Progress(**lasting), None  # it may gather again
+        round.progress, round.sample = Progress(**lasting), None  # if the job gathers again, nothing is reported twice
         return outcome
 
 
-def _said_of(update: Update, fragment: int) -> dict[str, Any]:
+def _progress_fields(update: Update, fragment: int) -> dict[str, Any]:
     """Returns the fields of a ``Progress`` that describe a delta."""
     return {
         "fragment": None if fragment == NO_FRAGMENT else fragment,
@@ -131,12 +143,12 @@ def _said_of(update: Update, fragment: int) -> dict[str, Any]:
 
 
 def _guard_for(update: Update, message: Message) -> Guard:
-    measure = None if update.norm is not None else partial(_measured, message.norm_of, message.rows.dtype)
+    measure = None if update.norm is not None else partial(_decoded_norm, message.norm_of, message.rows.dtype)
     return Guard(message.header.fragment, update.scale, measure, update.leeway)
 
 
-def _measured(norm_of: Callable[[Tensor], float], dtype: torch.dtype, payload: Payload) -> float:
-    """Returns the length of the delta in a payload; NaN if it cannot be decoded."""
+def _decoded_norm(norm_of: Callable[[Tensor], float], dtype: torch.dtype, payload: Payload) -> float:
+    """Returns the norm of the delta in a payload; NaN if the payload cannot be decoded."""
     message = torch.empty(len(payload) // dtype.itemsize, dtype=dtype, device=CPU)
     raw(message).numpy()[:] = np.frombuffer(payload, dtype=np.uint8)
     try:

@@ -1,7 +1,7 @@
-"""Gives all workers the same tensors, and sends only those that differ.
+"""Makes tensors equal on all workers, like DDP's initial broadcast, but sends only those that differ.
 
-Workers compare one hash of everything. If that differs, they compare a hash of each tensor. A transfer is announced with its size
-and reports its progress. It goes through the world, so it is counted.
+Workers compare one hash of everything. If that differs, they compare a hash of each tensor. A transfer logs its size and its
+progress. It goes through the world, so its bytes are counted. All workers must make the same calls.
 """
 
 import hashlib
@@ -33,7 +33,7 @@ QUIET_BYTES = 1_000_000
 """Merging fewer bytes is not announced."""
 SECONDS_BETWEEN_LINES = 10.0
 MOST_RATIO = 1000.0
-"""A worker's tensor is not sound if its largest entry is so many times that of another worker's, and so many times 1."""
+"""A worker's tensor counts as diverged if its largest entry exceeds both 1 and another worker's largest by this factor."""
 
 Receivers = dict[str, tuple[int, ...]]
 """For each tensor that differs, the workers whose values are not worker 0's."""
@@ -81,7 +81,7 @@ def make_equal(
     """Overwrites the tensors that differ between workers with worker 0's; with ``average``, floats with their mean.
 
     A worker's floats do not count if it is not trusted, or if they are not finite or huge, unless that holds for all workers.
-    Returns the names of those that have differed.
+    Returns the names of the tensors that differed.
     """
     receivers, widened = _compare(tensors, world)
     live, tensors = tensors, {name: tensors[name] for name in receivers} | widened
@@ -89,9 +89,9 @@ def make_equal(
     if transfer.total_bytes >= QUIET_BYTES:
         transfer.announce(f"the workers' {what} differ", "merging")
     floats = [name for name in receivers if tensors[name].is_floating_point()]
-    counts = _counts_among_unsound([tensors[name] for name in floats], world, is_trusted) if floats else None
+    counts = _is_sound_among_diverged([tensors[name] for name in floats], world, is_trusted) if floats else None
     merged = floats if average or counts is not None else []
-    primitive = world.mean if counts is None else partial(_of_those_that_count, world, counts, average)
+    primitive = world.mean if counts is None else partial(_merge_sound_rows, world, counts, average)
     for dtype in dict.fromkeys(tensors[name].dtype for name in merged):
         transfer.overwrite([tensors[name] for name in merged if tensors[name].dtype == dtype], primitive, dtype)
     _copy(tensors, {name: ranks for name, ranks in receivers.items() if name not in merged}, transfer)
@@ -100,12 +100,13 @@ def make_equal(
 
 
 def _narrow(tensors: Mapping[str, Tensor], widened: Mapping[str, Tensor]) -> None:
+    """Copies the float32 stand-ins of :func:`_compare` back into the tensors."""
     for name, values in widened.items():
         tensors[name].copy_(values)
 
 
-def _counts_among_unsound(tensors: Sequence[Tensor], world: World, is_trusted: bool) -> bool | None:
-    """Returns whether this worker's tensors are sound; None if those of all workers are, or those of none."""
+def _is_sound_among_diverged(tensors: Sequence[Tensor], world: World, is_trusted: bool) -> bool | None:
+    """Returns whether this worker's tensors are trusted, finite and not huge; None if that holds for all workers, or for none."""
     own = torch.tensor([[float(each.abs().max()) if is_trusted else math.inf for each in tensors]], device="cpu")
     own = own.nan_to_num(math.inf, math.inf)
     peaks = world.gather(own)[0]
@@ -114,16 +115,17 @@ def _counts_among_unsound(tensors: Sequence[Tensor], world: World, is_trusted: b
     return None if sound.all() or not sound.any() else bool((own <= limits).all())
 
 
-def _of_those_that_count(world: World, counts: bool, average: bool, message: Tensor) -> Tensor:
+def _merge_sound_rows(world: World, counts: bool, average: bool, message: Tensor) -> Tensor:
+    """Returns the mean, or the first, of the messages of the workers that count. The other workers send NaN."""
     rows = world.gather(message if counts else torch.full_like(message, math.nan))[0]
     rows = rows[~rows.isnan().all(1)]
-    if not len(rows):  # they were lost just now
+    if not len(rows):  # the workers that count have just left the elastic run
         return message
     return rank_ordered_mean(rows)[None] if average else rows[:1]
 
 
 def speaks(world: World) -> bool:
-    """Returns whether this worker prints for its host, each of which may have a console of its own."""
+    """Returns whether this process logs for its host. Each host may have a console of its own."""
     return world.site.is_leader and (world.rank == 0 or os.environ.get("LOCAL_RANK", "0") == "0")
 
 
@@ -131,7 +133,10 @@ def speaks(world: World) -> bool:
 
 
 def _compare(tensors: Mapping[str, Tensor], world: World) -> tuple[Receivers, dict[str, Tensor]]:
-    """Also returns copies in float32, to be sent in place of the tensors that differ both in values and in dtypes."""
+    """Finds the tensors that differ between workers.
+
+    Also returns float32 copies of those that differ both in values and in dtypes, which are sent in their place.
+    """
     if (world.size == 1 and not world.elastic) or not tensors:
         return {}, {}
     kinds = [_kind(name, each) for name, each in tensors.items()]
@@ -153,12 +158,12 @@ def _with_other_dtypes(tensors: Mapping[str, Tensor], world: World) -> dict[str,
     exact = [_kind(name, each) for name, each in tensors.items()]
     loose = [_kind(name, each, with_dtype=each.requires_grad or each.dtype not in DTYPES) for name, each in tensors.items()]
     everybody = world.exchange_metadata({"exact": exact, "loose": loose})
-    exacts = [facts["exact"] for facts in everybody]
-    for place, kinds in enumerate(zip_longest(*(facts["loose"] for facts in everybody))):
+    exacts = [metadata["exact"] for metadata in everybody]
+    for place, kinds in enumerate(zip_longest(*(metadata["loose"] for metadata in everybody))):
         if len(set(kinds)) > 1:
             raise UserError(_first_difference([each[place:] for each in exacts]))
     places = {name: place for place, name in enumerate(tensors) if len({kinds[place] for kinds in exacts}) > 1}
-    if not places:  # the one that differed was lost just now
+    if not places:  # the worker that differed has just left the elastic run
         return {}
     samples = world.gather(torch.stack([sample_of(tensors[name], SAMPLED) for name in places])[None])[0]
     differ = dict(zip(places, (~round_alike(samples, samples[:1]).all(0)).tolist(), strict=True))
@@ -255,7 +260,7 @@ class _Transfer:
             logger.info("%s: %s %s.%s", reason, action, decimal(self.total_bytes), cure)
 
     def overwrite(self, tensors: Sequence[Tensor], primitive: Callable[[Tensor], Tensor], dtype: torch.dtype) -> None:
-        """Replaces the tensors' memory, viewed as ``dtype``, by what ``primitive`` makes of it."""
+        """Passes the tensors' memory, viewed as ``dtype``, through the collective ``primitive``, and writes the result back."""
         for batch in in_batches(tensors, lambda each: each.nbytes, MESSAGE_BYTES):  # every message costs a round trip
             parts = [each.detach().cpu().contiguous().reshape(-1).view(dtype) for each in batch]
             packed = torch.cat(parts)

@@ -1,6 +1,6 @@
-"""Moves tensors between the shards of torch's DTensor and one process that needs them whole.
+"""Gathers DTensors onto single processes that need them whole, and scatters them back.
 
-torch has that for one tensor and all processes. Here many tensors, each with an owner of its own, share one all-to-all.
+torch's ``full_tensor`` gathers one tensor onto all processes. Here many tensors, each with its own owner, share one all-to-all.
 """
 
 from collections.abc import Iterable, Sequence
@@ -17,11 +17,11 @@ from disttrain.core.parameters import is_sharded, shard_of
 from disttrain.worlds.traffic import Traffic
 
 COUNTED: WeakKeyDictionary[Any, Traffic] = WeakKeyDictionary()
-"""The process groups whose bytes are a worker's traffic."""
+"""Maps each process group whose bytes count as a worker's traffic to that worker's ``Traffic``."""
 
 
 class Cut(NamedTuple):
-    """How a tensor of ``shape`` is divided along ``axis``: ``sizes`` has the length of each process's part, in their order."""
+    """The sharding of a tensor of ``shape`` along ``axis``. ``sizes`` has the length of each rank's shard."""
 
     shape: tuple[int, ...]
     axis: int
@@ -41,6 +41,7 @@ class Cut(NamedTuple):
         return slice(*(min(max(row - first, 0), self.sizes[rank]) for row in (start, stop)))
 
     def of_rows(self, start: int, stop: int) -> "Cut":
+        """Returns the cut of the whole tensor's rows from ``start`` to ``stop``."""
         places = (self.rows_at(rank, start, stop) for rank in range(len(self.sizes)))
         sizes = self.sizes if self.axis else tuple(each.stop - each.start for each in places)
         return Cut((stop - start, *self.shape[1:]), self.axis, sizes)
@@ -67,14 +68,14 @@ class Holders:
         return Cut(tuple(shape), axis, tuple(min(max(shape[axis] - rank * most, 0), most) for rank in range(self.size)))
 
     def collect(self, cuts: Sequence[Cut], owners: Sequence[int], parts: Sequence[Tensor]) -> list[Tensor]:
-        """Takes this process's part of every tensor, all of one dtype. Returns the whole of those that it owns."""
+        """Gathers each tensor onto its owner. ``parts`` are this process's shards, of one dtype. Returns the tensors it owns."""
         ranks, own = range(self.size), _owned_by(self.rank, cuts, owners)
         sent = [_owned_by(rank, parts, owners) for rank in ranks]
         received = self._exchange(sent, [[cut.shape_at(rank) for cut in own] for rank in ranks], parts[0])
         return [torch.cat(pieces, cut.axis) for cut, *pieces in zip(own, *received, strict=True)]
 
     def spread(self, cuts: Sequence[Cut], owners: Sequence[int], wholes: Sequence[Tensor], like: Tensor) -> list[Tensor]:
-        """The inverse of :meth:`collect`. ``like`` has the dtype and the device, for a process may own nothing."""
+        """Scatters: the inverse of :meth:`collect`. ``like`` gives dtype and device, because a process may own nothing."""
         ranks, here = range(self.size), self.rank
         pieces = [cut.parts(whole) for cut, whole in zip(_owned_by(here, cuts, owners), wholes, strict=True)]
         shapes = [[cut.shape_at(here) for cut in _owned_by(rank, cuts, owners)] for rank in ranks]
@@ -82,7 +83,7 @@ class Holders:
         return [next(received[owner]) for owner in owners]
 
     def _exchange(self, sent: list[list[Tensor]], shapes: list[list[tuple[int, ...]]], like: Tensor) -> list[list[Tensor]]:
-        """Sends tensors to each process, and receives some of given shapes from each. Its own are not copied."""
+        """All-to-all: sends ``sent[r]`` to rank r, and receives tensors of ``shapes[r]`` from it. Own tensors are not copied."""
         here, home = self.rank, like.device
         if home.type != self.mesh.device_type:  # FSDP has offloaded the shards, and its group may send from GPUs only
             like = like.new_empty(0, device=self.mesh.device_type)
@@ -121,7 +122,7 @@ def _buffer(shapes: list[list[tuple[int, ...]]], like: Tensor) -> tuple[Tensor, 
 
 
 def division_of(tensor: Any) -> tuple[Holders, Cut] | None:
-    """Returns who has which part of a DTensor; None if each process has all of it. Raises a ValueError for other placements."""
+    """Returns the processes that shard a DTensor, and its cut; None if it is not sharded. Other placements raise a ValueError."""
     if not is_sharded(tensor):
         return None
     mesh, placements = tensor.device_mesh, tensor.placements
@@ -151,10 +152,10 @@ def own_gradient(parameter: Tensor) -> Tensor:
     return shard_of(placed_like(parameter.grad, parameter)) if is_sharded(parameter) else parameter.grad
 
 
-def holds_everywhere(fact: Tensor, tensors: Iterable[Any]) -> bool:
-    """Returns whether a fact holds on all processes that have a part of one of these tensors. All of them must call it."""
+def holds_everywhere(condition: Tensor, tensors: Iterable[Any]) -> bool:
+    """Returns whether ``condition`` holds on all processes that have a shard of one of the ``tensors``. All must call it."""
     for mesh in dict.fromkeys(each.device_mesh for each in tensors if is_sharded(each)):
-        fact = fact.to(mesh.device_type, torch.int32)
+        condition = condition.to(mesh.device_type, torch.int32)
         for axis in range(mesh.ndim):
-            dist.all_reduce(fact, dist.ReduceOp.MIN, group=mesh.get_group(axis))
-    return bool(fact)
+            dist.all_reduce(condition, dist.ReduceOp.MIN, group=mesh.get_group(axis))
+    return bool(condition)

@@ -1,7 +1,7 @@
-"""CUDA streams for lanes: a lane's kernels run beside training's, and neither side makes the host wait for the other.
+"""CUDA streams for lanes: a lane's kernels overlap with training's, and neither side makes the host wait for the other.
 
-A job's kernels wait on the GPU until its arguments are computed, and the kernels that read its result wait until that is done.
-The host waits for neither. The allocator is told that memory is used on two streams, so it is not given away too early.
+On the GPU, a job's kernels wait until its arguments are computed, and the kernels that read its result wait until the job is
+done. ``record_stream`` keeps the caching allocator from reusing memory that the other stream still needs.
 """
 
 from collections.abc import Iterator, Sequence
@@ -12,16 +12,18 @@ from torch import Tensor
 
 
 class SideStream:
+    """A lane's CUDA stream. A job runs inside :meth:`running`, and the thread that takes its result calls :meth:`hand_over`."""
+
     def __init__(self, device: torch.device) -> None:
         self.device, self._stream = device, torch.cuda.Stream(device)
 
     def mark(self) -> torch.cuda.Event:
-        """Marks the present end of the caller's stream."""
+        """Records an event on the caller's current stream."""
         return torch.cuda.current_stream(self.device).record_event()
 
     @contextmanager
     def running(self, ready: torch.cuda.Event | None, lent: Sequence[Tensor] = ()) -> Iterator[None]:
-        """Inside this context, kernels run on this stream, after the point ``ready`` of another one."""
+        """Runs the context's kernels on this stream, after the event ``ready``. They may read the ``lent`` tensors."""
         with torch.cuda.stream(self._stream):  # sets the thread's device as well
             if ready is not None:
                 self._stream.wait_event(ready)

@@ -1,4 +1,8 @@
-"""The processes of one worker. All run the same code, and the leader decides whatever depends on a clock, a file or the hub."""
+"""Collectives among the processes of one worker. Rank 0 is the *leader*, and the others are *followers*.
+
+All processes run the same code. The leader alone evaluates whatever depends on a clock, a file or the hub, and broadcasts the
+result. So all take the same branch.
+"""
 
 from collections.abc import Callable
 from datetime import timedelta
@@ -15,13 +19,13 @@ from disttrain.worlds.process_groups import new_group
 
 Value = TypeVar("Value")
 WAIT_FOR_THE_LEADER = timedelta(days=1)
-"""The leader has limits of its own for its waits."""
+"""The followers' timeout. It is long because the leader's own waits have timeouts."""
 MAIN = 0
-"""The channel of the loop's thread. Every lane needs one of its own."""
+"""The channel (gloo's message tag) of the training thread. Every lane needs one of its own."""
 
 
 class SiteGroup:
-    """A worker of one process. In a :class:`ShardGroup`, all processes must make the same calls, from the loop's thread."""
+    """The group of a worker that has one process, so every collective is trivial. :class:`ShardGroup` is that of several."""
 
     rank, size = 0, 1
 
@@ -30,7 +34,7 @@ class SiteGroup:
         return self.rank == 0
 
     def from_leader(self, act: Callable[[], Value]) -> Value:
-        """Calls ``act`` in the leader alone, and returns its result in all processes. All raise its UserError.
+        """Calls ``act`` in the leader alone, and broadcasts its result. If it raises a UserError, all processes do.
 
         The result may have tensors, plain values and their containers. ``act`` must need no other process of the worker.
         """
@@ -47,14 +51,18 @@ class SiteGroup:
 
 
 class ShardGroup(SiteGroup):
-    """The processes that share a sharded model, in a gloo ``group`` that serves nothing else; by default, all."""
+    """The processes that share a sharded model, in a gloo ``group`` that serves nothing else; by default, all processes.
+
+    All processes must make the same calls in the same order. Only the training thread calls ``from_leader``, ``sum``, ``max`` and
+    ``any``. A lane's jobs use the point-to-point methods, with the lane's own ``channel``. There is no lock.
+    """
 
     def __init__(self, group: dist.ProcessGroup | None = None) -> None:
         self.group = group or new_group(None, WAIT_FOR_THE_LEADER)
         self.ranks = dist.get_process_group_ranks(self.group)
         self.rank, self.size = dist.get_rank(self.group), len(self.ranks)
         self.followers = range(1, self.size)
-        self._leader_is_alone = False
+        self._leader_is_alone = False  # True inside from_leader(), so that a nested call sends nothing
         self._failure: BaseException | None = None
 
     def from_leader(self, act: Callable[[], Value]) -> Value:
@@ -69,7 +77,7 @@ class ShardGroup(SiteGroup):
             raise
 
     def check_in_step(self) -> None:
-        """Raises a RuntimeError in place of a wait for processes that are somewhere else."""
+        """Raises a RuntimeError where a collective would hang: after a one-sided error, or inside ``from_leader``."""
         if self._failure is not None:
             raise RuntimeError("an earlier error has put this site's processes out of step: start it again") from self._failure
         if self._leader_is_alone:
@@ -95,7 +103,7 @@ class ShardGroup(SiteGroup):
     def answer(
         self, act: Callable[[], Value], channel: int = MAIN, part_for: Callable[[Value, int], Any] = lambda value, _: value
     ) -> Value:
-        """Runs in the leader: sends each follower its part of the result of ``act``, or the UserError."""
+        """Runs in the leader: calls ``act``, and sends each follower ``part_for(result, rank)``, or the UserError."""
         try:
             result = act()
         except UserError as error:
@@ -107,13 +115,14 @@ class ShardGroup(SiteGroup):
         return result
 
     def await_answer(self, channel: int = MAIN) -> Any:
-        result, complaint = self.receive(0, channel)
-        if complaint is not None:
-            raise UserError(complaint)
+        """Runs in a follower: returns what :meth:`answer` has sent, or raises its UserError."""
+        result, error_text = self.receive(0, channel)
+        if error_text is not None:
+            raise UserError(error_text)
         return result
 
     def collect(self, own: Any, channel: int = MAIN) -> list[Any]:
-        """Returns every process's value in the leader, and nothing in the followers."""
+        """Gathers every process's value in the leader. Returns an empty list in the followers."""
         if self.is_leader:
             return [own, *(self.receive(rank, channel) for rank in self.followers)]
         self.send(own, 0, channel)

@@ -1,10 +1,12 @@
-"""A sharded worker as a world. Each of its processes runs the strategy on the parameters that it keeps, and sees all workers.
+"""The world of a sharded worker. Each of the worker's processes runs the strategy on the parameters that it owns.
 
-Only the leader is connected to the other workers.
+Only the *leader*, the worker's rank 0, is connected to the other workers. The *followers* communicate through it:
 
-- An *update* is joined there to the message of a whole model, and each process gets its part of the result. So no payload shows
-  how a worker is sharded.
-- Any other exchange sends the leader's row, and all processes get its result.
+- For an *update*, the leader gathers all processes' parts, joins them into the message of a whole model, exchanges that, and
+  scatters the result. So no payload shows how a worker is sharded.
+- For any other exchange, the leader sends its own row, and broadcasts the result to the followers.
+
+All processes of a worker must make the same calls, and start the same jobs, in the same order.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -27,15 +29,18 @@ from disttrain.worlds.torch_world import TorchLane
 from disttrain.worlds.weighing import Weights
 from disttrain.worlds.world import InFlight, Lane, MixingRound, World
 
-OF_THE_RUN = ("size", "rank", "ids", "positions", "elastic", "is_private", "is_newcomer", "bills_requests")
+LEADER_ATTRIBUTES = ("size", "rank", "ids", "positions", "elastic", "is_private", "is_newcomer", "bills_requests")
 """The attributes that followers take from the leader's world."""
 
 
 class SiteWorld(WorldAround):
-    """The run's workers, for one process of a ``site``. The leader brings their world as ``outer``, and a follower None.
+    """The run's workers, as one process of a sharded ``site`` sees them. The leader passes its world as ``outer``, others None.
+
+    Only the training thread may call it. Jobs use a :class:`SiteLane`.
 
     Attributes:
-        on_start: runs in a follower whenever a job starts, for what the leader's lane then needs of all processes.
+        on_start: a follower's callback before each job. It takes part in the collective by which the leader's lane samples the
+            anchor at that moment.
     """
 
     site: ShardGroup
@@ -43,7 +48,7 @@ class SiteWorld(WorldAround):
     def __init__(self, site: ShardGroup, outer: World | None, device: torch.device) -> None:
         super().__init__(outer or StackedWorld(1))  # a follower exchanges nothing in its inner world
         self.site, self.device = site, device
-        vars(self).update(site.from_leader(lambda: {name: getattr(outer, name) for name in OF_THE_RUN}))
+        vars(self).update(site.from_leader(lambda: {name: getattr(outer, name) for name in LEADER_ATTRIBUTES}))
         self.on_start: Callable[[], object] = lambda: None
         self.whole: Sequence[Fragment] = ()
         self.kept: Sequence[Sequence[Fragment]] = ()
@@ -51,7 +56,7 @@ class SiteWorld(WorldAround):
         self._num_parts = site.from_leader(lambda: self.inner.num_parts)
 
     def divide(self, part: ModelPart, whole: Sequence[Fragment], kept: Sequence[Sequence[Fragment]]) -> None:
-        """Takes this process's ``part`` of the ``whole`` fragments, and what each process has ``kept`` of them."""
+        """Stores how the model is sharded: this process's ``part``, the ``whole`` fragments, and what each rank has ``kept``."""
         self.part, self.whole, self.kept = part, whole, kept
 
     @property
@@ -64,7 +69,7 @@ class SiteWorld(WorldAround):
 
     @property
     def members(self) -> list[int]:
-        """Only the leader knows those of an elastic run."""
+        """The present workers. A follower assumes all founders, because only the leader knows the members of an elastic run."""
         return self.inner.members if self.site.is_leader else list(range(self.size))
 
     @property
@@ -72,7 +77,7 @@ class SiteWorld(WorldAround):
         return self._num_parts
 
     def note_members(self) -> None:
-        """Tells all processes what the batches of the next step depend on."""
+        """Broadcasts the leader's ``num_parts`` and ``lacks_founders``, on which the next step's batches depend."""
         self._num_parts, self.lacks_founders = self.site.from_leader(lambda: (self.inner.num_parts, self.inner.lacks_founders))
 
     def once(self, act: Callable[[World], Value]) -> Value:
@@ -94,16 +99,16 @@ class SiteWorld(WorldAround):
         raise TypeError("a sharded worker exchanges its updates on a lane")
 
     def await_jobs(self, seconds: float) -> None:
-        """Waits for each job in flight, for so long at most, and takes no result."""
+        """Waits for each job in flight, for ``seconds`` at most, and takes no result."""
         for flight in [flight for lane in self._lanes for flight in lane.flights]:
             flight.wait(seconds)
 
 
 class _FollowersLane(PipelinedLane):
-    """Runs a follower's jobs as the leader's lane runs its own. It has no primitives."""
+    """Runs a follower's jobs in the same order as the leader's lane runs its own. It has no process group and no primitives."""
 
     def __init__(self, world: SiteWorld, name: str) -> None:
-        vars(self).update({each: getattr(world, each) for each in OF_THE_RUN})
+        vars(self).update({each: getattr(world, each) for each in LEADER_ATTRIBUTES})
         self.traffic, self.debug, self.device = world.traffic, world.debug, world.device
         self._open(name)
 
@@ -113,7 +118,11 @@ class _FollowersLane(PipelinedLane):
 
 
 class SiteLane(WorldAround, Lane):
-    """A lane of a :class:`SiteWorld`. The jobs of its processes talk to each other on a ``channel`` of their own."""
+    """A lane of a :class:`SiteWorld`. It wraps the real lane in the leader, and a ``_FollowersLane`` in a follower.
+
+    The training thread starts jobs, which run in the wrapped lane's threads. The processes' jobs send to each other on the site's
+    gloo group, with ``channel`` as the tag. So their messages never mix with those of the training thread or of another lane.
+    """
 
     inner: TorchLane
     site: ShardGroup
@@ -129,12 +138,12 @@ class SiteLane(WorldAround, Lane):
         return self.inner.is_inside
 
     def start(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
-        return self._started(self.inner.start, job, arguments)
+        return self._start_job(self.inner.start, job, arguments)
 
     def start_pipelined(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
-        return self._started(self.inner.start_pipelined, job, arguments)
+        return self._start_job(self.inner.start_pipelined, job, arguments)
 
-    def _started(self, start: Callable[..., InFlight], job: Callable[..., Any], arguments: tuple[Any, ...]) -> InFlight:
+    def _start_job(self, start: Callable[..., InFlight], job: Callable[..., Any], arguments: tuple[Any, ...]) -> InFlight:
         self.site.check_in_step()
         self._world.on_start()
         flight = start(job, *arguments)
@@ -144,7 +153,8 @@ class SiteLane(WorldAround, Lane):
     def _in_a_job(self, act: Callable[[], Value]) -> Value:
         return act() if self.is_inside else self.start(act).take()
 
-    def _awaited(self, send: Callable[[], object] = lambda: None) -> Any:
+    def _await_leader(self, send: Callable[[], object] = lambda: None) -> Any:
+        """Runs in a follower's job: calls ``send``, and returns the leader's answer."""
         assert isinstance(self.inner, PipelinedLane)
         with self.inner.receiving(send):
             return self.site.await_answer(self._channel)
@@ -152,14 +162,14 @@ class SiteLane(WorldAround, Lane):
     def once(self, act: Callable[[World], Value]) -> Value:
         @wraps(act)
         def job() -> Value:
-            return self.site.answer(lambda: act(self.inner), self._channel) if self.site.is_leader else self._awaited()
+            return self.site.answer(lambda: act(self.inner), self._channel) if self.site.is_leader else self._await_leader()
 
         return self._in_a_job(job)
 
     def over_parts(self, values: Tensor) -> Tensor:
         def job() -> Any:
             collect = partial(self.site.collect, values.cpu(), self._channel)
-            return self.site.answer(lambda: sum(collect()), self._channel) if self.site.is_leader else self._awaited(collect)
+            return self.site.answer(lambda: sum(collect()), self._channel) if self.site.is_leader else self._await_leader(collect)
 
         total: Tensor = self._in_a_job(job)
         return total.to(values.device)
@@ -189,10 +199,10 @@ class SiteLane(WorldAround, Lane):
         return self.with_whole(as_a_result, x, codec=codec).rows[None]
 
     def _relay(self, exchange: Callable[..., Result], own: Sequence[Tensor], codec: Codec, fragment: int) -> Result:
-        """Calls ``exchange`` in the leader, with its lane and the joined rows. Returns this process's part of the result."""
+        """Gathers the processes' parts in the leader, calls ``exchange`` there, and returns this process's part of the result."""
         sent = [each.cpu() for each in own]
         if not self.site.is_leader:
-            result = _from_plain(*self._awaited(lambda: self.site.collect(sent, self._channel)))
+            result = _from_plain(*self._await_leader(lambda: self.site.collect(sent, self._channel)))
             return result._replace(rows=result.rows.to(own[0].device))
         layout, layouts = self._world.whole[fragment].layout, [fragments[fragment].layout for fragments in self._world.kept]
         parts = self.site.collect(sent, self._channel)
@@ -207,6 +217,7 @@ class SiteLane(WorldAround, Lane):
 
 
 def _joined(codec: Codec, parts: Sequence[Tensor], layouts: Sequence[Layout], layout: Layout) -> Tensor:
+    """Joins the processes' rows ``parts``, which have ``layouts``, into one row with the whole ``layout``."""
     whole = parts[0].new_zeros(1, codec.places(layout)[1])
     for part, its_layout in zip(parts, layouts, strict=True):
         _copy(codec, part, its_layout, whole, layout)
@@ -214,7 +225,7 @@ def _joined(codec: Codec, parts: Sequence[Tensor], layouts: Sequence[Layout], la
 
 
 def _part_of(whole: Result, codec: Codec, layout: Layout, its_layout: Layout, sent: Tensor) -> Result:
-    """Returns a result with the parameters of one process, which has ``sent`` a row."""
+    """Cuts the parameters of ``its_layout`` out of a result, for the process that has ``sent`` that row."""
     codec = codec.of_the_mean if whole.is_mean else codec
     rows = whole.rows.new_zeros(len(whole.rows), codec.places(its_layout)[1])
     if its_layout.units[0].name == FILLER:
@@ -232,6 +243,7 @@ def _copy(codec: Codec, rows: Tensor, layout: Layout, into: Tensor, its_layout: 
 
 
 def _as_plain(result: Result) -> list[Any]:
+    """Turns a result into the tensors and plain values that ``pack`` can send."""
     attendance = result.attendance
     lists = {"contributors": list(attendance.contributors), "places": list(attendance.places)}
     return [result.rows, result.is_mean, asdict(attendance) | lists]

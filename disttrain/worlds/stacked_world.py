@@ -1,4 +1,4 @@
-"""A world in one process: N workers are the rows of tensors ``[N, ...]``. Nothing is sent, but all bytes are counted."""
+"""A simulated world in one process: N workers are the rows of tensors ``[N, ...]``. Nothing is sent, but bytes are counted."""
 
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -58,7 +58,7 @@ class StackedWorld(World):
 
 
 class StackedLane(StackedWorld, Lane):
-    """Some rows of a stacked world. Jobs run at once: results do not depend on when a job runs."""
+    """Some rows of a stacked world. Jobs run at once in the caller's thread; by the lane rules, that changes no result."""
 
     def __init__(self, ids: Tensor, rows: Tensor, debug: bool) -> None:
         super().__init__(len(ids), debug)

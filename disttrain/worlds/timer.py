@@ -1,6 +1,6 @@
 """Times a worker's steps. Its clock stands still while the worker waits for others, evaluates or saves.
 
-Results are in microseconds. They are integers, so that workers which have told them to each other decide alike.
+Results are in microseconds. They are integers, so that workers that exchange them come to the same decisions.
 """
 
 import time
@@ -11,7 +11,7 @@ from typing import NamedTuple
 from disttrain.worlds.traffic import Traffic
 
 SCHEDULER = Path("/proc/thread-self/schedstat")
-"""Linux's account of this thread. Its second number is the nanoseconds for which it has waited for a processor."""
+"""Linux's scheduler statistics of the calling thread. The second number is the nanoseconds that it has waited for a CPU."""
 COLD_STEPS = 2
 """A process's first steps are in no window, because they compile and warm caches up."""
 
@@ -36,32 +36,35 @@ class Effort(NamedTuple):
 
 
 class StepTimer:
-    """One worker's timer, for single steps and for windows of them. ``clock`` returns seconds."""
+    """One worker's timer, for single steps and for windows of them. ``clock`` returns seconds.
+
+    Use it from the training thread, because it reads the calling thread's CPU time and scheduler statistics.
+    """
 
     def __init__(self, traffic: Traffic, clock: Callable[[], float] = time.perf_counter) -> None:
         self.traffic = traffic
         self.clock = clock
-        self._aside_seconds = 0.0
+        self._excluded_seconds = 0.0
         self.reset()
 
     def reset(self) -> None:
-        """Forgets the open window, and takes the next steps for cold ones."""
+        """Discards the open window, and treats the next steps as warm-up."""
         self._start: tuple[int, int, int] | None = None
         self._cold_steps = COLD_STEPS
         self.steps = self._samples = 0
 
     def set_aside(self, seconds: float) -> None:
         """Takes the time of an evaluation or a checkpoint off the clock."""
-        self._aside_seconds += seconds
+        self._excluded_seconds += seconds
 
     def now(self) -> int:
         return round(1e6 * self.clock())
 
     def read(self) -> tuple[int, int]:
-        """Returns the time for which this worker has been busy, and has waited. Only differences mean something."""
+        """Returns this worker's busy time and its waiting time. Only differences between two readings have a meaning."""
         self.traffic.count_stalls()
         waited = self.traffic.exposed_seconds
-        return round(1e6 * (self.clock() - waited - self._aside_seconds)), round(1e6 * waited)
+        return round(1e6 * (self.clock() - waited - self._excluded_seconds)), round(1e6 * waited)
 
     def count(self, samples: int) -> None:
         """Counts a step in which this worker trains."""
@@ -84,6 +87,7 @@ class StepTimer:
         return effort
 
     def _read_with_the_scheduler(self) -> tuple[int, int, int]:
+        """Returns the busy time, the time spent waiting for a CPU, and this thread's CPU time."""
         try:
             queued = int(SCHEDULER.read_text().split()[1]) // 1000
         except (OSError, IndexError, ValueError):

@@ -1,4 +1,4 @@
-"""A world of processes: one worker each, joined by a ``torch.distributed`` process group (gloo or nccl).
+"""A world with one process for each worker, connected by a ``torch.distributed`` process group (gloo or nccl).
 
 gloo and nccl match the messages of a group by the order in which they are issued. Messages of two lanes never mix, because each
 lane has its own group. On one lane the order is that of submission, because it has only one thread.
@@ -27,15 +27,20 @@ from disttrain.worlds.world import CPU, InFlight, Lane, LaneThread, World, membe
 _all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor  # its name before torch 2.13
 DESCRIPTION_BYTES = 256
 IDLE_SECONDS = 2.0
-"""A lane's thread ends after so long without a job, or it would keep a finished run in memory. The next job starts another."""
+"""A lane's thread ends after this time without a job, or it would keep a finished run in memory. The next job starts another."""
 
 
 class TorchWorld(World):
     """The workers of a process group, by default of all processes; this process is one of them (``L = 1``).
 
-    A message of a lane may take as long as ``timeout``, by default the group's. With ``debug``, each primitive first checks that
-    all workers call the same one, and lanes check that jobs obey the rules. ``device`` has the algorithm's tensors; facts for the
-    host are on the CPU.
+    Only one thread at a time may call its primitives. Communication in other threads needs a :meth:`lane`.
+
+    Args:
+        group: the process group; None for torch's default group.
+        timeout: the longest time that a lane's message may take; by default the group's.
+        debug: makes each primitive first check that all workers call the same one, and lanes check that jobs obey the rules.
+        traffic: the counters of bytes and waiting to add to; by default new ones.
+        device: the device of the algorithm's tensors. Metadata stays on the CPU.
     """
 
     name = "world"
@@ -87,7 +92,7 @@ class TorchWorld(World):
         future: torch.futures.Future[list[Tensor]] = dist.all_reduce(x, group=self._group(x), async_op=True).get_future()
         wait = None if hidden else self.traffic.begin_wait()
 
-        def land(sum_: torch.futures.Future[list[Tensor]]) -> Tensor:
+        def land(sum_: torch.futures.Future[list[Tensor]]) -> Tensor:  # may run in a thread of the backend
             self.traffic.end_wait(wait)
             sum_.value()  # raises what went wrong; without it, a lost peer is silent
             if trace is not None:
@@ -155,7 +160,7 @@ class TorchWorld(World):
         return received
 
     def _swap(self, sent: Mapping[int, Tensor], received: Mapping[int, Tensor], group: ProcessGroup | None) -> None:
-        """Sends tensors to some workers and fills others with what comes from theirs; ready to receive before it sends."""
+        """Sends and receives point to point; both mappings are keyed by the peer. Posts the receives before the sends."""
         operations = [dist.P2POp(dist.irecv, raw(each), group=group, group_peer=peer) for peer, each in received.items()]
         operations += [dist.P2POp(dist.isend, raw(each), group=group, group_peer=peer) for peer, each in sent.items()]
         for work in dist.batch_isend_irecv(operations) if operations else ():
@@ -172,6 +177,7 @@ class TorchWorld(World):
         return self._blocking(call)
 
     def _blocking(self, call: Callable[[], Tensor]) -> Tensor:
+        """Runs a primitive, and counts its time as exposed."""
         with self.traffic.waiting(self.device):
             return call()
 
@@ -207,13 +213,16 @@ def raw(x: Tensor) -> Tensor:
 
 
 class TorchLane(TorchWorld, Lane):
-    """The workers of a process group inside ``world``. Its jobs run in a thread, or at once if nccl sends.
+    """A lane with a process group of its own, for some or all workers of ``world``.
 
-    nccl's messages wait on the GPU alone. But a GPU handles them in the order in which they were started. So that order must be
-    the same on all workers, over all lanes together: it is the training loop's.
+    With gloo, :meth:`start` puts a job into a queue, and the lane's one thread runs the jobs in order. That thread is started on
+    demand and ends when it is idle. ``_queue_lock`` makes sure that it does not end just as a job is added.
 
-    A primitive that is called directly waits for its turn behind the jobs submitted before. Time counts as exposed when a caller
-    waits, not when the lane's own thread does.
+    With nccl, a job runs at once in the caller's thread, because nccl blocks only the GPU. A GPU handles messages in the order in
+    which they were started. So that order must be the same on all workers, over all lanes together: it is the training loop's.
+
+    A primitive that is called outside a job becomes a job, and waits behind the earlier ones. Time counts as exposed when a
+    caller waits, not when the lane's own thread does. Once a job has failed, all later jobs fail with its error.
     """
 
     def __init__(self, world: TorchWorld, name: str, group: ProcessGroup | None) -> None:
@@ -221,13 +230,14 @@ class TorchLane(TorchWorld, Lane):
         self._open(name)
 
     def _open(self, name: str) -> None:
+        """Sets up the queue and the CUDA stream. Subclasses without a process group call it in place of ``__init__``."""
         self.name, self.row, self.rows = f"lane {name!r}", f"lane {name}", torch.tensor([0], device="cpu")
         self._stream = SideStream(self.device) if self.device.type == "cuda" else None
         self._jobs: queue.SimpleQueue[InFlight] = queue.SimpleQueue()
-        self._running, self._worker = "", 0
+        self._running, self._job_thread_id = "", 0
         self._broken: BaseException | None = None
         self._at_once = runs_at_once(self)
-        self._has_a_thread, self._queueing = False, threading.Lock()
+        self._has_a_thread, self._queue_lock = False, threading.Lock()
 
     def start(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
         if self.is_inside:
@@ -240,29 +250,29 @@ class TorchLane(TorchWorld, Lane):
         return in_flight
 
     def _enqueue(self, in_flight: InFlight) -> None:
-        with self._queueing:
+        with self._queue_lock:
             self._jobs.put(in_flight)
             if not self._has_a_thread:
                 LaneThread(target=self._work, name=self.name, daemon=True).start()
                 self._has_a_thread = True
 
     def _work(self) -> None:
-        while self._run_the_next():
+        while self._run_next_job():
             pass
 
-    def _run_the_next(self) -> bool:
-        """Returns False if the thread is to end."""
+    def _run_next_job(self) -> bool:
+        """Runs in the lane's thread. Returns False, which ends that thread, if no job has come for :data:`IDLE_SECONDS`."""
         try:
             in_flight = self._jobs.get(timeout=IDLE_SECONDS)
         except queue.Empty:
-            with self._queueing:
+            with self._queue_lock:
                 self._has_a_thread = not self._jobs.empty()
                 return self._has_a_thread
         self._run(in_flight)
         return True
 
     def _run(self, in_flight: InFlight) -> None:
-        self._running, self._worker = name_of(in_flight.job), threading.get_ident()
+        self._running, self._job_thread_id = name_of(in_flight.job), threading.get_ident()
         if self._broken is None:
             with self.traffic.during(self.row, self._running):
                 self._broken = in_flight.run()
@@ -272,7 +282,7 @@ class TorchLane(TorchWorld, Lane):
 
     @property
     def is_inside(self) -> bool:
-        return bool(self._running) and threading.get_ident() == self._worker
+        return bool(self._running) and threading.get_ident() == self._job_thread_id
 
     def _blocking(self, call: Callable[[], Tensor]) -> Tensor:
         if self.is_inside:
@@ -284,4 +294,5 @@ class TorchLane(TorchWorld, Lane):
 
 
 def runs_at_once(lane: TorchLane) -> bool:
+    """Returns whether a lane runs its jobs in the caller's thread, as it does if nccl sends."""
     return lane.device.type == "cuda" and lane.has_nccl

@@ -24,10 +24,11 @@ class Span(NamedTuple):
 
 
 class Trace:
-    """The spans of ``steps`` steps from ``first`` (from 0) on; lanes and training loop add theirs from their own threads.
+    """The spans of ``steps`` steps, beginning with step ``first`` (from 0). Only the first :data:`MOST_SPANS` are kept.
 
-    Only the first :data:`MOST_SPANS` are kept. ``epoch`` aligns the workers' clocks: the time, in seconds since 1970, at which
-    this process's ``time.perf_counter()`` was 0.
+    The training thread opens and closes the window. Any thread may :meth:`add` a span; a lock guards ``spans`` and ``dropped``.
+
+    ``epoch`` aligns the workers' clocks: the time, in seconds since 1970, at which this process's ``time.perf_counter()`` was 0.
     """
 
     def __init__(self, first: int, steps: int) -> None:

@@ -16,13 +16,19 @@ import torch
 from disttrain.hub.waits import Cause
 from disttrain.worlds.trace import Trace
 
-_COUNTING = threading.Lock()  # a worker's lanes count into the same totals
+_COUNTERS_LOCK = threading.Lock()  # a worker's lanes count into the same totals
 EXPOSED = "exposed communication"
 """The row of a trace that shows a worker's waiting."""
 
 
 @dataclass
 class Traffic:
+    """One worker's counters of bytes and of exposed time.
+
+    The training thread, the lanes' threads and the backend's callbacks count into the same object. ``_COUNTERS_LOCK`` guards the
+    totals and the list of GPU stalls. ``_waits`` has no lock: each change is one dict operation, and the reader copies it.
+    """
+
     payload_bytes: int = 0
     """Bytes handed to World primitives."""
     wire_bytes: int = 0
@@ -38,14 +44,14 @@ class Traffic:
     """The parts of ``exposed_seconds`` whose cause is not the network."""
 
     def add(self, payload_bytes: int, wire_bytes: int) -> None:
-        with _COUNTING:
+        with _COUNTERS_LOCK:
             self.payload_bytes += payload_bytes
             self.wire_bytes += wire_bytes
             self.collectives += 1
 
     def expose(self, seconds: float, what: str = "waiting") -> None:
         """Counts ``seconds`` of waiting that end now."""
-        with _COUNTING:
+        with _COUNTERS_LOCK:
             self.exposed_seconds += seconds
         if self.trace is not None:
             now = time.perf_counter()
@@ -53,7 +59,7 @@ class Traffic:
 
     @contextmanager
     def waiting(self, device: torch.device, what: str = "waiting") -> Iterator[None]:
-        """Counts the time inside this context as waiting: the host's, or on a GPU the time in which its stream stands still."""
+        """Counts the time inside this context as exposed: the host's time, or on a GPU the time for which its stream stalls."""
         wait = self.begin_wait()
         event = timed_event(device) if device.type == "cuda" else None
         begun = time.perf_counter()
@@ -68,7 +74,7 @@ class Traffic:
 
     @contextmanager
     def because_of(self, cause: Cause | None) -> Iterator[None]:
-        """Gives the waiting inside this context a cause, unless it gets another in there."""
+        """Attributes the exposed time inside this context to ``cause``, except what inner code attributes to another."""
         before = self._unexplained_seconds()
         try:
             yield
@@ -76,6 +82,7 @@ class Traffic:
             self.blame(cause, self._unexplained_seconds() - before)
 
     def blame(self, cause: Cause | None, seconds: float) -> None:
+        """Attributes ``seconds`` of exposed time, which are counted already, to a cause."""
         if cause is not None and seconds > 0:
             self.causes[cause.value] = self.causes.get(cause, 0.0) + seconds
 
@@ -84,7 +91,7 @@ class Traffic:
         return self.exposed_seconds - sum(self.causes.values())
 
     def begin_wait(self) -> object:
-        """Notes that training needs a message from now on; returns what to give to :meth:`end_wait` when it is there."""
+        """Notes that training needs a message from now on. Returns a handle to pass to :meth:`end_wait` when it has arrived."""
         wait = object()
         self._waits[wait] = time.monotonic()
         return wait
@@ -93,12 +100,13 @@ class Traffic:
         self._waits.pop(wait, None)
 
     def seconds_waiting(self) -> float:
-        """How long training has been waiting for a message by now; 0 if it is not. Any thread may ask."""
+        """Returns how long training has been waiting for a message; 0 if it is not waiting. Any thread may call it."""
         now = time.monotonic()
         return now - min(self._waits.copy().values(), default=now)
 
     def stall(self, start: torch.cuda.Event, end: torch.cuda.Event) -> None:
-        with _COUNTING:
+        """Notes that a GPU stream waits for communication between two events. :meth:`count_stalls` measures that later."""
+        with _COUNTERS_LOCK:
             self._stalls.append((start, end))
 
     def count_stalls(self) -> None:
@@ -106,7 +114,7 @@ class Traffic:
 
         Time in which several streams stand still counts once.
         """
-        with _COUNTING:
+        with _COUNTERS_LOCK:
             stalls, self._stalls = self._stalls, []
             for start, end in stalls:
                 if not end.query():
@@ -116,8 +124,8 @@ class Traffic:
                     self._counted_until = end
 
     def forget_waiting(self, seconds: float) -> None:
-        """Sets the time of all waiting so far, including that which a GPU has yet to pass."""
-        with _COUNTING:
+        """Sets the exposed time to ``seconds``, and drops the GPU stalls that are not counted yet."""
+        with _COUNTERS_LOCK:
             self._stalls = []
             self.exposed_seconds = seconds
 
@@ -135,7 +143,7 @@ class Traffic:
 
 
 def timed_event(device: torch.device) -> torch.cuda.Event:
-    """Marks the present end of the current stream, for measuring time."""
+    """Records a timing event on the device's current stream."""
     event = torch.cuda.Event(enable_timing=True)
     event.record(torch.cuda.current_stream(device))  # type: ignore[no-untyped-call]
     return event

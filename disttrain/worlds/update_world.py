@@ -1,4 +1,8 @@
-"""The world of a strategy that runs anywhere. Its ``mean`` is an update, which is guarded, and joined in a sharded worker."""
+"""The world of a strategy whose config sets ``runs_anywhere``. It turns each plain ``mean`` into an ``exchange_update``.
+
+So the strategy gets the guards of an elastic run, and works in a sharded worker, without knowing of either. All other primitives
+raise a UserError.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn, cast
@@ -13,12 +17,14 @@ from disttrain.worlds.world import InFlight, Lane, World
 
 ONLY_MEANS = "a strategy with runs_anywhere = True exchanges only means of vectors that are laid out as x"
 Describe = Callable[[], tuple[Header, torch.Size]]
-"""Returns the header of the next update, and the shape of the strategy's vector. It runs in the loop's thread."""
+"""Returns the header of the next update, and the shape of the strategy's vector. It runs in the training thread."""
 Note = Callable[[Attendance], None]
-"""Takes who has counted in an update, when the loop's thread takes its result."""
+"""Receives an update's attendance. It runs in the training thread, when that takes the job's result."""
 
 
 class _Updates(WorldAround):
+    """The base of the world and of its lanes, which refuses every primitive but ``mean``."""
+
     def __init__(self, inner: World, describe: Describe, note: Note) -> None:
         super().__init__(inner)
         self.describe, self.note = describe, note
@@ -30,6 +36,8 @@ class _Updates(WorldAround):
 
 
 class UpdateWorld(_Updates):
+    """The strategy's world. Its blocking ``mean`` runs as a job on a lane, because only a lane may exchange updates."""
+
     def __init__(self, inner: World, describe: Describe, note: Note) -> None:
         super().__init__(inner, describe, note)
         self._lane = self.lane("updates")
@@ -44,9 +52,11 @@ class UpdateWorld(_Updates):
 
 
 class _UpdateLane(_Updates, Lane):
+    """Calls ``describe`` in the training thread when a job is started, and uses that header for the job's means in its thread."""
+
     inner: Lane
     _running: tuple[Header, torch.Size, list[Attendance]] | None = None
-    """The description of the job that runs, and the attendances of its exchanges so far."""
+    """The header and shape for the running job, and the attendances of its exchanges so far. Only jobs use it, one at a time."""
 
     @property
     def rows(self) -> Tensor:  # type: ignore[override]

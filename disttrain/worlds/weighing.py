@@ -1,10 +1,11 @@
-"""Means in which each worker counts by its work: the samples or tokens behind its vector.
+"""Weighted means, in which each worker counts by its *work*: the samples or tokens behind its vector.
 
-A worker's weight is w = its work ÷ the work of all. No worker knows that before it has heard the others. There are two ways:
+A worker's weight is w = its work ÷ the work of all. No worker knows its weight before it has the others' work. There are two
+ways:
 
-- The work *rides* with a message that is gathered, and the receivers weigh. That adds 8 bytes and no message. Only this way is
-  open to an elastic run, which learns from the gather who has contributed.
-- The work is gathered first, and each worker *scales* its vector by n·w. Any plain mean of those is the weighted one.
+- The work *piggybacks* on a message that is gathered, and the receivers weigh. That adds 8 bytes and no message. An elastic run
+  must do this, because it learns only from the gather who has contributed.
+- The work is gathered first, and each worker *scales* its vector by n·w. The plain mean of these vectors is the weighted one.
 
 Weights are quotients of exactly rounded sums, so they are bitwise equal on all hosts. Equal work gives the plain mean's bits.
 """
@@ -23,16 +24,16 @@ SCALED_ROWS = 64
 
 @dataclass(frozen=True)
 class Weights:
-    """How much each of the ``senders`` of an exchange has counted. They count equally without ``work``, or if all of it is 0."""
+    """The weights of an exchange's ``senders``. They count equally without ``work``, or if all of it is 0."""
 
     senders: int
     work: tuple[float, ...] | None = None
     effective: float | None = None
-    """All that a private run tells of the work: the effective number of senders; 0 if nobody has worked."""
+    """The effective number of senders, which is all that a private run reveals of the work; 0 if nobody has worked."""
 
     @classmethod
     def of(cls, work: Sequence[float], group_size: int = 1) -> "Weights":
-        """With a ``group_size``, consecutive workers count as one that has the work of all of them."""
+        """Builds the weights from each worker's work. Each ``group_size`` consecutive workers count as one, with their sum."""
         if not all(0 <= each < math.inf for each in work):
             raise ValueError(f"the workers' work must be finite and not negative, got {list(work)}")
         sums = tuple(math.fsum(work[start : start + group_size]) for start in range(0, len(work), group_size))
@@ -44,7 +45,7 @@ class Weights:
 
     @property
     def shares(self) -> list[float] | None:
-        """Each sender's w; None if no work was told."""
+        """Each sender's weight w; None if no work was sent."""
         if self.work is None:
             return None
         total = math.fsum(counted := self._counted)
@@ -52,7 +53,7 @@ class Weights:
 
     @property
     def effective_number(self) -> float:
-        """1 ÷ Σw²: so many equal workers have a mean with the same noise."""
+        """The effective sample size 1 ÷ Σw²: the number of equal workers whose mean has the same noise."""
         if self.work is None:
             return self.effective or float(self.senders)
         most = max(counted := self._counted)
@@ -108,6 +109,6 @@ def without_work(messages: Tensor) -> tuple[Tensor, list[float]]:
 
 
 def norm_beside_work(norm_of: Callable[[Tensor], float], message: Tensor) -> float:
-    """Returns the length of the delta in a message ``[b]`` with which work rides; NaN if that is no amount of work."""
+    """Returns the norm of the delta in a message ``[b]`` with piggybacked work; NaN if the work is negative or not finite."""
     delta, [work] = without_work(message[None])
     return norm_of(delta[0]) if 0 <= work < math.inf else math.nan

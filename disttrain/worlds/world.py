@@ -1,13 +1,16 @@
-"""The contract of a world: all communication of an algorithm goes through it.
+"""The interface through which an algorithm communicates: ``World``, its background channels (``Lane``), and ``InFlight``.
 
-Leading axes are workers that live in this process: one under torchrun, all of them in a simulator. A result that is equal
-for all workers has a leading axis of 1, which broadcasts against ``[L, ...]``.
+A tensor's leading axis has the ``L`` workers that live in this process: one under torchrun, all of them in a simulator. A result
+that is equal for all workers has a leading axis of 1, which broadcasts against ``[L, ...]``.
 
 Write an algorithm as ordinary blocking code. To run it while training goes on, start it as a job on a lane. Jobs obey two rules,
-so that stacked rows and separate processes give equal results:
+so that simulated workers and separate processes give equal results:
 
-- its arguments are *lent* until its result is taken: nobody writes to them;
-- its result is *fresh*: it shares no memory with a tensor that is still in use, for it may be read while later jobs run.
+- a job's arguments are *lent* until its result is taken: nobody writes to them;
+- its result is *fresh*: it shares no memory with a tensor that is still in use, because it may be read while later jobs run.
+
+Threads: the training thread calls a world's primitives (``mean``, ``gather`` and so on) and starts jobs. So does DDP's
+communication hook during backward. A job runs in a thread of its lane, and calls the primitives of that lane.
 """
 
 import json
@@ -45,10 +48,15 @@ class LaneThread(threading.Thread):
 
 
 class InFlight:
-    """The result of a started job; it can be taken once. With ``debug``, it is checked that the job obeys the rules.
+    """A started job, like a future whose result can be taken once. With ``debug``, it checks that the job obeys the lane rules.
 
-    ``seconds`` is the duration of the job, without the time in the queue; 0 in a stacked world, where nothing is sent.
-    ``waited_seconds`` is how long :meth:`take` waited.
+    The lane calls :meth:`run` or :meth:`fail`, usually in its own thread. The job's starter calls the other methods. A ``Future``
+    passes the result between the two, so there is no lock.
+
+    Attributes:
+        seconds: the job's duration, without its time in the queue; 0 in a stacked world, where nothing is sent.
+        waited_seconds: how long :meth:`take` has waited.
+        after_take: an optional callback, which :meth:`take` calls before it returns the result.
     """
 
     def __init__(
@@ -72,10 +80,11 @@ class InFlight:
         return self._future.done()
 
     def wait(self, seconds: float | None = None) -> None:
-        """Waits until the job has run, and leaves its result to whoever takes it."""
+        """Waits until the job has run, for ``seconds`` at most. Does not take the result."""
         wait_for([self._future], seconds)
 
     def take(self) -> Any:
+        """Waits for the job and returns its result, or raises its error. Outside a lane's thread, the wait counts as exposed."""
         if self._taken:
             raise RuntimeError(f"the result of {name_of(self.job)} was taken already")
         device, start = CPU if self._stream is None else self._stream.device, time.perf_counter()
@@ -99,7 +108,10 @@ class InFlight:
             self._future.result()
 
     def as_torch_future(self) -> torch.futures.Future[Any]:
-        """Hands the result to a ``torch.futures.Future``, for DDP; :meth:`take` cannot be used afterwards."""
+        """Hands the result to a ``torch.futures.Future``, for DDP; :meth:`take` cannot be used afterwards.
+
+        The job's thread completes that future, or the caller's thread if the job has run already.
+        """
         assert not self._taken
         self._taken = True
         # The callback must not refer to self: such a cycle would keep the result alive until garbage is collected.
@@ -146,6 +158,8 @@ def name_of(job: Callable[..., Any]) -> str:
 
 @dataclass(frozen=True, eq=False)
 class MixingRound:
+    """The communication graph of one gossip step."""
+
     senders: Tensor
     """int64 ``[size, k]``: worker i receives from ``senders[i]``. A worker with fewer than k peers names itself, which costs
     nothing."""
@@ -156,9 +170,9 @@ class MixingRound:
 
     def receivers(self, worker: int) -> list[int]:
         """Returns the other workers that receive from ``worker``, in order."""
-        hears = (self.senders == worker).any(1)
-        hears[worker] = False
-        return [int(each) for each in hears.nonzero()]
+        receives = (self.senders == worker).any(1)
+        receives[worker] = False
+        return [int(each) for each in receives.nonzero()]
 
 
 def members_of(ranks: Sequence[int] | None, size: int) -> list[int]:
@@ -170,7 +184,10 @@ def members_of(ranks: Sequence[int] | None, size: int) -> list[int]:
 
 
 class World(ABC):
-    """``size`` workers, of which ``L = len(ids)`` live here. Every worker calls the blocking primitives in the same order."""
+    """``size`` workers, of which ``L = len(ids)`` live in this process.
+
+    The primitives block, and every worker must call them in the same order. In a sharded worker, so must every process.
+    """
 
     size: int
     ids: Tensor
@@ -184,32 +201,32 @@ class World(ABC):
     elastic: bool = False
     """Whether workers come and go. Only the result of an exchange then says who has taken part."""
     is_private: bool = False
-    """Whether workers hear only means of each other's deltas. Outside its lane, each then hears only itself."""
+    """Whether workers receive only means of each other's deltas. Outside the lane, an exchange then returns only the own row."""
     bills_requests: bool = False
     """Whether exchanges cost money, as they do through a bucket."""
     is_newcomer: bool = False
-    """Whether this process has entered a run that others have begun. It may have the number of one of them."""
+    """Whether this process has joined a run that others have begun. After a restart, it keeps its site's number."""
     lacks_founders: bool = False
     """Whether one of the workers that began the run was missing at the last step's end."""
     device: torch.device = CPU
     site: SiteGroup = SiteGroup()
     """The processes of this worker."""
     part: ModelPart = ModelPart()
-    """What this process has of its worker's model."""
+    """The part of its worker's model that this process has."""
 
     @property
     def side(self) -> "World":
-        """The world for exchanges that do not enter the model, such as the driver's."""
+        """The side channel: the world for exchanges that do not change the model, such as the driver's."""
         return self
 
     @property
     def outer(self) -> "World":
-        """The world as the leader of this worker's processes has it."""
+        """The world that connects the workers' leaders. It differs from this one only in a sharded worker."""
         return self
 
     @property
     def num_parts(self) -> int:
-        """The workers that the run has had so far, or waits for."""
+        """The number of parts into which a data set is divided: the workers that the run has had so far, or waits for."""
         return self.size
 
     def label(self, worker: int) -> str:
@@ -222,25 +239,34 @@ class World(ABC):
 
     @property
     def members(self) -> list[int]:
+        """The workers that take part at present."""
         return list(range(self.size))
 
     @property
     def leads(self) -> bool:
-        """Whether this worker writes for all: the first of those that are there."""
-        return self.members[:1] == [self.rank]  # before a newcomer has joined, there may be nobody whom it knows
+        """Whether this worker writes the run's files: it is the first of the present members."""
+        return self.members[:1] == [self.rank]  # before a newcomer has joined, it may know no members
 
     def mean(self, x: Tensor) -> Tensor:
-        """Averages over all workers: ``[L, d]`` to ``[1, d]``, summed in ``x``'s own dtype."""
+        """Averages over all workers (all-reduce), and sums in ``x``'s own dtype.
+
+        Args:
+            x: ``[L, d]``, a row for each worker of this process. The result is ``[1, d]``.
+        """
         return self._call("mean", x, all_reduce_wire_bytes(row_bytes(x), self.size), self._mean)
 
     def gather(self, x: Tensor) -> Tensor:
-        """Gathers all workers' rows, in worker order: ``[L, b]`` to ``[1, size, b]``."""
+        """Gathers all workers' rows, in worker order (all-gather).
+
+        Args:
+            x: ``[L, b]``, a row for each worker of this process. The result is ``[1, size, b]``.
+        """
         return self._call("gather", x, all_gather_wire_bytes(row_bytes(x), self.size), self._gather)
 
     def exchange_update(self, message: Message) -> Result:
-        """Exchanges updates that count by their work. The result has their mean or their rows, and says who has counted.
+        """Exchanges model updates, weighted by their work. The result has their mean or their rows, and names the contributors.
 
-        A run of fixed workers counts all of them. An elastic run leaves out those that are late or not sound.
+        A run of fixed workers counts all updates. An elastic run leaves out those that are late, or that a guard rejects.
         """
         if not message.codec.is_averaged:
             return message.result(self.gather(message.payloads())[0], self.everybody(Weights(self.size)))
@@ -248,22 +274,29 @@ class World(ABC):
         return Result(self.mean(weights.scaled(message.rows, self.positions)), True, self.everybody(weights))
 
     def header(self, fragment: int, work: Tensor | None, describe: Callable[[], tuple[Update | None, float]]) -> Header:
-        """Returns the header of an update. Only a run with guards has it described, with the share of its work that is sound."""
+        """Builds the header of an update. Only an elastic run has guards, and calls ``describe``.
+
+        ``describe`` returns the update's description for the guards, and the fraction of its ``work`` that is to count.
+        """
         if not self.elastic:
             return Header(fragment, work)
         update, share = describe()
         return Header(fragment, None if work is None else work * share, update)
 
     def for_updates(self, name: str) -> "World":
-        """Returns where a strategy exchanges updates for which it waits at once. A worker can replay only those of a lane."""
+        """Returns the world for blocking exchanges of updates. In an elastic run it is the lane, whose rounds can be replayed."""
         return self.lane(name) if self.elastic else self
 
     def once(self, act: Callable[["World"], Value]) -> Value:
-        """Calls ``act`` with this world, in only one of a worker's processes. All get its result: see ``SiteGroup``."""
+        """Calls ``act`` with this world. In a sharded worker, only the leader calls it, and broadcasts the result."""
         return act(self)
 
     def with_whole(self, exchange: Callable[..., Result], *vectors: Tensor, codec: Codec = ONE_VECTOR) -> Result:
-        """Calls ``exchange`` with this world and the whole of ``vectors``. The ``codec`` describes them and the result."""
+        """Calls ``exchange`` with this world and ``vectors``.
+
+        In a sharded worker, the leader first joins its processes' parts of each vector, and then divides the result among them.
+        The ``codec`` says where each parameter lies in the vectors and in the result.
+        """
         return exchange(self, *vectors)
 
     def over_parts(self, values: Tensor) -> Tensor:
@@ -271,19 +304,19 @@ class World(ABC):
         return self.site.sum(values)
 
     def mean_wire_bytes(self, num_bytes: int) -> int:
-        """Returns what a worker sends for the mean of an update. Through a store, that is sent once."""
+        """Returns the bytes that a worker sends for the mean of an update. Through a store, it uploads the update once."""
         return num_bytes if self.elastic else all_reduce_wire_bytes(num_bytes, self.size)
 
     def public_work(self, work: Tensor | None) -> float:
         """Returns this worker's work, as far as the others may know it."""
         return 1.0 if work is None or self.is_private else float(work[0])
 
-    def founders(self, **facts: Any) -> dict[str, Any]:
-        """Returns the ``facts`` of the worker that has begun the run. Only the workers of an elastic run may have others."""
-        return self.exchange_metadata(facts)[0] if self.elastic else facts
+    def founders(self, **metadata: Any) -> dict[str, Any]:
+        """Returns the ``metadata`` of the worker that has begun an elastic run. Other runs return this worker's own."""
+        return self.exchange_metadata(metadata)[0] if self.elastic else metadata
 
     def weigh(self, work: Tensor | None, group_size: int = 1) -> Weights:
-        """Gathers the ``work [L]`` of fixed workers, ahead of a mean that cannot carry it. See :meth:`Weights.of`."""
+        """Gathers the workers' ``work [L]``, before an all-reduce that cannot carry it. See :meth:`Weights.of`."""
         if work is None:
             return Weights(self.size // group_size)
         return Weights.of(self.gather(work.to("cpu", torch.float64)[:, None]).flatten().tolist(), group_size)
@@ -293,18 +326,31 @@ class World(ABC):
         return Attendance(range(self.size), self.positions.tolist(), weights)
 
     def give_up(self, reason: str) -> None:  # noqa: B027
-        """Tells the workers that can go on without this one that it is about to fail."""
+        """Announces that this worker is about to fail. In an elastic run, the others then go on without it."""
 
     def transpose(self, x: Tensor) -> Tensor:
-        """All-to-all: ``[L, size, b]`` to ``[L, size, b]``. Row r of a worker's result is the row that worker r had for it."""
+        """All-to-all: row r of a worker's result is the row that worker r had for it.
+
+        Args:
+            x: ``[L, size, b]``, each worker's rows for all workers. The result has the same shape.
+        """
         return self._call("transpose", x, transpose_wire_bytes(row_bytes(x), self.size), self._transpose)
 
     def broadcast(self, x: Tensor) -> Tensor:
-        """Returns worker 0's row: ``[L, d]`` to ``[1, d]``."""
+        """Returns worker 0's row.
+
+        Args:
+            x: ``[L, d]``, a row for each worker of this process. The result is ``[1, d]``.
+        """
         return self._call("broadcast", x, broadcast_wire_bytes(row_bytes(x), self.rank, self.size), self._broadcast)
 
     def exchange(self, x: Tensor, round: MixingRound) -> Tensor:
-        """Returns the rows of each worker's k peers in this round: ``[L, b]`` to ``[L, k, b]``."""
+        """Returns the rows of each worker's k peers, by point-to-point messages.
+
+        Args:
+            x: ``[L, b]``, a row for each worker of this process. The result is ``[L, k, b]``.
+            round: says who receives from whom. It must be the same on all workers.
+        """
         round.check(self.size)
         senders, receivers = round.senders[self.positions], round.receivers(self.rank)
         name = f"exchange {hash(tuple(round.senders.flatten().tolist()))}" if self.debug else "exchange"
@@ -342,16 +388,17 @@ class World(ABC):
         """Creates a separate channel for messages, independent of all others. Every worker must call it, in the same order.
 
         Args:
+            name: names the lane in traces and error messages.
             ranks: the members, numbered within this world; None: all. In a process without a member, L is 0.
             in_step: whether every step needs its messages, as with gradients. Between GPUs, these travel by nccl, in the order in
                 which all workers start them. Others may be late without blocking a GPU: gloo sends them from the hosts' memory.
         """
 
-    def exchange_metadata(self, facts: dict[str, Any]) -> list[dict[str, Any]]:
-        """Returns every worker's facts, in worker order. They travel as JSON; nothing is pickled."""
-        text = json.dumps(facts).encode()
+    def exchange_metadata(self, metadata: dict[str, Any]) -> list[dict[str, Any]]:
+        """Returns every worker's ``metadata``, in worker order. It is sent as JSON; nothing is pickled."""
+        text = json.dumps(metadata).encode()
         longest = int(self.gather(torch.tensor([[len(text)]], device="cpu")).max())
-        text = text if len(text) <= longest else b"{}"  # of a worker that came too late to count, in an elastic run
+        text = text if len(text) <= longest else b"{}"  # in an elastic run, a late worker's length was not counted
         row = torch.frombuffer(bytearray(text.ljust(longest)), dtype=torch.uint8)
         return [json.loads(bytes(own.tolist())) for own in self.gather(row[None])[0]]
 
@@ -379,7 +426,7 @@ class World(ABC):
 
 
 class Lane(World):
-    """A world whose jobs run in the order of their submission, while the caller goes on."""
+    """A world that runs jobs in the background, in the order of their submission. All members start the same jobs in order."""
 
     rows: Tensor
     """int64 ``[L]``: which rows of this process's workers belong to this lane."""
@@ -391,7 +438,12 @@ class Lane(World):
 
     @abstractmethod
     def start(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
-        """Runs ``job(*arguments)`` on this lane, whose primitives it may call. It must not start another job here."""
+        """Submits ``job(*arguments)`` to this lane, and returns its ``InFlight``.
+
+        Args:
+            job: a blocking function. It may call this lane's primitives, but must not start another job on this lane.
+            arguments: passed to ``job``. Nobody may write to their tensors until the result is taken.
+        """
 
     def start_pipelined(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
         """Like :meth:`start`, for a job that calls one primitive once, and needs nothing of the jobs that are still in flight.

@@ -1,4 +1,4 @@
-"""A hub's rules for private runs. All that it knows of them is on its disk, so a restart changes nothing."""
+"""The hub's access control for private runs. All its state is on the hub's disk, so a restart changes nothing."""
 
 from typing import NamedTuple
 
@@ -11,18 +11,24 @@ from disttrain.hub.store.secret import run_of
 from disttrain.hub.store.signing import body_of
 
 MOST_NOTICE_BYTES = 2**14
-"""Every member keeps notices in memory."""
+"""The size limit of a site's notice, because every member keeps all notices in memory."""
 MOST_FACTS_BYTES = 2**20
-"""So much stays of what revoked sites have written into start/, the oldest first. Newcomers compare themselves with it."""
+"""The bytes that are kept of revoked sites' metadata in start/, the oldest first. Newcomers compare their settings with it."""
 
 
 class Caller(NamedTuple):
+    """The member behind a token. A site that shows only its invitation is not admitted yet."""
+
     number: int
     is_admitted: bool = True
 
 
 class Gate:
-    """Judges the requests for one private run. Its checks raise ``Declined``."""
+    """Authorizes the requests for one private run. Its checks raise ``Declined``.
+
+    It runs in the hub's event loop, and has no lock. Only :meth:`delete_uploads_of_the_revoked` runs in a pool thread, where it
+    reads the list of members once. That list is immutable, and is replaced whole.
+    """
 
     def __init__(self, disk: Disk, run: str) -> None:
         self._disk = disk
@@ -56,7 +62,7 @@ class Gate:
         return caller
 
     def check_object(self, token: str, name: str, data: bytes) -> None:
-        """Runs when an upload is complete, for its sender may have been revoked meanwhile."""
+        """Checks an upload's author, key epoch and signature once it is complete. Its sender may have been revoked meanwhile."""
         caller = self.caller(token)
         if not caller.is_admitted:
             return  # a claim, which the owner judges
@@ -75,20 +81,20 @@ class Gate:
                 raise Declined(413, f"{name} may have {MOST_NOTICE_BYTES} bytes")
 
     def delete_uploads_of_the_revoked(self) -> None:
-        """Keeps their notices and the spec, which are a part of the log. It reads the disk for long."""
+        """Deletes revoked sites' objects, except their notices and the spec, which are a part of the log. This may take long."""
         revoked = {str(number) for number in self._members.revoked}
         folders: set[str] = set()
-        facts: list[tuple[float, str, int]] = []
+        metadata: list[tuple[float, str, int]] = []
         for name, file in self._disk.objects(self._run):
             if (match := OF_A_WORKER.fullmatch(name)) and match["site"] in revoked:
                 if name.startswith(f"{match['folder']}start/"):
-                    facts.append((file.st_mtime, name, on_disk(file.st_size)))
+                    metadata.append((file.st_mtime, name, on_disk(file.st_size)))
                 else:
                     folders.add(name[: match.start("rest")])
         for folder in folders:
             self._disk.delete(self._run, folder)
         kept_bytes = 0
-        for _, name, size in sorted(facts):
+        for _, name, size in sorted(metadata):
             kept_bytes += size
             if kept_bytes > MOST_FACTS_BYTES:
                 self._disk.forget(self._run, name)
@@ -101,7 +107,7 @@ class Gate:
         return access_to(name).writer == caller.number or self._is_next(name)
 
     def _is_next(self, name: str) -> bool:
-        """Lets no site leave a notice or a spec for later, when it may have been revoked."""
+        """Returns whether a notice or a spec is due now. No site may leave one for later, when it may have been revoked."""
         if (match := OF_ANY_MEMBER.fullmatch(name)) is None:
             return False
         if match["notice"] is None:

@@ -1,4 +1,7 @@
-"""A hub's objects, one file each. An object can be read only once it would survive a power cut."""
+"""Keeps a hub's objects durably, one file each. An object can be read only once it would survive a power cut.
+
+An object is written and synced in ``incoming/``, and then hard-linked to its name in ``runs/RUN/``.
+"""
 
 import os
 import secrets
@@ -18,14 +21,16 @@ from disttrain.hub.store.hub_requests import KeptRun, Room
 from disttrain.hub.store.sealing import MAX_SEALED_BYTES
 
 MOST_LASTING = 4096
-"""So many folders are remembered to be synced. One that is forgotten is synced again."""
+"""The number of folders that are remembered as synced. A forgotten folder is synced again."""
 _PRIVATE = "is.private"  # no object can have a dot in its name
 
 
 class Disk:
-    """The files under ``folder``, which take at most ``max_bytes``, and the reserve beyond that.
+    """The files under ``folder``, which take at most ``max_bytes``, and the reserve beyond that. Callers check the names.
 
-    Any threads may call. Callers check the names.
+    Any thread may call: the hub's event loop makes the quick checks, and its thread pool does the rest. ``_changed`` guards the
+    tables below and the usage counters, and is held while a file is linked, unlinked or renamed. Data are written and synced
+    without it. Meanwhile the name is in ``_unfinished``: readers find nothing, and another writer of that name waits.
     """
 
     def __init__(self, folder: Path, max_bytes: int) -> None:
@@ -33,8 +38,8 @@ class Disk:
         self._runs = folder / "runs"
         self._incoming = folder / "incoming"
         self._changed = threading.Condition()
-        self._unfinished: dict[Path, int] = {}  # the objects that are being written, with their sizes
-        self._lasting: dict[Path, list[bool]] = {}  # whether a folder's own place would survive a power cut
+        self._unfinished: dict[Path, int] = {}  # the objects that are being written, with their sizes; 0 once linked
+        self._synced_folders: dict[Path, list[bool]] = {}  # whether the folders above a folder have been synced
         self._last: dict[Path, int] = {}  # the highest number in each series that has been asked for
         self._reserve = Reserve(folder / "reserve")
         for left in self._incoming.glob("*"):  # the folder stays, since a full disk may give no new one
@@ -45,7 +50,7 @@ class Disk:
         self._usage = Usage(self._runs, max_bytes, self._changed)
 
     def keep(self, name: str, text: str) -> None:
-        """Writes one of the hub's own files, for its user alone, unless it has this text already."""
+        """Writes one of the hub's own files, readable by its user alone, unless it has this text already."""
         path = self._folder / name
         with suppress(OSError):
             if path.read_bytes() == text.encode():
@@ -80,7 +85,7 @@ class Disk:
         return sorted(runs, key=lambda run: (-run.age_seconds, run.name))
 
     def remove_run(self, run: str) -> bool:
-        """Returns whether there was one. It goes at once and whole, also if the hub dies while it deletes the files."""
+        """Removes a run, and returns whether it existed. One rename removes it atomically, before its files are deleted."""
         trash = self._incoming / secrets.token_hex(8)
         if not self._reserve.write(ALL, partial(self._move_away, run, trash)):
             return False
@@ -94,13 +99,16 @@ class Disk:
             if not self.has_run(run):
                 return False
             root.rename(trash)
-            self._lasting = {path: state for path, state in self._lasting.items() if not path.is_relative_to(root)}
+            self._synced_folders = {path: state for path, state in self._synced_folders.items() if not path.is_relative_to(root)}
             self._forget_series(root)
             self._usage.drop(run)
         return True
 
     def create(self, run: str, name: str, data: bytes, is_of_a_series: bool = False, share: float = NOTHING) -> bool:
-        """Returns whether the name was free. Raises ``OSError`` if the disk is full, and that ``share`` of the reserve gone."""
+        """Stores an object unless its name is taken, and returns whether it did.
+
+        Raises ``OSError`` if the disk is full, and the object's ``share`` of the reserve is used up.
+        """
         size = on_disk(len(data))
         self._usage.recount_if_short_of(size)
         try:
@@ -154,7 +162,7 @@ class Disk:
         self._last = {folder: number for folder, number in self._last.items() if not folder.is_relative_to(below)}
 
     def may_have(self, run: str, name: str) -> bool:
-        """Looks without reading, which is quick enough for an event loop."""
+        """Returns whether the object's file exists, though perhaps not synced yet. This is quick enough for an event loop."""
         return os.path.isfile(f"{self._runs}/{run}/{name}")
 
     def read(self, run: str, name: str) -> bytes | None:
@@ -180,7 +188,7 @@ class Disk:
                 yield path.relative_to(root).as_posix(), path.stat()
 
     def delete(self, run: str, prefix: str) -> None:
-        """Deletes objects and their folders. The run's own folder stays, for it admits the run's token."""
+        """Deletes objects and their folders. The run's own folder stays, because the run's token is valid while it exists."""
         root = self._runs / run
         for parent, _, names in os.walk(root / prefix, topdown=False):
             for name in names:
@@ -190,7 +198,7 @@ class Disk:
             if Path(parent) != root:
                 with self._changed, suppress(OSError):  # something new is in it
                     os.rmdir(parent)
-                    self._lasting.pop(Path(parent), None)
+                    self._synced_folders.pop(Path(parent), None)
 
     def forget(self, run: str, name: str) -> None:
         """Deletes one object."""
@@ -205,9 +213,9 @@ class Disk:
     def _sync_folders(self, folder: Path, depth: int) -> None:
         """Syncs an object's folder, and the ``depth`` folders above it unless that has been done since it was made."""
         with self._changed:
-            state = self._lasting.setdefault(folder, [False])  # a folder that is deleted and made again gets a new one
-            if len(self._lasting) > MOST_LASTING:
-                del self._lasting[next(iter(self._lasting))]
+            state = self._synced_folders.setdefault(folder, [False])  # a folder that is deleted and made again gets a new one
+            if len(self._synced_folders) > MOST_LASTING:
+                del self._synced_folders[next(iter(self._synced_folders))]
         with suppress(FileNotFoundError):  # deleted meanwhile
             for each in (folder, *(() if state[0] else folder.parents[:depth])):
                 sync_folder(each)
@@ -227,7 +235,7 @@ class Disk:
                 raise Refused("the run has been removed")
             try:
                 if not path.parent.is_dir():
-                    self._lasting.pop(path.parent, None)
+                    self._synced_folders.pop(path.parent, None)
                     path.parent.mkdir(parents=True)
                 os.link(written, path)
             except (FileExistsError, NotADirectoryError):

@@ -1,4 +1,4 @@
-"""The hub's answers to the requests of ``hub_requests``. It keeps sealed objects, and knows nothing about training."""
+"""Answers the requests of `hub/store/hub_requests.py`. The hub keeps sealed objects, and knows nothing about training."""
 
 import asyncio
 import hmac
@@ -62,8 +62,8 @@ class Limits:
     strangers: int = 4096  # the connections that have not done so yet
 
 
-class _Allowance:
-    """A token bucket."""
+class _RateLimiter:
+    """A token bucket that holds one second's worth of requests."""
 
     def __init__(self, per_second: float) -> None:
         self._per_second = per_second
@@ -81,7 +81,12 @@ class _Allowance:
 
 
 class HubServer(web.Server):
-    """The protocol factory for an event loop's ``create_server``. It must be made in that loop."""
+    """The protocol factory for an event loop's ``create_server``. It must be made in that loop.
+
+    All methods run in the loop's thread, so this class has no locks. Reading, writing and deleting objects runs in the loop's
+    thread pool, on the thread-safe ``Disk``. A ``GET`` for a missing object is a long poll: it awaits a future in ``_waiting``,
+    which the ``PUT`` of that name resolves.
+    """
 
     def __init__(self, disk: Disk, secret: Secret, limits: Limits) -> None:
         super().__init__(
@@ -94,37 +99,37 @@ class HubServer(web.Server):
         self._disk = disk
         self._token = secret.token.encode()
         self._limits = limits
-        self._start = secrets.token_urlsafe(6)
-        self._allowances: dict[str, dict[int, _Allowance]] = {}  # each member of a private run has its own
+        self._start = secrets.token_urlsafe(6)  # lets clients notice a restart
+        self._rate_limiters: dict[str, dict[int, _RateLimiter]] = {}  # each member of a private run has its own
         self._gates: dict[str, Gate] = {}
         self._waiting: dict[tuple[str, str], set[asyncio.Future[bytes | None]]] = {}
         self._transports: dict[object, asyncio.Transport] = {}
-        self._strangers: dict[object, asyncio.TimerHandle] = {}
+        self._unauthenticated: dict[object, asyncio.TimerHandle] = {}  # connections without a valid token yet, oldest first
         self._arriving_bytes = 0
         self._warned_at = -_WARNING_SECONDS
 
     def connection_made(self, handler: Any, transport: asyncio.Transport) -> None:
         super().connection_made(handler, transport)
         self._transports[handler] = transport
-        self._strangers[handler] = asyncio.get_running_loop().call_later(self._limits.stranger_seconds, transport.abort)
-        if len(self._transports) > self._limits.connections or len(self._strangers) > self._limits.strangers:
-            oldest = next(iter(self._strangers))  # so that idle strangers cannot keep members out
+        self._unauthenticated[handler] = asyncio.get_running_loop().call_later(self._limits.stranger_seconds, transport.abort)
+        if len(self._transports) > self._limits.connections or len(self._unauthenticated) > self._limits.strangers:
+            oldest = next(iter(self._unauthenticated))  # so that idle strangers cannot keep members out
             if oldest is handler:
                 self._warn(f"it has {self._limits.connections:,} connections: move some runs to another hub")
-            self._forget_stranger(oldest)
+            self._cancel_auth_timer(oldest)
             self._transports.pop(oldest).abort()
 
     def connection_lost(self, handler: Any, exc: BaseException | None = None) -> None:
         super().connection_lost(handler, exc)
         self._transports.pop(handler, None)
-        self._forget_stranger(handler)
+        self._cancel_auth_timer(handler)
 
     def drop_connections(self) -> None:
         for transport in list(self._transports.values()):
             transport.abort()
 
-    def _forget_stranger(self, handler: object) -> None:
-        if timer := self._strangers.pop(handler, None):
+    def _cancel_auth_timer(self, handler: object) -> None:
+        if timer := self._unauthenticated.pop(handler, None):
             timer.cancel()
 
     async def _answer(self, request: web.BaseRequest) -> web.Response:
@@ -196,12 +201,13 @@ class HubServer(web.Server):
             raise Declined(405, "it does not know this request")
         if not await asyncio.to_thread(self._disk.remove_run, run):
             return _response(404)
-        self._allowances.pop(run, None)
+        self._rate_limiters.pop(run, None)
         self._gates.pop(run, None)
         logger.info(f"run {run[:8]} has been removed")
         return _response(204)
 
     def _admit(self, request: web.BaseRequest, run: str, name: str = "") -> None:
+        """Checks a request's token and its run's rate limit, or raises ``Declined``."""
         token = _token_of(request)
         member = 0
         if request.method == "POST" or run == ALL_RUNS:
@@ -213,12 +219,13 @@ class HubServer(web.Server):
             member = self._gates[run].check_request(token, request.method, name).number
         elif not hmac.compare_digest(run_of(token), run) or not self._disk.has_run(run):
             raise Declined(401, NO_SUCH_RUN)
-        self._forget_stranger(request.protocol)
+        self._cancel_auth_timer(request.protocol)
         rate = self._limits.requests_per_second
-        if not self._allowances.setdefault(run, {}).setdefault(member, _Allowance(rate)).take():
+        if not self._rate_limiters.setdefault(run, {}).setdefault(member, _RateLimiter(rate)).take():
             raise Declined(429, f"a run may make {rate:g} requests in a second")
 
     async def _create(self, request: web.BaseRequest, run: str, name: str, is_of_a_series: bool) -> bool:
+        """Stores an upload, and returns whether the name was free. Wakes the requests that wait for this name."""
         data = await self._receive(request)
         member = None
         if gate := self._gates.get(run):
@@ -240,17 +247,17 @@ class HubServer(web.Server):
         if size > MAX_SEALED_BYTES:
             raise too_large
         body = bytearray()
-        tell_progress = _progress_teller(request)
-        with self._room_in_memory(size):
+        report_progress = _progress_reporter(request)
+        with self._reserve_memory(size):
             while chunk := await _next_chunk(request):
                 body += chunk
                 if len(body) > size:
                     raise too_large
-                tell_progress()
+                report_progress()
         return bytes(body)
 
     @contextmanager
-    def _room_in_memory(self, size: int) -> Iterator[None]:
+    def _reserve_memory(self, size: int) -> Iterator[None]:
         if self._arriving_bytes + size > self._limits.arriving_bytes:
             raise Declined(503, "it is busy with other uploads")
         self._arriving_bytes += size
@@ -262,7 +269,7 @@ class HubServer(web.Server):
     async def _await_object(self, run: str, name: str, wait: float) -> bytes | None:
         appeared: asyncio.Future[bytes | None] = asyncio.get_running_loop().create_future()
         waiting = self._waiting.setdefault((run, name), set())
-        waiting.add(appeared)  # before the first look, or an object could appear unnoticed
+        waiting.add(appeared)  # before the first read, or an object could appear unnoticed
         try:
             data = await self._read(run, name)
             if data is None and wait:
@@ -307,7 +314,7 @@ def _wait_of(request: web.BaseRequest) -> float:
 
 
 async def _next_chunk(request: web.BaseRequest) -> bytes:
-    """Waits longer than a client does, which also sees the packets that arrive after a lost one."""
+    """Returns an upload's next bytes. Waits longer than a client does, which counts packets after a lost one as progress."""
     try:
         async with asyncio.timeout(4 * base.STALL_SECONDS):
             return await request.content.readany()
@@ -315,14 +322,15 @@ async def _next_chunk(request: web.BaseRequest) -> bytes:
         raise Declined(408, "the upload broke off") from None
 
 
-def _progress_teller(request: web.BaseRequest) -> Callable[[], None]:
+def _progress_reporter(request: web.BaseRequest) -> Callable[[], None]:
+    """Returns a function that now and then sends ``102 Processing``, if the client has asked to see its upload's progress."""
     is_wanted = PROGRESS_HEADER in request.headers and request.secure
-    told_at = time.monotonic()
+    reported_at = time.monotonic()
 
-    def tell() -> None:
-        nonlocal told_at
-        if is_wanted and request.transport and time.monotonic() - told_at > base.STALL_SECONDS / 8:
-            told_at = time.monotonic()
+    def report() -> None:
+        nonlocal reported_at
+        if is_wanted and request.transport and time.monotonic() - reported_at > base.STALL_SECONDS / 8:
+            reported_at = time.monotonic()
             request.transport.write(b"HTTP/1.1 102 Processing\r\n\r\n")
 
-    return tell
+    return report

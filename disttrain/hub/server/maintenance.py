@@ -1,4 +1,4 @@
-"""``disttrain list-runs`` and ``remove-run``: the owner of a hub looks after its disk. The hub removes no run by itself."""
+"""``disttrain list-runs`` and ``remove-run``: a hub's owner manages its disk space. The hub removes no run by itself."""
 
 import re
 from collections.abc import Iterator, Sequence
@@ -14,7 +14,7 @@ from disttrain.hub.store.join_lines import HubAddress, JoinLine, is_join_line, p
 from disttrain.hub.store.secret import look_up
 
 LIVELY_SECONDS = 30
-"""Living sites write every few seconds. A run that has been quiet for this long is removed without ``--force``."""
+"""Living sites write every few seconds. A run that has been idle for this long can be removed without ``--force``."""
 SHOWN_DIGITS = 8
 _UNITS = (("days", 86400), ("h", 3600), ("min", 60))
 

@@ -1,9 +1,8 @@
-"""Counts what a hub's runs take of ``--max-disk``, and remembers whose objects have found no room.
+"""A hub's disk space: ``Usage`` counts each run's bytes against ``--max-disk``, and ``Reserve`` holds space for emergencies.
 
-Keeps room for the small objects that steer a run, so that a full hub can still stop one, or revoke a site.
-
-The reserve is real files, for a file system may run out of bytes or of inodes. Each kind of object may use up only a share of
-it, and payloads none. So they are refused until the reserve is whole again.
+The reserve is for the small objects that control a run, so that a full hub can still stop a run or revoke a site. It consists of
+real files, because a file system may run out of bytes or of inodes. Each kind of object may use up only a share of the reserve,
+and payloads none. So payloads are refused until the reserve is whole again.
 """
 
 import errno
@@ -27,7 +26,7 @@ RESERVE_BYTES = NUM_FILES * FILE_BYTES
 LARGEST_STEERING_BYTES = 2**18
 
 NOTHING, FOR_SITES, FOR_ROUNDS, FOR_MEMBERS, ALL = 0.0, 0.25, 0.5, 0.75, 1.0
-"""An object is refused once this share of the reserve is gone."""
+"""Shares of the reserve, by kind of object. An object is refused once its share is used up."""
 
 _LOG = "(?:again/[0-9]+/)?"
 _COMMAND = re.compile(f"terms|(?:members|attempt|claim)/[0-9]+|{_LOG}(?:run|notice/[0-9]+)")
@@ -35,7 +34,7 @@ _OF_A_ROUND = re.compile(f"{_LOG}(?:model|(?:record|summary|call|figures|averagi
 
 
 def share_for(name: str, size: int, member: int | None) -> float:
-    """Returns the share for an object. ``member`` is its writer's number in a private run, and None in an ordinary one."""
+    """Returns the share of the reserve that an object may use. ``member`` is its writer in a private run, and otherwise None."""
     if size > LARGEST_STEERING_BYTES:
         return NOTHING
     if _COMMAND.fullmatch(name):
@@ -48,11 +47,16 @@ def is_lack_of_room(error: OSError) -> bool:
 
 
 class Reserve:
-    """The files in ``folder``, which are made whenever there is room. Any threads may call."""
+    """Placeholder files in ``folder``, which are deleted to make space for a write, and made again when there is space.
+
+    Any thread may call :meth:`write`, and writes normally run in parallel. ``_files_lock`` guards the placeholder files, and
+    ``_idle`` the number of writes under way. A write that needs the reserve holds ``_files_lock``, which stops new writes, and
+    waits for the others to end. So no other write can take the space that it frees.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._turn = threading.Lock()  # held while files are made or given up
+        self._files_lock = threading.Lock()  # held while files are made or given up
         self._idle = threading.Condition()
         self._num_writers = 0
         self._num_files = 0
@@ -65,9 +69,9 @@ class Reserve:
         return (NUM_FILES - self._num_files) * FILE_BYTES
 
     def write(self, share: float, attempt: Callable[[], T]) -> T:
-        """Calls ``attempt``, and gives up files for as long as it fails for lack of room. Raises that error beyond ``share``."""
+        """Calls ``attempt``, and deletes placeholders while it fails for lack of space. Beyond ``share``, raises that error."""
         fewest = round((1 - share) * NUM_FILES)
-        with self._turn:
+        with self._files_lock:
             self._refill(fewest)
             with self._idle:
                 self._num_writers += 1
@@ -83,7 +87,7 @@ class Reserve:
         return self._write_alone(fewest, attempt)
 
     def _write_alone(self, fewest: int, attempt: Callable[[], T]) -> T:
-        with self._turn:
+        with self._files_lock:
             with self._idle:
                 self._idle.wait_for(lambda: not self._num_writers)  # or an upload could take the room
             while True:
@@ -96,7 +100,7 @@ class Reserve:
                 self._num_files -= 1
 
     def _refill(self, fewest: int) -> None:
-        """Raises the file system's error if it has no room for the ``fewest`` files."""
+        """Makes the missing placeholders. Raises the file system's error if not even the ``fewest`` fit."""
         try:
             while self._num_files < NUM_FILES:
                 self._folder.mkdir(exist_ok=True)
@@ -114,13 +118,13 @@ class Reserve:
 BLOCK_BYTES = 4096
 RECOUNT_SECONDS = 10.0
 PAUSE_FACTOR = 50
-"""After counting all files, so many times as long passes before the next time."""
+"""The pause after a count of all files, as a multiple of the count's duration."""
 REFUSAL_SECONDS = 15.0
 """A living worker repeats a refused upload sooner than this."""
 
 
 def on_disk(size: int) -> int:
-    """Returns what an object counts against the limit. An empty one takes room too."""
+    """Returns the bytes that an object counts against the limit, in whole blocks. An empty object takes one too."""
     return (size // BLOCK_BYTES + 1) * BLOCK_BYTES
 
 
@@ -136,13 +140,17 @@ def facts_in(folder: Path) -> Iterator[os.stat_result]:
 
 
 class Usage:
-    """The bytes of each run in the folder ``runs``. Callers hold ``lock`` while they change a file and tell of it."""
+    """The bytes of each run in the folder ``runs``, and each run's last refused upload.
+
+    ``lock`` is the ``Disk``'s, and guards the counters. Callers hold it for :meth:`add`, :meth:`drop` and :meth:`check`, so that
+    a file and its count change together. The other methods take it themselves.
+    """
 
     def __init__(self, runs: Path, max_bytes: int, lock: threading.Condition) -> None:
         self._runs, self._max_bytes, self._lock = runs, max_bytes, lock
         self._bytes = Counter[str]()
         self._changed: set[str] = set()  # the runs that have changed since the last count began
-        self._refusals: dict[str, tuple[float, int]] = {}  # the time and the size of each run's last one
+        self._refusals: dict[str, tuple[float, int]] = {}  # the time and the size of each run's last refusal
         self._count_at = 0.0
         self._count()
         self._reserve_from = max(max_bytes, self._bytes.total())  # a hub may be started with less than it has
@@ -158,7 +166,7 @@ class Usage:
         self._changed.add(run)
 
     def check(self, size: int, share: float) -> None:
-        """Raises ``OSError`` unless so many more bytes fit. With a ``share`` of the reserve, they may go beyond the limit."""
+        """Raises ``OSError`` unless ``size`` more bytes fit. With a ``share`` of the reserve, they may go beyond the limit."""
         used = self._bytes.total()
         self._reserve_from = max(self._max_bytes, min(self._reserve_from, used))
         if used + size > (self._reserve_from + share * RESERVE_BYTES if share else self._max_bytes):
@@ -174,7 +182,7 @@ class Usage:
         self._count()
 
     def _count(self) -> None:
-        """Leaves out the runs that change meanwhile, since it may or may not have met their new files."""
+        """Recounts the files without the lock. A run that changes meanwhile keeps its count, since the scan may miss files."""
         began_at = time.monotonic()
         try:
             found = {run.name: sum(on_disk(each.st_size) for each in facts_in(run)) for run in self._runs.iterdir()}
@@ -185,7 +193,7 @@ class Usage:
             self._count_at = time.monotonic() + PAUSE_FACTOR * (time.monotonic() - began_at)
 
     def note_upload(self, run: str, size: int, was_refused: bool) -> None:
-        """A small object that still fits says nothing about a large one that does not."""
+        """Remembers a refusal, until an upload of at least that size succeeds. A smaller one proves nothing."""
         with self._lock:
             if was_refused:
                 self._refusals[run] = time.monotonic(), size
@@ -193,7 +201,7 @@ class Usage:
                 del self._refusals[run]
 
     def room(self, run: str, reserved_bytes: int) -> Room:
-        """``reserved_bytes`` look free to the file system, and are not."""
+        """Returns the disk space as ``run`` sees it. The file system calls ``reserved_bytes`` free, but they are not."""
         system = os.statvfs(self._runs)
         whole, free = (system.f_frsize * blocks for blocks in (system.f_blocks, system.f_bavail))
         if not whole:  # some network file systems tell nothing

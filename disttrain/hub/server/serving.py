@@ -37,17 +37,20 @@ _INNER_INTERFACES = ("docker", "br-", "virbr", "cni", "flannel")
 class OwnHub:
     """A hub in a thread of this process. Started again with the same folder, it has the same address and objects.
 
+    The thread runs an asyncio loop, which passes disk work to a thread pool. The constructor returns once the hub listens, and
+    :meth:`close` stops the loop and joins the thread. A file lock keeps other hubs out of the folder.
+
     Args:
         listen: ``HOST``, ``HOST:PORT`` or ``[V6]:PORT``. Without a port it takes the folder's last one, or any that is free.
         folder: Keeps the objects, the hub's secret and its certificate.
         behind: The ``https://`` URL of a reverse proxy that ends TLS. The hub then speaks plain HTTP.
 
     Attributes:
-        address: What ``new_line`` takes. It holds the hub's secret.
-        place: Where clients reach the hub.
-        local_place: Where this host does.
-        port: The port on which it listens.
-        disk: Its objects.
+        address: The text that ``new_line`` takes. It holds the hub's secret.
+        place: The address at which clients reach the hub.
+        local_place: The address at which this host reaches it.
+        port: The port on which the hub listens.
+        disk: The hub's objects.
     """
 
     def __init__(self, listen: str, folder: Path, limits: Limits | None = None, behind: str | None = None) -> None:
@@ -115,7 +118,7 @@ class OwnHub:
 
 
 def _keep_the_heap_small() -> None:
-    """Lets all threads share one heap of glibc's, and keeps out of it what is larger than a piece of a payload.
+    """Makes all threads share one malloc arena, and lets glibc map blocks that are larger than a payload's piece separately.
 
     Python rebuilds its table of interned strings whenever many paths have passed through it. Old tables would stay in the heap.
     """
@@ -131,7 +134,10 @@ def serve(
     behind: str | None = None,
     meanwhile: Callable[[OwnHub, Path, threading.Event], None] | None = None,
 ) -> None:
-    """Prints a hub's address, and serves until SIGINT or SIGTERM. These set the event for which ``meanwhile`` must return."""
+    """Prints a hub's address, and serves until SIGINT or SIGTERM. Call it in the main thread.
+
+    ``meanwhile`` runs in that thread while the hub serves. It must return once its event is set, which the signals do.
+    """
     with users_mistakes("--listen: "):
         host, port = split_host(listen)
     _keep_the_heap_small()
@@ -170,6 +176,7 @@ def _reverse_proxy(url: str) -> HubPlace:
 
 
 def _claim(folder: Path, stack: ExitStack) -> None:
+    """Creates the folder, and locks it against other hubs until ``stack`` closes."""
     import fcntl  # Windows has none
 
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)

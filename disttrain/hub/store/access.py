@@ -1,4 +1,6 @@
-"""The writer and the readers of a private run's object, by its name. The hub enforces this, and every reader checks it again.
+"""The access rules of a private run: an object's name determines who may write it and who may read it.
+
+The hub enforces these rules, and every reader checks them again.
 
 At the hub, a worker's number W stands as ``W-S``, where S is its site's number. So the hub need not understand the log.
 """
@@ -43,7 +45,7 @@ def access_to(name: str) -> Access:
 
 
 class ObjectHeader(NamedTuple):
-    """The open beginning of an object. A nonce, the ciphertext and the author's signature follow."""
+    """The unencrypted beginning of an object. A nonce, the ciphertext and the author's signature follow."""
 
     author: int
     epoch: int

@@ -1,4 +1,4 @@
-"""Tests at a run's start that a bucket or folder lets only one writer create a name."""
+"""Tests at a run's start that a bucket's or folder's put-if-absent is atomic: only one writer can create a name."""
 
 import random
 import threading
@@ -29,11 +29,14 @@ def check_atomic(store: Store, place: str) -> None:
         with suppress(StoreError):
             store.delete("check/")
         raise
-    _patiently(partial(store.delete, "check/"))
+    _with_retries(partial(store.delete, "check/"))
 
 
 def _race(store: Store, name: str) -> dict[bytes, bool | None]:
-    """Returns whether each writer's data have won; None for "try again". Nobody does that, for they would hinder each other."""
+    """Lets several threads create ``name`` at once. Returns whether each one's data have won, or None for "try again".
+
+    No writer retries, because they would hinder each other.
+    """
     start = threading.Barrier(RACERS)
 
     def wins(data: bytes) -> bool | None:
@@ -51,8 +54,9 @@ def _race(store: Store, name: str) -> dict[bytes, bool | None]:
 
 
 def _judge(store: Store, name: str, answers: dict[bytes, bool | None], place: str) -> None:
+    """Adds late writers to a race, and raises ``Refused`` if several writers have won, or the object is not the winner's."""
     for late in (b"late", b"later"):  # the first may win, if all racers were told to try again
-        answers[late] = _patiently(partial(store.create, name, late))
+        answers[late] = _with_retries(partial(store.create, name, late))
         if not answers[late]:
             break
     winners = [data for data, won in answers.items() if won]
@@ -64,7 +68,7 @@ def _judge(store: Store, name: str, answers: dict[bytes, bool | None], place: st
         )
 
 
-def _patiently(call: Callable[[], T]) -> T:
+def _with_retries(call: Callable[[], T]) -> T:
     for attempt in range(1, ATTEMPTS):
         with suppress(Unreachable):
             return call()

@@ -1,13 +1,13 @@
-"""The store keeps named objects that never change. It is all that the workers of a run share.
+"""The interface of a store, which keeps named objects that never change. It is all that the workers of an elastic run share.
 
 - **One store holds one run.** Names are relative to the run. They are parts of ``[a-z0-9_-]+`` joined by ``/``, of at most
   ``MAX_NAME_LENGTH`` characters. No name is the folder of another. A prefix is empty, or ends in ``/``.
 - **Calls block, and any number of threads may call at once.** Some thirty do, and most of them wait in ``get``. A call that
   waits must not hold up another, and transfers must run in parallel.
 - **A call is one attempt.** The store never retries: ``Unreachable`` says "try again", ``Refused`` says "never". The caller
-  retries, since only it knows how long to be patient. After ``Unreachable``, a ``create`` or ``delete`` may have happened.
+  retries, since only it knows the timeout. After ``Unreachable``, a ``create`` or ``delete`` may have happened.
 - **A call fails for lack of progress, never for its total time**: when no byte has moved for ``STALL_SECONDS``, beyond ``wait``.
-- **Progress and bytes** are both told by ``traffic``, which grows while a transfer is under way.
+- **Progress and bytes** are both reported by ``traffic``, which grows while a transfer is under way.
 - **A series** is a folder of ``SERIES``, whose objects are numbered in the order of their creation. A store that can tell a
   deleted one from one that is yet to come, as a hub can, may forget old ones. It never lets anybody create them again.
 
@@ -42,7 +42,7 @@ class StoreError(Exception):
 
 
 class Unreachable(StoreError):
-    """A failure that may pass: no connection, no progress, a busy or full store."""
+    """A transient failure: no connection, no progress, a busy or full store."""
 
 
 class Damaged(Unreachable):
@@ -50,7 +50,7 @@ class Damaged(Unreachable):
 
 
 class NobodyListens(Unreachable):
-    """The hub's host has answered, and has refused the connection. So this is no silence: the hub does not run now."""
+    """The hub's host has refused the connection. So the network works, and the hub is not running."""
 
 
 class KeyChanged(Unreachable):
@@ -58,7 +58,7 @@ class KeyChanged(Unreachable):
 
 
 class Refused(StoreError):
-    """A failure that will not pass: a wrong token or certificate, a limit, or a store that has been closed."""
+    """A permanent failure: a wrong token or certificate, a limit, or a store that has been closed."""
 
 
 class Lost(Refused):
@@ -86,7 +86,7 @@ def check_prefix(prefix: str) -> None:
 
 
 class StoreTraffic:
-    """The bytes that one store has moved, with headers and repeats, as nearly as it knows them."""
+    """The bytes that one store has moved, with headers and retransmissions where known. Any thread may add, under a lock."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -100,7 +100,7 @@ class StoreTraffic:
 
 
 class Boxes(Protocol):
-    """Seals a part of an object for fewer readers: those who could read an object called ``name``."""
+    """Encrypts a part of an object for fewer readers: the members that may read an object called ``name``."""
 
     def box(self, name: str, data: bytes) -> bytes: ...
 
@@ -109,15 +109,15 @@ class Boxes(Protocol):
 
 
 class Store(ABC):
-    """The operations on write-once objects. A store that wraps another has that one's attributes."""
+    """The operations on write-once objects, all thread-safe. A store that wraps another copies that store's attributes."""
 
     piece_bytes = 2**20  # the size of object that it carries best
-    bills_requests = False  # whether each one costs money, and a ``get`` that waits makes many
+    bills_requests = False  # whether each request costs money, and a ``get`` that waits makes many
     has_series = False  # whether ``last``, ``forget`` and ``room`` may be of use
     has_lost = False  # whether it has raised ``Lost``
     is_private = False  # whether each member may write and read only some names: see `access.py`
     site_name: str | None = None  # in a private run, the name under which this site was invited; None for the owner
-    boxes: Boxes | None = None  # those of a private run
+    boxes: Boxes | None = None  # only a private run has them
 
     def __init__(self) -> None:
         self.traffic = StoreTraffic()
@@ -136,7 +136,7 @@ class Store(ABC):
 
     @abstractmethod
     def list(self, prefix: str) -> list[str]:
-        """Returns the whole names that begin with ``prefix``, sorted. It may lag behind, and nothing vouches for it."""
+        """Returns the whole names that begin with ``prefix``, sorted. The listing may be stale, and is not authenticated."""
 
     @abstractmethod
     def delete(self, prefix: str) -> None:
@@ -155,7 +155,7 @@ class Store(ABC):
         """Deletes one object that is not the last of a series, or does nothing."""
 
     def room(self) -> Room | None:
-        """Returns how much the store can still take, or None if it does not tell."""
+        """Returns the store's used and free space, or None if it does not report that."""
         return None
 
     def close(self) -> None:  # noqa: B027

@@ -1,4 +1,4 @@
-"""A shared folder or an S3-compatible bucket as a store, by obstore. Neither can tell of a new object, so ``get`` polls."""
+"""Stores in a shared folder or an S3-compatible bucket, built on obstore. Neither announces a new object, so ``get`` polls."""
 
 import os
 import posixpath
@@ -46,7 +46,7 @@ _GRANT_RIGHTS = (
     "the keys need s3:GetObject, s3:PutObject and s3:DeleteObject for the objects, and s3:ListBucket for the bucket itself. "
     "Without that, S3 denies even a look for an object that is not there yet"
 )
-_CURES = {  # by the codes of errors that will not pass
+_ADVICE = {  # by the codes of permanent errors
     "AccessDenied": f"{_GRANT_RIGHTS}. If they have these, check the bucket's name and this host's clock",
     **dict.fromkeys(("ExpiredToken", "TokenRefreshRequired", "InvalidToken", "InvalidTokenId"), _RENEW_KEYS),
     **dict.fromkeys(("InvalidAccessKeyId", "SignatureDoesNotMatch"), _CHECK_KEYS),
@@ -56,9 +56,12 @@ _LISTED_BYTES = 250  # and of one name in a listing
 
 
 class _Obstore(Store):
-    """The base of folders and buckets. ``place`` names the store in messages."""
+    """The base of folders and buckets. ``place`` names the store in messages.
 
-    longest_pause: float  # between two looks for an object, in seconds
+    Calls run in their callers' threads, without a lock. :meth:`close` sets an event, which wakes the calls that poll.
+    """
+
+    longest_pause: float  # between two polls for an object, in seconds
 
     def __init__(self, place: str) -> None:
         super().__init__()
@@ -102,19 +105,20 @@ class _Obstore(Store):
 
     @contextmanager
     def _calling(self) -> Iterator[None]:
+        """Turns the errors of obstore and of the file system into ``Refused`` or ``Unreachable``."""
         if self._closed.is_set():
             raise Refused("the store has been closed")
         try:
             yield
         except (exceptions.BaseError, OSError) as error:
-            if cure := _CURES.get(_gist(error)):
-                raise Refused(f"{self._place} answers {_gist(error)}: {cure}") from None
+            if advice := _ADVICE.get(_error_summary(error)):
+                raise Refused(f"{self._place} answers {_error_summary(error)}: {advice}") from None
             if isinstance(error, _DENIALS):
-                raise Refused(f"{self._place} denies access: {_gist(error)}") from None
-            raise Unreachable(f"{self._place} fails: {_gist(error)}") from None
+                raise Refused(f"{self._place} denies access: {_error_summary(error)}") from None
+            raise Unreachable(f"{self._place} fails: {_error_summary(error)}") from None
 
 
-def _gist(error: Exception) -> str:
+def _error_summary(error: Exception) -> str:
     """Returns S3's error code alone if there is one, since the rest of such an answer can repeat the credentials."""
     code = _ERROR_CODE.search(str(error))
     return code[1] if code else printable(str(error).partition("\n")[0])
@@ -183,7 +187,7 @@ def with_settings(place: BucketPlace) -> BucketPlace:
 
 
 def _s3_settings(place: BucketPlace) -> Any:
-    """Always holds keys, since obstore would otherwise ask a cloud's metadata address for them."""
+    """Returns obstore's config. It always has keys, since obstore would otherwise ask a cloud's metadata address for them."""
     keys = {"access_key_id": "AWS_ACCESS_KEY_ID", "secret_access_key": "AWS_SECRET_ACCESS_KEY"}
     if missing := [name for name in keys.values() if not os.environ.get(name)]:
         raise UserError(f"{place} needs credentials on every host: set {' and '.join(missing)}")
@@ -277,4 +281,4 @@ class BucketStore(_Obstore):
         # 409: another upload of this name is under way. An answer without a code is a proxy's.
         if may_pass(answer.status) or answer.status == 409 or not code or code[1] == "RequestTimeout":
             return Unreachable(said)
-        return Refused(f"{said}: {_CURES.get(code[1], _CHECK_KEYS)}")
+        return Refused(f"{said}: {_ADVICE.get(code[1], _CHECK_KEYS)}")

@@ -1,4 +1,4 @@
-"""A hub's clients: the store of one run, and the view of the hub's owner."""
+"""The clients of a hub: ``HubStore`` for the objects of one run, and ``HubOwner`` for the hub's administrator."""
 
 import threading
 from typing import Any, Self
@@ -37,7 +37,7 @@ from disttrain.hub.store.sealing import MAX_SEALED_BYTES, check_size
 from disttrain.hub.store.secret import Secret
 from disttrain.hub.store.transport import Response, Transport, printable
 
-_CROWDED = " (if that goes on, let the hub's reverse proxy hold about 100 connections for each worker)"
+_PROXY_ADVICE = " (if that goes on, let the hub's reverse proxy hold about 100 connections for each worker)"
 
 
 class _Requests:
@@ -48,7 +48,7 @@ class _Requests:
         self._url = f"{place}{ROOT}{folder}/"
         self._token = secret.token
         self._is_pinned = place.pin is not None
-        self._transport = Transport(self.place, traffic, place.pin, if_broken="" if self._is_pinned else _CROWDED)
+        self._transport = Transport(self.place, traffic, place.pin, if_broken="" if self._is_pinned else _PROXY_ADVICE)
 
     def close(self) -> None:
         self._transport.close()
@@ -65,15 +65,18 @@ class _Requests:
         max_bytes: int = MAX_SEALED_BYTES,
         start: str = ANY_START,
     ) -> Response:
+        """Makes one request, and raises a ``StoreError`` unless the hub itself answers with an ``expected`` status."""
         headers = {"Authorization": f"Bearer {token or self._token}", START_HEADER: start}
-        if body and self._is_pinned:  # without a pin there is a reverse proxy, and some take an interim answer for the last
+        if body and self._is_pinned:  # without a pin there is a reverse proxy, and some take an interim answer for the final one
             headers[PROGRESS_HEADER] = "1"
         answer = self._transport.request(method, self._url + path, headers, body, max_bytes=max_bytes, wait=wait)
         if HUB_HEADER not in answer.headers:
             if answer.status == 413:
                 raise Refused(f"a proxy before {self.place} refuses a body of {len(body or b'')} bytes: let it pass 5 MB")
             said = f"{self.place} cannot be reached: another server answers there, with status {answer.status}"
-            raise Unreachable(said + _CROWDED * (answer.status == 500 and not self._is_pinned))  # nginx, without a connection
+            raise Unreachable(
+                said + _PROXY_ADVICE * (answer.status == 500 and not self._is_pinned)
+            )  # nginx, without a connection
         if answer.status not in expected:
             kind = KeyChanged if answer.status == 409 else Unreachable if may_pass(answer.status) else Refused
             raise kind(f"{self.place} refuses: {printable(answer.body.decode(errors='replace'))}")
@@ -81,22 +84,25 @@ class _Requests:
 
 
 class HubStore(Store):
-    """The objects of the run that ``secret`` opens, as the hub keeps them: this class does not seal.
+    """The objects of the run that ``secret`` opens, as the hub keeps them: this class does not encrypt.
 
-    Once the hub has started again, no call gets through before the ``Witnesses`` have found the run whole.
+    Each start of a hub has a random id, which every request repeats. After a restart, no call succeeds until the ``Witnesses``
+    have shown that the hub has lost nothing.
+
+    Any thread may call. ``_lock`` guards the witnesses and changes of the start's id, and is never held during a request.
     """
 
     piece_bytes = 1_000_000  # with its seal, below the 1 MiB that nginx lets through by default
     has_series = True
 
     def __init__(self, place: HubPlace, secret: Secret, run: str | None = None) -> None:
-        """A site of a private ``run`` has a secret from which the run's name does not follow."""
+        """Takes the name of the ``run`` only for a site of a private run, whose secret does not determine that name."""
         super().__init__()
         self._requests = _Requests(place, run or secret.run, secret, self.traffic)
         self._lock = threading.Lock()
         self._witnesses = Witnesses()
-        self._start = ANY_START  # it stays so with a hub of an earlier release
-        self._doubted = ""  # a start that is known to be over
+        self._start = ANY_START  # the id of the hub's start; a hub of an earlier release sends none
+        self._ended_start = ""  # the id of a start that is known to be over
         self._loss = ""
 
     def register(self, hub_secret: Secret, is_private: bool = False) -> None:
@@ -148,25 +154,26 @@ class HubStore(Store):
         self._requests.close()
 
     def _make(self, method: str, path: str, expected: tuple[int, ...], body: bytes | None = None, **limits: Any) -> Response:
+        """Makes a request. If the hub has restarted (428), checks it for losses and repeats the request."""
         while not self.has_lost:
             start = self._start
             answer = self._requests.make(method, path, (*expected, 428), body, start=start, **limits)
             if answer.status == 428:
-                self._examine(start, answer.headers.get(START_HEADER, ANY_START))
+                self._check_restart(start, answer.headers.get(START_HEADER, ANY_START))
                 continue
             with self._lock:
                 answered = answer.headers.get(START_HEADER, self._start)
                 if self._start == ANY_START:
                     self._start = answered
-                elif answered != self._start or answered == self._doubted:
+                elif answered != self._start or answered == self._ended_start:
                     raise Unreachable(f"{self._requests.place} has started again")  # and may have lost what this answer says
                 if answer.status == 201 or (method, answer.status) == ("GET", 200):
                     self._witnesses.note(path.partition("?")[0], body or answer.body, is_own=method == "PUT")
             return answer
         raise Lost(self._loss)
 
-    def _examine(self, before: str, start: str) -> None:
-        """Accepts a new start of the hub, or notes that it has lost something."""
+    def _check_restart(self, before: str, start: str) -> None:
+        """Accepts the hub's new ``start`` in place of ``before``, or notes a loss. Several threads may check at once."""
 
         def get(name: str) -> bytes | None:
             return _object_in(self._requests.make("GET", name, (200, 404, 410), start=start), name)
@@ -174,7 +181,7 @@ class HubStore(Store):
         with self._lock:
             if self._start != before:  # another thread was quicker
                 return
-            self._doubted = before
+            self._ended_start = before
             witnesses = self._witnesses.copy()
         try:
             missing = witnesses.first_missing(get)
@@ -200,14 +207,14 @@ def _object_in(answer: Response, name: str) -> bytes | None:
 class HubOwner:
     """Lists and removes a hub's runs, by the hub's own secret. It cannot read them."""
 
-    PATIENCE_SECONDS = 300.0
-    """The hub is silent while it goes through its files, of which a long run has millions."""
+    TIMEOUT_SECONDS = 300.0
+    """The timeout of a request. The hub is silent while it goes through its files, of which a long run has millions."""
 
     def __init__(self, place: HubPlace, hub_secret: Secret) -> None:
         self._requests = _Requests(place, ALL_RUNS, hub_secret, StoreTraffic())
 
     def runs(self) -> list[KeptRun]:
-        answer = self._requests.make("GET", "", (200, 400), wait=self.PATIENCE_SECONDS, max_bytes=MAX_LISTING_BYTES)
+        answer = self._requests.make("GET", "", (200, 400), wait=self.TIMEOUT_SECONDS, max_bytes=MAX_LISTING_BYTES)
         if answer.status == 400:
             raise Refused(
                 f"{self._requests.place} is too old to list or remove runs: upgrade disttrain there, and start it again"
@@ -219,7 +226,7 @@ class HubOwner:
 
     def remove(self, run: str) -> bool:
         """Returns whether the hub has had that run."""
-        return self._requests.make("DELETE", run, (204, 404), wait=self.PATIENCE_SECONDS).status == 204
+        return self._requests.make("DELETE", run, (204, 404), wait=self.TIMEOUT_SECONDS).status == 204
 
     def __enter__(self) -> Self:
         return self

@@ -1,4 +1,4 @@
-"""The requests that a hub understands. All carry ``Authorization: Bearer TOKEN``.
+"""The HTTP API of a hub, which its server and its clients share. All requests carry ``Authorization: Bearer TOKEN``.
 
 Paths begin with ``ROOT``, after whatever a reverse proxy puts before it.
 
@@ -22,11 +22,11 @@ request                       token of   answer
 In a private run, the run's token is the owner's. Each site has its own, for the requests that `hub/server/access_control.py`
 allows it. There a ``PUT`` may get 409: the object is sealed with an old key.
 
-Every answer names the hub's present start in ``START_HEADER``. A client repeats the last one for which it has found the run
-whole, and gets 428 if the hub has started again since. Only a client that sends this header is served series (see `base.py`): it
-gets 410 for a ``GET``, and 412 for a ``PUT``, of a missing object that is not the last of its series.
+Every answer has the random id of the hub's present start in ``START_HEADER``. A client sends the last id for which it has found
+the run complete, and gets 428 if the hub has restarted since. Only a client that sends this header is served series (see
+`base.py`): it gets 410 for a ``GET``, and 412 for a ``PUT``, of a missing object that is not the last of its series.
 
-Other answers have a sentence for the user as their body. 408, 428, 429 and those from 500 on may pass, and the others will not.
+Other answers have a sentence for the user as their body. 408, 428, 429 and those from 500 on are transient, the others permanent.
 """
 
 from typing import NamedTuple, Self
@@ -42,24 +42,26 @@ ANY_START = "any"
 LAST = "last"
 ROOM = "room"
 OF_THE_REVOKED = "revoked/"
-"""A hub of an earlier release takes these two for an object and a folder that it does not have."""
+"""A hub of an earlier release takes ``ROOM`` and this name for an object and a folder that it does not have."""
 MAX_LISTING_BYTES = 64 * 2**20
 AS_PRIVATE = "private"
 NO_SUCH_RUN = "it has no run with this secret: the line is for another hub, or the run was deleted"
 USED = "this invitation has been used already"
 HAS_REVOKED = "the run's owner has revoked site"
-"""Sites recognise these three sentences, so they must stay as they are."""
+"""Sites recognise ``NO_SUCH_RUN``, ``USED`` and this text in a hub's answers, so the three must stay as they are."""
 MAKE_ROOM = "make room on the hub, by `disttrain remove-run` or a larger --max-disk"
 
 
 class Declined(Exception):
+    """Raised inside the hub to answer a request with an error ``status`` and a ``reason`` for the user."""
+
     def __init__(self, status: int, reason: str) -> None:
         super().__init__(reason)
         self.status = status
 
 
 class KeptRun(NamedTuple):
-    """A run as its hub sees it. The seconds are counted by the hub's clock, since its oldest object and since its newest."""
+    """A run as its hub lists it. Age and idle time are counted by the hub's clock, since the oldest and the newest object."""
 
     name: str
     num_objects: int
@@ -72,29 +74,30 @@ class KeptRun(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Raises ``ValueError`` if the text is none. Later hubs may add words."""
+        """Parses :meth:`text`, or raises ``ValueError``. Later hubs may add words."""
         name, objects, size, age, idle, *_ = text.split()
         return cls(bytes.fromhex(name).hex(), int(objects), int(size), int(age), int(idle))
 
 
 class Room(NamedTuple):
-    """A hub's disk, as one run sees it. Its ``own_bytes`` are not among the free ones."""
+    """A hub's disk space, as one run sees it. The run's ``own_bytes`` are not among the free ones."""
 
     capacity_bytes: int
     free_bytes: int
     own_bytes: int
     is_full: bool
-    """Whether an upload of this run has just been refused for lack of room. So somebody is alive, and waits."""
+    """Whether an upload of this run has just been refused for lack of space. That shows that a worker is alive, and waits."""
 
     def text(self) -> str:
         return " ".join(str(int(each)) for each in self)
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Raises ``ValueError`` if the text is none. Later hubs may add words."""
+        """Parses :meth:`text`, or raises ``ValueError``. Later hubs may add words."""
         capacity, free, own, is_full = map(int, text.split()[:4])
         return cls(capacity, free, own, bool(is_full))
 
 
 def may_pass(status: int) -> bool:
+    """Returns whether an HTTP status is a transient failure, which is worth a retry."""
     return status in (408, 428, 429) or status >= 500

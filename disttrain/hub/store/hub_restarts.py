@@ -1,7 +1,7 @@
-"""Finds out whether a hub that has started again still has what a process has seen there.
+"""Checks that a restarted hub still has the objects that this process has seen there.
 
-A hub whose folder was put back from a backup looks sound. But it would let workers close a round for a second time, and give a
-newcomer the number of a living worker. A backup lacks the newest objects, so it is enough to look for the newest of each kind.
+A hub whose folder was restored from a backup seems healthy. But it would let workers close a round for a second time, and give a
+newcomer the number of a living worker. A backup lacks the newest objects, so it is enough to check the newest of each kind.
 """
 
 import re
@@ -14,11 +14,11 @@ _UPLOAD = re.compile(r"(?P<log>(?:again/[0-9]+/)?)round/(?P<round>[0-9]+)/.*")
 
 
 class Witnesses:
-    """The newest objects that one process has read or written. The caller holds a lock while it notes or copies."""
+    """The newest objects that one process has read or written. Not thread-safe: ``HubStore`` notes and copies under its lock."""
 
     def __init__(self) -> None:
         self._newest: dict[str, tuple[int, str, bytes]] = {}  # the number, name and content, by kind
-        self._upload: tuple[int, str, str] | None = None  # its round, its name, and the record that would make it needless
+        self._upload: tuple[int, str, str] | None = None  # the latest: round, name, and the record that makes it needless
 
     def note(self, name: str, data: bytes, is_own: bool) -> None:
         if match := _NUMBERED.fullmatch(name):

@@ -1,11 +1,11 @@
-"""The texts that hold a secret. ``text()`` shows it, and ``str`` and ``repr`` do not.
+"""Parses and prints join lines and hub addresses. Each holds a secret, which ``text()`` shows, and ``str`` and ``repr`` do not.
 
 - A hub's address, ``hub-SECRET@PLACE``, lets its holder start runs on that hub.
 - A join line, ``run-SECRET@PLACE``, makes its holder a member of one run, and of no other.
 - ``owner-SECRET@PLACE`` makes its holder the owner of a private run.
-- ``site-SECRET.PUBLIC@PLACE`` is an invitation to one. PUBLIC has the run's name, its owner's public key, and a checksum.
+- ``site-SECRET.PUBLIC@PLACE`` invites a site to a private run. PUBLIC has the run's name, its owner's public key, and a checksum.
 
-In place of any, users may write ``env:NAME`` or ``@FILE``. That keeps the secret out of the list of processes.
+In place of any of these, users may write ``env:NAME`` or ``@FILE``. That keeps the secret out of the list of processes.
 """
 
 import hashlib
@@ -74,7 +74,7 @@ class OwnerLine(JoinLine):
 
 @dataclass(frozen=True)
 class SiteLine(JoinLine):
-    """An invitation. No key of the run follows from its secret."""
+    """A site's invitation to a private run. None of the run's keys can be derived from its secret."""
 
     place: HubPlace
     run_name: str
@@ -108,7 +108,7 @@ def _private_line(text: str) -> OwnerLine | SiteLine:
 
 
 def parse_steering(text: str) -> JoinLine:
-    """Reads a line whose holder may stop or coordinate the run."""
+    """Parses a line whose holder may stop or coordinate the run. Raises a UserError for a site's invitation."""
     if isinstance(line := JoinLine.parse(text), SiteLine):
         raise UserError("this is a site's line, and only the owner steers a private run: give the line that begins with owner-")
     return line

@@ -1,4 +1,4 @@
-"""Starts a run on a store, and opens the store of a run. The rest of disttrain needs only the names here."""
+"""Creates a run in a store, and opens the store of an existing run. This is the package's entry point."""
 
 from disttrain.core.errors import UserError
 from disttrain.hub.server.serving import OwnHub
@@ -47,7 +47,8 @@ def new_private_line(hub: str, least: int = 1) -> OwnerLine:
 def open_store(line: JoinLine, redeems: bool = True) -> Store:
     """Returns the run's sealed store. Raises ``UserError`` if a bucket's credentials are missing, or a site is no member.
 
-    Only an invitation makes it connect. The first time, it ``redeems`` that, and waits until the owner has admitted the site.
+    Only a site's invitation needs a connection at once. With ``redeems``, an unused invitation is redeemed, and the call waits
+    until the owner has admitted the site.
     """
     if isinstance(line, OwnerLine | SiteLine):
         from disttrain.hub.private import invitations, owner

@@ -1,4 +1,4 @@
-"""The list of a private run's members. The owner signs each version as ``members/N``. It is not sealed, for the hub obeys it."""
+"""The list of a private run's members. The owner signs each version as ``members/N``. It is not encrypted: the hub reads it."""
 
 import json
 from typing import Annotated, Self
@@ -28,6 +28,8 @@ class SiteIdentity(_Frozen):
 
 
 class SiteMember(_Frozen):
+    """One invited site."""
+
     name: str
     invitation_key: PublicKey
     invitation_hash: TokenHash
@@ -36,7 +38,8 @@ class SiteMember(_Frozen):
     keys: Annotated[str, Field(pattern="^([0-9a-f]{2})*$")] = ""
     """The site's pair key and the run's keys, sealed for the site by HPKE."""
     has_keys_by_number: bool = False
-    """Whether version 0.2 has admitted or revoked it. That derived keys from a site's number, which a lost list can repeat."""
+    """Whether version 0.2 has admitted or revoked the site. That version derived keys from a site's number, which may be given
+    out again after a list is lost."""
 
 
 class MemberList(_Frozen):
@@ -44,7 +47,7 @@ class MemberList(_Frozen):
     revoked: tuple[int, ...] = ()
     """The numbers of revoked sites, in the order of their revocations. Each begins an epoch with a new key."""
     is_over: bool = False
-    """Tells sites that are not admitted, and so can read nothing else, that nobody will admit them."""
+    """Whether nobody will be admitted any more. Sites that wait for admission can read nothing but this list."""
 
     @model_validator(mode="after")
     def _revokes_only_its_sites(self) -> Self:

@@ -1,4 +1,4 @@
-"""Sockets that count their bytes, below TLS, and that know whether anything still moves."""
+"""Sockets that count their bytes below TLS, and that show whether a transfer still makes progress."""
 
 import socket
 import struct
@@ -13,6 +13,8 @@ _TCP_INFO = struct.Struct("=136xII8xI36xI12xQ")  # the fields of _Segments, in L
 
 
 class _Segments(NamedTuple):
+    """The kernel's counters of one connection's TCP segments."""
+
     sent: int = 0
     received: int = 0
     received_with_data: int = 0
@@ -21,14 +23,17 @@ class _Segments(NamedTuple):
 
 
 def prefer_bbr(sock: socket.socket) -> None:
-    """Asks for the congestion control that does not take every lost packet for a full link, where the system allows it."""
+    """Selects BBR congestion control, where the system allows it. BBR does not take every lost packet for a full link."""
     if sys.platform == "linux":
         with suppress(OSError):
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
 
 
 class MeteredSocket(socket.socket):
-    """A TCP socket for asyncio that adds its bytes to ``traffic``. On Linux, they include packet headers and repeats."""
+    """A TCP socket for asyncio that adds its bytes to ``traffic``. On Linux, they include packet headers and retransmissions.
+
+    Only the event loop of a ``Transport`` uses it.
+    """
 
     def __init__(self, family: int, kind: int, protocol: int, traffic: StoreTraffic) -> None:
         super().__init__(family, kind, protocol)
@@ -56,7 +61,7 @@ class MeteredSocket(socket.socket):
         super().close()
 
     def progress(self) -> int:
-        """Returns a number that grows while data move, also those that wait in the kernel's buffer."""
+        """Returns a number that grows while data move, including data that leave the kernel's send buffer."""
         self._count_segments()
         return self._moved_bytes + self._segments.delivered + self._segments.received_with_data
 

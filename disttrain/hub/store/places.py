@@ -1,4 +1,4 @@
-"""Where a run's objects are kept, and how users write that down. A place holds no secret.
+"""Parses and prints *places*: the addresses at which a run's objects are kept. A place holds no secret.
 
 =========  ==========================================================
 a hub      ``https://HOST[:PORT][/PATH][,pin=FINGERPRINT]``

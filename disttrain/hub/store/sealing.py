@@ -1,4 +1,6 @@
-"""Sealing: a store can neither read nor forge what it keeps. It still sees names, sizes and times, and it can withhold.
+"""Authenticated encryption ("sealing") of objects, so that a store can neither read nor forge them.
+
+The store still sees names, sizes and times, and it can withhold objects.
 
 A sealed object is a version byte, a nonce of 96 bits, and AES-256-GCM's ciphertext with its tag. The nonce is random, since
 one made from the name would repeat when two workers race for that name. The run and the name are associated data, so an
@@ -28,7 +30,7 @@ def check_size(name: str, size: int, limit: int = MAX_SEALED_BYTES) -> None:
 
 
 class SealedStore(Store):
-    """Seals what goes into ``inner``, and checks what comes out. ``place`` names it in messages."""
+    """Encrypts what goes into ``inner``, and decrypts and verifies what comes out. ``place`` names the store in messages."""
 
     def __init__(self, inner: Store, secret: Secret, place: str = "the store") -> None:
         self.inner = inner

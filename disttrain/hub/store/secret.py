@@ -1,4 +1,4 @@
-"""Secrets: how they are made and written, what is derived from them, and where users may keep them."""
+"""Creates and parses secrets, derives keys and tokens from them, and reads them from environment variables or files."""
 
 import hashlib
 import os
@@ -47,7 +47,7 @@ class Secret:
 
     @property
     def token(self) -> str:
-        """The password that a hub is shown. Neither the secret nor the key follows from it."""
+        """The bearer token for a hub. Neither the secret nor the key can be derived from it."""
         return self.derive("token").hex()
 
     @property

@@ -17,6 +17,8 @@ def context(purpose: str, run: str, name: str, more: bytes = b"") -> bytes:
 
 
 class Signer:
+    """Signs objects of one run, with a key that is derived from ``secret``."""
+
     def __init__(self, secret: Secret, run: str) -> None:
         self._key = Ed25519PrivateKey.from_private_bytes(secret.derive("signing"))
         self._run = run

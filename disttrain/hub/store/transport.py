@@ -1,4 +1,4 @@
-"""Blocking HTTP requests from any number of threads, each on a connection of its own, which fail only for lack of progress."""
+"""A blocking, thread-safe HTTP client. Each request has its own connection, and times out only if no bytes move."""
 
 import asyncio
 import concurrent.futures
@@ -21,7 +21,7 @@ from disttrain.hub.store.bodies import IncomingBody, OutgoingBody
 from disttrain.hub.store.metering import MeteredSocket
 
 KEEP_ALIVE_SECONDS = 55.0  # routers and proxies begin to forget idle connections after a minute
-_LOOKS = 30  # at a request's progress, within the time of a stall
+_POLLS_PER_STALL = 30  # how often a request's progress is checked within STALL_SECONDS
 _NEVER_BY_PROXY = ("localhost", "127.0.0.1", "::1")
 
 
@@ -33,7 +33,7 @@ class Response:
 
 
 def printable(text: str) -> str:
-    """Shortens a server's words for a message, and takes out what could steer a terminal."""
+    """Shortens a server's text for a message, and removes control characters."""
     return "".join(character if character.isprintable() else " " for character in text[:400]).strip()
 
 
@@ -82,9 +82,13 @@ class _Channel:
 
 
 class Transport:
-    """Requests to one server, which ``place`` names in messages. Its thread starts with the first request.
+    """Sends requests to one server, which ``place`` names in messages.
 
-    ``if_broken`` is added to the message of a connection that the server has ended.
+    Any thread may call :meth:`request`, which hands the work to an asyncio loop and blocks. That loop runs in a thread of its
+    own, from the first request until :meth:`close`. Only the loop touches the connections. ``_lock`` guards the loop's start and
+    ``_closed``, so that no request is submitted to a loop that is ending.
+
+    ``pin`` is the SHA-256 of the server's certificate. ``if_broken`` is added to the error if the server ends a connection.
     """
 
     def __init__(self, place: str, traffic: StoreTraffic, pin: bytes | None = None, if_broken: str = "") -> None:
@@ -104,7 +108,7 @@ class Transport:
     def request(
         self, method: str, url: str, headers: Mapping[str, str], body: bytes | None = None, *, max_bytes: int, wait: float = 0.0
     ) -> Response:
-        """Makes one request. The server may be silent for ``wait`` seconds, and may answer with ``max_bytes``."""
+        """Makes one request. The server may be silent for ``wait`` more seconds, and its answer may have up to ``max_bytes``."""
         with self._lock:
             if self._closed:
                 raise Refused("the store has been closed")
@@ -167,7 +171,7 @@ class Transport:
         self._requests.add(own)
         own.add_done_callback(self._requests.discard)
         try:
-            answer = await _while_it_moves(asyncio.ensure_future(exchange()), channel, wait)
+            answer = await _await_unless_stalled(asyncio.ensure_future(exchange()), channel, wait)
         except BaseException as error:
             await channel.close()
             if not isinstance(error, aiohttp.ClientError | OSError):
@@ -187,8 +191,9 @@ class Transport:
         return body.whole()
 
     def _explain(self, error: Exception, proxy: URL | None) -> StoreError:
+        """Turns an error of aiohttp into a ``StoreError`` with a message for the user."""
         place = self._place + (f", through the proxy {proxy.host}:{proxy.port}," if proxy else "")
-        # Once the right server has answered, a wrong certificate is more likely a hotel's login page, which passes.
+        # Once the right server has answered, a wrong certificate is more likely a captive portal, which is transient.
         wrong_server = Unreachable if self._has_answered else Refused
         if isinstance(error, aiohttp.ServerFingerprintMismatch):
             return wrong_server(
@@ -209,16 +214,16 @@ class Transport:
             return kind(f"{place} cannot be reached: the proxy answers with status {error.status}")
         if isinstance(error, aiohttp.ClientConnectorError) and error.errno == errno.ECONNREFUSED and not proxy:
             return NobodyListens(f"{place} cannot be reached: nobody listens there")
-        return Unreachable(f"{place} cannot be reached: {_cause(error)}{self._if_broken * _is_a_break(error)}")
+        return Unreachable(f"{place} cannot be reached: {_cause(error)}{self._if_broken * _is_disconnect(error)}")
 
 
 class _Stalled(OSError):
     """No byte has moved for too long."""
 
 
-async def _while_it_moves(exchange: asyncio.Future[Response], channel: _Channel, wait: float) -> Response:
-    """Awaits ``exchange``. Silence is counted in looks, so that a pause of this process is not blamed on the network."""
-    interval = base.STALL_SECONDS / _LOOKS
+async def _await_unless_stalled(exchange: asyncio.Future[Response], channel: _Channel, wait: float) -> Response:
+    """Awaits ``exchange``, or raises ``_Stalled``. Time is counted in polls, so a pause of this process is no stall."""
+    interval = base.STALL_SECONDS / _POLLS_PER_STALL
     progress = channel.progress()
     silence = 0.0
     try:
@@ -234,7 +239,7 @@ async def _while_it_moves(exchange: asyncio.Future[Response], channel: _Channel,
         await asyncio.gather(exchange, return_exceptions=True)
 
 
-def _is_a_break(error: Exception) -> bool:
+def _is_disconnect(error: Exception) -> bool:
     """Whether the server has ended the connection, perhaps during the TLS handshake."""
     cause = getattr(error, "os_error", error)
     is_reset = isinstance(cause, ConnectionResetError) or getattr(cause, "errno", None) in (errno.ECONNRESET, errno.EPIPE)

@@ -1,4 +1,4 @@
-"""Compares what must be the same on all workers, and names the first thing that is not. All workers raise the same UserError."""
+"""Checks that settings are the same on all workers, and names the first differences. All workers raise the same UserError."""
 
 import hashlib
 import json
@@ -19,25 +19,24 @@ MOST_NAMED = 3
 
 
 def refuse_differences(
-    world: World, subject: str, facts: Mapping[str, Any], cure: str, about: str = "", only_common: bool = False
+    world: World, subject: str, metadata: Mapping[str, Any], cure: str, about: str = "", only_common: bool = False
 ) -> None:
-    """Raises a UserError unless all workers have the same facts. All must call it.
+    """Raises a UserError unless all workers have the same ``metadata``. All must call it.
 
     Args:
-        subject: a word for these facts, used once in a run.
-        facts: plain values, each by the name that a user knows it by.
-        cure: what to do about a difference.
-        about: shown beside this worker's values, and not compared.
-        only_common: whether a fact that one worker lacks is no difference, as with two versions of a library.
+        subject: a word for this metadata, used once in a run.
+        metadata: plain values, each by the name that a user knows it by.
+        cure: advice on what to do about a difference.
+        about: shown next to this worker's values, and not compared.
+        only_common: whether to ignore a key that one worker lacks, as with two versions of a library.
     """
-    plain = json.loads(json.dumps(facts, default=str))
+    plain = json.loads(json.dumps(metadata, default=str))
     world.once(lambda outer: _refuse(outer, subject, plain, cure, about, only_common))
 
 
 def _refuse(world: World, subject: str, plain: dict[str, Any], cure: str, about: str, only_common: bool) -> None:
-    if not world.elastic and _are_equal(
-        world, json.dumps(plain, sort_keys=True).encode()
-    ):  # a newcomer can hear only what was sent anyway
+    # An elastic run always sends the values, because a later newcomer can compare only with what is in the store.
+    if not world.elastic and _are_equal(world, json.dumps(plain, sort_keys=True).encode()):
         return
     everybody = world.exchange_metadata({subject: plain, "host": socket.gethostname(), "about": about})
     for rank, other in enumerate(everybody):

@@ -30,7 +30,7 @@ MOST_PAIRS = 66
 """All pairs of 12 workers. With more workers, each is measured with its neighbour only."""
 ROUND_TRIPS, MESSAGES = 50, 3
 FIRST_MESSAGE, LARGEST_MESSAGE, LONG_ENOUGH = 2**16, 2**22, 0.2
-"""Messages grow until one takes so many seconds, so that a thin link is measured in seconds, too."""
+"""Messages grow until one takes ``LONG_ENOUGH`` seconds, so that measuring a thin link does not take long either."""
 TIMEOUT, MEETING = timedelta(seconds=15), timedelta(seconds=60)
 
 

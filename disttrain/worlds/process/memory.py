@@ -1,4 +1,4 @@
-"""The memory that this process has used, and how much more it could get."""
+"""Measures the memory that this process has used, and estimates how much more it could get."""
 
 import sys
 from contextlib import suppress
@@ -11,7 +11,8 @@ USED_SHARE = 0.5
 """The share of the free memory that larger batches may take. Other workers want theirs, and samples differ in length."""
 CONTAINER = Path("/sys/fs/cgroup")
 MODELS_IN_A_HEAP = 8
-"""A process that trains a sharded model on the CPU stays below so many times its size, even if its heap never shrinks."""
+"""A process that trains a sharded model on the CPU stays below this multiple of the model's size, even if its heap never
+shrinks."""
 
 
 def cures(has_shards: bool) -> str:
@@ -53,7 +54,7 @@ class Headroom:
         self._before = _used_bytes(device)
 
     def most_samples(self, largest: int) -> int:
-        """Returns it from the ``largest`` batch so far; 0 if no limit is known."""
+        """Extrapolates the largest batch that fits from the ``largest`` so far. Returns 0 if no limit is known."""
         peak, capacity = peak_memory_bytes(self._device), _capacity_bytes(self._device)
         if not largest or peak is None or peak <= self._before:
             return 0

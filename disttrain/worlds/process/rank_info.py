@@ -1,4 +1,4 @@
-"""This process's place among all workers, and how torchrun, Kubernetes and `disttrain train` tell it by environment variables."""
+"""Reads this process's rank and world size from the environment variables of torchrun, Kubernetes or `disttrain train`."""
 
 import os
 from collections.abc import Mapping
@@ -9,7 +9,7 @@ from disttrain.core.errors import UserError
 
 TORCHRUN = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 SIGNS = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "TORCHELASTIC_RUN_ID")
-"""Each of these says that this process was given a rank. An address alone does not: users often export it by hand."""
+"""Variables that show that a launcher has given this process a rank. An address alone does not: users often export it by hand."""
 KUBERNETES = "KUBERNETES_SERVICE_HOST"
 """Kubernetes sets it in every pod."""
 OTHERS = {  # variables with the number of processes, set by launchers whose ranks are not used here
@@ -26,24 +26,26 @@ ATTEMPT = "DISTTRAIN_ATTEMPT"
 
 @dataclass(frozen=True)
 class RankInfo:
+    """This process's place among all workers. The defaults describe a single process without a launcher."""
+
     rank: int = 0
     world_size: int = 1
     local_rank: int = 0
     local_world_size: int = 1
     launcher: str = "none"
     restarts: int = 0
-    """How often the launcher has started all processes again."""
+    """The number of times that the launcher has restarted all processes."""
     max_restarts: int = 0
     meeting_point: str = field(default="", repr=False)
     """The join line of an elastic run, with its secret. Its newcomers have ranks from ``world_size`` on."""
     site_name: str | None = None
-    """The name that the user has given a script that enters that run by itself."""
+    """The site's name, as the user has given it to a script that joins an elastic run by itself."""
     processes: int = 0
-    """The processes that are this worker of an elastic run, if it is sharded. ``local_rank`` tells them apart."""
+    """The number of processes of this worker of an elastic run, if it is sharded. ``local_rank`` tells them apart."""
     site: "RankInfo | None" = None
-    """The place that torchrun has given one of the processes of a sharded script, which enters that run by itself."""
+    """This process's ranks under torchrun, in a sharded script that joins an elastic run by itself."""
     attempt: int | None = None
-    """The attempt of that run in which ``rank`` is this worker's number; None for the newest."""
+    """The attempt of the elastic run in which ``rank`` is this worker's number; None for the newest."""
 
     def in_its_site(self) -> "RankInfo":
         """Returns this process's place in the group that torch connects: in an elastic run, that of its own worker."""

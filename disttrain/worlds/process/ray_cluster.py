@@ -1,4 +1,4 @@
-"""The way into Ray, for the launcher and for federated clients: connects to a cluster, and explains failures.
+"""Connects to a Ray cluster, for the launcher and for federated clients, and explains failures.
 
 Ray itself waits for more than a minute for an address where nobody answers, and then ends the process. So an address is tried
 first: by a plain connection, and then by a process that can be killed.
@@ -36,7 +36,7 @@ for attempt in $(seq 20); do
 done
 rm -rf "$0"
 """
-"""Waits until the driver ends, then kills the processes with its mark in their environment, and removes Ray's folder.
+"""A shell script that waits until Ray's driver ends, kills the processes with its ``MARK``, and removes Ray's folder.
 
 Ray's servers die with their driver, but its agents then try for minutes to report that to the servers. They overwrite
 their environment with their title, so they are found by the logs that they have open in the folder."""
@@ -56,7 +56,7 @@ class ActorLost(Exception):
 
 
 def missing(user: str) -> str | None:
-    """The remedy if Ray is not installed, which ``user`` needs; None if it is."""
+    """Returns an error message if Ray is not installed, else None. ``user`` names the feature that needs Ray."""
     if importlib.util.find_spec("ray") is None:
         return f"{user} needs Ray, which is not installed: {install_hint('ray')}"
     return None
@@ -136,7 +136,7 @@ def _watched_folder() -> Iterator[str]:
 
 @contextlib.contextmanager
 def _undisturbed() -> Iterator[None]:
-    """Keeps Ray from replacing our signal handlers, and from warning that its defaults are its defaults."""
+    """Restores our signal handlers after Ray has replaced them, and mutes Ray's warnings about its own defaults."""
     numbers = (signal.SIGTERM, signal.SIGINT) if threading.current_thread() is threading.main_thread() else ()
     handlers, logger = {number: signal.getsignal(number) for number in numbers}, logging.getLogger("ray")
     level = logger.level

@@ -1,7 +1,7 @@
 """Finds out within seconds whether gloo could connect all hosts. gloo itself tries for many minutes, and says nothing meanwhile.
 
 Each host listens on gloo's address, at a port that the system chooses, as gloo does. Of two hosts, gloo lets the one with the
-higher address call the other. Only that direction is tried: a host behind NAT can take part as long as it is the one that calls.
+higher address connect to the other. Only that direction is tried, so a host behind NAT can take part if it is the one to connect.
 """
 
 import os
@@ -23,11 +23,11 @@ PROBE_SECONDS = 8.0
 """Time for TCP to repeat a lost first packet three times."""
 CALLS_AT_ONCE = 64
 Gather = Callable[[dict[str, Any]], list[dict[str, Any]]]
-"""Returns every worker's facts, given this one's."""
+"""An all-gather of metadata: returns every worker's, given this worker's."""
 
 
 class Listener(NamedTuple):
-    """Where a worker listens, and the ``greeting`` by which a caller knows that it has reached this one."""
+    """The address at which a worker listens. The random ``greeting`` proves to a caller that it has reached this worker."""
 
     host: str
     address: str
@@ -40,17 +40,17 @@ def unreachable(gather: Gather, interface: str | None) -> str:
     with ExitStack() as listening:
         try:
             own = listening.enter_context(_listening(gloo_address(interface)))
-            card: dict[str, Any] = {"listener": own, "fault": ""}
+            report: dict[str, Any] = {"listener": own, "fault": ""}
         except (UserError, OSError) as error:
-            card = {"fault": f"{socket.gethostname()} cannot listen for the other hosts: {error}"}
-        cards = gather(card)
-        if fault := _first_fault(cards):
+            report = {"fault": f"{socket.gethostname()} cannot listen for the other hosts: {error}"}
+        reports = gather(report)
+        if fault := _first_fault(reports):
             return fault
-        everybody = [Listener(*each["listener"]) for each in cards]
-        hosts = list({(each.host, each.address): each for each in everybody}.values())  # one worker speaks for its host
-        others = [each for each in hosts if own in hosts and each != own and _calls(own, each)]
+        everybody = [Listener(*each["listener"]) for each in reports]
+        hosts = list({(each.host, each.address): each for each in everybody}.values())  # one worker tests for its host
+        others = [each for each in hosts if own in hosts and each != own and _connects_to(own, each)]
         with ThreadPoolExecutor(CALLS_AT_ONCE) as pool:
-            fault = next(filter(None, pool.map(partial(_call, own), others)), "")
+            fault = next(filter(None, pool.map(partial(_try_connection, own), others)), "")
             pool.shutdown(cancel_futures=True)
         return _first_fault(gather({"fault": fault}))
 
@@ -59,13 +59,13 @@ def _first_fault(everybody: list[dict[str, Any]]) -> str:
     return next((each["fault"] for each in everybody if each["fault"]), "")
 
 
-def _calls(own: Listener, other: Listener) -> bool:
+def _connects_to(own: Listener, other: Listener) -> bool:
     return ip_address(own.address).packed >= ip_address(other.address).packed
 
 
 @contextmanager
 def _listening(address: str) -> Iterator[Listener]:
-    """Inside this context, a thread greets whoever connects. It reads nothing."""
+    """Listens on ``address``. Inside this context, a thread sends the greeting to whoever connects, and reads nothing."""
     greeting = secrets.token_hex(8)
     ended, end = socket.socketpair()
 
@@ -89,8 +89,8 @@ def _listening(address: str) -> Iterator[Listener]:
             thread.join()
 
 
-def _call(own: Listener, other: Listener) -> str:
-    """Calls another host; returns what went wrong."""
+def _try_connection(own: Listener, other: Listener) -> str:
+    """Connects to another host, in a thread of the pool. Returns what went wrong, or an empty string."""
     if family_of(own.address) != family_of(other.address):
         return (f"{own.host} listens on {own.address} and {other.host} on {other.address}, but gloo cannot mix IPv4 and IPv6: "
                 "set launch.interface to interfaces whose first addresses are of one kind")  # fmt: skip

@@ -1,6 +1,7 @@
-"""Brings the workers together before gloo connects them: through the launcher's store, which all of them can reach.
+"""The rendezvous before gloo connects the workers. It uses the launcher's key-value store, which all of them can reach.
 
-There they see who is missing, choose the interface that leads to the other hosts, and try whether they reach each other on it.
+There the workers see who is missing, choose the interface that leads to the other hosts, and test that they reach each other on
+it.
 """
 
 import hashlib
@@ -30,15 +31,17 @@ from disttrain.worlds.process.reachability import unreachable
 from disttrain.worlds.torch_world import timeout_of
 
 FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.002, 0.25
-PARTING_SECONDS = 5.0
+REFUSAL_TIMEOUT_SECONDS = 5.0
 MEETING = timedelta(minutes=30)
-"""How long workers wait for each other if nobody has said: torch's own default."""
+"""The timeout of a rendezvous if none is configured: torch's own default."""
 _meetings = Counter[tuple[int, ...]]()
-"""How often this process has met these ranks."""
+"""The number of rendezvous that this process has had with each set of ranks."""
 
 
 class Rendezvous:
-    """Lets the workers ``ranks`` exchange facts through a store. The constructor returns when all of them are there.
+    """Lets the workers ``ranks`` exchange metadata through a store. The constructor returns when all of them are there.
+
+    All of these workers must make the same calls in the same order.
 
     Attributes:
         store: a part of the store that no earlier start has written to. torchrun keeps its store when it restarts workers.
@@ -53,37 +56,40 @@ class Rendezvous:
         _meetings[self._ranks] += 1
         self.store = PrefixStore(f"disttrain/{hash(self._ranks)}/{_meetings[self._ranks]}", store)
         self.store.set(f"here/{rank}", secrets.token_hex(8))
-        self._wait(self._not_agreed)
+        self._wait(self._missing_from_handshake)
         self.store = PrefixStore(f"disttrain/{self._token.decode()}", store)
 
-    def gather(self, facts: dict[str, Any]) -> list[dict[str, Any]]:
-        """Returns every worker's facts, in the order of the ranks. They travel as JSON."""
+    def gather(self, metadata: dict[str, Any]) -> list[dict[str, Any]]:
+        """Returns every worker's metadata, in the order of the ranks. It is sent as JSON."""
         self._gatherings += 1
         topic = f"facts {self._gatherings}"
-        self.store.set(f"{topic}/{self._rank}", json.dumps(facts))
-        self._wait(partial(self._silent_on, topic))
+        self.store.set(f"{topic}/{self._rank}", json.dumps(metadata))
+        self._wait(partial(self._missing_on, topic))
         return [json.loads(each) for each in self.store.multi_get(self._keys(topic))]
 
     def refuse(self, reason: str) -> UserError:
-        """Returns the error for all workers to raise, once all know the reason: the store may end with the first one to leave."""
-        self._timeout_seconds = PARTING_SECONDS
+        """Returns the error for all workers to raise, after a short barrier: the store may end when one worker exits."""
+        self._timeout_seconds = REFUSAL_TIMEOUT_SECONDS
         with suppress(RuntimeError):
             self.gather({})
         return UserError(reason)
 
-    def _not_agreed(self) -> Iterable[int] | None:
-        """The workers that have not seen the random numbers of all present ones. What an earlier start has left never fits."""
-        if (absent := self._silent_on("here")) is not None:
+    def _missing_from_handshake(self) -> Iterable[int] | None:
+        """Returns the workers that have not confirmed the hash of everybody's random number, or None if all have.
+
+        Keys that an earlier start has left in the store never match that hash.
+        """
+        if (absent := self._missing_on("here")) is not None:
             return absent
         self._token = hashlib.sha256(b"".join(self.store.multi_get(self._keys("here")))).hexdigest()[:16].encode()
         self.store.set(f"seen/{self._rank}", self._token.decode())
-        if (absent := self._silent_on("seen")) is not None:
+        if (absent := self._missing_on("seen")) is not None:
             return absent
         tokens = self.store.multi_get(self._keys("seen"))
         return [rank for rank, token in zip(self._ranks, tokens, strict=True) if token != self._token] or None
 
-    def _silent_on(self, topic: str) -> Iterable[int] | None:
-        """The workers that have not written on a topic, or None. Each is looked up only when it is asked for."""
+    def _missing_on(self, topic: str) -> Iterable[int] | None:
+        """Returns the workers that have not written on a topic, or None if all have. The iterator looks them up lazily."""
         if self.store.check(self._keys(topic)):
             return None
         return (rank for rank in self._ranks if not self.store.check([f"{topic}/{rank}"]))
@@ -92,16 +98,16 @@ class Rendezvous:
         return [f"{topic}/{rank}" for rank in self._ranks]
 
     def _wait(self, missing: Callable[[], Iterable[int] | None]) -> None:
-        """Asks again and again until nobody is missing. The store's own wait could not say for whom it waits."""
-        start, said = time.monotonic(), False
+        """Polls until nobody is missing. The store's own ``wait`` could not say for whom it waits."""
+        start, has_warned = time.monotonic(), False
         while (absent := missing()) is not None:
             waited = time.monotonic() - start
             if waited > self._timeout_seconds:
                 raise RuntimeError(f"Timed out waiting {waited:.0f} s for {waiting.names(absent)} to start")
-            if waited > waiting.PATIENCE_SECONDS and not said:
+            if waited > waiting.PATIENCE_SECONDS and not has_warned:
                 who, limit = waiting.names(absent), self._timeout_seconds
                 logger.warning(f"worker {self._rank} has waited {waited:.0f} s for {who} to start; it gives up after {limit:g} s")
-                said = True
+                has_warned = True
             time.sleep(min(LONGEST_PAUSE_SECONDS, max(FIRST_PAUSE_SECONDS, waited / 20)))
 
 
@@ -145,10 +151,10 @@ def connect_hosts(rendezvous: Rendezvous) -> None:
 
 
 def own_address(own: Route | None, routes: Sequence[Route], one_host: bool) -> str | None:
-    """This host's address towards the others, from its ``own`` route to the first host and everybody's; None if they do not tell.
+    """Returns this host's address towards the others, from its ``own`` route to the first host and all ``routes``, or None.
 
     The first host learns nothing from its own route, because its name may resolve to the loopback or to a bridge. It takes the
-    address at which another host has reached it. If it does not have that one, as in a cloud, it takes its route back.
+    address at which another host has reached it. If it does not have that address, as in a cloud, it takes its route back.
     """
     if own is None:
         return None
@@ -170,10 +176,16 @@ def _host_of(store: Store) -> str | None:
 
 
 def prepare_gloo(group: ProcessGroup | None = None) -> None:
-    """Does :func:`connect_hosts` in a script that makes its own process group. All workers of the group must call it.
+    """Selects the network interface to the other hosts, in a script that makes its own process group. All workers must call it.
 
-    If that group has connected them by gloo already, gloo's choice works, and stays. Before there is a group, the workers can
-    meet only in torchrun's store; under other launchers, nothing happens then.
+    If the group has connected the workers by gloo already, gloo's choice works, and stays. Before there is a group, the workers
+    can meet only in torchrun's store; under other launchers, nothing happens then.
+
+    Args:
+        group: the workers' process group; None for the default group, or if there is none yet.
+
+    Raises:
+        UserError: on all workers, if a host cannot reach another one.
     """
     if dist.is_initialized():
         group = group or dist.group.WORLD

@@ -1,4 +1,4 @@
-"""Divides the processes of a run into workers, each of which shards one model."""
+"""Groups the processes of a run into workers, each of which shards one model by FSDP."""
 
 from collections.abc import Sequence
 from datetime import timedelta
@@ -21,13 +21,13 @@ class WorkerGroups(NamedTuple):
     site: Any
     """The worker's processes, connected by gloo."""
     leaders: TorchWorld | None
-    """The leaders of all workers; None in the others."""
+    """The world of all workers' leaders; None in a process that is not a leader."""
     worker: int
     num_workers: int
 
 
 def divide(everybody: TorchWorld, workers: Sequence[Any], timeout: timedelta) -> WorkerGroups:
-    """Makes one worker of the processes with equal entries in ``workers``. All must call it."""
+    """Groups the ranks that have equal entries in ``workers`` into one worker. All processes must call it."""
     members = [[rank for rank, each in enumerate(workers) if each == worker] for worker in dict.fromkeys(workers)]
     number = next(number for number, ranks in enumerate(members) if everybody.rank in ranks)
     site, leaders = new_group(members[number], timeout), None

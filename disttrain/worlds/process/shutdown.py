@@ -56,21 +56,22 @@ NO_MEMORY = (
     "_STATUS_ALLOC_FAILED",  # cuBLAS's and cuDNN's
     "failed to map segment from shared object",  # an import under `ulimit -v`
 )
+"""Texts by which an error shows that memory has run out."""
 UNWRITABLE = (errno.ENOSPC, errno.EDQUOT, errno.EROFS)
 WRAPPING = re.compile(r"(Got the following error when running the callback: \w+: )*(\[[^]]*\.cc:\d+\] )?")
 """The text that torch and gloo put before the reason when an error passes through DDP's futures."""
 NOT_DETERMINISTIC = re.compile(r"(\S+) does not have a deterministic implementation")
 ExceptionHook = Callable[[type[BaseException], BaseException, TracebackType | None], Any]
 RESCUING = ".rescue-"
-"""A file whose name begins so is empty while a worker that has lost the others saves its weights."""
+"""The prefix of a marker file, which is empty while a worker that has lost the others saves its weights."""
 _rescues: list[WeakMethod[Callable[[], str]]] = []
 
 
 class StopRequest:
-    """Tells whether this process was asked to stop: by SIGTERM, SIGINT, SIGHUP, or SIGUSR1 (a batch system's early warning).
+    """Is true once this process was asked to stop: by SIGTERM, SIGINT, SIGHUP, or SIGUSR1 (a batch system's early warning).
 
-    The handlers only set a flag. The training loop acts on it at a step where all workers can stop. A second SIGINT interrupts at
-    once.
+    The signal handlers run in the main thread. They only set a flag, which any thread may read, and print ``answer``. The
+    training loop acts on the flag at a step where all workers can stop. A second SIGINT interrupts at once.
     """
 
     def __init__(self, answer: str = "saving and stopping, after a step or two") -> None:
@@ -91,7 +92,7 @@ class StopRequest:
         if number == signal.SIGINT and self.signal == "SIGINT":
             raise KeyboardInterrupt
         self.signal = signal.Signals(number).name
-        os.write(2, f"disttrain: {self.signal}: {self._answer}\n".encode())  # print() may be interrupted in itself
+        os.write(2, f"disttrain: {self.signal}: {self._answer}\n".encode())  # print() is not reentrant
 
 
 def stop_with_parent(number: int = signal.SIGTERM) -> None:
@@ -111,6 +112,7 @@ def leave_world() -> None:
 
 
 def leave(code: int) -> NoReturn:
+    """Exits at once, without the interpreter's cleanup."""
     sys.stdout.flush()
     sys.stderr.flush()
     os._exit(code)
@@ -126,7 +128,7 @@ class WorkerOutcome:
 
 
 def when_cut_off(save: Callable[[], str]) -> None:
-    """Names a method to call before this process ends for a lost connection. It returns what it has saved, for the user."""
+    """Registers a method to call before this process exits after a lost connection. The method returns what it has saved."""
     _rescues[:] = [WeakMethod(save)]  # its object may hold a module that must not outlive the process group
 
 
@@ -150,12 +152,12 @@ def report_failure(
     """Prints the reason once, before the traceback, and writes it to the run folder, if there is one, for the launcher.
 
     ``show`` prints the traceback. ``place`` is the line of a user's script that failed. Kinds that are ``left_to_launcher`` are
-    not printed: it says the same, or names the worker at fault. A worker that has lost the others saves what it can.
+    not printed, because the launcher reports them. A worker that has lost the others saves what it can.
     """
     kind, reason = describe(error, has_shards)
     text = StringIO()  # printed in one call, or two workers' lines would mix
     if kind != "mistake":
-        how = "stopped" if kind == "peer" else "failed"  # another one failed, and says why
+        how = "stopped" if kind == "peer" else "failed"  # for "peer", another worker has failed and reports why
         text.write(f"disttrain: rank {info.rank} on {socket.gethostname()} {how}: {reason}\n")
     elif info.local_rank == 0:
         text.write(f"disttrain: {reason}{place}\n")
@@ -229,9 +231,9 @@ def _public_reason(error: BaseException, kind: str) -> str:
 
 
 def describe(error: BaseException, has_shards: bool = False) -> tuple[str, str]:
-    """A failure's kind and a one-line reason. Kinds: user's ``mistake``, lost ``peer``, full ``disk``, other ``error``.
+    """Returns a failure's kind and a one-line reason. Kinds: user's ``mistake``, lost ``peer``, full ``disk``, other ``error``.
 
-    ``has_shards`` tells whether FSDP divides the model already, which decides the cure for a lack of memory.
+    ``has_shards`` says whether FSDP shards the model already, which changes the advice after running out of memory.
     """
     if isinstance(error, UserError):
         return "mistake", str(error)
@@ -244,7 +246,7 @@ def describe(error: BaseException, has_shards: bool = False) -> tuple[str, str]:
         first_line = "some parameters got no gradient in a step; if that is meant, set strategy.find_unused_parameters=true"
     if found := NOT_DETERMINISTIC.search(first_line):
         first_line = f"{found[1]} has no deterministic version: replace it, or set training.deterministic=false"
-    if lacks_memory(error) and "torch" in sys.modules:  # otherwise not even torch has fitted
+    if lacks_memory(error) and "torch" in sys.modules:  # otherwise importing torch is what has failed
         from disttrain.worlds.process.memory import cures
 
         first_line = f"{first_line or 'out of memory.'} {cures(has_shards)}"

@@ -59,9 +59,10 @@ def _has_one_each(identities: list[Any]) -> bool:
 
 
 def choose_device(wanted: str, world: World, info: RankInfo) -> torch.device:
-    """The device of this worker: a GPU if every worker that starts the run has one to itself, else the CPU. These decide alike.
+    """Returns this worker's device: a GPU if every worker that starts the run has one to itself, else the CPU.
 
-    One that joins an elastic run takes its GPU, whatever the others have.
+    All of those workers must call it, and all decide alike. A later joiner of an elastic run takes its GPU, whatever the others
+    have.
     """
     gpu = None if wanted == "cpu" else own_gpu(info)
     own: dict[str, Any] = {"host": socket.gethostname(), "gpu": _identity(gpu)}
@@ -141,9 +142,9 @@ if hasattr(os, "fork"):
 
 
 def end_earlier_entry(line: str, name: str | None, end: Callable[[], None]) -> None:
-    """Ends what this process has been in the run of ``line`` under ``name``, as when a notebook's cell is run again.
+    """Ends this process's earlier membership in the run of ``line`` under ``name``, as when a notebook's cell is run again.
 
-    ``end`` does the same for the new entry.
+    ``end`` is kept for the next call, and ends the new membership.
     """
     from disttrain.hub.store.joining import JoinLine
 
