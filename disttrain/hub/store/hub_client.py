@@ -74,9 +74,8 @@ class _Requests:
             if answer.status == 413:
                 raise Refused(f"a proxy before {self.place} refuses a body of {len(body or b'')} bytes: let it pass 5 MB")
             said = f"{self.place} cannot be reached: another server answers there, with status {answer.status}"
-            raise Unreachable(
-                said + _PROXY_ADVICE * (answer.status == 500 and not self._is_pinned)
-            )  # nginx, without a connection
+            # nginx answers 500 when it has no free connection.
+            raise Unreachable(said + _PROXY_ADVICE * (answer.status == 500 and not self._is_pinned))
         if answer.status not in expected:
             kind = KeyChanged if answer.status == 409 else Unreachable if may_pass(answer.status) else Refused
             raise kind(f"{self.place} refuses: {printable(answer.body.decode(errors='replace'))}")
