@@ -1,1 +1,9 @@
-"""The driver: it runs a strategy inside a torch training step, whoever wrote the loop."""
+"""The driver: it runs a strategy inside a torch training step, in our loop, a user's script or a Trainer.
+
+Begin with `stepping.py`, which hooks into the optimizer's step, and `attachment.py`, which adds evaluating, ending and saving.
+
+- `ddp/` controls what torch's DDP sends, and `optimizers/` handles learning rates, loss scaling and gradient accumulation.
+- `model_state/` keeps weights and buffers consistent when a script loads, clamps or copies them.
+- `balance/` gives slower workers less work, by the speeds that `status.py` exchanges.
+- `elastic/` serves a worker of an elastic run, and `sharded/` a worker whose model FSDP has sharded.
+"""

@@ -1,6 +1,7 @@
 """Attaches a strategy to a module, and does what a loop needs between steps: evaluating, ending, saving and restoring.
 
-The steps themselves are in ``stepping.py``.
+The steps themselves are in the base class, in ``stepping.py``. Shapes ``[1, d]`` are those of the strategy's flat parameter
+vector.
 """
 
 import copy
@@ -37,23 +38,27 @@ from disttrain.worlds.world import CPU, World
 
 
 class Attachment(Stepping):
-    """A strategy at work on a module, and on the optimizer that :meth:`follow` is given."""
+    """A strategy that is attached to a module, and to the optimizer that :meth:`follow` is given. :func:`attach` makes one.
 
-    _has_told_of_own_models = False
+    The loop's thread calls all methods. This class serves a model that one process holds whole; ``driver/sharded/`` has
+    subclasses.
+    """
+
+    _has_announced_own_models = False
     lineage: Lineage | None = None
-    """Only a member of an elastic run has one."""
+    """Records which common rounds this worker's state has. It is None except in the leader of a worker of an elastic run."""
 
-    def allow_uneven_ends(self, also_meets: Callable[[int], bool] = lambda step: False) -> None:
+    def allow_uneven_ends(self, also_exchanges: Callable[[int], bool] = lambda step: False) -> None:
         """Lets workers end after different numbers of steps, and load different weights. All must call it, before training.
 
-        ``also_meets`` tells of a step whether the loop itself may start an exchange in it, or wait for the other workers.
-        Strategies that average gradients in every step are as torch's DDP: they need its ``join()``.
+        ``also_exchanges`` returns for a step whether the loop itself may start an exchange in it, or wait for the other workers.
+        Strategies that average gradients in every step behave as torch's DDP does: they need its ``join()``.
         """
 
-        def meets(step: int) -> bool:
-            return also_meets(step) or self.status.meets_after(step)
+        def exchanges_in(step: int) -> bool:
+            return also_exchanges(step) or self.status.meets_after(step)
 
-        if self._weights is not None and self._weights.calls_the_roll(meets) and self._ddp is not None:
+        if self._weights is not None and self._weights.start_roll_calls(exchanges_in) and self._ddp is not None:
             self._ends.callback(CatchUpHook(self._ddp, self.catch_up, self.strategy.averages_gradients).remove)
 
     # --- evaluating and ending -----------------------------------------------------------------------------------------------
@@ -67,7 +72,7 @@ class Attachment(Stepping):
         self.reclaim(has_ended=self.has_all_steps)
         with self.live():
             parameters = self.strategy.evaluation()
-        self._tell_of_own_models()
+        self._announce_own_models()
         return self._exporting(parameters)
 
     @contextmanager
@@ -75,12 +80,13 @@ class Attachment(Stepping):
         with self.holding(parameters), nullcontext() if self._weights is None else self._weights.exporting():
             yield
 
-    def _tell_of_own_models(self) -> None:
+    def _announce_own_models(self) -> None:
+        """Announces once that each worker evaluates and saves its own model, if the strategy has no common one during the run."""
         strategy, world = self.strategy, self.world
         are_apart = (world.size > 1 or world.elastic) and not (strategy.replicated or strategy.one_result)
         is_under_way = self._weights is not None and not self.has_all_steps
-        if are_apart and is_under_way and not self._has_told_of_own_models and speaks(world):
-            self._has_told_of_own_models = True
+        if are_apart and is_under_way and not self._has_announced_own_models and speaks(world):
+            self._has_announced_own_models = True
             result = (
                 "the merged result may be better or worse"
                 if strategy.lockstep and rounds_of(strategy).ends_merged
@@ -91,17 +97,18 @@ class Attachment(Stepping):
             )
 
     def holding(self, parameters: Tensor) -> AbstractContextManager[None]:
-        """Context in which the module holds other parameters ``[1, d]``. Nothing is copied if they are its own."""
+        """Context in which the module holds ``parameters [1, d]``. Nothing is copied if they are the module's own."""
         if parameters.data_ptr() == self.strategy.x.data_ptr():
             return nullcontext()
         return self._holding_others(parameters)
 
     def _holding_others(self, parameters: Tensor) -> AbstractContextManager[None]:
-        return nullcontext() if self._weights is None else self._weights.holding(parameters)  # after the end, it has the result
+        # After detach(), the module has the result already.
+        return nullcontext() if self._weights is None else self._weights.holding(parameters)
 
     @torch.no_grad()
     def take(self, result: Callable[[], Tensor]) -> None:
-        """Overwrites the parameters with what ``result`` returns."""
+        """Calls ``result``, which may change the strategy's state, and overwrites the parameters with the vector it returns."""
         self.reclaim()
         self.status.settle()
         with self._moving():
@@ -110,7 +117,7 @@ class Attachment(Stepping):
                 self.strategy.x.copy_(parameters)
 
     def end_with(self, result: Callable[[], Tensor]) -> None:
-        """Like :meth:`take`, after the loop's last step. Weights that the script has loaded since then stay."""
+        """Calls :meth:`take` after the loop's last step. Weights that the script has loaded since that step stay."""
         self.reclaim(has_ended=True)
         self.take(result)
 
@@ -160,7 +167,7 @@ class Attachment(Stepping):
             self._weights.merge_copies(world, average)
 
     def detach(self) -> nn.Module:
-        """Lets go of the model and the optimizer; returns the user's module, whose parameters have memory of their own again."""
+        """Removes all hooks from model and optimizer. Returns the user's module, whose parameters have their own memory again."""
         self._ends.close()
         self.balancer.end()
         if self._weights is not None:
@@ -173,7 +180,7 @@ class Attachment(Stepping):
         return self.module
 
     def finish(self) -> nn.Module:
-        """Gives every worker's module the result, after all pending exchanges have landed, and leaves the loop a plain one."""
+        """Waits for all pending exchanges, gives every worker's module the result, and detaches. All workers must call it."""
         self.merge()
         self.undo_drift()
         ignored = () if self._ddp is None else self._ddp.parameters_to_ignore
@@ -195,10 +202,11 @@ class Attachment(Stepping):
 
     @property
     def anchor(self) -> Tensor | None:
-        """This process's part of the model that all workers have in common, if they compare one."""
+        """This process's part of the model that all workers have in common; None if the strategy has no such model."""
         return self.strategy.x if self.steps_with_the_mean else self.strategy.shared.get("anchor")
 
     def sample_of_the_anchor(self) -> Tensor | None:
+        """Returns some entries of the anchor. The workers of an elastic run compare their checksums, to detect drift."""
         anchor = self.anchor
         return None if anchor is None else self._entries(anchor, sampled_places(self.whole_layout.d, self.balancer.tick))
 
@@ -213,11 +221,11 @@ class Attachment(Stepping):
         return dict(states)
 
     def gather(self, states: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Returns these states for the whole model, in the worker's leader."""
+        """Returns the strategy's ``states`` for the whole model. Only the result in the worker's leader is valid."""
         return dict(states)
 
     def overwrite(self, states: Mapping[str, Tensor], wholes: Mapping[str, Tensor]) -> None:
-        """Gives them the values of the leader's ``wholes``."""
+        """Copies the leader's ``wholes``, which are states for the whole model, into this process's ``states``."""
         for name, state in states.items():
             state.copy_(wholes[name])
 
@@ -234,7 +242,7 @@ class Attachment(Stepping):
         self.strategy.settle()
 
     def own_state(self) -> dict[str, Any]:
-        """Returns what the driver itself must remember. :meth:`make_room` and :meth:`restore_own` take it."""
+        """Returns the driver's own part of a checkpoint. :meth:`make_room` and :meth:`restore_own` take it."""
         weights = {} if self._weights is None else self._weights.state(self._num_first_groups)
         lineage = {} if self.lineage is None else self.lineage.state()
         return {
@@ -251,7 +259,7 @@ class Attachment(Stepping):
             self._hook.lay_out(self._weights.vector.parameters)
 
     def restore_own(self, saved: dict[str, Any]) -> None:
-        """Ends a restore, after that of the parameters, the optimizer and the strategy."""
+        """Ends a restore. Call it after the parameters, the optimizer and the strategy have been restored."""
         self._rates.restore(saved.get("rate_factors", []))
         if self._weights is not None:
             self._weights.restore(saved)
@@ -275,7 +283,7 @@ class Attachment(Stepping):
 
     @torch.no_grad()
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restores what :meth:`state_dict` returned here, after the loop has loaded its own. A ValueError changes no weight."""
+        """Restores this worker's :meth:`state_dict`, after the loop has loaded its checkpoint. A ValueError changes no weight."""
         state_dict = ATTACH_STATE.upgraded(state_dict, "the state", fresh=self.state_dict)
         if state_dict["worker"] != self._worker():
             there, here = ("worker {} of {}".format(*each) for each in (state_dict["worker"], self._worker()))
@@ -291,7 +299,7 @@ class Attachment(Stepping):
         for name, tensor in live.items():
             tensor.copy_(saved[name])
         for name, tensor in self.strategy.local.items():
-            if name not in live and name in state_dict["strategy"]:  # the shared state has called for it just now
+            if name not in live and name in state_dict["strategy"]:  # loading the shared state has just created it
                 tensor.copy_(state_dict["strategy"][name])
         if "parameters" in state_dict:
             with self.live():
@@ -306,6 +314,7 @@ class Attachment(Stepping):
         self.optimizer.load_state_dict(saved)
 
     def _worker(self) -> list[int]:
+        """Returns the rank and the number of workers, which a saved state must match."""
         if self.world.elastic:
             return [0, 1]  # any site's state may begin a run anew
         return [int(self.world.positions[0]), self.world.size]
@@ -322,8 +331,8 @@ def attach(
 ) -> Attachment:
     """Begins ``strategy`` on ``module``, which may be in DDP already. If workers differ, all get worker 0's weights.
 
-    ``uneven`` is for a loop that is not ours: see :meth:`Attachment.allow_uneven_ends`. Its gradients are the sum of so many
-    ``passes``, and multiplied by the ``scaler``.
+    All workers must call it. ``uneven`` is for a loop that is not ours: see :meth:`Attachment.allow_uneven_ends`. The gradients
+    of a step are the sum of ``passes`` backward passes, multiplied by the scale of the ``scaler``.
     """
     ddp = module if isinstance(module, DistributedDataParallel) else None
     module = module if ddp is None else ddp.module

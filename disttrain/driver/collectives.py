@@ -1,7 +1,8 @@
-"""Counts the collectives that other people's code calls: a trainer for its logs and evaluations, or an optimizer in its step.
+"""Counts the bytes of collectives that third-party code calls: a trainer for its logs and evaluations, or an optimizer.
 
 An evaluation that gathers logits can send more than a whole run of ``thin_link``. Trainers reach ``torch.distributed`` in dozens
-of places, and torch has no hook for that. So its functions are wrapped for a time.
+of places, and torch has no hook for that. So :func:`counting` wraps its functions for a time. The wrappers apply to all threads
+of the process, and each runs in the thread of its caller.
 """
 
 import sys
@@ -30,7 +31,7 @@ Sent = tuple[Tensor, int]
 """The tensor that this worker contributes, and the bytes that it sends for it."""
 
 
-# Each of these takes the arguments of the function of torch.distributed that it counts.
+# Each formula below takes the arguments of the function of torch.distributed that it counts.
 
 
 def _all_reduce(tensor: Tensor, op: Any = None, group: Any = None, *_: Any, **__: Any) -> Sent:
@@ -60,7 +61,7 @@ def _reduce(tensor: Tensor, dst: Any = None, op: Any = None, group: Any = None, 
 
 
 def _reduce_scatter(output: Tensor, input_list: list[Tensor], op: Any = None, group: Any = None, *_: Any, **__: Any) -> Sent:
-    """gloo makes an all-reduce, of which it keeps a part."""
+    """Counts an all-reduce under gloo, which makes one and keeps a part of the result."""
     by_nccl = output.is_cuda and "nccl" in dist.get_backend_config(group)
     return output, (transpose_wire_bytes if by_nccl else all_reduce_wire_bytes)(sum(map(_bytes, input_list)), _size(group))
 
@@ -134,17 +135,17 @@ FORMULAS: dict[str, Callable[..., Sent]] = {
     "batch_isend_irecv": _batch_isend_irecv,
     "barrier": _barrier,
 }
-_inside = threading.local()  # some of these functions call each other
+_inside = threading.local()  # marks a thread that is in a collective: some call others, which must not count again
 
 
 @contextmanager
 def counting(traffic: Traffic, before: Callable[[], None] = lambda: None) -> Iterator[None]:
-    """Adds the bytes and the waiting of other people's collectives to ``traffic``, and calls ``before`` ahead of each.
+    """Context that adds the bytes and the waiting of third-party collectives to ``traffic``, and calls ``before`` ahead of each.
 
-    A world counts its own.
+    Calls from disttrain's own modules are left out, because a world counts its own traffic.
     """
     with ExitStack() as stack:
-        for module in (dist, distributed_c10d):  # the collectives for objects call the second one's
+        for module in (dist, distributed_c10d):  # the collectives for objects call the functions of distributed_c10d
             for name, formula in FORMULAS.items():
                 if hasattr(module, name):
                     stack.enter_context(wrapped(module, name, partial(_count, traffic, formula, before)))

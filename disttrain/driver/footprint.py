@@ -1,4 +1,4 @@
-"""The memory that training needs on each device, activations aside. It is counted from shapes, without any collective."""
+"""Estimates the memory that training needs on each device, without activations. It uses only shapes, and no collective."""
 
 from collections.abc import Iterable
 
@@ -12,11 +12,11 @@ from disttrain.recording.display import readable_bytes
 from disttrain.strategies.base import Strategy
 
 KEPT_BYTES = 4
-"""For each trained parameter of a sharded worker, the strategy has a copy in one of the processes."""
+"""Bytes for each trained weight of a sharded worker: the strategy has a copy of it in the process that is its shard owner."""
 
 
 def bytes_of(tensors: Iterable[Tensor]) -> int:
-    """Counts sharded tensors whole."""
+    """Returns the bytes of all ``tensors``. A sharded tensor counts with all of its shards."""
     return sum(each.numel() * each.element_size() for each in tensors)
 
 
@@ -33,7 +33,7 @@ def kept_bytes(module: nn.Module) -> int:
 
 
 def gathered_bytes(module: nn.Module) -> int:
-    """Returns what each process holds whole while it computes: two blocks and all outside the blocks, with their gradients."""
+    """Returns the bytes that FSDP gathers in each process: two blocks and all parameters outside the blocks, with gradients."""
 
     def with_gradients(part: nn.Module) -> int:
         return bytes_of(part.parameters()) + bytes_of(trained_of(part))
@@ -43,7 +43,7 @@ def gathered_bytes(module: nn.Module) -> int:
 
 
 def memory_line(module: nn.Module, optimizer: Optimizer, strategy: Strategy, num_processes: int) -> str:
-    """Returns a line for the start of a run. The strategy must have begun. ``num_processes`` share a sharded module."""
+    """Returns the estimate as a line for the log. The strategy must have begun. ``num_processes`` share a sharded module."""
     sharded = any(map(is_sharded, module.parameters()))
     shares = num_processes if sharded else 1
     kept = divided(kept_bytes(module), shares) * (sharded and not strategy.replicated)
@@ -56,12 +56,12 @@ def memory_line(module: nn.Module, optimizer: Optimizer, strategy: Strategy, num
         "gathered layers": gathered_bytes(module) if sharded else 0,
     }
     listed = ", ".join(f"{name} {readable_bytes(size)}" for name, size in parts.items() if size)
-    aside = "activations" if state is not None else "activations and the optimizer's state"
-    return f"{readable_bytes(sum(parts.values()))} on each device, without {aside}: {listed}"
+    left_out = "activations" if state is not None else "activations and the optimizer's state"
+    return f"{readable_bytes(sum(parts.values()))} on each device, without {left_out}: {listed}"
 
 
 def _optimizer_bytes(optimizer: Optimizer, shares: int) -> int | None:
-    """Returns None for an unknown optimizer that makes its state in its first step."""
+    """Returns the bytes of the optimizer's state in one process; None for an unknown optimizer that has no state yet."""
     if tensors := [each for state in optimizer.state.values() for each in state.values() if isinstance(each, Tensor)]:
         return bytes_of(map(shard_of, tensors))
     total = 0

@@ -1,7 +1,8 @@
 """Divides an iterable dataset among the workers: each reads all of it, and keeps every n-th sample.
 
-That needs the same order on all workers. A stream may draw its order, or what it leaves out, from the global generators of torch,
-numpy or Python, which are seeded differently on each worker. So it gets states of its own for them, the same on all workers.
+All workers must therefore read the same order. A dataset may shuffle or filter by the global random generators of torch, numpy or
+Python, which are seeded differently on each worker. So while it is read, these generators get separate states, which are the same
+on all workers.
 """
 
 import random
@@ -18,10 +19,10 @@ from disttrain.core.random import Stream, key
 
 
 class EveryNth(IterableDataset[Any]):
-    """The samples ``first``, ``first + n`` … of a stream. They are read ``batch_size`` at a time.
+    """The samples ``first``, ``first + n`` … of an iterable dataset. They are read ``batch_size`` at a time.
 
     Attributes:
-        epoch: decides the next order. Reading advances it, because a loader's persistent process keeps a copy of this object.
+        epoch: seeds the next order. Iterating advances it, because a DataLoader's persistent process keeps a copy of this object.
     """
 
     def __init__(self, samples: Iterable[Any], first: int, n: int, batch_size: int, seed: int) -> None:
@@ -47,7 +48,7 @@ class EveryNth(IterableDataset[Any]):
 
 
 class _Generators:
-    """States of the three global generators."""
+    """Separate states for the global generators of torch, numpy and Python. They are swapped in during :meth:`in_use`."""
 
     def __init__(self, seed: int) -> None:
         torchs = torch.Generator().manual_seed(seed).get_state()

@@ -1,12 +1,13 @@
-"""Lets workers end after different numbers of steps. One whose data have ended takes part in exchanges with nothing to add.
+"""Lets workers end after different numbers of steps: a worker that is out of data takes part in exchanges with nothing to add.
 
 Exchanges are matched by their order alone. So a worker that has ended must learn whether the others' next exchange is an ordinary
-one, or the first of the end. With each exchange, every worker therefore sends a row of 24 bytes, on a lane of its own::
+one, or begins the final merge. With each exchange, the workers therefore make a *roll call*: on a separate lane, they gather a
+row of three int64 numbers from each::
 
     its step · whether it goes on, has ended, or trains more parameters from now on · a hash of the weights it has last loaded
 
-A worker that goes on does not wait for the rows. One that has ended does. It makes empty steps up to the others' step, and asks
-again, until all have ended. If all end in the same step, no empty step is made.
+A worker that goes on does not wait for the rows. A worker that has ended waits for them, makes empty steps up to the others'
+step, and starts the next roll call, until all have ended. If all end in the same step, no empty step is made.
 """
 
 from collections.abc import Callable
@@ -20,6 +21,8 @@ from disttrain.worlds.world import InFlight, World
 
 
 class Intent(IntEnum):
+    """A worker's answer in a roll call. To *widen* is to train more parameters from this step on."""
+
     GOES_ON = 0
     HAS_ENDED = 1
     WIDENS = 2
@@ -29,10 +32,12 @@ STEP, INTENT, ORIGIN = range(3)
 
 
 class RollCall:
-    """One worker's side. With ``compares``, all read each roll call at the next one, to compare what they have loaded.
+    """One worker's side of the roll calls. The loop's thread calls it, and only the gathers run on the lane.
+
+    With ``compares``, every worker reads each roll call at the next one, to check that all have loaded the same weights.
 
     Attributes:
-        origin: a hash of the weights that this worker has last loaded, and of the step; 0 if there are none.
+        origin: a hash of the weights that this worker has last loaded, and of the step of that load; 0 if it has loaded none.
     """
 
     def __init__(self, world: World, compares: bool) -> None:
@@ -43,7 +48,7 @@ class RollCall:
         self._answered: tuple[int, Tensor] | None = None  # a step for which this worker has answered ahead, and the rows
 
     def go_on(self, step: int) -> bool:
-        """Tells the others that this worker makes ``step``. Returns :meth:`origins_differ` of the roll call before."""
+        """Announces that this worker makes ``step``. Returns :meth:`origins_differ` of the previous roll call."""
         if self._answered is not None and self._answered[0] == step:
             present: InFlight | Tensor = self._answered[1]
         else:

@@ -1,12 +1,12 @@
-"""The one message in which workers tell each other their loss, their speed, and whether they want to stop.
+"""Exchanges the workers' status: one small message with their loss, their speed, and whether they want to stop.
 
-It is sent at the end of each window of the balancer. A loop that keeps records also sends it about once a second. All workers
-must choose the same steps for that. So they compute the next one from numbers that they have exchanged before. Workers that used
-their own clocks would drift apart and hang.
+The status is sent at the end of each of the balancer's measurement windows. A loop that logs metrics also sends it about once a
+second. All workers must choose the same steps for that, so they compute the next step from numbers that they have exchanged
+before. Workers that used their own clocks would drift apart and hang.
 
-Some strategies do not wait for all workers in every step. Their workers do not wait for a status either: they hear it some steps
-later, so a stop request takes up to two intervals. The logged loss is then each worker's own, and ``mean_loss`` the last mean
-over workers. In an elastic run, the status rides with the rounds: see `driver/elastic/status.py`.
+Some strategies do not wait for all workers in every step. Their workers do not wait for a status either: they receive it some
+steps later, so a stop request takes up to two intervals. The logged loss is then each worker's own, and ``mean_loss`` is the last
+mean over workers. In an elastic run, the status piggybacks on the rounds: see `driver/elastic/status.py`.
 """
 
 import sys
@@ -27,7 +27,7 @@ SECONDS_BETWEEN_LATE = 3.0  # a stop request waits twice this; a worker that is 
 
 
 class Status(NamedTuple):
-    """The first 40 bytes of the message, of which workers hear the means. At the end of a window, a table of efforts follows."""
+    """The first 40 bytes of the message. Workers receive the means. At the end of a window, a table of efforts follows."""
 
     loss: float
     """The sum of the weighted losses since the last message."""
@@ -59,9 +59,11 @@ class LossMean:
 
 @dataclass(eq=False)
 class _Sent:
+    """A status message that was sent after ``step``, and is read only later."""
+
     step: int
     due: int
-    """The step after which it is heard."""
+    """The step after which the means are read."""
     has_efforts: bool
     means: InFlight | Tensor
 
@@ -73,11 +75,13 @@ class _Sent:
 
 
 class StatusExchange:
-    """Sends and hears the status through the strategy. It is asked after every step, but exchanges only in a few.
+    """Sends and receives the status through the strategy. The loop's thread calls it after every step, but few steps exchange.
+
+    All workers must make the same calls. An *effort* is a worker's timing of one window, which the balancer gets.
 
     Attributes:
         own: this worker's mean loss since the last message.
-        loss: the mean loss since it was last taken: the workers' mean, or this worker's own if messages arrive late.
+        loss: the mean loss since :meth:`take_loss`: the workers' mean, or this worker's own if messages arrive late.
     """
 
     def __init__(self, strategy: Strategy, balancer: Balancer) -> None:
@@ -89,14 +93,14 @@ class StatusExchange:
         self._log_every = 1
         self._last_step = self._next = sys.maxsize
         self._until_next = 1
-        self._since = self._heard_of = 0  # the steps of the last message that was sent, and of the newest that was heard
+        self._since = self._received_step = 0  # the steps of the last message sent, and of the newest one received
         self._started = strategy.context.step_timer.clock()
         self._sent: list[_Sent] = []
 
     def keep_records(self, log_every: int, last_step: int, step: int) -> None:
-        """Serves a loop with losses from ``step`` on.
+        """Prepares for a loop that logs its loss every ``log_every`` steps, from ``step`` on.
 
-        Workers that wait for each other do so in every multiple of ``log_every``, so that the logged loss covers these steps.
+        Workers that wait for each other exchange in every multiple of ``log_every``, so that the logged loss covers these steps.
         """
         self._log_every, self._last_step = log_every, last_step
         self._is_late = rounds_of(self._strategy).agrees_late
@@ -104,12 +108,12 @@ class StatusExchange:
 
     @property
     def stop(self) -> bool:
-        """Whether all workers know by now that one wants to stop."""
+        """Whether all workers know by now that some worker wants to stop."""
         return self._stop
 
     @property
     def finished(self) -> bool:
-        """Whether that one has called the run finished."""
+        """Whether a worker has ended the run as finished, and not as interrupted."""
         return self._finished
 
     @property
@@ -124,13 +128,16 @@ class StatusExchange:
                 self.loss.add(loss * weight, weight)
 
     def take_loss(self) -> float:
-        """Returns the loss for a record. If this worker has skipped all steps since the last, it is the others'."""
+        """Returns the loss to log, and resets it.
+
+        If this worker has skipped all steps since the last call, returns the others'.
+        """
         return self.loss.take() if self.loss.count else self.metrics.get("mean_loss", float("nan"))
 
     def meets_after(self, step: int) -> bool:
-        """Returns whether workers may send a message after this step, or hear that it is the last."""
-        may_hear = self._loop_ends_steps and any(step >= sent.due for sent in self._sent)
-        return may_hear or step >= self._next or self._balancer.ends_window(step)
+        """Returns whether workers may send a message after ``step``, or learn that it is the last step."""
+        may_receive = self._loop_ends_steps and any(step >= sent.due for sent in self._sent)
+        return may_receive or step >= self._next or self._balancer.ends_window(step)
 
     def after_optimizer_step(self, step: int) -> None:
         """Exchanges the efforts of a loop that does not call :meth:`end_step`."""
@@ -138,26 +145,34 @@ class StatusExchange:
             self._exchange(step)
 
     def end_step(self, step: int, stop: bool = False, finished: bool = False, at_once: bool = False) -> None:
-        """Takes this worker's wishes. With ``at_once``, the same on all, workers that wait for each other exchange now."""
+        """Ends a step with this worker's requests to ``stop``, or to end the run as ``finished``.
+
+        Exchanges the status if it is due.
+
+        ``at_once`` must be the same on all workers. With it, workers that wait for each other exchange now.
+        """
         self._loop_ends_steps = True
         self._exchange(step, stop, finished, at_once)
 
     def _exchange(self, step: int, stop: bool = False, finished: bool = False, at_once: bool = False) -> None:
         is_due = (self._loop_ends_steps and step >= self._next) or self._balancer.ends_window(step)
         if rounds_of(self._strategy).agrees_late:
-            self._hear_late(step)
+            self._receive_late(step)
             if is_due:
                 self._send_late(step, stop, finished)
         elif is_due or at_once:
             since_record = step % self._log_every
             is_recorded = at_once or not since_record  # which step is the last must not depend on the time
             message = self._message(step, stop, finished and is_recorded, SECONDS_BETWEEN, self._take_effort(step))
-            status = self._hear(self._strategy.agree(message))
+            status = self._receive(self._strategy.agree(message))
             self.loss.add(status.loss, status.weight)
             self._schedule(step, min(int(status.until_next), self._log_every - since_record))
 
     def _send_late(self, step: int, stop: bool, finished: bool) -> None:
-        """Efforts are heard when workers wait for each other anyway, and a message without them when the next is sent."""
+        """Starts a message without waiting for it, and decides when it is read.
+
+        A message with efforts is read when workers wait for each other anyway. Any other is read when the next one is sent.
+        """
         self._schedule(step, self._until_next)
         effort, total_steps = self._take_effort(step), self._strategy.context.total_steps
         landing = step + (rounds_of(self._strategy).steps_to_landing or self._balancer.window)
@@ -169,8 +184,8 @@ class StatusExchange:
             due = self._next if effort is None else min(landing, self._last_step)
             self._sent.append(_Sent(step, due, effort is not None, flight))
 
-    def _hear_late(self, step: int) -> None:
-        """Hears the messages that are due. One with efforts is at the end of the next window, at the latest."""
+    def _receive_late(self, step: int) -> None:
+        """Reads the messages that are due. A message with efforts is due at the end of the next window, at the latest."""
         if not self._is_late:  # keep losses from the end of a warm-up that were not exchanged yet
             self._is_late = True
             self.loss.add(*self.own.state())
@@ -180,9 +195,9 @@ class StatusExchange:
                 sent.means.raise_if_failed()
             if step >= sent.due or (sent.has_efforts and ends_window):
                 self._sent.remove(sent)
-                status = self._hear(sent.wait())
-                if sent.step > self._heard_of:
-                    self._heard_of, self._until_next = sent.step, int(status.until_next)
+                status = self._receive(sent.wait())
+                if sent.step > self._received_step:
+                    self._received_step, self._until_next = sent.step, int(status.until_next)
                     self._metrics |= {"mean_loss": status.loss / status.weight} if status.weight else {}
 
     def _schedule(self, step: int, until_next: int) -> None:
@@ -190,20 +205,20 @@ class StatusExchange:
             self._next = min(step + until_next, max(self._last_step, step + 1))
 
     def settle(self) -> None:
-        """Waits for the messages in flight, so that none is when the process ends."""
+        """Waits for the messages in flight, so that none is left when the process ends."""
         for sent in self._sent:
             sent.wait()
 
     def forget(self) -> None:
         """Drops the messages in flight, because the run goes on from a saved state."""
         self.settle()
-        self._sent, self._heard_of = [], 0
+        self._sent, self._received_step = [], 0
 
     def _take_effort(self, step: int) -> Effort | None:
         return self._balancer.take_effort() if self._balancer.ends_window(step) else None
 
     def _message(self, step: int, stop: bool, finished: bool, seconds_between: float, effort: Effort | None) -> Tensor:
-        """Returns float64 ``[1, k]``. In the table of efforts, a worker fills only its own row."""
+        """Returns the message, float64 ``[1, k]``. In the table of efforts, a worker fills only its own row."""
         now = self._strategy.context.step_timer.clock()
         until_next = seconds_between * max(1, step - self._since) / max(1e-9, now - self._started)
         total, weight = self.own.state()
@@ -214,7 +229,8 @@ class StatusExchange:
             numbers += [number for worker in range(world.size) for number in (effort if worker == world.rank else Effort())]
         return torch.tensor([numbers], dtype=torch.float64, device="cpu")
 
-    def _hear(self, means: Tensor) -> Status:
+    def _receive(self, means: Tensor) -> Status:
+        """Notes the stop requests in the ``means`` of a message, and passes its efforts to the balancer."""
         numbers, head, width = means[0].tolist(), len(Status._fields), len(Effort._fields)
         status = Status(*numbers[:head])
         self._stop |= status.stop + status.finished > 0

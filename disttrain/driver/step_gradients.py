@@ -1,4 +1,4 @@
-"""Exchanges gradients in the optimizer's step, where no DDP hands them over during backward: through a hub, or under FSDP."""
+"""Averages gradients inside ``optimizer.step()``, where no DDP hook does so during backward: through a hub, or under FSDP."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -23,9 +23,9 @@ class StepGradients:
         self._strategy, self._parameters = strategy, parameters
 
     def reduce(self, has_gradients: bool) -> Tensor:
-        """Replaces the gradients by the workers' mean. A worker without any takes part with zeros, and they count for nothing.
+        """Replaces the gradients by the workers' mean. A worker without gradients sends zeros, which count for nothing.
 
-        Returns the mean's norm. It has the same bits however a worker is sharded, so clipping keeps all workers equal.
+        Returns the norm of the mean. It is bitwise identical however a worker is sharded, so clipping keeps all workers equal.
         """
         strategy = self._strategy
         missing = [name for name, each in self._parameters.items() if each.grad is None]
@@ -61,7 +61,7 @@ class StepGradients:
             self._parameters[name].grad = mean.to(self._parameters[name])
 
     def _drop_zeros(self) -> None:
-        """A parameter that no worker has used keeps having no gradient, as under DDP."""
+        """Sets ``grad=None`` in the parameters that no worker has used, as DDP does."""
         parameters: list[Any] = list(self._parameters.values())
         are_used = torch.stack([shard_of(each.grad).any().cpu() for each in parameters]).int()
         for parameter, is_used in zip(parameters, self._strategy.world.site.max(are_used).tolist(), strict=True):

@@ -1,8 +1,10 @@
-"""Connects a strategy to a module and its optimizer by torch's own seams. Nothing is wrapped: both stay what the user made.
+"""Runs a strategy inside each training step, through torch's own hooks. Module and optimizer stay the objects that the user made.
 
-- DDP's communication hook reduces the gradients while backward runs.
-- The switch behind DDP's ``no_sync()`` keeps DDP silent in steps without such an exchange: see ``driver/ddp/switches.py``.
-- The optimizer's step hooks run everything else before and after each step: clipping, schedule, and the strategy's rounds.
+- DDP's communication hook reduces the gradients while backward runs: see ``driver/ddp/hook.py``.
+- The flag behind DDP's ``no_sync()`` keeps DDP from sending in steps without such an exchange: see ``driver/ddp/switches.py``.
+- The optimizer's step pre-hook unscales and clips the gradients, calls the strategy's ``before_step``, and sets the learning
+  rate.
+- The optimizer's step post-hook calls the strategy's ``after_step``, which starts and lands rounds, and prepares the next step.
 """
 
 import time
@@ -49,9 +51,9 @@ from disttrain.worlds.same_start import speaks
 from disttrain.worlds.torch_world import TorchWorld
 
 MOST_NON_FINITE = 20
-"""After so many steps in a row whose gradients are not finite, a worker ends as diverged."""
+"""After this many steps in a row whose gradients are not finite, a worker ends as diverged."""
 SPOILED_WEIGHT = 1e4
-"""Weights beyond this explain such gradients."""
+"""A weight of this magnitude shows that the model itself, and not a batch, causes gradients that are not finite."""
 
 followed: WeakSet[Optimizer] = WeakSet()
 """The optimizers that a strategy follows now."""
@@ -67,28 +69,34 @@ class StepCounts:
     updates: int = 0
     """Steps in which the optimizer moved; the schedule counts these."""
     consecutive_skips: int = 0
-    """Steps in a row whose gradients were not finite. Checkpoints have this name."""
+    """Steps in a row whose gradients were not finite. Checkpoints store the field under this name."""
 
     def restore(self, saved: Mapping[str, int]) -> None:
         vars(self).update(vars(StepCounts(**saved)))
 
 
 class Stepping:
-    """A strategy's part in each step of a module, and of the optimizer that :meth:`follow` is given.
+    """Runs a strategy's part of each step of a module, and of the optimizer that :meth:`follow` is given.
+
+    All methods run in the loop's thread, most of them inside ``optimizer.step()``. Only the :class:`GradientHook` runs in others.
 
     A step whose gradients are not finite changes nothing. Where gradients are averaged, every worker sees the same ones and
     decides alike, so this needs no exchange.
 
-    ``gradient_norm`` is the last step's, before clipping. ``seconds`` is the total time in the optimizer's step, without the time
-    spent waiting for other workers. ``passes`` is the number of passes whose gradients a step averages. ``passes_made``
-    counts those before the present one, and ``completes`` tells whether that is the last.
+    Attributes:
+        world: the world for the driver's own exchanges, which do not enter the model.
+        gradient_norm: the norm of the last step's gradients, before clipping.
+        seconds: the total time in the optimizer's step, without the time spent waiting for other workers.
+        passes: the number of backward passes whose gradients a step averages.
+        passes_made: the passes of this step before the present one.
+        completes: whether the present pass is the step's last.
     """
 
     optimizer: Optimizer
     ticks: Ticks | None = None
-    """Set by a member of an elastic run, if its strategy has a backlog."""
+    """Decides when ``after_step`` runs. An elastic worker sets it if its strategy trains on while rounds are late."""
     fresh_steps = WARM_UP_STEPS
-    """Steps of a warm-up of the learning rate so far. A newcomer sets it to 0, because its optimizer has no moments yet."""
+    """The steps made of the learning rate's warm-up. A newcomer sets it to 0, because its optimizer has no moments yet."""
 
     def __init__(
         self,
@@ -104,7 +112,7 @@ class Stepping:
         self.counts, self.gradient_norm, self.seconds = StepCounts(), float("nan"), 0.0
         self.passes, self.passes_made, self.completes = 1, 0, True
         self._ddp = ddp
-        self._stalls = 0  # those of the consecutive skips that had no tick
+        self._stalls = 0  # how many of the consecutive non-finite steps had no tick
         self._hook: GradientHook | None = None
         self._gradients: StepGradients | None = None
         if vector is not None and strategy.gradients is not None and self.world.elastic:
@@ -115,8 +123,8 @@ class Stepping:
         self._clip_norm: float | None = None
         self._drift: Drift | None = None
         self._statistics = RunningStatistics(module)
-        self._ends, self._stepping = ExitStack(), ExitStack()
-        self._ends.callback(self._stepping.close)  # the optimizer's step may have failed
+        self._ends, self._during_step = ExitStack(), ExitStack()  # closed on detaching, and after each optimizer step
+        self._ends.callback(self._during_step.close)  # the optimizer's step may have failed
         self.scaling = Scaling(strategy, self._ends)
         self._buffers = (
             BufferWatch.of(module, ddp.parameters_to_ignore if ddp else ()) if broadcast_buffers else BufferWatch(dict)
@@ -181,7 +189,7 @@ class Stepping:
         self.strategy.context.soundness.optimizer = self.strategy.context.soundness.optimizer or OptimizerKind.of(optimizer)
         self.strategy.follow(optimizer)
         self.optimizer = optimizer
-        self._forgetting = Forgetting([*members, *wrappers])
+        self._optimizer_reset = Forgetting([*members, *wrappers])
         self._accumulation = Accumulation(optimizer)
         self.scaling.optimizers = [optimizer, *wrappers]
         self._clip_norm = clip_norm
@@ -194,24 +202,24 @@ class Stepping:
         if sees_overflow:  # a GradScaler then calls every step, puts its scale into `grad_scale`, and leaves overflows to us
             optimizer._step_supports_amp_scaling = True  # type: ignore[attr-defined]
         for each in {optimizer, *members}:
-            if hasattr(each, "checks_gradients"):  # we do, and every look waits for a GPU
+            if hasattr(each, "checks_gradients"):  # the driver checks them, and each further check waits for a GPU
                 each.checks_gradients = False
                 self._ends.callback(setattr, each, "checks_gradients", True)
             followed.add(each)
             self._ends.callback(followed.discard, each)
         if isinstance(optimizer, SeveralOptimizers):
-            optimizer.listen(self._ends)
+            optimizer.register_hooks(self._ends)
         self._ends.callback(optimizer.register_step_pre_hook(self._before_step).remove)
         self._ends.callback(optimizer.register_step_post_hook(self._after_step).remove)
 
     @property
     def learning_rate(self) -> Any:
-        """The first parameter group's rate, with the schedule's share in it; None if the optimizer has none."""
+        """The first parameter group's rate, including the schedule's factor; None if the optimizer has no rate."""
         return self._rates.first
 
     @property
     def keeper(self) -> Optimizer:
-        """The optimizer that holds the state: the followed one, or this worker's part of it under ZeRO."""
+        """The optimizer that holds this worker's state: the followed optimizer, or its local part under ZeRO."""
         return getattr(self.optimizer, "members_part", self.optimizer)
 
     # --- what differs if the parameters are sharded ------------------------------------------------------------------------
@@ -221,7 +229,7 @@ class Stepping:
         return nullcontext() if self._ddp is None else self._ddp.no_sync()
 
     def live(self) -> AbstractContextManager[None]:
-        """Context in which the strategy's vector equals the parameters, which get its changes."""
+        """Context in which the strategy's vector is up to date with the parameters. Its changes reach them at the end."""
         return nullcontext() if self._weights is None else self._weights.vector.live()
 
     def norm(self, gradients: list[Tensor]) -> Tensor:
@@ -236,13 +244,16 @@ class Stepping:
             self._weights.reclaim(has_ended)
 
     def listen(self) -> None:
-        """Lets DDP exchange gradients in the next backward, or keeps it silent. Call it when the strategy's state was changed."""
+        """Turns DDP's gradient sync on or off for the next backward. Call it whenever the strategy's state was changed."""
         if self._switches is not None:
             self._switches.listen()
 
     @contextmanager
     def one_pass(self, passes: int) -> Iterator[bool]:
-        """Surrounds one of a step's ``passes``, and yields whether it is the last. The others end at ``optimizer.step()``."""
+        """Context for one of a step's ``passes``. Yields whether it is the last.
+
+        In an earlier pass, ``optimizer.step()`` raises :class:`PassesMissing`, which ends the context without an error.
+        """
         self.completes = self.passes_made == passes - 1
         self.hold_gradients(self.passes_made > 0)
         try:
@@ -263,6 +274,10 @@ class Stepping:
 
     @torch.no_grad()
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: dict[str, Any]) -> Any:
+        """Runs as the optimizer's step pre-hook.
+
+        It calls the closure itself, and gives the optimizer one that returns the loss.
+        """
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
         loss = None
         if isinstance(self.strategy, ForwardOnly):
@@ -295,6 +310,7 @@ class Stepping:
         return closure()
 
     def _prepare_step(self) -> None:
+        """Counts the step, unscales and clips the gradients, and sets the rates. Drops the gradients if nothing may move."""
         self.passes_made = 0
         self.hold_gradients(False)
         self.reclaim()
@@ -307,7 +323,7 @@ class Stepping:
             while parameters:  # zeros that zero_grad() has left would move the optimizer's moments
                 parameters.pop().grad = None
         with traffic.during("optimizer", "clip"):
-            overflow = self._take_out_factors(parameters)
+            overflow = self._unscale_gradients(parameters)
             if self._gradients is None:
                 self.gradient_norm = self._clip(parameters, self.norm(_dense(parameters)), overflow)
         if self._gradients is not None:
@@ -334,8 +350,8 @@ class Stepping:
             self.counts.consecutive_skips += 1
             for parameter in parameters:  # no optimizer moves a parameter that has no gradient
                 parameter.grad = None
-        self._stepping.enter_context(traffic.during("optimizer", type(self.optimizer).__name__))
-        self._stepping.enter_context(self._optimizers_traffic.counting())
+        self._during_step.enter_context(traffic.during("optimizer", type(self.optimizer).__name__))
+        self._during_step.enter_context(self._optimizers_traffic.counting())
         self._start = time.perf_counter() - traffic.exposed_seconds  # workers that share the work wait for each other
 
     def _take_the_mean(self, has_gradients: bool) -> list[Tensor]:
@@ -343,7 +359,7 @@ class Stepping:
         assert self._gradients is not None
         if isinstance(self.status, PiggybackedStatus):
             self.status.rates = self._rates.scheduled(self.counts.updates) if has_gradients else None
-        with self.live() if self.world.elastic else nullcontext():  # there, every round compares some weights
+        with self.live() if self.world.elastic else nullcontext():  # each elastic round compares some weights
             norm = self._gradients.reduce(has_gradients)
         parameters = self._with_gradients()
         self.gradient_norm = self._clip(parameters, norm)
@@ -353,7 +369,7 @@ class Stepping:
         return [p for group in self.optimizer.param_groups for p in group["params"] if p.grad is not None]
 
     def _keeps_own_buffers(self) -> bool:
-        """Whether this step is one in which torch's DDP would broadcast buffers, and we do not."""
+        """Returns whether torch's DDP would broadcast buffers in this step, although the driver does not."""
         strategy, world = self.strategy, self.strategy.world
         are_shared = self._hook is not None and shares_buffers(strategy)
         return strategy.lockstep and (world.size > 1 or world.elastic) and not are_shared
@@ -363,15 +379,16 @@ class Stepping:
         is_fault = not (is_finite or self.scaling.explains_overflows or self.scaling.shares_overflows)
         strategy.context.soundness.count_step(is_finite, is_fault)
         self._statistics.after_step(is_finite, memory=2 * strategy.period * strategy.world.elastic)
-        is_the_first = is_fault and strategy.context.soundness.faults == 1
-        if is_the_first and strategy.lockstep and (not strategy.replicated or self.world.elastic):
+        is_first_fault = is_fault and strategy.context.soundness.faults == 1
+        if is_first_fault and strategy.lockstep and (not strategy.replicated or self.world.elastic):
             logger.warning(f"step {self.counts.steps}: the gradients of {strategy.world.own_label} are not finite, so it leaves "
                            "out this step; the closing lines count such steps. Look for NaN in its data")  # fmt: skip
 
     def _after_step(self, *_: Any) -> None:
+        """Runs as the optimizer's step post-hook. Raises a RuntimeError if this worker has diverged."""
         traffic = self.strategy.world.traffic
         self.seconds += time.perf_counter() - traffic.exposed_seconds - self._start
-        self._stepping.close()
+        self._during_step.close()
         if self._proceeds:
             with torch.no_grad(), traffic.during("strategy", "after the step"):
                 self._close_step()
@@ -385,7 +402,10 @@ class Stepping:
             raise RuntimeError(f"diverged: {reason}")
 
     def awaits_recovery(self) -> bool:
-        """Whether the weights are at fault, and a guard will yet put this site back on the common model: rounds may be long."""
+        """Returns whether to go on despite non-finite gradients, because a guard will put this site back on the common model.
+
+        That happens if the weights are at fault, but only when a round lands, and rounds may be long.
+        """
         strategy = self.strategy
         if not strategy.world.elastic or self.counts.consecutive_skips >= MOST_NON_FINITE + 2 * strategy.period + self._stalls:
             return False
@@ -402,8 +422,8 @@ class Stepping:
         return trains
 
     def forget_the_optimizers_state(self) -> None:
-        """Lets the optimizer begin anew, with a warm-up, and the running statistics go back by two rounds at least."""
-        self._forgetting.forget()
+        """Resets the optimizer's state, with a warm-up, and rolls the running statistics back by at least two rounds."""
+        self._optimizer_reset.forget()
         if self._weights is not None:
             self._weights.renew_copies()
         self.scaling.recover()
@@ -443,7 +463,7 @@ class Stepping:
         """Skips a step in which only other workers have trained. The strategy and the schedule go on."""
         if isinstance(self.strategy, ForwardOnly):
             with self.live():
-                self.strategy.probe(lambda: torch.zeros(1, device="cpu"))  # it rounds the parameters as the others' does
+                self.strategy.probe(lambda: torch.zeros(1, device="cpu"))  # probing rounds the weights, as on the others
         self.counts.steps += 1
         self.balancer.open_step(has_gradients=False, skips=True)
         if self._gradients is not None:
@@ -451,14 +471,17 @@ class Stepping:
         if self._open_step():
             self._rates.set(self.counts.updates)
             if self._gradients is not None:
-                self._step_unnoticed()
+                self._step_without_hooks()
             self.counts.updates += 1
             self._close_step()
             self._rates.give_back()
         self._end_step()
 
-    def _step_unnoticed(self) -> None:
-        """Makes the optimizer's step without its hooks, for the loop does not count it. It may be inside one of them."""
+    def _step_without_hooks(self) -> None:
+        """Steps the optimizer without its hooks, because the loop does not count this step.
+
+        The caller may be inside such a hook.
+        """
         self._lend_common_rates()
         for member in members_of(self.optimizer) if self.gradient_norm < float("inf") else ():
             with replaced(member, "_optimizer_step_pre_hooks", {}), replaced(member, "_optimizer_step_post_hooks", {}):
@@ -467,11 +490,12 @@ class Stepping:
             parameter.grad = None
 
     def _lend_common_rates(self) -> None:
+        """Gives the optimizer the learning rates that the workers of an elastic run have agreed on, for this step only."""
         if isinstance(self.status, PiggybackedStatus) and (rates := self.status.common_rates()) is not None:
             self._rates.lend(rates)
 
     def _widen_if_needed(self, step: int) -> None:
-        """Gives the strategy the parameters that the optimizer has begun to move."""
+        """Adds to the strategy's vector the parameters that the optimizer has begun to train, such as an unfrozen layer's."""
         if self._weights is None:
             if len(self.optimizer.param_groups) != self._num_first_groups:
                 raise UserError("strategy.inner=fsdp has sharded the parameters already: add none later, or take inner=zero1")
@@ -479,7 +503,10 @@ class Stepping:
             self._hook.lay_out(self._weights.vector.parameters)
 
     def hold_gradients(self, hold: bool) -> None:
-        """Lets ``zero_grad()`` do nothing for now: many loops call it before backward, also in a step's later passes."""
+        """Disables or restores ``zero_grad()``.
+
+        Many loops call it before each backward, which would drop a step's earlier passes.
+        """
         for each in (self.optimizer, self.module, self.model):
             if hold:
                 vars(each)["zero_grad"] = _keep_gradients
@@ -497,7 +524,7 @@ class Stepping:
             warm_up = self.fresh_steps / WARM_UP_STEPS
         self._rates.set(self.counts.updates, warm_up)
 
-    def _take_out_factors(self, parameters: list[Tensor]) -> Tensor | float:
+    def _unscale_gradients(self, parameters: list[Tensor]) -> Tensor | float:
         """Divides the gradients by the scaler's factor and by their passes. Returns 0, or infinity after an overflow."""
         gradients: list[Any] = [p.grad for p in parameters]
         overflow = self.scaling.unscale(gradients)
@@ -512,7 +539,7 @@ class Stepping:
 
 
 def _dense(parameters: list[Tensor]) -> list[Tensor]:
-    """Returns the gradients, and of sparse ones their values."""
+    """Returns the gradients of ``parameters``. A sparse gradient is replaced by its values."""
     gradients: list[Any] = [p.grad for p in parameters]
     return [g.coalesce().values() if g.is_sparse else g for g in gradients]
 

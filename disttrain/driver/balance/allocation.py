@@ -1,13 +1,14 @@
-"""The table of work: how many samples each worker trains on in each step. With 0, it skips the step.
+"""The table of work: how many samples each worker trains on in each step. A worker with 0 samples skips the step.
 
-Every worker has a slot of ``batch_size / workers`` samples in each step, which `tasks/data/order.py` fills. With equal *shares*
-it trains on its own slot. Otherwise the slots are joined, and cut anew. So a step has the same samples whatever the shares are.
+Every worker has a *slot* of ``batch_size / workers`` samples in each step, which `tasks/data/order.py` fills. With equal
+*shares*, each trains on its own slot. Otherwise the slots are concatenated, and split by the shares. So a step has the same
+samples whatever the shares are.
 
-The common step is the fastest worker's. The *pace* is a ratio of counts: with ``[3, 1]``, worker 1 trains in a third of the
-steps. In the others only the strategy and the schedule go on. The idea is DyLU's ("Asynchronous Local-SGD Training for Language
-Modeling", arXiv 2401.09135), but rounds stay synchronous.
+The run's steps are those of the fastest worker. The *pace* has a *count* for each worker: with ``[3, 1]``, worker 1 trains in a
+third of the steps. In the other steps, only its strategy and its schedule go on. The idea is DyLU's ("Asynchronous Local-SGD
+Training for Language Modeling", arXiv 2401.09135), but rounds stay synchronous.
 
-Everything here is a function of integers, for real workers and for rows alike.
+Everything here is a function of integers, and serves real and simulated workers alike.
 """
 
 import heapq
@@ -29,8 +30,8 @@ Change: TypeAlias = tuple[int, tuple[int, ...]]
 def divide(total: int, costs: Sequence[float], unit: int = 1, least: int = 1, most: Sequence[int] = ()) -> list[int]:
     """Divides ``total`` samples so that the worker that ends last ends as early as possible.
 
-    ``costs`` are each worker's time for a sample. Shares are multiples of ``unit``, from ``least`` to the worker's ``most``, of
-    which 0 is no limit. Limits are exceeded only if they leave no other way.
+    ``costs`` are each worker's time for a sample. Shares are multiples of ``unit``, from ``least`` to the worker's entry in
+    ``most``, where 0 means no limit. Limits are exceeded only if they leave no other way.
     """
     shares = [least] * len(costs)
 
@@ -48,11 +49,11 @@ def divide(total: int, costs: Sequence[float], unit: int = 1, least: int = 1, mo
 
 @dataclass(frozen=True)
 class Row:
-    """The samples of one step.
+    """One row of the table: the number of samples of each worker in one step.
 
     Attributes:
-        slot: the equal share.
-        samples: the number of each worker whose slot is divided. Every other worker trains on its own slot.
+        slot: the number of samples in a slot, which is the equal share.
+        samples: the share of each worker whose slot is divided. Every other worker trains on its own slot.
         skipping: the workers that skip this step.
     """
 
@@ -76,7 +77,10 @@ class Row:
         return replace(self, samples=dict.fromkeys(self.samples, 0) | dict(zip(busy, shares, strict=True)))
 
     def indices(self, worker: int, slot_of: Callable[[int], Tensor]) -> Tensor:
-        """Returns a worker's samples, int64 ``[its share]``; ``slot_of`` returns those in any worker's slot."""
+        """Returns the indices of a worker's samples, int64 ``[its share]``.
+
+        ``slot_of`` returns the indices in any worker's slot.
+        """
         if not (size := self.of(worker)):
             return torch.zeros(0, dtype=torch.int64, device="cpu")
         if worker not in self.samples:
@@ -88,14 +92,14 @@ class Row:
 
 @dataclass
 class Allocation:
-    """The table of a whole run, as its changes. Before the first, all workers train on their own slot in every step.
+    """The table of a whole run, stored as its changes. Before the first, all workers train on their own slot in every step.
 
     Attributes:
-        shares: the samples. With 0, a worker of an elastic run keeps its own slot.
-        pace: the counts of steps. Workers beyond a list's end make all.
+        shares: the changes of the workers' shares. With a share of 0, a worker of an elastic run keeps its own slot.
+        pace: the changes of the workers' counts. A worker beyond the end of a list trains in every step.
         own_batches: the sizes of the batches, if the loop makes them itself. They replace the shares.
-        shift: moves the pattern of this worker's steps, for data that come in the same order in every epoch.
-        importance: a further factor for the work of workers that have data of their own, by its size.
+        shift: offsets the pattern of skipped steps, so that unshuffled data do not lose the same batches in every epoch.
+        importance: a further factor for the work of each worker that has data of its own, by the size of these data.
     """
 
     slot: int = 1
@@ -106,7 +110,7 @@ class Allocation:
     importance: Mapping[int, float] = field(default_factory=dict)
 
     def row(self, step: int, strategy: Strategy) -> Row:
-        """Returns the row of ``step``, the one that ``strategy`` makes next. Steps count from 1."""
+        """Returns the row of ``step``, which must be the step that ``strategy`` makes next. Steps count from 1."""
         row = self.usual(step)
         if not self.has_skips(step):
             return row
@@ -136,7 +140,7 @@ class Allocation:
         return counts[worker] / max(counts) if worker < len(counts) else 1.0
 
     def trains(self, worker: int, step: int, strategy: Strategy) -> bool:
-        """Returns whether ``worker`` trains in ``step``, the one that ``strategy`` makes next."""
+        """Returns whether ``worker`` trains in ``step``, which must be the step that ``strategy`` makes next."""
         counts = self.counts(step)
         if worker >= len(counts) or strategy.gradients_due:
             return True
@@ -172,10 +176,10 @@ def _at(changes: Sequence[Change], step: int) -> tuple[int, ...]:
 
 
 def trains_at(position: int, count: int, most: int, gap: int) -> bool:
-    """Returns whether a worker that makes ``count`` of ``most`` steps trains after ``position`` steps of rounds.
+    """Returns whether a worker that makes ``count`` of every ``most`` steps trains after ``position`` steps in rounds.
 
-    An exchange starts every ``gap`` steps. The worker's steps are spread evenly between two exchanges, from the first step on.
-    So it computes while an exchange travels.
+    An exchange starts every ``gap`` steps. The worker's steps are spread evenly between two exchanges, from the first step on. So
+    it computes while an exchange is in flight.
     """
     number, place = divmod(position, gap)
     own = (-number * gap * count) // most - (-(number + 1) * gap * count) // most

@@ -1,9 +1,9 @@
 """Keeps workers of different speeds from waiting for each other.
 
-All workers hear the same measurements after the same step (`driver/status.py`), and so change the table of work alike. If the
-loop takes its batches from the table, slower workers get smaller shares. If it does not, or the least share is still too much,
-they skip steps. Either way the strategy learns the work behind each step. A simulation measures nothing, and only follows the
-table that it was given.
+Each worker times *windows* of a few steps, and its timing of one window is an *effort*. All workers receive the same efforts
+after the same step (`driver/status.py`), and so change the table of work alike. If the loop takes its batches from the table,
+slower workers get smaller shares. If it does not, or the least share is still too much, they skip steps. Either way the strategy
+learns how much work is behind each step. A simulation measures nothing, and only follows the table that it was given.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -26,9 +26,9 @@ SHORTEST_WINDOW = 8
 EARLY_WINDOWS = (4, 12)
 """Further steps after which a window ends, so that a large difference is known soon after the start."""
 SHORTEST_REACH = 3
-"""Workers that meet sooner than after so many steps gain nothing by skipping some."""
+"""Skipping steps gains nothing if a worker may lag by fewer than this many steps before the others wait."""
 MOST_AHEAD = 4
-"""Steps for which a script may have taken batches in advance. With more, its batches are no steps."""
+"""The most steps for which a script may prefetch batches. If it is further ahead, it takes several batches for each step."""
 ASK = "put forward and backward under `if exchange.trains():`, or `if run.trains():`, and leave optimizer.step() outside"
 
 
@@ -37,22 +37,25 @@ class CountsSteps(Protocol):
 
 
 class Balancer:
-    """One process's side, for a strategy that has begun. It does nothing before :meth:`begin`.
+    """One process's copy of the table of work, and the decisions that change it.
+
+    The strategy must have begun, and nothing is balanced before :meth:`begin`. The loop's thread calls all methods. In an elastic
+    run, a lane job also calls :meth:`compare_epochs`, which only logs.
 
     Attributes:
-        row: the work of the next step, and ``last_row`` that of the last.
-        weight: by how much this worker's loss of the next step counts, 1 with equal shares; ``last_weight`` likewise.
+        row: the work of the next step. ``last_row`` is the work of the last step.
+        weight: the weight of this worker's loss in the next step, 1 with equal shares. ``last_weight`` is the last step's.
         has_skipped: whether this worker has skipped the last step.
-        outrun_until: it misses the steps up to this one, because an elastic run has made them without it.
+        outrun_until: this worker misses all steps up to this number, because an elastic run has made them without it.
         slowest_step_seconds: the time that the slowest worker needs for a common step; 0 until all are measured.
         fastest_step_seconds: the least time for a step among the workers that skip none; 0 until one is measured.
-        measures: whether workers tell each other their efforts.
-        totals: each worker's efforts so far, added up.
+        measures: whether workers exchange their efforts.
+        totals: the sum of each worker's efforts so far.
         asks: whether the loop calls :meth:`trains`.
         hindrance: why this loop cannot skip steps although it asks, and the cure; empty if it can.
-        steps_taken: the steps whose batches the loop has taken, if it may be ahead.
+        steps_taken: the steps whose batches the loop has taken, if it may prefetch.
         most: the most samples of a step that fit into this worker's memory; 0 if no limit is known.
-        epochs: how often it goes through data of its own in the whole run, if it has some.
+        epochs: how often this worker goes through its own data in the whole run; None if it has no data of its own.
     """
 
     def __init__(self, strategy: Strategy, counts: CountsSteps) -> None:
@@ -72,7 +75,7 @@ class Balancer:
         self._evidence = Evidence()
         self._unable: list[int] = []  # the workers whose loops cannot skip steps
         self._waited_for_slower = self._ahead = 0  # microseconds
-        self._last_window = 0  # the tick at which it has ended
+        self._last_window = 0  # the tick at which the last window has ended
 
     def begin(
         self,
@@ -85,10 +88,10 @@ class Balancer:
         """Begins to balance. All workers must call it with the same settings, before they restore a checkpoint.
 
         Args:
-            pace: the setting.
+            pace: "auto", "equal", or the workers' counts: see :data:`PaceSetting`.
             batches: a config's rules, which apply from :meth:`divide_batches` on, or the sizes of a loop's own batches.
             say: shows a message.
-            trusts_clock: whether waiting for a processor is no excuse, as when compute is emulated by sleeping.
+            trusts_clock: whether time in the operating system's run queue counts as slowness, as when sleep emulates compute.
             weighs_gradients: False if the loop itself scales its loss by its part of all workers' tokens.
         """
         world = self._world
@@ -120,15 +123,16 @@ class Balancer:
 
     @property
     def has_missed(self) -> bool:
+        """Whether this worker has skipped the last step because an elastic run had made it already."""
         return self.has_skipped and self.step <= self.outrun_until
 
     @property
     def keeps_pace(self) -> bool:
-        """Whether slower workers are to make all steps that the table has for them."""
+        """Whether slower workers must make all steps that the table has for them, so that the others must not outrun them."""
         return self._is_active and (self._has_own_data or not self._sets_pace)
 
     def end(self) -> None:
-        """Lets the loop train in all further steps, because the strategy has let go of it."""
+        """Lets the loop train in all further steps, because the strategy was detached."""
         self._is_active = False
 
     # --- the loop's side ---------------------------------------------------------------------------------------------
@@ -140,9 +144,9 @@ class Balancer:
         self._follow_the_rules()
 
     def count_by_data(self, importance: Mapping[int, float], samples: int, batch_size: int) -> None:
-        """Lets workers count by the sizes of their own data. This one has ``samples``, and takes ``batch_size`` in a step.
+        """Weighs workers by the sizes of their own data. This worker has ``samples``, and takes ``batch_size`` in a step.
 
-        In an elastic run, ``importance`` needs only this worker's entry. Otherwise it must be the same on all.
+        In an elastic run, ``importance`` needs only this worker's entry. Otherwise it must be the same on all workers.
         """
         if self._world.elastic or len(set(importance.values())) > 1:
             self.table.importance = importance
@@ -152,11 +156,15 @@ class Balancer:
         self.prepare()
 
     def compare_epochs(self, least: float) -> None:
+        """Warns if this worker makes far more epochs than ``least``, the fewest of any worker."""
         if self.epochs is not None:
             self._messages.repeats_its_data(self.epochs, least, self._strategy.replicated or self._strategy.one_result)
 
     def keep_own_batches(self) -> None:
-        """Notes that no worker can take over another's samples. So none is made to skip steps, which would leave these out."""
+        """Notes that no worker can take over another's samples.
+
+        So no worker is made to skip steps, which would leave out its data.
+        """
         self._has_own_data = True
         self.table.own_batches = Row(self.table.slot)
         self.prepare()
@@ -178,7 +186,7 @@ class Balancer:
 
     @property
     def skips_unasked(self) -> bool:
-        """Whether the next step is to be skipped behind the back of a loop that never asks. Only an elastic one can bear that."""
+        """Whether the driver must skip the next step itself, as the loop never calls :meth:`trains`. Only elastic runs can."""
         return not self.asks and not self._is_to_train
 
     @property
@@ -188,15 +196,16 @@ class Balancer:
         return self.step >= self.outrun_until and self.table.trains(self._world.rank, self.step + 1, self._strategy)
 
     def weigh(self, size_of: Callable[[int], float]) -> list[float] | None:
-        """Lets the next step's gradients count by the number over which each worker's loss is the mean, such as its tokens.
+        """Weighs the next step's gradients by ``size_of(worker)``: the samples or tokens over which a worker's loss is the mean.
 
-        Returns these numbers; None if no gradients of unequal batches are averaged.
+        Returns these sizes; None if no gradients of unequal batches are averaged.
         """
         strategy, world = self._strategy, self._world
         self.weight = self.row.of(world.rank) / self.row.slot
         importance = self.table.importance
         is_even = self.row.is_even and not importance
-        if is_even or world.elastic or not (strategy.gradients_due and self._weighs_gradients):  # there, work rides along
+        # In an elastic run, each update carries its work, and the mean is weighted by that.
+        if is_even or world.elastic or not (strategy.gradients_due and self._weighs_gradients):
             if self.divides_batches or not is_even:
                 strategy.context.gradient_weights = None
             return None
@@ -222,7 +231,10 @@ class Balancer:
         return not self.has_skipped
 
     def prepare(self) -> None:
-        """Tells the strategy of the next step. In an elastic run work always counts, for all payloads must have one size."""
+        """Looks up the next step's row, and gives the strategy this worker's work and gradient weight for that step.
+
+        In an elastic run the work is always set, because all payloads must have one size.
+        """
         if not self._is_active:
             return
         strategy, table, step = self._strategy, self.table, self.step + 1
@@ -241,7 +253,10 @@ class Balancer:
 
     @property
     def window(self) -> int:
-        """The steps of a measurement. It has whole exchanges, and leaves the last one's numbers the time that deltas get."""
+        """The steps of a measurement window: a whole number of gaps between exchanges, and at least the strategy's delay.
+
+        So the efforts of the previous window have as much time to arrive as deltas have.
+        """
         cadence = rounds_of(self._strategy).cadence
         return -(-max(SHORTEST_WINDOW, cadence.delay) // cadence.gap) * cadence.gap
 
@@ -249,7 +264,7 @@ class Balancer:
         return steps // self.window + sum(steps >= end for end in EARLY_WINDOWS)
 
     def ends_window(self, steps: int) -> bool:
-        """Returns whether a window ends when the loop has made so many steps, or has ended since the last effort."""
+        """Returns whether a window ends after the loop's first ``steps`` steps, or has ended since :meth:`take_effort`."""
         return self.measures and self._windows_in(self._earlier_steps + steps) != self._windows_in(self._last_window)
 
     def take_effort(self) -> Effort:
@@ -263,7 +278,10 @@ class Balancer:
         return (self.asks or self._world.elastic) and not self.hindrance
 
     def hear(self, efforts: Mapping[int, Effort]) -> None:
-        """Takes one window's measurements of the workers that are there. All workers must, after the same step."""
+        """Takes one window's efforts of the workers that are present, and may change the table.
+
+        All workers must call it with the same efforts, after the same step.
+        """
         for worker, effort in efforts.items():
             self.totals[worker] = effort.plus(self.totals.get(worker, Effort()))
         if not trains_on(self._strategy) or self.keeps_pace:
@@ -280,7 +298,10 @@ class Balancer:
             self.decide(self._evidence.speeds)
 
     def _count_waiting(self, efforts: Mapping[int, Effort]) -> None:
-        """Estimates how long this worker has waited for slower ones. It may get ahead by the delay before it has to."""
+        """Estimates how long this worker has waited for slower ones.
+
+        It can get ahead by the strategy's delay before it must wait.
+        """
         rank = self._world.rank
         own = efforts.get(rank, Effort()).busy
         slowest = max((each.busy for worker, each in efforts.items() if worker != rank), default=0)
@@ -318,7 +339,10 @@ class Balancer:
         return self.rules.obstacle
 
     def _change_pace(self, times: Mapping[int, int]) -> None:
-        """Lets slower workers skip steps, by the nanoseconds of each one's step. Without times, all make every step."""
+        """Lets slower workers skip steps.
+
+        ``times`` are the nanoseconds of each worker's step; without any, all make every step.
+        """
         if not self._sets_pace:
             return
         step, cadence = self.step, rounds_of(self._strategy).cadence
@@ -338,7 +362,7 @@ class Balancer:
 
     @property
     def _why_pace_stays(self) -> str:
-        """Why nobody can skip steps now. Whether there is a reason is the same on all workers."""
+        """The reason why no worker can skip steps now; empty if they can. All workers agree on whether there is a reason."""
         if reason := why_no_skipping(self._strategy):
             return reason
         if self._has_own_data:
@@ -361,20 +385,20 @@ class Balancer:
     # --- records and checkpoints -------------------------------------------------------------------------------------
 
     def facts(self) -> dict[str, Any]:
-        """Returns a summary's entries on speeds, pace and shares, as far as there is something to say."""
+        """Returns the entries of the run's summary on speeds, pace and shares. Entries without data are left out."""
         table = self.table
-        facts: dict[str, Any] = {}
+        entries: dict[str, Any] = {}
         if self.totals:
-            facts["worker_speeds"] = {worker: _speed_facts(each) for worker, each in sorted(self.totals.items()) if each.busy}
-            facts["waiting_for_slower_seconds"] = min(self._waited_for_slower / 1e6, self._world.traffic.exposed_seconds)
+            entries["worker_speeds"] = {worker: _speed_summary(each) for worker, each in sorted(self.totals.items()) if each.busy}
+            entries["waiting_for_slower_seconds"] = min(self._waited_for_slower / 1e6, self._world.traffic.exposed_seconds)
         if table.pace:
-            facts["pace"] = {step: list(counts) for step, counts in table.pace}
-        if self.divides_batches and (facts or table.shares):
-            facts["shares"] = {worker: table.usual(self.step).of(worker) for worker in self._world.members}
-        return facts
+            entries["pace"] = {step: list(counts) for step, counts in table.pace}
+        if self.divides_batches and (entries or table.shares):
+            entries["shares"] = {worker: table.usual(self.step).of(worker) for worker in self._world.members}
+        return entries
 
     def state(self) -> dict[str, Any]:
-        """Returns plain values that are equal on all workers, except for the time waited. The shares are saved apart."""
+        """Returns plain values that are equal on all workers, except for the time waited. The shares are saved separately."""
         return {
             "step": self.step,
             "workers": self._world.size,
@@ -403,7 +427,10 @@ class Balancer:
         self.prepare()
 
     def _has_the_workers_of(self, saved: Mapping[str, Any]) -> bool:
-        """An elastic run may have had more workers than it began with."""
+        """Returns whether a saved state has this run's fixed workers.
+
+        An elastic run may have had more workers than it began with.
+        """
         world = self._world
         return not world.elastic and saved["workers"] == world.size and all(each < world.size for each, _ in saved["totals"])
 
@@ -422,6 +449,6 @@ def _changes(stored: Sequence[Any]) -> list[Change]:
     return [(step, tuple(numbers)) for step, numbers in stored]
 
 
-def _speed_facts(total: Effort) -> dict[str, float]:
+def _speed_summary(total: Effort) -> dict[str, float]:
     seconds = total.busy / 1e6
     return {"samples_per_second": total.work / seconds, "steps": total.steps, "work": total.work, "busy_seconds": seconds}

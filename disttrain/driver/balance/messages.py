@@ -1,4 +1,4 @@
-"""The sentences in which the balancer says what it has changed, or why it cannot. Times are in nanoseconds."""
+"""The messages in which the balancer reports what it has changed, or why it cannot. Times are in nanoseconds."""
 
 from collections.abc import Callable, Mapping
 
@@ -12,12 +12,12 @@ FEW_EPOCHS, FAR_MORE_EPOCHS = 3, 5
 
 
 class Messages:
-    """The leading worker tells of every change, and another one of those that concern itself."""
+    """Reports the balancer's decisions by ``say``. The leading worker reports every change, and any other worker only its own."""
 
     def __init__(self, world: World, say: Callable[[str], None]) -> None:
         self._world = world
         self._say = say
-        self._told: set[str] = set()
+        self._reported: set[str] = set()
 
     def shares_change(self, step: int, before: Row, now: Row, speeds: Mapping[int, Speed] | None) -> None:
         rank = self._world.rank
@@ -37,8 +37,11 @@ class Messages:
                   f"{before.of(worker)} to {now.of(worker)} samples; the shares are {shares} now")  # fmt: skip
 
     def count_changes(self, step: int, worker: int, before: int, now: int, times: Mapping[int, int], keeps_total: bool) -> None:
-        """``keeps_total`` is whether other workers get the samples of a step that one skips."""
-        if 10 * abs(now - before) < before or not self._speaks_of(worker):
+        """Reports a new pace of ``worker``.
+
+        ``keeps_total`` is whether other workers get the samples of the steps that it skips.
+        """
+        if 10 * abs(now - before) < before or not self._reports_on(worker):
             return
         if now == FULL:
             self._say(f"step {step}: {self._name(worker)} keeps up again, and trains in every step")
@@ -54,18 +57,18 @@ class Messages:
                       f"{way_out}")  # fmt: skip
 
     def all_wait(self, step: int, times: Mapping[int, int], consequence: str, obstacle: str) -> None:
-        """Says once why the slowest worker is not relieved."""
+        """Reports once why the slowest worker does not get less work."""
         slowest = max(times, key=times.__getitem__)
-        if consequence in self._told or 100 * times[slowest] < EQUAL_PERCENT * min(times.values()):
+        if consequence in self._reported or 100 * times[slowest] < EQUAL_PERCENT * min(times.values()):
             return
-        self._told.add(consequence)
-        if self._speaks_of(slowest):
+        self._reported.add(consequence)
+        if self._reports_on(slowest):
             self._say(f"{self._slowness(step, slowest, times)}, and all wait for it. {consequence}, because {obstacle}")
 
     def repeats_its_data(self, epochs: float, least: float, counts_less: bool) -> None:
-        """Says once that this worker goes through its data far more often than another one."""
-        if epochs >= max(FEW_EPOCHS, FAR_MORE_EPOCHS * least) and "epochs" not in self._told:
-            self._told.add("epochs")
+        """Warns once if this worker goes through its data far more often than another one."""
+        if epochs >= max(FEW_EPOCHS, FAR_MORE_EPOCHS * least) and "epochs" not in self._reported:
+            self._reported.add("epochs")
             effect = "It counts by its samples, so it cannot" if counts_less else "Under gossip it counts fully, so it can"
             logger.warning(f"{self._world.own_label} goes through its data {epochs:,.0f} times in this run, and another one "
                            f"{least:.3g} times. {effect} drag the model along")  # fmt: skip
@@ -78,7 +81,7 @@ class Messages:
     def _name(self, worker: int) -> str:
         return self._world.own_label if worker == self._world.rank else self._world.label(worker)
 
-    def _speaks_of(self, worker: int) -> bool:
+    def _reports_on(self, worker: int) -> bool:
         return worker == self._world.rank or self._world.leads
 
 

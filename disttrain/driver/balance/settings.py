@@ -1,4 +1,4 @@
-"""The settings ``shares`` and ``pace``: their forms, whether they fit a run, and the changes of the table that they mean."""
+"""Parses the settings ``shares`` and ``pace``, checks that they fit a run, and turns them into changes of the table of work."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -12,7 +12,7 @@ from disttrain.worlds.world import World
 
 SharesSetting: TypeAlias = Literal["auto", "equal"] | tuple[float, ...] | tuple[Change, ...]
 PaceSetting: TypeAlias = Literal["auto", "equal"] | Sequence[int] | Sequence[Change] | Mapping[int, Sequence[int]]
-"""Counts for all steps, or by the first step for which they hold."""
+"""The workers' counts: one list for all steps, or several lists, each with the first step for which it holds."""
 LEAST_RATIO, MOST_RATIO = 1e-6, 1e9
 
 
@@ -41,7 +41,7 @@ def _is_change(entry: Any, least: int) -> bool:
 
 
 def given_pace(setting: Any) -> list[Change]:
-    """Returns the changes that a :data:`PaceSetting` means. Raises ValueError if it is none."""
+    """Returns the changes that a :data:`PaceSetting` means. Raises a ValueError if ``setting`` has none of its forms."""
     value = setting
     if isinstance(setting, Mapping) and all(str(step).isdecimal() for step in setting):  # JSON makes strings of the steps
         value = list({max(1, int(step)): setting[step] for step in sorted(setting, key=int)}.items()) or "equal"
@@ -65,7 +65,7 @@ def check_pace(pace: Sequence[Change], strategy: Strategy) -> None:
 
 
 def why_no_skipping(strategy: Strategy) -> str:
-    """Returns why no worker can skip steps under a strategy, and the cure; empty if it can."""
+    """Returns why no worker can skip steps under a strategy, and the cure; empty if workers can skip."""
     if strategy.replicated:
         return "this strategy needs every worker in every step: take thin_link"
     if not strategy.one_result:
@@ -77,14 +77,14 @@ def why_no_skipping(strategy: Strategy) -> str:
 
 @dataclass(frozen=True)
 class BatchRules:
-    """How a run's batches may be divided."""
+    """The rules by which a run's batches may be divided among the workers."""
 
     setting: SharesSetting = "equal"
     slot: int = 1
     least: int = 1
     """The fewest samples of a pass."""
     obstacle: str = ""
-    """Why shares cannot differ; empty if they can."""
+    """The reason why shares cannot differ; empty if they can."""
     unit: int = 1
     """Shares are multiples of this."""
     fills_gaps: bool = False

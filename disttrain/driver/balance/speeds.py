@@ -1,10 +1,8 @@
-"""Decides when the workers' speeds have changed for good.
+"""Decides when the workers' speeds have changed for good, and computes shares and pace from the speeds.
 
-A worker times windows of a few steps, without its waiting. All workers hear all measurements, as integers, and reach the same
-verdict in the same step. Equal workers must stay equal on a busy machine, so evidence has to be large, or to last long.
-Only a worker that joins is judged at first sight: such a run depends on the clock anyway.
-
-From speeds to shares and to counts of steps. These are functions of integers, so all workers get the same.
+A worker times windows of a few steps, without its waiting for others. All workers receive all measurements, as integers, and so
+reach the same verdict, shares and counts in the same step. Equal workers must stay equal on a busy machine, so a difference has
+to be large, or to last long. Only a worker that joins is judged by its first window: such a run depends on the clock anyway.
 """
 
 from collections.abc import Mapping
@@ -16,7 +14,7 @@ from disttrain.driver.balance.settings import BatchRules
 from disttrain.worlds.timer import Effort
 
 ONE_SIZE = 2**30
-"""Stands for the most samples of a worker that cannot take another share, although other workers of its run could."""
+"""A worker reports this as its ``most`` samples if its batch size is fixed, although other workers could vary theirs."""
 
 
 class Speed(NamedTuple):
@@ -28,13 +26,13 @@ class Speed(NamedTuple):
 
 
 class Rule(NamedTuple):
-    """Evidence that is enough: a worker takes ``percent`` of the time expected, for so many windows and seconds."""
+    """A threshold of evidence: a worker takes ``percent`` of the time expected, for at least so many windows and seconds."""
 
     percent: int
     windows: int
     seconds: float
     also_unqueued: bool = False
-    """Whether that must hold without its waiting for a processor, too. Workers on one busy machine take turns in being slow."""
+    """Whether the rule must also hold without the time in the run queue. Workers on one busy machine take turns in being slow."""
 
 
 WHILE_EQUAL = (Rule(250, 2, 1, True), Rule(150, 3, 3, True), Rule(120, 12, 30, True), Rule(500, 3, 10), Rule(150, 30, 120))
@@ -42,32 +40,39 @@ WHILE_UNEVEN = (Rule(250, 2, 0.5), Rule(130, 3, 1), Rule(110, 6, 3), Rule(104, 1
 EQUAL_PERCENT = 115
 """Workers are equal again if the slowest takes less than this share of the fastest one's time."""
 SHORTEST_STEP = 10_000_000
-"""Nanoseconds. A shorter step does not count as slow without its waiting for a processor: that is within the noise."""
+"""Nanoseconds. A step that is shorter, without its time in the run queue, never counts as slow: that is within the noise."""
 WINDOWS_KEPT = 5
-AT_FIRST_SIGHT_PERCENT, LONG_STEP = 150, 500_000_000
-"""Among equal workers, a newcomer's first measurement counts if its step takes this share of theirs, and so many nanoseconds.
-With shorter steps, it costs little to wait for more evidence. One that seems faster may have slowed the others by its start."""
+NEWCOMER_PERCENT, LONG_STEP = 150, 500_000_000
+"""The thresholds for judging a newcomer among equal workers by its first window: percent of their step, and nanoseconds.
+
+With shorter steps, it costs little to wait for more evidence. A newcomer that seems faster may have slowed the others by its
+start.
+"""
 
 
 class Streak(NamedTuple):
-    """The windows in which a rule has held for a worker, their microseconds, and those of the longest."""
+    """The windows in which a rule has held for a worker: their number, their total microseconds, and the longest one's."""
 
     windows: int = 0
     busy: int = 0
     longest: int = 0
 
     def after(self, holds: bool, busy: int) -> "Streak":
+        """Returns the streak after one more window. A window in which the rule does not hold halves it."""
         if holds:
             return Streak(self.windows + 1, self.busy + busy, max(self.longest, busy))
         return Streak(self.windows // 2, self.busy // 2, self.longest // 2) if self.windows > 1 else Streak()
 
     def proves(self, rule: Rule) -> bool:
-        """The longest window's time does not count, because a single pause says nothing about speed."""
+        """Returns whether the streak is long enough.
+
+        The longest window's time does not count: a pause says nothing about speed.
+        """
         return self.windows >= rule.windows and self.busy - self.longest >= 1e6 * rule.seconds
 
 
 class Evidence:
-    """The verdict on the workers' speeds. It depends on nothing but the efforts that it has heard."""
+    """Collects the workers' timings, and decides on their speeds. The verdict depends only on the efforts that it was given."""
 
     def __init__(self) -> None:
         self._adopted: dict[int, int] = {}  # the cost of a sample; empty while workers are equal
@@ -89,11 +94,11 @@ class Evidence:
 
     @property
     def has_one_size(self) -> bool:
-        """Whether some worker has said that its batches have one size."""
+        """Whether some worker has reported that its batch size is fixed."""
         return ONE_SIZE in self._most.values()
 
     def hear(self, efforts: Mapping[int, Effort]) -> bool:
-        """Takes a window of all workers that are there. Returns whether :attr:`speeds` has changed."""
+        """Takes one window's efforts of all workers that are present. Returns whether :attr:`speeds` has changed."""
         has_changed = bool(self._adopted) and sorted(efforts) != self._present
         self._present = sorted(efforts)
         self._most |= {worker: ONE_SIZE for worker, effort in efforts.items() if effort.most == ONE_SIZE}  # even if unmeasured
@@ -101,7 +106,7 @@ class Evidence:
         newcomers = {worker: effort for worker, effort in measured.items() if self._recent and worker not in self._recent}
         for worker, effort in measured.items():
             self._note(worker, effort)
-        if newcomers and self._adopt_at_first_sight(newcomers):
+        if newcomers and self._adopt_newcomers(newcomers):
             return True
         if len(measured) < 2:
             return has_changed
@@ -117,14 +122,14 @@ class Evidence:
         if not self._adopted or worker not in self._equal_work:
             self._equal_work[worker] = self._work[worker]
 
-    def _adopt_at_first_sight(self, newcomers: Mapping[int, Effort]) -> bool:
-        """Returns whether the newcomers' first measurements are a verdict. They always are if workers differ already."""
+    def _adopt_newcomers(self, newcomers: Mapping[int, Effort]) -> bool:
+        """Adopts the newcomers' first measurements if they are clear, or workers differ already. Returns whether it has."""
         known = [worker for worker in self._present if worker in self._recent]
         costs = {worker: self._adopted.get(worker) or median_high(self._recent[worker]) for worker in known}
         if not self._adopted:
             others = [costs[worker] * self._work[worker] for worker in known if worker not in newcomers]
             slowest = max(1000 * (each.busy - each.queued) // each.steps for each in newcomers.values())
-            if not others or slowest < LONG_STEP or 100 * slowest < AT_FIRST_SIGHT_PERCENT * max(others):
+            if not others or slowest < LONG_STEP or 100 * slowest < NEWCOMER_PERCENT * max(others):
                 return False
         self._streaks = {}
         self._adopted |= costs
@@ -180,7 +185,7 @@ class Evidence:
 
 
 def rows(table: Mapping[int, Any]) -> list[list[Any]]:
-    """Returns a table by worker in a form that JSON keeps, whose keys are strings."""
+    """Returns a table by worker as a list of pairs, because JSON would turn its keys into strings."""
     return [[worker, list(value) if isinstance(value, tuple) else value] for worker, value in table.items()]
 
 
@@ -194,18 +199,21 @@ def _percent_of_the_least(times: Mapping[int, int], shortest: int = 0) -> dict[i
 
 
 LEAST_GAIN_PERCENT = 101
-"""Shares change only if steps take at least so many percent of the time that they would take afterwards."""
+"""Shares change only if a step now takes at least this percentage of the time that it would take afterwards."""
 FULL = 1000
 """The count of the fastest worker, where counts come from measured speeds."""
 NEARLY_FULL = 950
 MARGIN_PERCENT = 96
-"""A slower worker gets this share of what it could do. One step too many holds everybody up, and one too few only loses it."""
+"""A slower worker gets this percentage of the steps it could make.
+
+One too many holds everybody up; one too few loses only itself.
+"""
 PROBING_LOSS = 20
-"""The thousandths of the time that others may wait for a worker that does not help, so that its recovery is noticed."""
+"""The thousandths of their time that others may wait for a very slow worker, which trains only so that it is still measured."""
 
 
 def shares_for(speeds: Mapping[int, Speed], before: Row, rules: BatchRules) -> Mapping[int, int]:
-    """Returns the shares with which a step ends soonest, or those ``before`` if they are nearly as good."""
+    """Returns the shares with which a step ends soonest, or the shares of ``before`` if they are nearly as good."""
     workers = sorted(speeds)
     costs, most = [speeds[each].cost for each in workers], [speeds[each].most for each in workers]
     shares = divide(before.slot * len(workers), costs, rules.unit, rules.unit * rules.least, most)

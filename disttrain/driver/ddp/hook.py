@@ -1,6 +1,6 @@
-"""Torch's DDP around a module, and its communication hook, to which DDP hands over gradients during backward.
+"""The DDP communication hook that lets a strategy reduce gradients during backward, and :func:`in_ddp`, which wraps a module.
 
-Without ``from __future__ import annotations``: DDP checks the hook's annotations, and refuses strings.
+This file must not have ``from __future__ import annotations``: DDP checks the hook's annotations, and refuses strings.
 """
 
 import time
@@ -27,13 +27,20 @@ from disttrain.worlds.traffic import timed_event
 
 
 class GradientHook:
-    """Called in backward with each bucket of gradients, in the same order on every worker.
+    """Reduces each bucket of gradients that DDP hands over during backward. The buckets have the same order on every worker.
 
-    It starts torch's all-reduce or a job on the strategy's lane, which runs while backward computes the next bucket.
-    Exposed communication is the time from the last bucket's call, when this worker has nothing left to compute, to the
-    arrival of the last mean.
+    For each bucket, the hook starts torch's all-reduce or a job on the strategy's lane, which runs while backward computes the
+    next bucket. Exposed communication is the time from the last bucket's call, when this worker has nothing left to compute, to
+    the arrival of the last mean.
 
-    ``own_factor`` returns a factor of this worker's gradients that the others' may not have.
+    ``own_factor`` returns the factor in this worker's gradients, such as its loss scale, if other workers may have another one.
+
+    Threads, between which there is no lock:
+
+    - :meth:`reduce` and ``_reduce_others`` run in the thread that computes backward, which on a GPU is one of autograd's.
+    - ``_reduce_units`` runs in the lane's thread.
+    - ``_on_arrival`` runs in the thread that completes a bucket's future, such as the lane's or the process group's.
+    - All other public methods run in the loop's thread, outside backward.
     """
 
     called = False
@@ -57,12 +64,13 @@ class GradientHook:
         self._exposed = 0.0
 
     def lay_out(self, parameters: dict[str, nn.Parameter]) -> None:
+        """Looks up the place of each parameter in the strategy's vector. Call it again when the vector has grown."""
         self._units = {id(parameters[unit.name]): unit for unit in self._strategy.layout.units}
 
     def follow(self, optimizer: Optimizer, ignored: Iterable[Tensor]) -> None:
         """Also reduces the gradients of the optimizer's parameters that DDP does not know, as one more bucket.
 
-        DDP knows those that the module trained when it was wrapped. Without this, every worker would move the others its own way.
+        DDP knows only the parameters that were trained when the module was wrapped. Any others would drift apart on the workers.
         """
         self._optimizer = optimizer
         self._known += ignored
@@ -86,7 +94,7 @@ class GradientHook:
         factor = self._own_factor(self._world.device)
         if factor is not None:
             bucket.buffer().div_(factor)
-        future = self._start(bucket).then(partial(self._land, factor))
+        future = self._start(bucket).then(partial(self._on_arrival, factor))
         if self._optimizer is not None and self._others is None:
             self._known += bucket.parameters()
             if bucket.is_last():
@@ -106,7 +114,8 @@ class GradientHook:
             self._idle_since = None
         return called
 
-    def _land(self, factor: Tensor | None, future: torch.futures.Future[Tensor]) -> Tensor:
+    def _on_arrival(self, factor: Tensor | None, future: torch.futures.Future[Tensor]) -> Tensor:
+        """Counts the exposed time so far, and returns a bucket's mean, multiplied by this worker's ``factor`` again."""
         if self._last_called is not None:  # self._exposed is the part of the wait that was counted for earlier buckets
             waited = time.perf_counter() - self._last_called
             self._world.traffic.expose(waited - self._exposed)
@@ -121,7 +130,7 @@ class GradientHook:
         return lane
 
     def _weigh(self, gradients: list[Tensor]) -> None:
-        """Lets this worker's gradients count by its share of the batch."""
+        """Multiplies this worker's gradients by their weight in the mean, which follows from its share of the batch."""
         if (weights := self._strategy.context.gradient_weights) is not None:
             for gradient in gradients:
                 gradient.mul_(float(weights))
@@ -152,7 +161,7 @@ class GradientHook:
 
     @torch.no_grad()
     def _reduce_others(self, parameters: list[nn.Parameter], has_data: bool) -> None:
-        """Reduces gradients that are in none of DDP's buckets. A parameter that no worker has used keeps having none."""
+        """Reduces gradients that are in none of DDP's buckets. A parameter that no worker has used keeps ``grad=None``."""
         own = [parameter.grad if has_data else None for parameter in parameters]
         lane = self._strategy.gradients
         used_here = torch.tensor([[float(gradient is not None) for gradient in own]], device="cpu")
@@ -177,7 +186,7 @@ class GradientHook:
 
 
 def in_ddp(module: nn.Module, strategy: Strategy, world: TorchWorld) -> DistributedDataParallel:
-    """Puts a module into DDP, which does not synchronise the first parameters."""
+    """Wraps a module in DDP, without DDP's initial broadcast of the parameters."""
     known = signature(DistributedDataParallel).parameters  # the option was renamed in torch 2.13
     sync_buffers = "forward_sync_buffers" if "forward_sync_buffers" in known else "broadcast_buffers"
     device = next(p.device for p in module.parameters() if p.requires_grad)

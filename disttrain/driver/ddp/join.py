@@ -1,8 +1,9 @@
 """Makes DDP's ``join()`` work under strategies that exchange no gradients.
 
-Torch lets a worker whose data have ended answer an all-reduce in every forward pass of the others. While it waits there, it would
-miss the strategy's exchanges. So torch's ``Join`` gets a process group of this worker alone, and DDP forgets the block. Torch
-then sends nothing, and goes straight to the hook for the block's end. There the worker takes part in the strategy's exchanges.
+In torch's ``join()``, a worker that is out of data answers an all-reduce in every forward pass of the others. While it waits
+there, it would miss the strategy's exchanges. So torch's ``Join`` gets a process group of this worker alone, and DDP's join
+config is disabled. Torch then sends nothing, and calls the hook's ``post_hook`` as soon as the ``with`` block ends. There the
+worker takes part in the strategy's exchanges until all workers have ended.
 """
 
 from collections.abc import Callable
@@ -18,7 +19,10 @@ from disttrain.worlds.process_groups import new_group
 
 
 class CatchUpHook(JoinHook):
-    """Takes the place of ``ddp.join_hook``, until :meth:`remove`. If the strategy ``averages_gradients``, it refuses."""
+    """Replaces ``ddp.join_hook`` until :meth:`remove`. If the strategy ``averages_gradients``, ``join()`` raises a UserError.
+
+    Torch calls it in the loop's thread: ``__call__`` when ``join()`` is set up, and :meth:`post_hook` when the block ends.
+    """
 
     def __init__(self, ddp: DistributedDataParallel, catch_up: Callable[[], None], averages_gradients: bool) -> None:
         self._ddp = ddp
@@ -60,6 +64,7 @@ class CatchUpHook(JoinHook):
             )
 
     def _leave(self) -> None:
+        """Gives DDP its own process group back, and disables its join config."""
         self._ddp.process_group = self._group
         self._ddp._join_config = self._ddp._join_config.construct_disabled_join_config()  # type: ignore[no-untyped-call]
         if self._next_forward is not None:

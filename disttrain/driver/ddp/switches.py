@@ -1,7 +1,7 @@
-"""Decides before each forward pass what torch's DDP sends, so that it sends nothing that is not counted.
+"""Sets DDP's flags for syncing gradients and buffers before each forward pass, so that DDP sends nothing that is not counted.
 
-A loop may set DDP's switch for gradients itself, as nanoGPT does. It can silence DDP so, but not wake it in a step in which the
-strategy exchanges no gradients.
+A loop may set ``require_backward_grad_sync`` itself, as nanoGPT does. It can turn the sync off that way, but not on in a step in
+which the strategy exchanges no gradients.
 """
 
 from contextlib import ExitStack
@@ -27,7 +27,10 @@ CALL_THE_MODULE = (
 
 
 class DDPSwitches:
-    """Serves ``ddp`` until ``undo`` is closed. ``hook`` exchanges its gradients, and ``watch`` has the buffers to broadcast.
+    """Controls ``ddp`` until ``undo`` is closed. ``hook`` exchanges its gradients, and ``watch`` has the buffers to broadcast.
+
+    It runs in the loop's thread: in a forward pre-hook of ``ddp``, in place of DDP's broadcast of buffers, and in the optimizer's
+    step.
 
     Attributes:
         may_repeat_passes: whether a single worker may make a forward pass again, as our loops do if memory runs out. Buffers are
@@ -50,7 +53,7 @@ class DDPSwitches:
         undo.callback(ddp.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward))).remove)
 
     def listen(self) -> None:
-        """Lets DDP exchange gradients in the next backward, or keeps it silent."""
+        """Turns DDP's gradient sync on for the next backward if the strategy exchanges gradients in it, and off otherwise."""
         self._ddp.require_backward_grad_sync = self._strategy.gradients_due
         if not self._strategy.gradients_due:
             self._ddp.require_forward_param_sync = False
@@ -65,7 +68,7 @@ class DDPSwitches:
                             "prepare() returned, not your own, and run the last backward pass outside no_sync()")  # fmt: skip
 
     def _before_forward(self, *_: Any) -> None:
-        """A pass without gradients broadcasts nothing, because a single worker may make it."""
+        """Sets both flags for this pass. A pass under ``no_grad`` broadcasts nothing, because a single worker may make it."""
         if not self._strategy.gradients_due:
             self._ddp.require_backward_grad_sync = False
         self._ddp.require_forward_param_sync = False
@@ -80,7 +83,7 @@ class DDPSwitches:
 
 
 def shares_buffers(strategy: Strategy) -> bool:
-    """Returns whether all workers meet in the next step's gradients, and so can meet before its forward pass too."""
+    """Returns whether all workers average the next step's gradients together, and so can broadcast buffers before it too."""
     return strategy.gradients_due and not rounds_of(strategy).gradient_lanes
 
 

@@ -1,6 +1,6 @@
-"""Keeps a site from losing rounds that only its own checkpoint has, when a run goes on from another site's older one.
+"""Keeps a site from losing rounds that only its own checkpoint has, when a run goes on from another site's older checkpoint.
 
-Every checkpoint names its log, and the last round that it has been through. Steps made alone after that round do not count.
+Every checkpoint names its run's log, and the last round that it has been through. Steps made alone after that round do not count.
 """
 
 import shutil
@@ -24,16 +24,16 @@ class CommonRound(NamedTuple):
 
 
 class Lineage:
-    """Knows which rounds a worker's state has.
+    """Tracks the last common round in a worker's state, and compares an unused checkpoint with the start of the run.
 
     Attributes:
-        start: the last round before this log; None until it is known.
+        start: the last round before the present log began; None until it is known.
     """
 
     def __init__(self, log: Log) -> None:
         self._log = log
         self.start: CommonRound | None = None
-        self._set_aside: tuple[Mapping[str, Any], Sequence[Path]] | None = None
+        self._unchecked: tuple[Mapping[str, Any], Sequence[Path]] | None = None
 
     def state(self) -> dict[str, Any]:
         last = self._log.last
@@ -41,21 +41,22 @@ class Lineage:
         return {} if common is None else {KEY: {"log": self._log.run_state.spec.place, **common._asdict()}}
 
     def restore(self, saved: Mapping[str, Any]) -> None:
-        """Takes the driver's part of the checkpoint from which a founder goes on."""
+        """Reads :attr:`start` from the driver's part of the checkpoint from which a founder of the run resumes."""
         self.start = _common_round(saved)
 
     def begin(self, start: CommonRound) -> None:
         self.start = start
-        if self._set_aside is not None:
-            self.set_aside(*self._set_aside)
+        if self._unchecked is not None:
+            self.set_aside(*self._unchecked)
 
     def set_aside(self, saved: Mapping[str, Any], files: Sequence[Path] = ()) -> None:
-        """Takes the driver's part of a checkpoint that a newcomer does not resume, and its ``files`` if they are known.
+        """Checks a checkpoint that a newcomer does not resume. ``saved`` is the driver's part, and ``files`` its files, if known.
 
-        Raises a UserError, now or in :meth:`begin`, if the site of a private run would lose rounds.
+        If the checkpoint has rounds that the run lacks, a private run raises a UserError. Any other run warns, and copies the
+        files. While :attr:`start` is unknown, the check is put off until :meth:`begin`.
         """
         if self.start is None:
-            self._set_aside = saved, files
+            self._unchecked = saved, files
             return
         run_state, own = self._log.run_state, _common_round(saved)
         if own is None or saved[KEY]["log"] == run_state.spec.place or own.tick <= self.start.tick:
@@ -76,7 +77,7 @@ def _common_round(saved: Mapping[str, Any]) -> CommonRound | None:
 
 
 def _copy(files: Sequence[Path], name: str) -> Path:
-    """Copies files or folders into a folder beside them, which no rotation of checkpoints touches."""
+    """Copies files or folders into a folder next to them, which no rotation of checkpoints touches."""
     folder = files[0].parent / name
     unfinished = folder.with_suffix(".unfinished")
     if folder.exists():

@@ -1,7 +1,7 @@
-"""A worker's connection to an elastic run: it enters and leaves, fetches and sends snapshots, and keeps the run's records.
+"""A worker's connection to an elastic run: it joins and leaves, downloads and uploads snapshots, and records the rounds.
 
-Only the leader of a sharded worker has one, and nothing here touches the model: see `worker.py`. The loop's thread calls
-it, except for :meth:`ElasticMember.note_record` and ``take_back``, which run on the lane, and ``_watch``.
+A *snapshot* is the run's state, which one worker uploads so that a newcomer, or a worker that has fallen behind, can go on from
+it. Only the leader of a sharded worker has this connection, and nothing here changes the model: see `worker.py`.
 """
 
 import math
@@ -37,7 +37,7 @@ from disttrain.worlds.packing import unpack
 from disttrain.worlds.world import CPU
 
 SILENCES_TO_AGREE = 2
-"""The time for agreeing on a step at which all stop, in units of ``Patience.silence``. Batch systems kill after 30 seconds."""
+"""The time for agreeing on a step at which all stop, in units of ``Timeouts.silence``. Batch systems kill after 30 seconds."""
 
 
 class TooLate(UserError):
@@ -49,7 +49,14 @@ class SiteDiverged(RuntimeError):
 
 
 class ElasticMember(Participant):
-    """The worker that ``attached`` trains, as a member of the run in ``world``."""
+    """The worker that ``attached`` trains, as a member of the run in ``world``.
+
+    Threads, between which this class has no lock:
+
+    - The lane's jobs call :meth:`note_record` and :meth:`take_back`.
+    - :meth:`listen` starts a thread that polls for a stop request. That thread sets ``status.wish``, or calls :meth:`leave`.
+    - The loop's thread calls everything else, and :meth:`leave` too.
+    """
 
     def __init__(self, attached: Attachment, world: ElasticWorld, recovery: Recovery) -> None:
         assert isinstance(attached.status, PiggybackedStatus)
@@ -57,19 +64,19 @@ class ElasticMember(Participant):
         self.status = attached.status
         self.recovery = recovery
         self.lineage = attached.lineage = Lineage(self.log)
-        self.figures: dict[int, Validation] = {}  # each site's latest
+        self.figures: dict[int, Validation] = {}  # each site's latest validation
         self._strategy = attached.strategy
         self._bill = BucketBill(attached.strategy, world)
         self._rounds_file: RoundsFile | None = None
-        self._steps_with_order = 0
+        self._steps_since_order = 0
         self._has_left = threading.Event()
-        self._is_asked: Callable[[], bool] = lambda: False
+        self._stop_requested: Callable[[], bool] = lambda: False
         self._stops_all = False
         self._timeline: TimelineFile | None = None
         self.ticks = attached.ticks
         world.participant = self
 
-    # --- what the world asks -----------------------------------------------------------------------------------------
+    # --- the Participant that the world calls ------------------------------------------------------------------------
 
     @property
     def step(self) -> int:
@@ -81,7 +88,7 @@ class ElasticMember(Participant):
 
     @property
     def meeting_step(self) -> int:
-        """A worker that was left out of the last rounds may have gone beyond the last step."""
+        """The step for side-channel exchanges. It is capped, because a worker left out of the last rounds may be past the end."""
         return min(self.step, self.status.last_step or self.step)
 
     @property
@@ -97,7 +104,7 @@ class ElasticMember(Participant):
 
     @property
     def is_leaving(self) -> bool:
-        return self._is_asked() and not self._stops_all
+        return self._stop_requested() and not self._stops_all
 
     def take_progress(self) -> Progress:
         return self.status.take_progress(self.tick)
@@ -123,7 +130,7 @@ class ElasticMember(Participant):
         self._rounds_file = RoundsFile(folder)
 
     def write_timeline_to(self, folder: RunFolder) -> None:
-        """Serves a loop that a simulation can repeat."""
+        """Records this worker's steps and ticks in ``folder``, so that a simulation can repeat the run."""
         if self.ticks is not None:
             head = Head(worker=self.log.worker, site=self.world.rank, founders=self.world.size, run=self.log.run_state.spec.place)
             self._timeline = self.ticks.timeline = TimelineFile(folder.timelines, head)
@@ -131,15 +138,18 @@ class ElasticMember(Participant):
     # --- the start ---------------------------------------------------------------------------------------------------
 
     def enter(self, origin: str, state_bytes: int) -> Literal["begins", "offers", "replays", "loads"]:
-        """Compares the hash of this worker's weights with the run's ``origin``, and returns how it gets the run's state.
+        """Compares ``origin``, the hash of this worker's weights, with the run's. Returns how this worker gets the run's state.
 
-        A newcomer replays the run from its beginning, if it has the first weights and that is cheaper than a snapshot.
+        - "begins": it has the state already.
+        - "offers": it has the state, and uploads it for the newcomers that the run awaits.
+        - "replays": it replays all rounds so far, because it has the first weights, and that is cheaper than a snapshot.
+        - "loads": it downloads a snapshot, of about ``state_bytes``.
         """
         log, run_state = self.log, self.log.run_state
         log.total_steps, log.state_bytes = self._strategy.context.total_steps or 0, state_bytes
         starts = self.world.exchange_metadata({"origin": origin, "common": list(self.lineage.start or (self.tick, self.step))})
-        has_heard_the_first = log.is_founder or len(starts) > 1
-        if has_heard_the_first:
+        has_founder_metadata = log.is_founder or len(starts) > 1
+        if has_founder_metadata:
             self.lineage.begin(CommonRound(*starts[0]["common"]))
         if log.is_founder:
             if self.step and self._timeline is not None:
@@ -147,7 +157,7 @@ class ElasticMember(Participant):
             return "offers" if log.worker == 0 and snapshots.awaits_newcomers(log) else "begins"
         if run_state.is_over:
             raise TooLate(TOO_LATE)
-        newest, has_origin = run_state.newest, has_heard_the_first and starts[0]["origin"] == origin
+        newest, has_origin = run_state.newest, has_founder_metadata and starts[0]["origin"] == origin
         has_company = bool(run_state.present) or not newest.number  # before the first round, nobody has more
         if not (has_origin and newest.kept_from == 1 and newest.number * newest.replay_bytes < state_bytes and has_company):
             return "loads"
@@ -168,12 +178,13 @@ class ElasticMember(Participant):
 
     # --- between steps -----------------------------------------------------------------------------------------------
 
-    def pass_the_step(self) -> None:
+    def close_the_step(self) -> None:
+        """Records the step in the timeline, and notes that this worker makes no more side-channel exchanges inside it."""
         self._note_step()
         self.world.pass_meetings()
 
-    def duty(self) -> Literal["load", "write"] | None:
-        """Returns what this worker has to do with a snapshot now."""
+    def snapshot_duty(self) -> Literal["load", "write"] | None:
+        """Returns whether this worker must load a snapshot now, write one that a record has ordered, or neither."""
         if self.log.has_lost_track and not self.log.connection.given_up:
             return "load"
         return "write" if self.log.orders and not self.log.is_cut_off and self._is_time_for_a_snapshot() else None
@@ -209,16 +220,19 @@ class ElasticMember(Participant):
             self.world.rounds.wait_for_rounds(self.tick)
 
     def _is_time_for_a_snapshot(self) -> bool:
-        """Prefers a step without an exchange in flight, for whose result it would have to wait and send one more copy."""
+        """Returns whether to write an ordered snapshot now.
+
+        A step without an exchange in flight is better: otherwise the worker must wait for the result, and send it along.
+        """
         if self.ticks is not None:
             return self.ticks.may_write_a_snapshot()
-        self._steps_with_order += 1
-        timeouts = rounds_of(self._strategy).cadence.gap  # fragments may always be in flight
-        is_good = self.world.rounds is None or self.world.rounds.is_idle or self._steps_with_order >= timeouts
+        self._steps_since_order += 1
+        most_steps = rounds_of(self._strategy).cadence.gap  # fragments may always be in flight
+        is_good = self.world.rounds is None or self.world.rounds.is_idle or self._steps_since_order >= most_steps
         return is_good and self.step != self._strategy.context.total_steps
 
     def write_snapshot(self, data: bytes) -> None:
-        self._steps_with_order = 0
+        self._steps_since_order = 0
         if not self.log.is_cut_off:
             snapshots.write(self.log, data)
 
@@ -245,11 +259,18 @@ class ElasticMember(Participant):
     # --- the end -----------------------------------------------------------------------------------------------------
 
     def listen(self, is_asked: Callable[[], bool], stops_all: bool) -> None:
-        """Acts on a request to stop, also while this worker waits. With ``stops_all`` the run stops; otherwise it is left."""
-        self._is_asked, self._stops_all = is_asked, stops_all and not self.world.is_private
+        """Starts a thread that polls ``is_asked`` for a stop request, so that a request also ends this worker's waiting.
+
+        With ``stops_all``, a request stops the whole run. Otherwise this worker leaves, and the others go on.
+        """
+        self._stop_requested, self._stops_all = is_asked, stops_all and not self.world.is_private
         self.log.connection.spawn(self._watch)
 
     def _watch(self) -> None:
+        """Runs in its own thread until this worker has left.
+
+        It halts the run if the workers do not agree on a last step in time.
+        """
         run_state, connection = self.log.run_state, self.log.connection
         deadline = math.inf
         while not self._has_left.wait(0.05) and not connection.given_up:
@@ -257,7 +278,7 @@ class ElasticMember(Participant):
                 connection.give_up("the run was stopped on its first host")
             elif self.is_leaving:
                 self.leave("gone", LEFT)
-            elif self._is_asked():
+            elif self._stop_requested():
                 self.status.wish = self.status.wish or "stop"
                 deadline = min(deadline, time.monotonic() + SILENCES_TO_AGREE * connection.timeouts.silence)
                 if time.monotonic() > deadline and not self.status.stop:
@@ -265,7 +286,7 @@ class ElasticMember(Participant):
 
     @property
     def cut_off(self) -> str:
-        """Why this worker cannot end with the others; empty if it can."""
+        """The reason why this worker cannot end with the others; empty if it can."""
         missed = "it has missed the last rounds" if self.log.has_lost_track else ""
         return self.recovery.failure or self.log.connection.given_up or missed
 
@@ -275,7 +296,7 @@ class ElasticMember(Participant):
         return not self.recovery.count and self._strategy.context.soundness.refusal is None
 
     def facts(self, completed: bool) -> dict[str, Any]:
-        """Returns the summary's entries on the sites, and on why this one has ended apart from the others, if it has."""
+        """Returns the summary's entries on the sites, and on why this site has ended apart from the others, if it has."""
         run_state, site_slots = self.log.run_state, self.world.site_slots
         lost = {site: f"on {site_slots[site].host}, {reason}" for site, reason in self.world.lost.items()}
         cut_off = {"reason": self.cut_off, "others_may_go_on": not (run_state.is_abandoned or run_state.is_over)}
@@ -301,15 +322,15 @@ class ElasticMember(Participant):
         self.fail(rules.UNSOUND)
 
     def leave(self, kind: Literal["gone", "done", "halt"], reason: str = "") -> None:
-        """Tells the others, and ends this worker's part in the run."""
+        """Posts a notice for the other workers, and gives up the connection. Later calls do nothing."""
         if not self._has_left.is_set():
             self._has_left.set()
             self.log.run_state.post_briefly(kind, self.log.worker, reason)
-            self.log.connection.give_up("this worker was asked to stop" if self._is_asked() else "this worker has left")
+            self.log.connection.give_up("this worker was asked to stop" if self._stop_requested() else "this worker has left")
 
 
 def wait_for_the_summary(world: ElasticWorld) -> None:
-    """Waits until this host's leading worker has written it. If that one dies, another one leads, perhaps this one."""
+    """Waits until this host's leading worker has written the summary. If it dies, another worker leads, perhaps the caller."""
     log = world.log
     with suppress(Cancelled):
         log.connection.wait_for(lambda: world.leads or world.leader_has_ended, log.connection.timeouts.stuck)

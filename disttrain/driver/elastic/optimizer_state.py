@@ -1,4 +1,7 @@
-"""An optimizer's state for a whole model, however it is sharded. A newcomer needs it where all workers make the same steps."""
+"""Gathers and loads an optimizer's state for the whole model, however it is sharded.
+
+A snapshot has this state under strategies that average gradients, where all workers must make the same optimizer steps.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -22,7 +25,7 @@ def whole_state(optimizer: Optimizer, keeps: bool) -> list[dict[str, Any]]:
 
 
 def load_whole_state(optimizer: Optimizer, state_of: Callable[[int], dict[str, Any]]) -> None:
-    """Restores :func:`whole_state`. ``state_of`` returns that of a parameter's number, so that only one is whole at a time."""
+    """Restores :func:`whole_state`. ``state_of`` returns one parameter's state by its index, so only one is whole at a time."""
     present, states = optimizer.state_dict(), {}
     for number, parameter in enumerate(_held_by(optimizer)):
         likes = present["state"].get(number, {})
@@ -32,6 +35,7 @@ def load_whole_state(optimizer: Optimizer, state_of: Callable[[int], dict[str, A
 
 
 def _placed(value: Any, like: Any, parameter: Tensor) -> Any:
+    """Returns this process's shard of ``value``, placed as the present state ``like`` or else as the ``parameter``."""
     if like is None and isinstance(value, Tensor) and value.dim() and value.shape == parameter.shape:
         like = parameter
     if not is_sharded(like):

@@ -1,4 +1,4 @@
-"""Puts a site back on the common model when the guards have left out its delta, or ends it if that keeps happening."""
+"""Puts a site back on the common model when the guards have left out its delta, or ends the site if that keeps happening."""
 
 from torch import Tensor
 
@@ -8,17 +8,17 @@ from disttrain.hub.protocol.guards import NOT_FINITE
 from disttrain.worlds.messages import Refusal
 
 MOST_RECOVERIES = 2
-"""A site that needs more in a row ends."""
+"""A site that needs more recoveries in a row ends."""
 ROUNDS_TO_FORGIVE = 10
 """After so many rounds without a refusal, the earlier ones no longer count."""
 
 
 class Recovery:
-    """Watches one site.
+    """Checks after each step whether a guard has refused this site's update, and then resets its model and optimizer.
 
     Attributes:
-        count: how often it has gone back to the common model.
-        failure: why it has to end; empty if it may go on.
+        count: how often the site has gone back to the common model.
+        failure: why the site has to end; empty if it may go on.
     """
 
     def __init__(self, attached: Attachment) -> None:
@@ -36,18 +36,18 @@ class Recovery:
             return strategy.x
 
         attached.take(go_back)
-        if not attached.steps_with_the_mean:  # or model and optimizer are the common ones, and have seen nothing unsound
+        if not attached.steps_with_the_mean:  # otherwise the optimizer is the common one, and has seen nothing unsound
             attached.forget_the_optimizers_state()
-        strategy.context.soundness.refusal = None  # with those of the deltas that were in flight
+        strategy.context.soundness.refusal = None  # this also drops the refusals of deltas that were in flight
         strategy.context.soundness.forget_steps()
         step = attached.counts.steps
         is_forgiven = step - self._last_step > ROUNDS_TO_FORGIVE * strategy.period
         self._in_a_row = 1 if is_forgiven else self._in_a_row + 1
         self._last_step = step
         self.count += 1
-        self._tell(refusal, step)
+        self._report(refusal, step)
 
-    def _tell(self, refusal: Refusal, step: int) -> None:
+    def _report(self, refusal: Refusal, step: int) -> None:
         what = f"the update of {self._attached.strategy.world.own_label} is {refusal.reason}"
         if self._in_a_row <= MOST_RECOVERIES:
             then = "The site goes back to the run's model, with a fresh optimizer. " * (not self._attached.steps_with_the_mean)

@@ -1,4 +1,4 @@
-"""Moves a loop's schedulers over the steps that an elastic run has made without it."""
+"""Advances a loop's learning rate schedulers over the steps that an elastic run has made without this worker."""
 
 import warnings
 from collections.abc import Iterable
@@ -8,7 +8,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 
 def advance(scheduler: Any, steps: int) -> None:
-    """Does to a scheduler what so many steps of its loop would do, however it is wrapped."""
+    """Advances a scheduler as ``steps`` steps of its loop would, also if Accelerate has wrapped it."""
     if hasattr(scheduler, "split_batches"):  # Accelerate's, which also looks at the state of the loop
         from accelerate.state import AcceleratorState
 
@@ -24,7 +24,11 @@ def advance(scheduler: Any, steps: int) -> None:
 
 
 class KeptSchedulers:
-    """Serves a script with ``Run``, which does not say how often it steps its schedulers. Two steps in a row show that."""
+    """Advances the schedulers among the objects of ``Run.keep()`` over missed steps.
+
+    A script does not say how often it steps a scheduler. The rate counts as known once two steps in a row have advanced it
+    equally.
+    """
 
     def __init__(self, kept: Iterable[Any]) -> None:
         self._kept = kept
@@ -36,13 +40,13 @@ class KeptSchedulers:
         self._missed += 1
 
     def forget(self) -> None:
-        """Notes that the schedulers have the state of another site's."""
+        """Forgets the missed steps, because the schedulers have loaded a state that includes them."""
         self._missed = 0
         self._followed.clear()
         self._counts.clear()
 
     def follow(self) -> None:
-        """Runs after each of the script's own steps."""
+        """Advances each scheduler whose rate is known over the missed steps. Call it after each of the script's own steps."""
         for scheduler in (each for each in self._kept if isinstance(each, LRScheduler)):
             counts = self._counts[scheduler] = [*self._counts.get(scheduler, [])[-2:], scheduler.last_epoch]
             if len(counts) == 3 and (rate := counts[2] - counts[1]) == counts[1] - counts[0] > 0:

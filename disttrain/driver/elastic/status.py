@@ -1,4 +1,4 @@
-"""The status of a worker in an elastic run. It rides with the rounds, as their ``Progress``, so nothing more is exchanged."""
+"""The status of a worker in an elastic run. It piggybacks on the rounds, as their ``Progress``, so nothing more is sent."""
 
 import math
 from collections import deque
@@ -16,19 +16,25 @@ from disttrain.worlds.elastic_world import ElasticWorld
 from disttrain.worlds.timer import Effort
 
 FIRST_WINDOW = 2
+"""The least number of timed steps in a worker's first effort."""
 
 
 class PiggybackedStatus(StatusExchange):
-    """The loss is this worker's own, and ``mean_loss`` the last round's.
+    """Puts this worker's status into each round, and reads the other workers' from the rounds' records.
 
-    A follower of a sharded worker has no ``world``. It only learns the efforts, and asks its leader for the rest.
+    The logged loss is this worker's own, and ``mean_loss`` is the last round's. A follower of a sharded worker has no ``world``.
+    It gets the efforts from its leader, and must ask the leader for the rest.
+
+    The lane's jobs call :meth:`note_record` and :meth:`take_back`. Both only append to a deque, from which the loop's thread
+    pops, so there is no lock. The member's thread for stop requests sets ``wish`` and reads :attr:`stop`. The loop's thread does
+    the rest.
 
     Attributes:
-        wish: that the run stops or is finished, at a step that all agree on.
-        efforts: those that are not heard yet, with the tick at which they are due.
-        validation: this site's latest, which rides with every round.
+        wish: this worker's request to stop or finish the run, at a step that all agree on.
+        efforts: the workers' timings that the balancer has not got yet, each with the tick at which it is due.
+        validation: this site's latest validation, which is sent with every round.
         rates: the optimizer's settings for the next step, if all workers must make it with the same.
-        sends_figures: False under differential privacy, which covers only the deltas.
+        sends_metrics: False under differential privacy, which covers only the deltas.
     """
 
     def __init__(self, strategy: Strategy, balancer: Balancer, world: ElasticWorld | None) -> None:
@@ -54,7 +60,10 @@ class PiggybackedStatus(StatusExchange):
         self.forget()  # a checkpoint's losses belong to no round of this start
 
     def count(self, loss: float | Tensor | None, weight: float = 1.0, tokens: int = 0) -> None:
-        """Losses count equally here, for a record weighs them by their tokens."""
+        """Counts a step in which this worker has trained.
+
+        ``weight`` is ignored, because a record weighs losses by their tokens.
+        """
         super().count(loss)
         self._steps += 1
         self._tokens += tokens
@@ -66,14 +75,18 @@ class PiggybackedStatus(StatusExchange):
         self._taken_back.clear()
 
     def end_step(self, step: int, stop: bool = False, finished: bool = False, at_once: bool = False) -> None:
-        """Hears the rounds that are due. A stop request is the member's business, since it may come while this worker waits."""
+        """Reads the rounds that are due.
+
+        ``stop`` is ignored: the member polls for it, since it may come while this worker waits.
+        """
         if self._site.is_leader:
             self._log.note_progress()
         if finished:
             self.wish = "finish"
-        self.hear_due_rounds()
+        self.receive_due_rounds()
 
-    def hear_due_rounds(self) -> None:
+    def receive_due_rounds(self) -> None:
+        """Gives the balancer the efforts that are due at this tick. All processes of a sharded worker must call it."""
         for efforts in self._site.from_leader(self._due_efforts):
             self._balancer.hear({worker: Effort(*each) for worker, each in efforts.items()})
 
@@ -89,13 +102,13 @@ class PiggybackedStatus(StatusExchange):
         """Returns the :attr:`rates` of the first worker that has trained for the last round; None if none has."""
 
         def of_the_record() -> tuple[float, ...] | None:
-            told = (each.progress.rates for each in self._log.last.contributions if each.progress.rates)
-            return None if self._log.is_cut_off else next(told, None)
+            sent = (each.progress.rates for each in self._log.last.contributions if each.progress.rates)
+            return None if self._log.is_cut_off else next(sent, None)
 
         return self._site.from_leader(of_the_record)
 
     def end_at(self, step: int, is_early: bool) -> None:
-        """Notes the last step of workers that have trained on. That of others is the last tick."""
+        """Notes the agreed last step of workers that train on while rounds are late. Other workers end at the last tick."""
         self._agreed_end, self._ends_early = step, is_early
 
     @property
@@ -132,11 +145,12 @@ class PiggybackedStatus(StatusExchange):
         return last.tokens + round(own * len(self._world.members) / (self._balancer.last_weight or 1))
 
     def take_back(self, progress: Progress) -> None:
-        """Runs on the lane. A strategy with a backlog keeps the work of a round that has closed without it."""
+        """Runs on the lane when a round has closed without this worker. Under a backlog, its work counts in the next round."""
         if trains_on(self._strategy):
             self._taken_back.append(progress)
 
     def take_progress(self, tick: int) -> Progress:
+        """Returns the status for the round that starts at ``tick``, and begins to count for the next one."""
         while self._taken_back:
             earlier = self._taken_back.popleft()
             self._steps += earlier.steps
@@ -157,11 +171,14 @@ class PiggybackedStatus(StatusExchange):
         if self._tokens and not self._world.is_private:
             self._tokens_under_way[tick] = self._tokens
         self._steps = self._tokens = 0
-        without_figures = Progress(steps=progress.steps, wish=progress.wish, lag=progress.lag, rates=progress.rates)
-        return progress if self.sends_metrics else without_figures
+        without_metrics = Progress(steps=progress.steps, wish=progress.wish, lag=progress.lag, rates=progress.rates)
+        return progress if self.sends_metrics else without_metrics
 
     def _take_effort(self, step: int) -> Effort | None:
-        """The first goes with the first round that waits for this worker, so that a slow newcomer holds nobody up for long."""
+        """Returns this worker's effort if one is due.
+
+        The first effort goes with the first round that waits for this worker, so that a slow newcomer holds nobody up for long.
+        """
         if self._has_reported:
             return super()._take_effort(step)
         is_member = self._log.worker in self._log.last.members

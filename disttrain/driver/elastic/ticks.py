@@ -1,10 +1,11 @@
 """Lets a worker of an elastic run train on while a round is late.
 
-All workers take the strategy through the same ticks (`strategies/backlog.py`), and so through the same rounds, reports and
-changes of period. Only the step at which a worker makes a tick is its own. While a mean is late, steps go on and ticks do not.
-Ticks that are lost this way are not made up for, so that a link has no queue to work off after an outage.
+A *tick* is one call of the strategy's ``after_step``, and normally follows each step. All workers take the strategy through the
+same ticks (`strategies/backlog.py`), and so through the same rounds, reports and changes of period. Only the step at which a
+worker makes a tick is its own. While a mean is late, steps go on and ticks do not. Ticks that are lost this way are not made up
+for, so that a link has no queue to work off after an outage.
 
-The run ends at a tick that a record names. The last step is the furthest that a worker has made by then.
+The run ends at a tick that a record names. The last step is the furthest that any worker has made by then.
 """
 
 import math
@@ -28,9 +29,9 @@ from disttrain.worlds.round_lane import RoundJob
 from disttrain.worlds.world import CPU, World
 
 MOST_STEPS_ALONE = 1000
-"""A worker whose model is so many steps beyond its usual rounds waits: `docs/explanations/late_rounds.md`."""
+"""A worker waits once this many steps, beyond its usual rounds, have not reached the run: `docs/explanations/late_rounds.md`."""
 ROUNDS_IN_SIGHT = 4
-"""A loop that asks whether it trains goes through the steps of so many missed rounds, and so evaluates and saves in them."""
+"""A loop that calls ``trains()`` iterates over the steps of up to this many missed rounds, and so evaluates and saves in them."""
 LEAST_MARGIN_SECONDS = 1.0
 """Where a worker waits for a round that is on time, it does so for at least this long."""
 POLL_SECONDS = 0.05
@@ -38,14 +39,16 @@ TIMED_STEPS = 5
 
 
 class Ticks:
-    """Makes the ticks of a strategy with a backlog. The caller lets the strategy move the parameters meanwhile.
+    """Decides when a strategy with a backlog makes its next tick, and how long this worker waits for a round before it trains on.
 
-    Every process of a sharded worker makes them. Only the leader reads the clock and the log, and decides when.
+    A tick may move the parameters, so the caller must be in a context that allows that. The loop's thread calls all methods; the
+    rounds for which they wait run on the lane. Every process of a sharded worker makes the ticks. Only the leader reads the clock
+    and the log, and sends its decisions to the others.
 
     Attributes:
         planned_end: the last step, unless the workers agree on an earlier one.
-        jumps: whether the next step is missed behind the loop's back.
-        timeline: where the ticks are written down, if anywhere.
+        jumps: whether the driver misses the next step by itself, without an iteration of the loop.
+        timeline: the file that records the ticks, if there is one.
     """
 
     def __init__(self, strategy: Strategy, balancer: Balancer, status: PiggybackedStatus, world: World) -> None:
@@ -61,8 +64,8 @@ class Ticks:
         self.planned_end = strategy.context.total_steps or sys.maxsize
         self.timeline: TimelineFile | None = None
         self._stalled = 0  # the steps since the last tick
-        self._missed = 0  # in a row
-        self.jumps = self._has_told_of_the_limit = False
+        self._missed = 0  # the steps missed in a row
+        self.jumps = self._has_warned_of_the_limit = False
         self._busy_at: int | None = None
         self._step_due_at = 0.0
         self._step_times: deque[int] = deque(maxlen=TIMED_STEPS)
@@ -75,22 +78,27 @@ class Ticks:
     # --- ticks -------------------------------------------------------------------------------------------------------
 
     def after_step(self) -> None:
+        """Counts a step, and makes a tick unless it needs a mean that is late."""
         if self._is_leader:
             self._time_step()
-            self._keep_the_fastest_workers_time()
+            self._track_the_fastest_worker()
         self._strategy.count_step(is_missed=self._balancer.has_missed)
         self._backlog.late += 1
         if not self._tick():
             self._stalled += 1
 
     @property
-    def is_pressed(self) -> bool:
+    def has_overdue_ticks(self) -> bool:
         """Whether ticks are to be made without steps: their rounds have closed already, or no step is left."""
         return self._backlog.late > 0 and self._from_leader(lambda: self._is_replaying or self._is_at_the_end)
 
-    def make_pressing_ones(self) -> None:
-        """Runs when the loop has ended a step. Only then may it wait for the end: before, others may wait to validate with it."""
-        while self.is_pressed and self._tick(may_await_the_end=True):
+    def make_overdue_ticks(self) -> None:
+        """Makes ticks without steps. Call it only after the loop has ended a step.
+
+        It may wait for the end of the run. Earlier in a step that could hang, because others may be waiting to validate with this
+        worker.
+        """
+        while self.has_overdue_ticks and self._tick(may_await_the_end=True):
             pass
 
     def _tick(self, may_await_the_end: bool = False) -> bool:
@@ -102,7 +110,7 @@ class Ticks:
         self._stalled = 0
         strategy.after_step()
         self._note(tick)
-        self._status.hear_due_rounds()
+        self._status.receive_due_rounds()
         self._balancer.prepare()
         return True
 
@@ -132,16 +140,17 @@ class Ticks:
             self._step_times.append(self._busy_at - before)
             self._log.step_seconds = statistics.median_low(self._step_times) / 1e6
 
-    def _keep_the_fastest_workers_time(self) -> None:
-        """Reckons when the fastest worker ends this step. Skipped steps cost no time, and would make it miss its own.
+    def _track_the_fastest_worker(self) -> None:
+        """Estimates when the fastest worker ends this step.
 
-        The bounds keep a pause, or a measurement that is out of date, from counting for long.
+        Skipped steps cost no time. Without this estimate, a slow worker would race through them, and make the fastest miss its
+        own steps. The bounds keep a pause, or a measurement that is out of date, from counting for long.
         """
         now, seconds = time.monotonic(), self._balancer.fastest_step_seconds
         self._step_due_at = min(max(self._step_due_at + seconds, now - self._log.step_seconds), now + self._margin(seconds))
 
     def follow_the_runs_step(self) -> None:
-        """Lets a worker miss the steps that the others have made, but for their newest: they may wait there to validate."""
+        """Lets this worker miss the steps that the others have made, except their newest: they may wait there to validate."""
         self._balancer.outrun_until = self._from_leader(self._steps_made_by_others)
 
     def _steps_made_by_others(self) -> int:
@@ -156,15 +165,16 @@ class Ticks:
     # --- the waits that remain ---------------------------------------------------------------------------------------
 
     def _arrives(self, round: RoundJob | None, awaits_the_end: bool = False) -> bool:
+        """Waits for ``round`` as long as :meth:`_wait_limit` allows. Returns whether it has run; True if there is none."""
         while round is not None and not round.has_run:
-            cause, seconds = self._timeouts(round, awaits_the_end)
+            cause, seconds = self._wait_limit(round, awaits_the_end)
             if (left := round.started_at + seconds - time.monotonic()) <= 0:
                 return False
             with self._traffic.because_of(cause):
                 round.wait(min(left, POLL_SECONDS))
         return True
 
-    def _timeouts(self, round: RoundJob, awaits_the_end: bool) -> tuple[Cause | None, float]:
+    def _wait_limit(self, round: RoundJob, awaits_the_end: bool) -> tuple[Cause | None, float]:
         """Returns why this worker would wait for a round, and for how many seconds after its start."""
         timeouts, balancer = self._log.connection.timeouts, self._balancer
         if self._log.lacks_workers:
@@ -196,16 +206,19 @@ class Ticks:
     def _is_at_the_limit(self) -> bool:
         alone = self._backlog.longest()
         is_there = alone >= MOST_STEPS_ALONE + 2 * self._strategy.period
-        if is_there and not self._has_told_of_the_limit:
+        if is_there and not self._has_warned_of_the_limit:
             logger.warning(f"step {self._balancer.step}: {alone:,} steps of this site have not reached the run, and more would "
                            "hardly help its model: it waits until rounds close again")  # fmt: skip
-        self._has_told_of_the_limit = is_there
+        self._has_warned_of_the_limit = is_there
         return is_there
 
     # --- saving ------------------------------------------------------------------------------------------------------
 
     def await_rounds_on_time(self) -> None:
-        """Runs before a checkpoint, which takes the deltas of late rounds for not sent."""
+        """Waits for the open rounds unless they are late.
+
+        Call it before a checkpoint, which treats a late round's delta as unsent.
+        """
         if self._is_leader and (round := self._lane.last_open) is not None and not self.is_stalled:
             margin = self._margin(max(self._log.step_seconds, self._strategy.given_step_seconds))
             with self._traffic.because_of(Cause.CHECKPOINT):
@@ -213,7 +226,10 @@ class Ticks:
 
     @property
     def owes_a_snapshot(self) -> bool:
-        """Whether ticks rest until nothing is in flight, so that a snapshot can be written without waiting."""
+        """Whether a snapshot is ordered.
+
+        Ticks then pause until nothing is in flight, so that it can be written without waiting.
+        """
         return bool(self._log.orders) and self._log.last.stop_at is None and not self._is_at_the_end
 
     def may_write_a_snapshot(self) -> bool:
@@ -230,7 +246,10 @@ class Ticks:
         return min(self.planned_end, self._log.last.stop_at or self.planned_end)
 
     def agree_on_the_last_step(self) -> None:
-        """Does so after the last tick. Unless somebody is known to have made all steps, one more record has the furthest."""
+        """Agrees with the other workers on the run's last step. It does nothing before the last tick.
+
+        Unless some worker is known to have made all steps, it makes one more round, whose record has the furthest step.
+        """
         tick = self._balancer.tick
         if self._from_leader(lambda: tick < self._last_tick or self._status.last_step is not None):
             return

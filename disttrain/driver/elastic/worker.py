@@ -1,9 +1,10 @@
-"""The duties of a worker of an elastic run between its steps, in anybody's loop.
+"""Does what a worker of an elastic run must do between its steps, in our loop, a script or a Trainer.
 
-It follows the run's common step. If rounds have closed without it, it skips their steps without training, so that the strategy
-replays them. If their payloads are gone, or it is new, it loads a snapshot. And it writes the snapshots that are ordered from it.
+The worker follows the run's common step. If rounds have closed without it, it skips their steps without training, so that the
+strategy replays them. If their payloads are gone, or the worker is new, it loads a *snapshot* of the run's state from another
+worker. It also writes such a snapshot when a record orders one from it.
 
-Every process of a sharded worker does all that. The leader's `member.py` talks to the hub, and decides what is due.
+Every process of a sharded worker does all that. Only the leader talks to the hub, by `member.py`, and decides what is due.
 """
 
 import hashlib
@@ -44,8 +45,10 @@ class Extras(Protocol):
 class ElasticWorker:
     """Keeps ``attached``, whose strategy has begun in an elastic world, in step with the run.
 
+    The loop's thread calls all methods. All processes of a sharded worker must make the same calls.
+
     Attributes:
-        member: None in a follower.
+        member: the connection to the run; None in a follower.
     """
 
     def __init__(self, attached: Attachment) -> None:
@@ -64,7 +67,7 @@ class ElasticWorker:
             self._world.on_start = attached.sample_of_the_anchor
 
     def ask(self, question: Callable[[ElasticMember], Value]) -> Value:
-        """Returns the leader's answer in all processes."""
+        """Calls ``question`` with the member in the leader, and returns the result in all processes of this worker."""
 
         def in_the_leader() -> Value:
             assert self.member is not None
@@ -82,7 +85,7 @@ class ElasticWorker:
         """Compares the model with the run's. A newcomer then gets the run's state. Raises a UserError if it cannot."""
         self._extras = extras
         refuse_differences(
-            self._world, "model", self._model_facts(), "Load the same model on every host, and train the same part"
+            self._world, "model", self._model_metadata(), "Load the same model on every host, and train the same part"
         )
         origin = self.attached.sha256_of_the_vector() if self.step == 0 else ""
         state_bytes = self._state_bytes()
@@ -118,7 +121,7 @@ class ElasticWorker:
         data = self._packed_state()
         self.ask(lambda member: member.offer_the_first_state(data))
 
-    def _model_facts(self) -> dict[str, str]:
+    def _model_metadata(self) -> dict[str, str]:
         layout, world = self.attached.whole_layout, self._world
         shapes = hashlib.sha256(" ".join(f"{unit.name} {list(unit.shape)}" for unit in layout.units).encode()).hexdigest()
         frozen = sha256_of_values(self.attached.frozen())
@@ -135,15 +138,15 @@ class ElasticWorker:
         """Runs after the status of every step, skipped ones too. If it loads a snapshot, :attr:`step` jumps."""
         member, ticks = self.member, self.attached.ticks
         if member is not None:
-            member.pass_the_step()
+            member.close_the_step()
         self.recovery.after_step()
         if member is not None and self.recovery.failure:
             member.leave_as_unsound()
-        self._make_pressing_ticks()
-        duty = self.ask(ElasticMember.duty)
+        self._make_overdue_ticks()
+        duty = self.ask(ElasticMember.snapshot_duty)
         if duty == "load":
             self._load()
-            self._make_pressing_ticks()
+            self._make_overdue_ticks()
         elif duty == "write":
             data = self._packed_state()
             self.ask(lambda member: member.write_snapshot(data))
@@ -154,12 +157,12 @@ class ElasticWorker:
             member.end_step()
         self._note_members()
 
-    def _make_pressing_ticks(self) -> None:
-        if (ticks := self.attached.ticks) is None or not ticks.is_pressed:
+    def _make_overdue_ticks(self) -> None:
+        if (ticks := self.attached.ticks) is None or not ticks.has_overdue_ticks:
             return
 
         def make_them() -> Tensor:
-            ticks.make_pressing_ones()
+            ticks.make_overdue_ticks()
             return self._strategy.x
 
         self.attached.take(make_them)
@@ -196,7 +199,7 @@ class ElasticWorker:
         self._strategy.settle()
 
     def _packed_state(self) -> bytes:
-        """Returns nothing in a follower."""
+        """Returns a snapshot of this worker's state; empty in a follower."""
         attached, is_leader = self.attached, self._world.site.is_leader
         with attached.live():
             self._settle()
@@ -213,6 +216,7 @@ class ElasticWorker:
             return pack(snapshot) if is_leader else b""
 
     def _load(self) -> None:
+        """Downloads a snapshot in the leader, and restores it in all processes. Restores nothing if this worker is cut off."""
         attached, site = self.attached, self._world.site
         with attached.live():
             self._settle()
@@ -249,7 +253,7 @@ class ElasticWorker:
         self.ask(lambda member: member.note_the_load(tick, step, received["bytes"]))
 
     def _go_on_from(self, received: dict[str, Any], step: int) -> None:
-        """Takes the counts of a snapshot that this worker has loaded at ``step``."""
+        """Restores the counters, the balancer and the loop's extras from a snapshot that this worker has loaded at ``step``."""
         backlog = self._strategy.backlog if isinstance(self._strategy, TrainsOn) else None
         if not (is_ahead := backlog is not None and step > received["counts"]["steps"]):
             self.attached.counts.restore(received["counts"])

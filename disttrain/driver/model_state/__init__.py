@@ -1,1 +1,9 @@
-"""Keeps weights and buffers right, whatever a script does to them."""
+"""Keeps the model's weights and buffers consistent across workers, whatever a script does to them between steps.
+
+A strategy exchanges one flat vector, and expects that only the optimizer changes it. Scripts also load, clamp, copy and unfreeze
+weights. Begin with `weights.py`, which handles these cases with the help of `loading.py`, `state_dicts.py`, `constraints.py` and
+`copies.py`. `buffer_broadcast.py` keeps buffers equal during a run, and `buffers.py` merges them at its end.
+
+All of this runs in the loop's thread, partly in the hooks of ``state_dict``, ``load_state_dict`` and the optimizer's step. Only
+one mean of `constraints.py` is a job on a lane.
+"""

@@ -1,8 +1,8 @@
 """Keeps the buffers that training reads equal on all workers, as torch's DDP does: a codebook, a queue, a router's bias.
 
 DDP broadcasts all of worker 0's buffers in the first forward pass after each exchange of gradients. We do so at the same point,
-but leave out two kinds: buffers that no worker has changed, and the running statistics of norms for as long as training only
-writes them. ``buffers.py`` merges those at the end.
+but leave out two kinds: buffers that no worker has changed, and the running statistics of norm layers for as long as training
+only writes them. ``buffers.py`` merges the running statistics at the end.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -17,9 +17,9 @@ from disttrain.worlds.traffic import broadcast_wire_bytes
 from disttrain.worlds.world import World
 
 SAMPLED = 4096
-"""At most twice so many entries of a buffer are compared. They show writes through ``.data``, which move no version counter."""
+"""At most twice this many entries of a buffer are compared. They show writes through ``.data``, which move no version counter."""
 RARELY = 64
-"""A rare check is made at the counts 1, 2, 4 and so on, and from here on at its multiples."""
+"""A rare check is made at the counts 1, 2, 4 and so on up to this number, and then at its multiples."""
 
 Buffers = Callable[[], Mapping[str, Tensor | None]]
 
@@ -36,25 +36,30 @@ def places_of_buffers(module: nn.Module, ignored: Collection[str] = ()) -> dict[
 
 
 class _Statistics:
-    """The running statistics of a norm. Training reads them, and the workers' differ, if a script freezes the norm on the way."""
+    """The running statistics of one norm layer.
+
+    They need a broadcast only if a script puts the layer into evaluation mode after it has trained. Training then reads them, and
+    each worker has other values.
+    """
 
     def __init__(self, name: str, norm: nn.Module) -> None:
         self._name, self._norm = name, norm
         self._count = _version(norm._buffers.get("num_batches_tracked"))
 
-    def read_ones(self) -> dict[str, Tensor | None]:
+    def buffers_in_use(self) -> dict[str, Tensor | None]:
+        """Returns the layer's buffers by name. The values are None as long as they need no broadcast."""
         own = self._norm._buffers
         are_read = not self._norm.training and _version(own.get("num_batches_tracked")) != self._count
         return {f"{self._name}.{key}".lstrip("."): each if are_read else None for key, each in own.items()}
 
 
 class BufferWatch:
-    """Finds out which ``buffers`` this worker changes. Once changed, a buffer stays so."""
+    """Detects which ``buffers`` this worker changes. A buffer that has changed once stays in ``changed``."""
 
     def __init__(self, buffers: Buffers) -> None:
         self.buffers = buffers
         self.changed: set[str] = set()
-        self._has_told = False
+        self._has_warned = False
         self.begin()
 
     @classmethod
@@ -65,20 +70,20 @@ class BufferWatch:
         ]
 
         def buffers() -> dict[str, Tensor | None]:
-            statistics = {name: each for norm in norms for name, each in norm.read_ones().items() if name not in ignored}
+            statistics = {name: each for norm in norms for name, each in norm.buffers_in_use().items() if name not in ignored}
             return {name: layer._buffers.get(key) for name, (layer, key) in places.items()} | statistics
 
         return cls(buffers)
 
     def begin(self) -> None:
-        """Takes the present values for the first ones."""
+        """Takes the present values as the baseline for later checks."""
         present = self.buffers()
         self._kinds = {name: kind_of(each) for name, each in present.items()}
         self._versions = {name: _version(each) for name, each in present.items()}
         self._samples = {name: _sample(each).clone() for name, each in present.items() if each is not None}
 
     def look(self) -> bool:
-        """Returns whether further buffers have changed. It waits for a GPU once."""
+        """Checks the buffers, and returns whether further ones have changed. It waits for a GPU once."""
         present = {name: each for name, each in self.buffers().items() if name not in self.changed}
         found = {name for name, each in present.items() if kind_of(each) != self._kinds[name]}
         alike = {name: each for name, each in present.items() if each is not None and name not in found}
@@ -91,12 +96,12 @@ class BufferWatch:
         return bool(found)
 
     def tell_of_own_values(self, step: int) -> None:
-        """Says once that training changes a buffer, where it is not broadcast. Caches that grow do not count."""
-        if self._has_told or not self._kinds or not is_rarely_due(step) or not self.look():
+        """Warns once if training changes a buffer, in a run that does not broadcast buffers. Caches that grow do not count."""
+        if self._has_warned or not self._kinds or not is_rarely_due(step) or not self.look():
             return
         present = self.buffers()
         if names := sorted(name for name in self.changed if self._kinds[name] in (kind_of(present[name]), kind_of(None))):
-            self._has_told = True
+            self._has_warned = True
             logger.warning(f"training changes the buffer {names[0]}, and each worker keeps its own until the end, where torch's "
                            "DDP would broadcast worker 0's in every step. If the model reads it, as it does a codebook, make it "
                            "a parameter, or train whole models under ddp or compressed")  # fmt: skip
@@ -105,22 +110,26 @@ class BufferWatch:
 class BufferBroadcast:
     """Broadcasts the changed buffers of ``watch`` whenever ``ddp`` would broadcast all.
 
-    Before that, the workers tell each other in one byte whether further ones have changed. They do so only rarely if the module
-    has none that it saves, and none has changed: such buffers are constants in most models, as rotary frequencies are.
+    Before that, the workers exchange one byte that says whether further buffers have changed. They do so only rarely if the
+    module has no persistent buffers, and none has changed. Non-persistent buffers are constants in most models, as rotary
+    frequencies are.
     """
 
     def __init__(self, ddp: DistributedDataParallel, world: World, watch: BufferWatch) -> None:
         self._ddp, self._world, self._watch = ddp, world, watch
         places = places_of_buffers(ddp.module, ddp.parameters_to_ignore).values()
-        self._has_saved_ones = any(key not in layer._non_persistent_buffers_set for layer, key in places)
-        self._kinds: dict[str, str] = {}  # of the changed buffers, as the others have last heard them
+        self._has_persistent_buffers = any(key not in layer._non_persistent_buffers_set for layer, key in places)
+        self._kinds: dict[str, str] = {}  # of the changed buffers, as they were last sent to the others
         self._sent: list[str] = []
         self._count = 0
 
     def __call__(self, source: int) -> None:
-        """All workers must call it. In DDP's ``join()``, the ``source`` is a worker that has not ended."""
+        """Broadcasts from rank ``source``.
+
+        All workers must call it. In DDP's ``join()``, the source is a worker that has not ended.
+        """
         self._count += 1
-        if self._has_saved_ones or self._sent or is_rarely_due(self._count):
+        if self._has_persistent_buffers or self._sent or is_rarely_due(self._count):
             self._agree()
         if not self._sent:
             return
@@ -132,7 +141,10 @@ class BufferBroadcast:
             self._ddp._distributed_broadcast_coalesced(tensors, self._ddp.broadcast_bucket_size, source)  # type: ignore[no-untyped-call]
 
     def _agree(self) -> None:
-        """Buffers whose shapes or dtypes differ between the workers stay their own."""
+        """Agrees with the other workers on the buffers to send.
+
+        Buffers whose shapes or dtypes differ between workers are left out.
+        """
         self._watch.look()
         present = {name: kind_of(each) for name, each in self._watch.buffers().items()}
         has_news = self._kinds != {name: present[name] for name in self._watch.changed}

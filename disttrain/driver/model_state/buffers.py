@@ -1,4 +1,7 @@
-"""Merges a module's buffers at the end of a run: tensors that are not trained, such as BatchNorm's running statistics."""
+"""Merges a module's buffers at the end of a run: tensors that are not trained, such as BatchNorm's running statistics.
+
+During the run, :class:`RunningStatistics` protects these statistics from steps that are not finite.
+"""
 
 from collections import deque
 from collections.abc import Iterator, Mapping
@@ -19,7 +22,7 @@ RECALIBRATION_BATCHES = 32
 
 
 def choice_of(policy: Policy, module: nn.Module) -> str:
-    """A note for the start of the run on how running statistics will be merged; empty if the module has none."""
+    """Returns a note for the start of the run on how running statistics will be merged; empty if the module has none."""
     if not (number := len(_norms(module))):
         return ""
     how: dict[Policy, str] = {
@@ -36,7 +39,7 @@ def _norms(module: nn.Module) -> list[_NormBase]:
 
 
 class RunningStatistics:
-    """Takes back what a bad batch, or weights that ran away, have done to a module's running statistics."""
+    """Undoes what a bad batch, or diverged weights, have done to a module's running statistics."""
 
     def __init__(self, module: nn.Module) -> None:
         self._norms = _norms(module)
@@ -52,7 +55,11 @@ class RunningStatistics:
         return [each.clone() for each in self._live]
 
     def after_step(self, is_finite: bool, memory: int = 0) -> None:
-        """With a ``memory``, it keeps a copy that is at least so many steps old, or else of the first step."""
+        """Restores the entries that a non-finite step has spoiled.
+
+        With a ``memory``, it also keeps a copy for :meth:`go_back`. That copy is at least so many steps old, or of the first
+        step.
+        """
         if not (live := self._live):
             return
         if not is_finite:
@@ -82,11 +89,11 @@ def settle_buffers(
     on_all: bool = False,
     is_trusted: bool = True,
 ) -> None:
-    """Sets the buffers of a module that holds the final parameters, as ``StrategyConfig.buffers`` says.
+    """Sets the buffers of a module that holds the final parameters, as ``StrategyConfig.buffers`` says. All workers must call it.
 
-    ``rows`` are the buffers of this process's workers, by name, ``[L, ...]``; None: the module's own. With ``local``, the first
-    worker's are kept. With ``on_all``, every process gets worker 0's, because any of them may save the model. Only buffers that
-    differ are sent, and only sound ones count: see :func:`make_equal`. Those that ``rows`` lacks are left alone.
+    ``rows`` are the buffers of this process's workers, by name, ``[L, ...]``; None: the module's own. Buffers that ``rows`` lacks
+    are left alone. With the policy ``local``, the first worker's are kept. With ``on_all``, every process gets worker 0's,
+    because any of them may save the model. Only buffers that differ are sent, and only sound ones count: see :func:`make_equal`.
     """
     buffers = {name: buffer for name, buffer in module.named_buffers() if rows is None or name in rows}
     average = policy == "average"
@@ -106,8 +113,8 @@ def settle_buffers(
 def merge_buffers(module: nn.Module, buffers: Mapping[str, Tensor], world: World, average: bool, is_trusted: bool = True) -> None:
     """Makes some of a module's buffers equal on all workers.
 
-    Those that are not saved may have other shapes on each, as a cache of rotations has that grows with the longest input so far.
-    They then stay each worker's own.
+    A non-persistent buffer may have another shape on each worker, as a rotary cache does that grows with the longest input so
+    far. In that case, each worker keeps its own non-persistent buffers.
     """
     try:
         make_equal(buffers, world, average, is_trusted=is_trusted)

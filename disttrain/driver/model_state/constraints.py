@@ -1,10 +1,12 @@
-"""Keeps in the result what a script enforces after its steps: ``weight.clamp_(…)``, a pruning mask, rows that it copies back.
+"""Preserves in the final model the constraints that a script enforces after its steps.
 
-The result of a strategy with rounds is not the weights of any worker. It has outer steps, the noise of compression, and a last
-delta from before the script's write. So parameters that the script has written to lately end as the exact mean of what the
-workers hold. That mean lies between their values, and so within any bounds that all of them keep.
+Examples are ``weight.clamp_(…)``, a pruning mask, and rows that the script copies back. The result of a strategy with rounds is
+not the weights of any worker. It has outer steps, the noise of compression, and a last delta from before the script's write. So
+parameters that the script has written to lately end as the exact mean of the workers' own values. That mean lies between their
+values, and so within any bounds that all of them keep.
 
-It costs one uncompressed exchange of these parameters, at the end. Without such writes, only one bit for each parameter is sent.
+This costs one uncompressed exchange of these parameters, at the end. Without such writes, only one bit for each parameter is
+sent.
 """
 
 from collections.abc import Iterator, Sequence
@@ -22,9 +24,12 @@ from disttrain.worlds.messages import NO_FRAGMENT, Header, Update, length_of
 from disttrain.worlds.world import Lane, World
 
 BLOCK = 1024
-"""Entries with one checksum. Blocks need one kernel for the whole model, where parameters would need one each."""
+"""The entries that share one checksum. Blocks need one kernel for the whole model, where parameters would need one each."""
 ROUNDS, LEAST_STEPS = 2, 16
-"""How long a write counts. A mask changes something only after a landing, and a single write long ago is no constraint."""
+"""A write counts for this many rounds, and at least this many steps.
+
+A mask changes something only after a landing, and a single write long ago is no constraint.
+"""
 
 
 class Constraints:
@@ -33,7 +38,7 @@ class Constraints:
     def __init__(self, strategy: Strategy) -> None:
         self._strategy = strategy
         self._sums: Tensor | None = None
-        self._steps_left = torch.zeros(0, device="cpu")  # for each block, in which its last write still counts
+        self._steps_left = torch.zeros(0, device="cpu")  # for each block, the steps for which its last write still counts
 
     def after_step(self) -> None:
         if rounds_of(self._strategy).merge_lane is not None:
@@ -82,13 +87,16 @@ def written_by_anybody(lane: Lane, units: Sequence[Unit], own: Tensor) -> list[U
 
 
 def means_of(written: Sequence[Unit], lane: Lane, held: Tensor, common: Tensor) -> Iterator[tuple[Unit, Tensor]]:
-    """Returns each parameter with the workers' mean ``[1, numel]``. ``held`` and ``common`` have them one after another."""
+    """Returns each parameter of ``written`` with the workers' mean ``[1, numel]``. All workers must call it.
+
+    ``held`` has this worker's values of these parameters, concatenated. ``common`` has their values in the strategy's result.
+    """
     mean = lane.start(_sound_mean, lane, held, common).take()
     return zip(written, mean.split([unit.numel for unit in written], dim=1), strict=True)
 
 
 def _sound_mean(lane: World, held: Tensor, common: Tensor) -> Tensor:
-    """Averages weights that the workers hold, without those that have run away from the ``common`` ones."""
+    """Runs on the lane: averages the workers' ``held`` weights, but leaves out a worker that has diverged from ``common``."""
     update = Update(steps=0, scale=scale_of(length_of(common), common.numel()), leeway=1.0)
     return lane.once(lambda world: guarded_mean(world, held, Header(NO_FRAGMENT, update=update), otherwise=common))
 

@@ -1,7 +1,7 @@
-"""Copies of the weights outside the strategy's vector: they must follow the exchanges, and end as one model too.
+"""Keeps copies of the weights, outside the strategy's vector, in step with the exchanges, and merges them at the end.
 
 - An optimizer may keep a second set of weights: the iterate z of a schedule-free one, Lookahead's slow weights, float32 master
-  weights. It would pull the parameters back to them after every exchange. So they move along with the parameters.
+  weights. It would pull the parameters back to them after every exchange. So each exchange shifts them along with the parameters.
 - Averages of the weights, and frozen parameters that the script updates (a teacher), follow one worker's parameters. They are
   averaged over the workers at the end.
 """
@@ -24,9 +24,9 @@ from disttrain.worlds.same_start import make_equal, speaks
 from disttrain.worlds.world import World
 
 OF_GRADIENTS = ("moment", "exp_avg", "grad", "step")
-"""Parts of the names of state that is no copy of the weights, however close to them it may be."""
+"""Optimizer state whose key has one of these words is no copy of the weights, however close to them it may be."""
 NEAR = 0.5
-"""Other state is a copy if its distance to the weights is below this share of their norm. That of a moment is 1 or more."""
+"""Other state is a copy if its distance to the weights is below this share of their norm. A moment's share is 1 or more."""
 
 
 class OptimizerCopies:
@@ -42,7 +42,7 @@ class OptimizerCopies:
     def found(self) -> dict[str, tuple[Unit, Tensor]]:
         """Returns each copy and its parameter's place in the vector, by a name that is the same on all workers."""
         copies: dict[int, tuple[str, Unit, Tensor]] = {}  # by address: a wrapper may show the state of the optimizer inside
-        self._look_at_new_keys()
+        self._classify_new_keys()
         for (number, key), is_copy in self._is_copy.items():
             for unit, copy in self._tensors(self._optimizers[number], key) if is_copy else ():
                 copies.setdefault(copy.data_ptr(), (f"{unit.name}, {key}", unit, copy))
@@ -84,7 +84,7 @@ class OptimizerCopies:
             for group, mode in modes:  # the weights of that mode come back, too
                 group["train_mode"] = mode
 
-    def _look_at_new_keys(self) -> None:
+    def _classify_new_keys(self) -> None:
         num_entries = sum(sum(map(len, states_of(each))) for each in self._optimizers)
         if num_entries == self._num_entries:
             return
@@ -113,18 +113,21 @@ class OptimizerCopies:
 
 
 def states_of(optimizer: Optimizer) -> list[dict[Any, Any]]:
-    """Returns the state of each parameter. Some optimizers keep counters beside those, as MADGRAD does."""
+    """Returns the state of each parameter, without the counters that some optimizers keep in ``state`` too, as MADGRAD does."""
     return [state for state in optimizer.state.values() if isinstance(state, dict)]
 
 
 def merge_common(tensors: Mapping[str, Tensor], world: World, what: str, average: bool = True) -> None:
-    """Merges those of ``tensors`` that all workers have. An optimizer has no state for what its worker has never used."""
-    common = set.intersection(*(set(facts["names"]) for facts in world.exchange_metadata({"names": list(tensors)})))
+    """Merges the ``tensors`` whose names all workers have.
+
+    An optimizer has no state for a parameter that its worker never used.
+    """
+    common = set.intersection(*(set(metadata["names"]) for metadata in world.exchange_metadata({"names": list(tensors)})))
     make_equal({name: tensor for name, tensor in tensors.items() if name in common}, world, average, what)
 
 
 def merge_average(average: nn.Module, world: World, average_buffers: bool, takes_mean: bool = True) -> None:
-    """Makes a copy of the model, such as an average of its weights, equal on all workers: their mean, or the first one's."""
+    """Makes a copy of the model, such as an average of its weights, equal on all workers: their mean, or the first worker's."""
     make_equal(dict(average.named_parameters()), world, takes_mean, "averages of the weights")
     merge_buffers(average, dict(average.named_buffers()), world, takes_mean and average_buffers)
 
@@ -137,9 +140,9 @@ def differing_average(module: nn.Module, world: World) -> nn.Module | None:
     if averages_of(module):
         gc.collect()  # or some workers would find one that the script has dropped
     mine = {sha256_of(dict(each.named_parameters()))[:16]: each for each in averages_of(module)}
-    everybodys = [set(facts["averages"]) for facts in world.exchange_metadata({"averages": list(mine)})]
+    everybodys = [set(metadata["averages"]) for metadata in world.exchange_metadata({"averages": list(mine)})]
     common = set.intersection(*everybodys)
-    differing = [hashes - common for hashes in (*everybodys, set(mine))]  # an elastic run may not have heard this worker
+    differing = [hashes - common for hashes in (*everybodys, set(mine))]  # an elastic run may have left this worker out
     if all(len(hashes) == 1 for hashes in differing):
         return mine[differing[-1].pop()]
     if all(differing) and speaks(world):
@@ -148,6 +151,7 @@ def differing_average(module: nn.Module, world: World) -> nn.Module | None:
 
 
 def averages_of(module: nn.Module) -> list[AveragedModel]:
+    """Returns all ``AveragedModel`` objects in this process whose parameters have the shapes of ``module``'s."""
     kinds: list[type] = [AveragedModel]
     for kind in kinds:
         kinds += kind.__subclasses__()

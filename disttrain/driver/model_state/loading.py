@@ -1,7 +1,7 @@
-"""Notices weights that the script has loaded, so that they do not count as progress: the best ones, or those before a spike.
+"""Detects weights that a script has loaded, such as its best ones or those before a loss spike. They must not count as progress.
 
-``load_state_dict`` counts at any time. Other writes, such as ``copy_``, count only before the first step and after the last one.
-Between them they are progress, as clamped weights must be: see ``constraints.py``.
+``load_state_dict`` counts as a load at any time. Other writes, such as ``copy_``, do so only before the first step and after the
+last one. In between they count as training progress, as clamping must: see ``constraints.py``.
 """
 
 from collections.abc import Callable, Sequence
@@ -20,19 +20,23 @@ from disttrain.worlds.same_start import speaks
 from disttrain.worlds.world import MixingRound, World
 
 SAMPLED = 16
-"""Entries of each parameter that show whether it was overwritten."""
+"""The number of entries of each parameter that are compared, to detect whether it was overwritten."""
 UNKNOWN = -1
 """Stands for the checksum of weights that are gone."""
 
 
 class Written(IntEnum):
+    """The way in which a script has changed the weights since the last step: by a write in place, or by a load."""
+
     NOTHING = 0
     IN_PLACE = 1
     LOADED = 2
 
 
 class LoadWatch:
-    """Watches the parameters of ``vector`` in ``module``, until :meth:`close`. ``before_load`` runs before they are written.
+    """Detects loads into the parameters of ``vector``, by hooks on ``module``, until :meth:`close`.
+
+    ``before_load`` runs inside ``load_state_dict``, before the first parameter is written.
 
     Attributes:
         loaded: whether :meth:`take_load` has found a load since :meth:`forget`.
@@ -71,7 +75,7 @@ class LoadWatch:
         return True
 
     def forget(self) -> None:
-        """Takes the present weights for the strategy's own."""
+        """Forgets all loads so far: the present weights count as the strategy's own."""
         self._checksum_before = None
         self.loaded = False
 
@@ -82,7 +86,7 @@ class LoadWatch:
             self._checksum_before = self._checksum()
         if self.state_dicts.were_written:  # as by torch.distributed.checkpoint, whose users call load_state_dict afterwards
             self.count_as_a_load()
-        self.state_dicts.take_late_writes(tells=False)
+        self.state_dicts.take_late_writes(warns=False)
         self.state_dicts.before_a_move()
 
     def _checksum(self) -> int:
@@ -92,29 +96,30 @@ class LoadWatch:
 
 
 class Overwrites:
-    """Tells weights that a script has loaded in place after a step from those that it has clamped, masked or normalised.
+    """Distinguishes weights that a script has loaded in place after a step from clamped, masked or normalised ones.
 
-    A load changes most entries of some parameter, and is no habit: the script has not done that again and again lately.
+    A load changes most entries of some parameter, and is rare: the script has not overwritten that parameter repeatedly of late.
     ``sample`` returns the entries ``[parameters, SAMPLED]`` at :func:`sampled_places`. Only :meth:`is_a_load` waits for a GPU.
     """
 
     def __init__(self, sample: Callable[[], Tensor]) -> None:
         self.sample = sample
-        self._habit: Tensor | float = 0.0
+        self._recent_overwrites: Tensor | float = 0.0
         self.own: Tensor | None = None
         """The sample as the optimizer or the strategy has left it."""
 
     def after_a_move(self) -> None:
+        """Samples the weights after the optimizer or the strategy has changed them."""
         self.own = self.sample()
 
     def before_step(self, memory: int) -> None:
-        """A write fades within about ``memory`` steps."""
+        """Counts the parameters that were overwritten since the last step. Each count decays within about ``memory`` steps."""
         if self.own is not None:
-            self._habit = self._habit * (1 - 1 / memory) + self._overwritten(self.own)
+            self._recent_overwrites = self._recent_overwrites * (1 - 1 / memory) + self._overwritten(self.own)
             self.own = None
 
     def is_a_load(self) -> bool:
-        return self.own is not None and bool((self._overwritten(self.own) & (self._habit <= 1)).any())
+        return self.own is not None and bool((self._overwritten(self.own) & (self._recent_overwrites <= 1)).any())
 
     def _overwritten(self, own: Tensor) -> Tensor:
         now = self.sample()
@@ -122,17 +127,20 @@ class Overwrites:
 
 
 def sampled_places(sizes: Sequence[int]) -> tuple[list[int], Tensor]:
-    """Returns the numbers of the sampled tensors, and their places. A single entry would not tell a load from a clamp."""
+    """Returns the indices of the tensors to sample, and the places in each. A tensor with a single entry is left out.
+
+    One entry would not distinguish a load from a clamp.
+    """
     numbers = [number for number, size in enumerate(sizes) if size > 1]
     lengths = torch.tensor([sizes[number] for number in numbers], dtype=torch.int64, device="cpu")
     return numbers, lengths[:, None] * torch.arange(SAMPLED, device="cpu") // SAMPLED
 
 
 def written_result(world: World, written: Written, x: Tensor) -> Tensor | None:
-    """Returns the weights ``[1, d]`` that the script wants as the result, or None if it wants the strategy's. All must call it.
+    """Returns the weights ``[1, d]`` that the script wants as the result, or None for the strategy's. All workers must call it.
 
-    These are the ones that workers have loaded, even if only one did; their mean, if they have loaded different ones. Weights
-    that were written in place count only if all workers now have the same.
+    Loaded weights are the result, even if only one worker has loaded them. If workers have loaded different ones, their mean is.
+    Weights that were written in place count only if all workers now have the same.
     """
     kinds = world.gather(torch.tensor([[written]], device="cpu")).flatten().tolist()
     loaders = [rank for rank, kind in enumerate(kinds) if kind == Written.LOADED]

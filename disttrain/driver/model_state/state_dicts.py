@@ -1,7 +1,8 @@
-"""Serves both uses of ``module.state_dict()``: to write weights in place, and to keep them.
+"""Supports both uses of ``module.state_dict()``: to write weights in place, and to keep a snapshot of them.
 
-As in torch, its tensors are the weights, so a write reaches the model at once. Those that the script still holds when the weights
-are about to move get memory of their own, and so keep their values. A write into one of them is copied to the model.
+As in torch, the tensors of a state dict share memory with the weights, so a write reaches the model at once. If the script still
+holds them when a step or an exchange is about to change the weights, they get memory of their own, and so keep their values. A
+later write into such a tensor is copied to the model.
 """
 
 from collections.abc import Iterator
@@ -28,7 +29,10 @@ WRITTEN_LATE = (
 
 
 def keep_writes(own: Tensor, shown: Tensor, now: Tensor) -> None:
-    """Copies into a parameter's ``own`` values what the script has written into others, which were ``shown`` and are ``now``."""
+    """Copies into ``own`` the entries that a script has written: the entries in which ``now`` differs from ``shown``.
+
+    ``own`` has a parameter's real values, and ``shown`` the values that the script was given in their place.
+    """
     written = (now != shown) & ~now.isnan()
     if 2 * int(written.sum()) > now.numel():  # a load, of which some entries may be equal by chance
         own.copy_(now)
@@ -37,12 +41,12 @@ def keep_writes(own: Tensor, shown: Tensor, now: Tensor) -> None:
 
 
 class _Entry:
-    """A tensor of a state dict. ``_twin`` has its memory and its version counter, and so shows a write after it was dropped."""
+    """A tensor of a state dict. ``_alias`` shares its memory and version counter, and so shows a write after it was dropped."""
 
     def __init__(self, name: str, tensor: Tensor, parameter: Tensor) -> None:
         self.name, self.parameter = name, parameter
         self._tensor = ref(tensor)
-        self._twin = tensor.detach()
+        self._alias = tensor.detach()
         self._version = tensor._version
         self._before: Tensor | None = None  # its values when it got memory of its own
 
@@ -52,35 +56,35 @@ class _Entry:
 
     @property
     def was_written(self) -> bool:
-        return self._twin._version != self._version
+        return self._alias._version != self._version
 
     def separate(self) -> None:
         if (tensor := self._tensor()) is not None:
             tensor.data = tensor.clone()
             self._before = tensor.to(CPU, copy=True)
-            self._twin = tensor.detach()
+            self._alias = tensor.detach()
             self._version = tensor._version
 
     def reunite(self) -> None:
-        """Gives the parameter the entries that were written, and the tensor the parameter's memory from now on."""
+        """Copies the written entries into the parameter, and lets the tensor share the parameter's memory again."""
         assert self._before is not None
         values = self.parameter.data.to(CPU, copy=True)
-        keep_writes(values, self._before, self._twin.cpu())
+        keep_writes(values, self._before, self._alias.cpu())
         self.parameter.data.copy_(values)
         if (tensor := self._tensor()) is not None:
             tensor.data = self.parameter.data
 
 
 class StateDicts:
-    """Follows the tensors that ``module.state_dict()`` returns for the parameters of ``vector``, until :meth:`close`."""
+    """Tracks the tensors that ``module.state_dict()`` returns for the parameters of ``vector``, until :meth:`close`."""
 
     def __init__(self, module: nn.Module, vector: ParameterVector) -> None:
         self._vector = vector
         self._live: list[_Entry] = []
         self._separate: list[_Entry] = []
         self._is_temporary = self._is_for_a_file = False
-        self._told: set[str] = set()
-        self._hook = module.register_state_dict_post_hook(UncopiedHook(self._hand_out))
+        self._logged: set[str] = set()
+        self._hook = module.register_state_dict_post_hook(UncopiedHook(self._after_state_dict))
 
     def close(self) -> None:
         self._hook.remove()
@@ -91,7 +95,7 @@ class StateDicts:
         return any(entry.is_held and entry.was_written for entry in self._live)
 
     def before_a_move(self, is_a_step: bool = False) -> None:
-        """Lets the tensors that the script holds keep their values."""
+        """Gives the tensors that the script still holds memory of their own, because the weights are about to change."""
         if not self._live:
             return
         held = [entry for entry in self._live if entry.is_held]
@@ -100,17 +104,17 @@ class StateDicts:
             for entry in held:
                 entry.separate()
         self._separate += held
-        if held and is_a_step and KEPT not in self._told:
-            self._told.add(KEPT)
+        if held and is_a_step and KEPT not in self._logged:
+            self._logged.add(KEPT)
             logger.info(KEPT)
 
-    def take_late_writes(self, tells: bool = True) -> None:
+    def take_late_writes(self, warns: bool = True) -> None:
         """Copies to the model what the script has written into tensors with memory of their own."""
         for entry in self._separate:
             if entry.was_written:
                 entry.reunite()
-                if tells and WRITTEN_LATE not in self._told:
-                    self._told.add(WRITTEN_LATE)
+                if warns and WRITTEN_LATE not in self._logged:
+                    self._logged.add(WRITTEN_LATE)
                     logger.warning(WRITTEN_LATE.format(name=entry.name))
         self._separate = [entry for entry in self._separate if entry.is_held and not entry.was_written]
 
@@ -118,7 +122,8 @@ class StateDicts:
     def of_temporary_weights(self) -> Iterator[None]:
         """Context for weights that are in the module only for a time. A state dict keeps them, and so does every view of it.
 
-        The first one moves the parameters into memory of their own, which they leave to it at the end.
+        The first state dict moves the parameters into new memory. At the end they return to the vector, and leave that memory to
+        it.
         """
         try:
             with replaced(self, "_is_temporary", True):
@@ -132,7 +137,7 @@ class StateDicts:
         with replaced(self, "_is_for_a_file", True):
             yield
 
-    def _hand_out(self, module: nn.Module, state_dict: dict[str, Any], *_: Any) -> None:
+    def _after_state_dict(self, module: nn.Module, state_dict: dict[str, Any], *_: Any) -> None:
         parameters = {parameter.data_ptr(): parameter for parameter in self._vector.parameters.values()}
         kinds = {type(parameter.detach()) for parameter in parameters.values()}
         tensors: dict[int, Tensor] = {}  # tied parameters stay tied

@@ -1,10 +1,12 @@
-"""Keeps a strategy's vector in accord with a script that does more to its weights than step them.
+"""Keeps a strategy's vector consistent with a script that does more to its weights than step the optimizer.
 
-The script may load weights (``loading.py``, ``state_dicts.py``), train more of them (``weights.py``), keep copies of them
-(``copies.py``), bound them (``constraints.py``), or end on one worker before the others (``driver/roll_call.py``).
-This file decides what the strategy is told then.
+:class:`TrainedWeights` decides what the strategy is told when a script
 
-Finds the parameters that are trained. There are more after a layer was unfrozen, or an adapter or a group was added.
+- loads weights (``loading.py``, ``state_dicts.py``), copies them (``copies.py``) or clamps them (``constraints.py``);
+- trains more of them, after it has unfrozen a layer, or added an adapter or a parameter group;
+- ends on one worker before the others (``driver/roll_call.py``).
+
+The helpers at the top find the trained parameters, and warn if they have only 16 bits.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -45,7 +47,7 @@ def is_trained(parameter: Tensor) -> bool:
 
 
 class Others:
-    """The parameters of an optimizer that are not among the ``known`` ones. Asking for them is cheap enough for every step."""
+    """Finds the parameters of an optimizer that are not among the ``known`` ones. The check is cheap enough for every step."""
 
     def __init__(self, optimizer: Optimizer, known: Iterable[Tensor]) -> None:
         self._optimizer = optimizer
@@ -63,7 +65,7 @@ class Others:
 
 
 def add_groups(optimizer: Optimizer, groups: list[list[str]], named: dict[str, nn.Parameter]) -> None:
-    """Adds those of a saved optimizer's ``groups`` of names that this one does not have yet."""
+    """Adds the parameter groups of a saved optimizer that ``optimizer`` lacks. ``groups`` lists their parameters by name."""
     has_names = "param_names" in optimizer.param_groups[0]
     for names in groups[len(optimizer.param_groups) :]:
         optimizer.add_param_group({"params": [(name, named[name]) if has_names else named[name] for name in names]})
@@ -78,7 +80,7 @@ def is_quantized(module: nn.Module) -> bool:
 
 
 def rounding_warning(parameters: Collection[Tensor], has_quantized_base: bool = False) -> str:
-    """Says that parameters in 16 bits lose small updates; empty if there are none."""
+    """Returns a warning that parameters in 16 bits lose small updates; empty if there are no such parameters."""
     short = in_16_bits(parameters)
     if not short:
         return ""
@@ -128,12 +130,12 @@ class TrainedWeights:
         self._loads.close()
         self._watch(self.vector)
 
-    def calls_the_roll(self, also_meets: Callable[[int], bool]) -> bool:
-        """Begins a roll call with each exchange, if workers train apart between exchanges. Returns whether they do."""
+    def start_roll_calls(self, also_exchanges: Callable[[int], bool]) -> bool:
+        """Adds a roll call to each later exchange, if fixed workers train apart between exchanges. Returns whether it has."""
         self._has_a_script = self._has_rounds or self._world.elastic
-        if self._apart and not self._world.elastic:
+        if self._trains_apart and not self._world.elastic:
             self._roll = RollCall(self._world, compares=self._strategy.one_result)
-            self._also_meets = also_meets
+            self._also_exchanges = also_exchanges
         return self._roll is not None
 
     def close(self) -> None:
@@ -145,11 +147,12 @@ class TrainedWeights:
         return self._strategy.lockstep and not self._strategy.replicated
 
     @property
-    def _apart(self) -> bool:
+    def _trains_apart(self) -> bool:
         """Whether workers have different weights during the run, and exchange them."""
         return self._has_rounds and self._world.size > 1
 
     def _watch(self, vector: ParameterVector) -> None:
+        """Takes ``vector`` as the present one, and sets up the detection of loads, writes, copies and new parameters for it."""
         self.vector = vector
         self._in_vector = {id(parameter) for parameter in vector.parameters.values()}
         self._loads = LoadWatch(self._module, vector, self._before_load)
@@ -162,18 +165,18 @@ class TrainedWeights:
     # --- a step --------------------------------------------------------------------------------------------------------------
 
     def before_step(self, step: int) -> bool:
-        """Calls the roll if that is due, and then the strategy's ``before_step``."""
+        """Makes a roll call if one is due. Then calls the strategy's ``before_step``, and returns its result."""
         self._step = step
         self._is_at_the_start = False
         self._loads.state_dicts.before_a_move(is_a_step=True)
         if self._strategy.replicated:
             return self._strategy.before_step()
-        due = self._roll is not None and (self._strategy.exchange_due or self._also_meets(step))
+        due = self._roll is not None and (self._strategy.exchange_due or self._also_exchanges(step))
         with self.vector.live(), self._copies.following():
             self._constraints.before_step()
             self._overwrites.before_step(memory_of(self._strategy))
             if self._roll is not None and due and self._roll.go_on(step):
-                self._reunite()
+                self._average_loaded_weights()
             return self._strategy.before_step()
 
     @contextmanager
@@ -186,10 +189,10 @@ class TrainedWeights:
             return
         with self.vector.live(), self._copies.following():
             yield
-        self._take_for_the_strategys()
+        self._mark_baseline()
 
-    def _take_for_the_strategys(self) -> None:
-        """Notes the present weights, from which the script's writes will differ."""
+    def _mark_baseline(self) -> None:
+        """Notes the present weights as the strategy's own. Any later difference is a write by the script."""
         self._loads.forget()
         if self._is_at_the_start:
             self._first_fingerprint = self._fingerprint()
@@ -233,9 +236,9 @@ class TrainedWeights:
     # --- weights that the script loads ---------------------------------------------------------------------------------------
 
     def reclaim(self, has_ended: bool = False) -> bool:
-        """Notices parameters with other memory, and loaded weights. Returns whether there were the latter.
+        """Moves parameters that were given other memory back into the vector, and restarts the strategy from loaded weights.
 
-        ``has_ended`` tells that the last step was the loop's last.
+        Returns whether weights were loaded. ``has_ended`` says that the loop has made its last step.
         """
         self.vector.reclaim()
         self._loads.state_dicts.take_late_writes()
@@ -265,14 +268,14 @@ class TrainedWeights:
         return not is_evaluating and self._overwrites.is_a_load()
 
     def _fingerprint(self) -> Tensor:
-        """Returns bytes that change with the vector. Its sums alone would miss entries that have changed places."""
+        """Returns bytes that change with the vector. Its block sums alone would miss entries that have swapped places."""
         return torch.cat([each.flatten().view(torch.uint8) for each in (block_sums(self.vector.x), self._overwrites.sample())])
 
     def _before_load(self) -> None:
         if not self._strategy.one_result:  # a user's strategy may have lent the parameters themselves to an exchange
             self._strategy.settle()
 
-    def _reunite(self) -> None:
+    def _average_loaded_weights(self) -> None:
         """Gives workers that have loaded different weights one common model again. Each keeps what it has learned since."""
         if speaks(self._world):
             logger.warning("the workers have not all loaded the same weights in the same step: they go on from the mean")
@@ -285,14 +288,14 @@ class TrainedWeights:
     # --- more parameters -----------------------------------------------------------------------------------------------------
 
     def widen_if_needed(self, step: int) -> bool:
-        """Lays the vector out anew if the optimizer moves parameters that it lacks. Returns whether it has."""
+        """Lays the vector out anew if the optimizer trains parameters that the vector lacks. Returns whether it has done so."""
         if self._others is None or not self._others.trained():
             return False
         if self._world.elastic:
             raise UserError(NO_MORE_PARAMETERS)
         if self._roll is not None:
             self._roll.widen(step)
-        if self._apart:
+        if self._trains_apart:
             self._take_result()
         named = self._named()
         new = {name: p for name, p in named.items() if is_trained(p) and not self._has(p)}
@@ -314,7 +317,10 @@ class TrainedWeights:
         return id(parameter) in self._in_vector
 
     def _lay_out(self, new: Collection[str]) -> None:
-        """Makes a vector with further parameters. The order is the module's, so it does not matter when each was added."""
+        """Builds a vector with the ``new`` parameters too.
+
+        The order is the module's, so it does not matter when each was added.
+        """
         self._loads.close()
         self._watch(ParameterVector({name: p for name, p in self._named().items() if name in new or self._has(p)}))
         self._strategy.widen(self.vector.x, self.vector.layout)
@@ -353,7 +359,7 @@ class TrainedWeights:
     def _take_result(self) -> None:
         with self.moving():
             if self._roll is not None and self._roll.origins_differ():
-                self._reunite()
+                self._average_loaded_weights()
             result = self._constraints.finish() if self._has_a_script else self._strategy.finish()
             if result.data_ptr() != self.vector.x.data_ptr():
                 self.vector.x.copy_(result)
@@ -370,7 +376,10 @@ class TrainedWeights:
     # --- checkpoints ---------------------------------------------------------------------------------------------------------
 
     def state(self, num_first_groups: int) -> dict[str, Any]:
-        """Returns what was added since the start, when the optimizer had so many groups, and what 16 bits have rounded off."""
+        """Returns the parameters and groups that were added since the start, and what 16-bit parameters have rounded off.
+
+        ``num_first_groups`` is the number of the optimizer's groups at the start.
+        """
         state: dict[str, Any] = {"rounded": self.vector.rounded}
         groups = self._optimizers[0].param_groups
         if len(groups) > num_first_groups or len(self.vector.parameters) > self._num_first:
@@ -401,7 +410,7 @@ class TrainedWeights:
             live.copy_(values)
         self.vector.read()
         self._is_at_the_start = False
-        self._take_for_the_strategys()
+        self._mark_baseline()
         if self._roll is not None and self._strategy.one_result:  # the saved run may have ended before a repair
             self._roll.origin = checksum(self._strategy.evaluation())
 

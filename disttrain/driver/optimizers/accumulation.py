@@ -1,7 +1,8 @@
-"""Shows a script that accumulates gradients only those of whole steps, for whatever it does between backward and the step.
+"""Hides partial sums of gradients from a script that accumulates them, so that its code after backward sees only whole steps.
 
-A loop with ``Run.accumulate()`` runs that code in every pass. ``clip_grad_norm_`` would clip each partial sum, and the step would
-then divide it once more. So in the earlier passes the script finds zeros, and in the last one the mean of all passes.
+A loop with ``Run.accumulate()`` runs its code between backward and ``optimizer.step()`` in every pass. ``clip_grad_norm_`` would
+clip each partial sum, and the step would then divide it once more. So in the earlier passes the script finds zeros, and in the
+last one the mean of all passes.
 """
 
 import threading
@@ -18,7 +19,7 @@ from disttrain.core.parameters import is_sharded, shard_of
 from disttrain.core.wrapping import replaced, wrapped
 
 CHECKED_PASSES = 8
-"""The first passes in which the zeros are checked, which waits for a GPU."""
+"""The number of first passes in which we check that the script has left the zeros alone. The check waits for a GPU."""
 ADDED_IN_VAIN = (
     "the script adds something to the gradients in a pass that is not the step's last, where that has no effect. Add such a term "
     "to the loss, or add it only in the last pass: `with run.accumulate() as is_last`"
@@ -26,14 +27,18 @@ ADDED_IN_VAIN = (
 
 
 class Accumulation:
-    """The gradients of an ``optimizer``'s parameters, which are the sum of a step's passes whenever backward runs."""
+    """Swaps an ``optimizer``'s gradients: backward sees the sum of the passes, and the script sees zeros or the mean.
+
+    :meth:`one_pass` wraps ``torch.autograd.backward`` for the whole process. The wrapper acts only in the thread that has entered
+    the context, and only on the outermost call.
+    """
 
     def __init__(self, optimizer: Optimizer) -> None:
         self._optimizer = optimizer
         self._hidden: list[tuple[Tensor, Tensor]] = []
         self._checks_left = CHECKED_PASSES
-        self._divisor = 1  # by which the gradients are divided now
-        self._thread: int | None = None  # the one whose next backward is the script's
+        self._divisor = 1  # the number by which the gradients are divided at present
+        self._thread: int | None = None  # the thread whose next backward is the script's
 
     @contextmanager
     def one_pass(self, passes: int, is_last: bool) -> Iterator[None]:
@@ -46,7 +51,7 @@ class Accumulation:
             yield
 
     def divide(self, passes: int) -> None:
-        """Makes the gradients the mean of so many passes, unless they are that already."""
+        """Makes the gradients the mean of ``passes`` passes, unless they are already."""
         if self._divisor != passes and (gradients := self._gradients()):
             with torch.no_grad():
                 torch._foreach_div_(gradients, passes / self._divisor)
@@ -56,8 +61,11 @@ class Accumulation:
         self._divisor = 1
 
     def _backward(self, after: Callable[[], None], backward: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-        """torch has no hook for the end of a backward pass that comes after those of DDP and FSDP."""
-        if self._thread != threading.get_ident():  # another loop's, or that of a recomputed block inside the script's
+        """Runs ``backward`` on the real sums, and then ``after``.
+
+        Torch has no hook that follows the final hooks of DDP and FSDP.
+        """
+        if self._thread != threading.get_ident():  # another loop's backward, or a nested one of a recomputed block
             backward(*args, **kwargs)
             return
         self._show()
@@ -73,7 +81,10 @@ class Accumulation:
         return [parameter.grad for parameter in self._parameters() if parameter.grad is not None]
 
     def _hide(self) -> None:
-        """The zeros of whole parameters all have the same memory."""
+        """Replaces the gradients by zeros.
+
+        The zeros of all dense, unsharded gradients of one dtype and device share their memory.
+        """
         self._hidden = [(parameter, parameter.grad) for parameter in self._parameters() if parameter.grad is not None]
         zeros: dict[tuple[torch.dtype, torch.device], Tensor] = {}
         for parameter, gradient in sorted(self._hidden, key=lambda each: -each[1].numel()):
@@ -85,6 +96,7 @@ class Accumulation:
             parameter.grad = zeros[kind][: gradient.numel()].view(gradient.shape)
 
     def _show(self) -> None:
+        """Puts the real gradients back, and warns if the script has added something to the zeros."""
         if self._hidden and self._checks_left:
             self._checks_left -= 1
             shown = (parameter.grad for parameter, _ in self._hidden)

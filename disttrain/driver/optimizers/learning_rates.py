@@ -17,10 +17,11 @@ from disttrain.core.log import logger
 WARM_UP_STEPS = 12
 """The steps in which the rates of a worker that has joined a run rise from zero."""
 SCHEDULED = ("lr", "betas", "momentum")
+"""The keys of a parameter group that a scheduler may set."""
 
 
 class Rates:
-    """The rates of one optimizer. ``multiplier`` gives the share of the peak at update 0, 1, …; None is no schedule."""
+    """The learning rates of one optimizer. ``multiplier`` gives the share of the peak at update 0, 1, …; None is no schedule."""
 
     def __init__(self, optimizer: Optimizer, multiplier: Callable[[int], float] | None) -> None:
         if multiplier is not None and not all("lr" in group for group in optimizer.param_groups):
@@ -29,14 +30,14 @@ class Rates:
         self._multiplier = multiplier
         self._peaks = [group.get("lr", 0.0) for group in optimizer.param_groups]
         self._factors = [1.0 for _ in self._peaks]
-        self._has_told = False
+        self._has_logged = False
         self._written = self._present()
         self._borrowed: list[tuple[dict[str, Any], str, Any]] = []
         self._used: Any = None
 
     @property
     def first(self) -> Any:
-        """The first group's rate, with the schedule's share in it."""
+        """The first group's rate, including the schedule's factor."""
         return self._optimizer.param_groups[0].get("lr") if self._used is None else self._used
 
     def set(self, update: int, warm_up: float = 1.0) -> None:
@@ -56,20 +57,20 @@ class Rates:
             self._used = self._optimizer.param_groups[0]["lr"]
 
     def give_back(self) -> None:
-        """Restores the rates that are not the schedule's to keep."""
+        """Restores the settings that :meth:`set` or :meth:`lend` has changed for one step only."""
         while self._borrowed:
             group, key, value = self._borrowed.pop()
             group[key] = value
 
     def scheduled(self, update: int) -> tuple[float, ...]:
-        """Returns all numbers that a scheduler may have set, for an update."""
+        """Returns the values that all groups have in an update for the keys of :data:`SCHEDULED`."""
         self.set(update)
         numbers = tuple(float(each) for group, key in self._scheduled_keys for each in _numbers(group[key]))
         self.give_back()
         return numbers
 
     def lend(self, numbers: Sequence[float]) -> None:
-        """Takes another worker's :meth:`scheduled` for this step. So a worker that replays steps needs no scheduler for them."""
+        """Applies another worker's :meth:`scheduled` in this step. So a worker that replays steps needs no scheduler for them."""
         if len(numbers) != sum(len(_numbers(group[key])) for group, key in self._scheduled_keys):
             raise UserError("the workers' optimizers have other parameter groups, and must make the same steps: build them alike")
         remaining = iter(numbers)
@@ -106,9 +107,9 @@ class Rates:
                 self._factors.append(rate)
             elif self._multiplier is not None and "initial_lr" not in group and self._written[number] not in (0, rate):
                 self._factors[number] *= rate / self._written[number]
-                if not self._has_told:
+                if not self._has_logged:
                     logger.info("the script has changed the learning rate: the config's schedule goes on from the new value")
-                self._has_told = True
+                self._has_logged = True
         self._written = present
 
     def _present(self) -> list[float]:

@@ -1,8 +1,8 @@
-"""Lets each worker multiply its gradients in its own way: by a GradScaler, as float16 needs it, or by adding up passes.
+"""Lets each worker have its own factor in its gradients: a GradScaler's scale, as float16 needs it, or a number of summed passes.
 
-A GradScaler leaves out ``optimizer.step()`` after an overflow. Workers that overflow in different steps would lose count of
-their rounds, so that step is made all the same, without gradients. And gradients with different factors cannot be averaged, so
-each worker takes its own factor out for the exchange.
+A GradScaler leaves out ``optimizer.step()`` after an overflow. Workers that overflow in different steps would lose count of their
+rounds, so that step is made all the same, without gradients. And gradients with different factors cannot be averaged, so each
+worker divides by its own factor for the exchange.
 
 Replicas with equal factors overflow together. For them, all stays as in torch's DDP.
 """
@@ -20,10 +20,12 @@ from disttrain.strategies.base import Strategy
 
 
 class Scaling:
-    """One worker's factor of its gradients. ``undo`` gets what has to be taken back at the end.
+    """Tracks the factor in one worker's gradients. Closing ``undo`` removes the wrapper around the scaler's ``step``.
+
+    The loop's thread calls all methods. DDP's communication hook also calls :meth:`own_factor`, during backward.
 
     Attributes:
-        optimizers: the one that steps, and those around it.
+        optimizers: the optimizer that steps, and then its wrappers.
     """
 
     def __init__(self, strategy: Strategy, undo: ExitStack) -> None:
@@ -36,7 +38,10 @@ class Scaling:
         self._first_scale = 0.0
 
     def begin(self, scaler: torch.amp.GradScaler | None, passes: int, exchanges_gradients: bool) -> None:
-        """All workers must call it. A step's gradients are the sum of so many ``passes``."""
+        """Decides whether the workers' factors may differ.
+
+        All must call it. A step's gradients are the sum of ``passes`` passes.
+        """
         strategy = self._strategy
         self._scaler = scaler if scaler is not None and scaler.is_enabled() else None
         self._passes = passes
@@ -60,7 +65,11 @@ class Scaling:
         return 1.0 if self._is_own else self._passes * (1.0 if self._scaler is None else self._scaler.get_scale())
 
     def prepare_for_a_skip(self) -> None:
-        """A scaler refuses to step before it has scaled a loss, and without a gradient. The optimizer does not see this one."""
+        """Lets ``scaler.step()`` work in a step without backward, by a dummy loss and a zero gradient.
+
+        A scaler refuses to step before it has scaled a loss, and without any gradient. The optimizer never sees the zero
+        gradient.
+        """
         if self._scaler is not None:
             parameter = next(p for group in self.optimizers[0].param_groups for p in group["params"] if p.requires_grad)
             self._scaler.scale(parameter.new_zeros(()))
@@ -86,6 +95,7 @@ class Scaling:
             self._scaler.load_state_dict(self._scaler.state_dict() | {"scale": self._first_scale})
 
     def _step(self, step: Callable[..., Any], optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
+        """Wraps ``scaler.step``: calls ``optimizer.step()`` itself if the scaler has left it out after an overflow."""
         before = self._steps
         result = step(optimizer, *args, **kwargs)
         if self._steps != before or not any(optimizer is each for each in self.optimizers):
@@ -101,9 +111,10 @@ class Scaling:
         return passes if self._scaler is None else self._scaler.scale(passes)
 
     def unscale(self, gradients: list[Tensor]) -> Tensor | float:
-        """Begins a step: takes out a factor that the scaler has left to the optimizer. Returns 0, or infinity after an overflow.
+        """Divides by the scale, if the scaler has left that to the optimizer. Returns 0, or infinity after an overflow.
 
-        The gradients themselves may not show that any more, if the loop has clipped them by value.
+        Call it once in each step. The gradients themselves may not show an overflow any more, if the loop has clipped them by
+        value.
         """
         self._steps += 1
         optimizer: Any = self.optimizers[0]
@@ -123,5 +134,5 @@ class Scaling:
 
     @property
     def shares_overflows(self) -> bool:
-        """Whether another worker's scale may be the cause, because this step's gradients are the mean of all."""
+        """Whether another worker's scale may have caused an overflow, because this step's gradients are the mean of all."""
         return self._scaler is None and self._others_scale and self._strategy.gradients_due

@@ -1,6 +1,7 @@
-"""Lets optimizers begin anew, for which torch has no method.
+"""Resets the state of optimizers, for which torch has no method.
 
-Most make their state in their first step, so theirs is dropped. Others make it in their constructor, and would fail without it.
+Most optimizers create their state in their first step, so it can be dropped. Others create it in their constructor, and would
+fail without it, so it is set to zero.
 """
 
 from collections.abc import Sequence
@@ -14,7 +15,7 @@ from disttrain.optim import MatrixOptimizer
 
 
 class Forgetting:
-    """Serves the optimizer that steps, and after it its wrappers. Make it before their first step."""
+    """Resets ``optimizers``: the optimizer that steps, and then its wrappers. Build it before their first step."""
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
         self._optimizers = [(each, _begins_with_state(each)) for each in optimizers]
@@ -34,7 +35,10 @@ class Forgetting:
 
 
 def _begins_with_state(optimizer: Optimizer) -> bool:
-    """A state that has counted steps comes from a checkpoint. Then only the class can tell."""
+    """Returns whether the constructor has made the state.
+
+    A state with steps is a checkpoint's, and then only the class shows it.
+    """
     states = [state for state in states_of(optimizer) if state]
     return isinstance(optimizer, MatrixOptimizer | Adagrad) or (bool(states) and not any(each.get("step") for each in states))
 

@@ -15,9 +15,9 @@ EACH_ONCE = "step each of the optimizers that attach() was given once in every s
 
 
 class SeveralOptimizers(Optimizer):
-    """Has the groups and the state of all ``members``, which the loop steps itself, in any order.
+    """One optimizer with the groups and the state of all ``members``. The loop steps each member itself, in any order.
 
-    Its step hooks run before the first member's step and after the last one's, from :meth:`listen` on.
+    After :meth:`register_hooks`, its step pre-hooks run before the first member's step, and its post-hooks after the last one's.
     """
 
     def __init__(self, members: Sequence[Optimizer]) -> None:  # torch's constructor would make groups of its own
@@ -38,7 +38,7 @@ class SeveralOptimizers(Optimizer):
     def state(self) -> dict[Tensor, Any]:  # type: ignore[override]
         return {parameter: state for member in self.members for parameter, state in member.state.items()}
 
-    def listen(self, undo: ExitStack) -> None:
+    def register_hooks(self, undo: ExitStack) -> None:
         for member in self.members:
             undo.callback(member.register_step_pre_hook(self._before_step).remove)
             undo.callback(member.register_step_post_hook(self._after_step).remove)

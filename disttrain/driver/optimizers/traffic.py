@@ -1,4 +1,4 @@
-"""Counts what a script's optimizer sends in its step, as ZeRO and distributed versions of Muon and Shampoo do."""
+"""Counts the bytes that a script's optimizer sends in its step, as ZeRO and distributed versions of Muon and Shampoo do."""
 
 from collections.abc import Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -19,13 +19,16 @@ COUNTED_OR_SILENT = ("torch.optim.", "disttrain.")
 
 
 class OptimizerTraffic:
-    """Serves the ``optimizers`` of a whole model. Raises a UserError for one that cannot work under ``strategy``."""
+    """Counts the collectives of third-party ``optimizers``. Raises a UserError for one that cannot work under ``strategy``.
+
+    It acts only among several fixed workers, and if the model ``is_whole`` in this process.
+    """
 
     def __init__(self, optimizers: Collection[Optimizer], strategy: Strategy, is_whole: bool) -> None:
         self._strategy, world = strategy, strategy.world
         foreign = [each for each in optimizers if not type(each).__module__.startswith(COUNTED_OR_SILENT)]
-        self._foreign = foreign if is_whole and world.size > 1 and not world.elastic else []  # else it sends inside a site
-        self._has_told = self._has_counted = self._has_missed = False
+        self._foreign = foreign if is_whole and world.size > 1 and not world.elastic else []  # else bytes stay in a site
+        self._has_warned = self._has_counted = self._has_missed = False
         for optimizer in self._foreign:
             _check(optimizer, strategy)
 
@@ -35,29 +38,29 @@ class OptimizerTraffic:
 
     @contextmanager
     def _counting(self) -> Iterator[None]:
-        """The process group numbers its collectives, and so shows those that have gone past the count."""
+        """Counts, and warns of collectives that have bypassed the count. The process group's sequence number reveals them."""
         world = self._strategy.world
         number = getattr(getattr(world, "group", None), "_get_sequence_number_for_group", lambda: 0)
         before, self._has_counted = number(), False
-        with counting(world.traffic, self._tell):
+        with counting(world.traffic, self._on_collective):
             yield
         if number() != before and not (self._has_counted or self._has_missed) and speaks(world):
             self._has_missed = True
             logger.warning(f"{type(self._foreign[0]).__name__} sends in its step, and these bytes cannot be counted. Only "
                            "calls that are written as torch.distributed.all_reduce(...) and the like can")  # fmt: skip
 
-    def _tell(self) -> None:
+    def _on_collective(self) -> None:
         strategy = self._strategy
         self._has_counted = True
-        if not (self._has_told or strategy.averages_gradients or strategy.replicated) and speaks(strategy.world):
-            self._has_told = True
+        if not (self._has_warned or strategy.averages_gradients or strategy.replicated) and speaks(strategy.world):
+            self._has_warned = True
             logger.warning(f"{type(self._foreign[0]).__name__} exchanges tensors in its step, so the workers wait for each other "
                            "there, although this strategy lets them train apart. Its bytes are counted. Take its version for a "
                            "single process")  # fmt: skip
 
 
 def _check(optimizer: Any, strategy: Strategy) -> None:
-    kinds = {kind.__name__ for kind in type(optimizer).__mro__}  # these take half a second to import
+    kinds = {kind.__name__ for kind in type(optimizer).__mro__}  # by name: the classes take half a second to import
     if "PostLocalSGDOptimizer" in kinds:
         raise UserError("PostLocalSGDOptimizer averages the weights itself: step the optimizer inside it, and take the strategy "
                         '"local_sgd", with period and warmup_steps')  # fmt: skip

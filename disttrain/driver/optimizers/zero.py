@@ -38,6 +38,7 @@ class ZeroOptimizer(ZeroRedundancyOptimizer):  # type: ignore[misc]
 
     @property
     def members_part(self) -> Optimizer:
+        """The optimizer that holds this member's part of the state."""
         return self.optim
 
     @torch.no_grad()

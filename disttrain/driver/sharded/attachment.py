@@ -1,4 +1,7 @@
-"""The driver in each process of a sharded site."""
+"""Attaches a strategy to a site whose model FSDP has sharded. Each process of the site has one :class:`ShardedSite`.
+
+The site makes the same exchanges as a site with a whole model, so both kinds can be in one elastic run.
+"""
 
 import hashlib
 from collections.abc import Callable, Mapping
@@ -32,7 +35,10 @@ from disttrain.worlds.world import Lane, World
 
 
 class ShardedSite(Sharded):
-    """Begins a ``strategy`` on this process's ``part`` of a module. What the loop calls, it must call in all processes."""
+    """Begins a ``strategy`` on this process's ``part`` of a module, and runs it in each step.
+
+    Most methods run collectives inside the site. So all of its processes must make the same calls, from the loop's thread.
+    """
 
     def __init__(self, module: nn.Module, strategy: Strategy, part: ShardedPart, world: SiteWorld, seed: int) -> None:
         world.divide(part, part.division.whole, part.division.kept)
@@ -64,7 +70,10 @@ class ShardedSite(Sharded):
         super()._prepare_step()
 
     def _notice_other_first_weights(self) -> None:
-        """Tells a user's strategy of weights that the script has loaded since it began. Ours look only in their first step."""
+        """Restarts a user's strategy if the script has loaded weights since it began.
+
+        Our strategies read them in their first step.
+        """
         before = self._part.x.clone()
         with self.live():
             if self._site.any(not torch.equal(before, self._part.x)):
@@ -84,11 +93,17 @@ class ShardedSite(Sharded):
             (self.ticks or self.strategy).after_step()
 
     def _in_a_step(self) -> AbstractContextManager[None]:
-        """Our own strategies fetch just the fragments that they need, and only when they do."""
+        """Returns the context for the strategy's calls in a step.
+
+        A user's strategy gets an up-to-date vector; ours fetch fragments.
+        """
         return self.live() if runs_anywhere(self.strategy) else nullcontext()
 
     def _refuse_unlike_starts(self) -> None:
-        """Runs as late as possible, because a script may load weights or resume after the strategy has begun."""
+        """Raises a UserError if fixed sites start from different weights or steps.
+
+        It runs as late as possible, because a script may load weights or resume after the strategy has begun.
+        """
         if self._compares_starts:
             steps = counted_steps(self.strategy) or self.counts.steps  # after some, the sites' weights may differ rightly
             start = {"the steps made": steps, "the first weights": None if steps else self._hash()}
@@ -101,12 +116,12 @@ class ShardedSite(Sharded):
         return self._part.live()
 
     def end_with(self, result: Callable[[], Tensor]) -> None:
-        written = self._set_a_load_aside()
+        written = self._stash_loaded_weights()
         self.take(result)
         self._writes.take_back(bool(written))
 
-    def _set_a_load_aside(self) -> Written:
-        """Returns how the script has given any process other weights since the last step."""
+    def _stash_loaded_weights(self) -> Written:
+        """Returns how the script has given any process other weights since the last step, and keeps a copy of such weights."""
         written = Written(int(self._site.max(torch.tensor(int(self._writes.written), device="cpu"))))
         if written:
             self._writes.set_aside()
@@ -136,7 +151,10 @@ class ShardedSite(Sharded):
 
     @torch.no_grad()
     def merge(self) -> None:
-        """Makes the last exchanges that a script with a whole model makes. Only such sites notice a script's clamps and masks."""
+        """Makes the same final exchanges as a script with a whole model.
+
+        Only a site with a whole model detects clamps and masks.
+        """
         if not self.world.elastic:
             self._merge_among_fixed_sites()
             return
@@ -156,8 +174,11 @@ class ShardedSite(Sharded):
             self._model.overwrite(unit.name, mean)
 
     def _merge_among_fixed_sites(self) -> None:
-        """Weights that the script has loaded are the result if all sites have the same. They send each other no whole models."""
-        written = self._set_a_load_aside()
+        """Ends with the strategy's result, or with loaded weights if all sites have the same.
+
+        Sites send each other no whole models.
+        """
+        written = self._stash_loaded_weights()
         digest = self._hash() if written else None
         self.catch_up()
         self.take(self.strategy.finish)
@@ -173,7 +194,7 @@ class ShardedSite(Sharded):
 
     @torch.no_grad()
     def undo_drift(self) -> None:
-        """Fixed sites that make the same steps end with the first one's weights, if unlike processors have rounded otherwise."""
+        """Gives fixed replicas the first site's weights, if different processors have rounded differently. All must call it."""
         if not self.strategy.replicated or self.world.elastic or self.world.size == 1:
             return
         if len({each["hash"] for each in self.world.exchange_metadata({"hash": self._hash()})}) > 1:
@@ -182,7 +203,7 @@ class ShardedSite(Sharded):
                 self._model.overwrite(name, self.world.broadcast(whole.reshape(1, -1)))
 
     def _joined(self, units: list[Unit]) -> Tensor:
-        """Returns whole parameters one after another: ``[1, entries]``."""
+        """Returns the whole parameters of ``units``, concatenated: ``[1, entries]``."""
         whole = self._model.one_by_one(self._model.trained)
         return torch.cat([self._model.like, *(whole[unit.name].flatten() for unit in units)])[None]
 
@@ -243,7 +264,7 @@ class ShardedSite(Sharded):
         super().restore_own(saved)
 
     def _optimizers_state(self) -> dict[str, Any]:
-        """Has plain shards, and the names of those entries that are shards."""
+        """Returns the optimizer's state dict with plain tensors for shards. Its entry ``sharded`` lists their keys."""
         saved = self.optimizer.state_dict()
         sharded = {number: [key for key in state if is_sharded(state[key])] for number, state in saved["state"].items()}
         own = {number: state | {key: shard_of(state[key]) for key in sharded[number]} for number, state in saved["state"].items()}
@@ -262,7 +283,7 @@ class ShardedSite(Sharded):
 
 
 class _ShardedGradients(StepGradients):
-    """Moves the gradients, which FSDP has averaged inside the site, to their keepers and back."""
+    """Moves the gradients, which FSDP has averaged inside the site, to their shard owners for the exchange, and back."""
 
     def __init__(self, strategy: Strategy, part: ShardedPart) -> None:
         super().__init__(strategy, part.model.trained)

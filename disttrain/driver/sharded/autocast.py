@@ -1,11 +1,15 @@
 """Keeps autocast's 16-bit copies of gathered matrices from outliving their layer.
 
 FSDP frees a block's float32 parameters after its forward pass. Autocast's copies of them would stay, in its cache and in
-autograd's graph, and add up to the whole model in every process. So autograd keeps only the place of such a copy. Backward casts
-the parameter again, which FSDP has gathered once more by then. Results do not change.
+autograd's graph, and add up to the whole model in every process. So saved-tensor hooks let autograd keep only a reference to the
+parameter behind such a copy. Backward casts the parameter again, which FSDP has gathered once more by then. Results do not
+change.
 
 FSDP's own MixedPrecisionPolicy does not serve here. It must be chosen before a script enters its autocast, and it gives bfloat16
 to all that autocast leaves in float32, such as norms and routers.
+
+The layers' hooks run in the thread of the forward pass, and keep their state thread-local. ``unpack`` runs in the thread of
+backward.
 """
 
 import threading
@@ -23,14 +27,14 @@ from disttrain.core.parameters import sharded_parts
 
 HALVES = (torch.bfloat16, torch.float16)
 CHANGED_IN_PLACE = "one of the variables needed for gradient computation has been modified by an inplace operation"
-"""Torch's own words. It leaves this check to whoever has hooks for saved tensors."""
+"""Torch's own message. Torch leaves this check to whoever has set hooks for saved tensors."""
 _HOOKED = WeakSet[nn.Module]()
 _RUNNING = threading.local()
-"""Has the ``layer`` that this thread is in, and the ``contexts`` that end with it."""
+"""Holds the ``layer`` whose forward this thread is in, and the ``contexts`` that end with that forward."""
 
 
 def free_autocast_copies(module: nn.Module) -> None:
-    """Takes effect in the sharded blocks of ``module``, under any autocast. What is outside them is whole anyway."""
+    """Hooks the layers in the sharded blocks of ``module``, for any autocast. Parameters outside the blocks are whole anyway."""
     blocks = (part for part in sharded_parts(module) if part is not module)
     innermost = {layer: block for block in blocks for layer in block.modules()}
     for layer, block in innermost.items():
@@ -46,7 +50,7 @@ def _has_matrices(layer: nn.Module) -> bool:
 
 
 def _is_casting(layer: nn.Module) -> bool:
-    """The compiler decides for itself what a graph keeps."""
+    """Returns whether autocast casts this layer's parameters now. Under ``torch.compile``, the compiler decides what is kept."""
     if torch.compiler.is_compiling():
         return False
     return any(p.dtype == torch.float32 and torch.is_autocast_enabled(p.device.type) for p in layer.parameters())
@@ -69,13 +73,15 @@ def _leave(layer: nn.Module, *_: Any) -> None:
 
 
 def _autograd_keeps_tensors() -> bool:
-    """False if hooks take them already: those of gradient checkpointing, of offloading, or of a layer around this one."""
+    """Returns False if other hooks take the saved tensors: of gradient checkpointing, of offloading, or of an enclosing layer."""
     autograd: Any = torch._C._autograd
     has_hooks = autograd._top_saved_tensors_default_hooks(True) is not None
     return torch.is_grad_enabled() and not has_hooks and autograd._saved_tensors_hooks_is_enabled()
 
 
 class _Kept(NamedTuple):
+    """A saved tensor that is no copy of a parameter, and is kept as it is."""
+
     tensor: Tensor
     version: int
 
@@ -86,7 +92,7 @@ class _Kept(NamedTuple):
 
 
 class _Recast(NamedTuple):
-    """A view of the copy of ``source``, which is a parameter of ``block`` or a view of one."""
+    """Stands for a saved view of the 16-bit copy of ``source``, which is a parameter of ``block`` or a view of one."""
 
     block: Any
     source: Tensor
@@ -100,7 +106,7 @@ class _Recast(NamedTuple):
 
 
 class _Copies(TorchDispatchMode):
-    """Notes the parameter behind each 16-bit copy. Autograd's graph would not tell that for a frozen one."""
+    """Records the parameter behind each 16-bit copy. Autograd's graph does not have that for a frozen parameter."""
 
     supports_higher_order_operators = True
 
@@ -127,7 +133,7 @@ class _Copies(TorchDispatchMode):
 
 
 def _is_copy_of_a_parameter(copy: Tensor, source: Tensor, options: dict[str, Any]) -> bool:
-    """Whether ``source.to(copy.dtype)`` would make the same copy again, with the same strides."""
+    """Returns whether ``source`` is a parameter, and ``source.to(copy.dtype)`` would remake ``copy``, with its strides."""
     is_parameter = isinstance(source if source._base is None else source._base, nn.Parameter)
     is_cast = source.dtype == torch.float32 and copy.dtype in HALVES and copy.device == source.device
     return is_parameter and is_cast and options.get("memory_format") in (None, torch.preserve_format)

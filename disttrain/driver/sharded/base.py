@@ -1,4 +1,4 @@
-"""The driver in each process of a worker whose model is sharded. By itself, it serves a run that has no other worker."""
+"""The base class of the driver for a worker whose model is sharded. By itself, it serves a run that has no other worker."""
 
 import logging
 import math
@@ -18,13 +18,14 @@ from disttrain.strategies.base import Strategy
 from disttrain.worlds.site_world import SiteWorld
 
 SECONDS_TO_END = 10.0
-"""For the last answers between the processes. A thread that gloo wakes while Python ends would abort its process."""
+"""The timeout for the last messages between the processes. A thread that gloo wakes while Python ends would abort its process."""
 
 
 class Sharded(Attachment):
-    """Follows the steps of a ``model`` that is divided among the processes of a site. FSDP has averaged their gradients by then.
+    """Hooks into the steps of a ``model`` that is sharded over the processes of a site. FSDP averages their gradients itself.
 
-    All processes must make the same calls. Only the leader logs, for the others would repeat it.
+    All processes must make the same calls, from the loop's thread. Followers log only errors, because they would repeat the
+    leader.
     """
 
     def __init__(self, module: nn.Module, strategy: Strategy, model: ShardedModel, world: SiteWorld) -> None:
@@ -68,7 +69,7 @@ class Sharded(Attachment):
         return self._model.one_by_one(self._model.frozen)
 
     def pieces(self) -> dict[str, Tensor]:
-        """Returns views of the strategy's state for the parameters that this process keeps."""
+        """Returns views of the strategy's state for the parameters that this process owns."""
         return {}
 
     def small_state(self) -> dict[str, Tensor]:

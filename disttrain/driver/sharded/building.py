@@ -15,7 +15,7 @@ from disttrain.driver.sharded.autocast import free_autocast_copies
 from disttrain.driver.sharded.paging import Paging
 
 LARGE = 100_000_000
-"""The parameters from which it matters whether a model is whole during a pass."""
+"""The number of parameters outside the blocks from which we warn that every process holds them whole during a pass."""
 LOADS_IN_ONE_THREAD = "HF_DEACTIVATE_ASYNC_LOAD"
 """Without this variable, transformers loads weights in other threads, which do not see the paging."""
 
@@ -26,7 +26,7 @@ def build_sharded(build: Callable[[], nn.Module], mesh: Any, group: ProcessGroup
     ``group`` connects them by gloo: the module is built on the CPU, from which the mesh's own group may be unable to send.
     """
     paging = Paging(group)
-    with paging if mesh.size() > 1 else nullcontext(), _variable(LOADS_IN_ONE_THREAD):
+    with paging if mesh.size() > 1 else nullcontext(), _environment_flag(LOADS_IN_ONE_THREAD):
         module = build()
     shard(module, mesh, paging.release)
     return module
@@ -38,7 +38,10 @@ def shard(
     make_whole: Callable[[Iterable[Tensor] | None], None] = lambda _: None,
     ignored: Set[nn.Parameter] = frozenset(),
 ) -> None:
-    """Moves a module to the mesh's device block by block, and shards each at once. ``ignored`` parameters stay as they are."""
+    """Moves a module to the mesh's device block by block, and shards each at once. ``ignored`` parameters stay as they are.
+
+    ``make_whole`` gathers a block's paged tensors before it is sharded; with None, it gathers all that are left.
+    """
     from torch.distributed.fsdp import fully_shard  # takes a second to import
 
     _refuse_what_has_no_rows((name, each) for name, each in module.named_parameters() if each not in ignored)
@@ -70,7 +73,7 @@ def _warn_if_mostly_whole(module: nn.Module) -> None:
 
 
 @contextmanager
-def _variable(name: str) -> Iterator[None]:
+def _environment_flag(name: str) -> Iterator[None]:
     was_set = name in os.environ
     os.environ.setdefault(name, "1")
     try:
@@ -81,7 +84,7 @@ def _variable(name: str) -> Iterator[None]:
 
 
 def blocks_of(module: nn.Module) -> list[nn.Module]:
-    """Returns the entries of the outermost module lists, except those that are never called or share a parameter."""
+    """Returns the blocks: the entries of the outermost module lists, unless they have no forward or share a parameter."""
     everywhere = _uses(module)
     lists = [each for each in module.modules() if isinstance(each, nn.ModuleList)]
     inner = {id(part) for each in lists for part in each.modules() if part is not each}

@@ -1,4 +1,4 @@
-"""Counts what the processes of a sharded module send each other in a step: FSDP's collectives, and an optimizer's."""
+"""Counts the bytes that the processes of a sharded module send each other in a step: FSDP's collectives, and an optimizer's."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -31,7 +31,7 @@ def count_exchanges(module: nn.Module, mesh: Any, traffic: Traffic, rounded: boo
 
 
 def has_own_collectives(module: nn.Module) -> bool:
-    """Whether a script has replaced FSDP's collectives, which counting would undo. torch has no public way to ask."""
+    """Returns whether a script has replaced FSDP's collectives, which counting would undo. Torch has no public way to ask."""
     states = (part._get_fsdp_state() for part in sharded_parts(module))
     groups = (group for state in states for group in getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group])
     kinds = {type(each) for group in groups if group for each in (group._all_gather_comm, group._reduce_scatter_comm)}
@@ -39,9 +39,9 @@ def has_own_collectives(module: nn.Module) -> bool:
 
 
 class _Counted:
-    """One of FSDP's two collectives: counts its bytes and its seconds.
+    """Replaces FSDP's all-gather or reduce-scatter, and counts its bytes and seconds. FSDP calls it in forward and backward.
 
-    On a GPU, these are the seconds of FSDP's stream. They include those that FSDP hides behind another block's computation.
+    On a GPU, it counts the seconds of FSDP's stream. They include the time that FSDP hides behind another block's computation.
     """
 
     def __init__(self, traffic: Traffic, collective: Callable[..., Any], wire_bytes: Callable[[int, int], int]) -> None:
@@ -59,7 +59,7 @@ class _Counted:
 class _Rounded(_Counted):
     """Sends float32 values as bfloat16, to which autocast rounds matrices anyway; a block's other parameters lose digits too.
 
-    With FSDP's own MixedPrecisionPolicy, the module would see bfloat16, which norms refuse beside float32 inputs.
+    With FSDP's own MixedPrecisionPolicy, the module would see bfloat16, which norms refuse with float32 inputs.
     """
 
     def __call__(self, output_tensor: Tensor, input_tensor: Tensor, **options: Any) -> Any:

@@ -1,7 +1,8 @@
-"""Which process keeps which parameters for the strategy, and where they are in its vector.
+"""Assigns each parameter to one process of a sharded site, its *shard owner*, and lays out each process's vector.
 
-FSDP cuts every matrix into rows, while compression and the isotropic step need it whole. So a process keeps some parameters
-whole, of every fragment, and about as many entries as FSDP gives it. One that spans fragments may have a keeper in each.
+FSDP cuts every matrix into rows, while compression and the isotropic outer step need whole matrices. So each process owns some
+whole parameters of every fragment, with about as many entries as FSDP gives it. A parameter that spans several fragments may have
+another shard owner in each.
 """
 
 from collections.abc import Sequence
@@ -14,10 +15,10 @@ from disttrain.worlds.model_part import FILLER
 
 
 class Piece(NamedTuple):
-    """The rows of one parameter in one fragment, and their places in three vectors."""
+    """The rows of one parameter in one fragment, and their places in the vectors of model, fragment and shard owner."""
 
     fragment: int
-    keeper: int
+    shard_owner: int
     rows: tuple[int, int]
     in_model: Unit
     in_fragment: Unit
@@ -28,7 +29,7 @@ class Division:
     """Divides the ``whole`` fragments of a model among ``size`` processes.
 
     Attributes:
-        kept: each process's fragments, which lie one after the other in its vector.
+        kept: for each process, its part of every fragment. The parts lie one after the other in its vector.
     """
 
     def __init__(self, layout: Layout, whole: Sequence[Fragment], size: int, alignment: int) -> None:
@@ -39,9 +40,9 @@ class Division:
         self._offsets = {unit.name: unit.offset for unit in layout.units}
         loads = [0.0] * size
         for fragment in whole:
-            keepers = deal({unit: unit.numel for unit in fragment.units}, size, loads)
+            shard_owners = deal({unit: unit.numel for unit in fragment.units}, size, loads)
             for rank in range(size):
-                self._add(fragment, rank, [unit for unit in fragment.units if keepers[unit] == rank])
+                self._add(fragment, rank, [unit for unit in fragment.units if shard_owners[unit] == rank])
         self.pieces.sort(key=lambda piece: (piece.fragment, piece.in_model.offset))
 
     def _add(self, fragment: Fragment, rank: int, units: Sequence[Unit]) -> None:
@@ -62,5 +63,5 @@ class Division:
     def entries_at(self, rank: int) -> int:
         return self.kept[rank][-1].ranges[0].stop if self.kept[rank] else 0
 
-    def pieces_of(self, fragment: int | None = None, keeper: int | None = None) -> list[Piece]:
-        return [each for each in self.pieces if fragment in (None, each.fragment) and keeper in (None, each.keeper)]
+    def pieces_of(self, fragment: int | None = None, shard_owner: int | None = None) -> list[Piece]:
+        return [each for each in self.pieces if fragment in (None, each.fragment) and shard_owner in (None, each.shard_owner)]

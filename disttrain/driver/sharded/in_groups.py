@@ -1,8 +1,8 @@
-"""``strategy.inner=fsdp``: the members of a replica group share a model, and each stays a worker of its own.
+"""``strategy.inner=fsdp``: FSDP shards a model over the members of a replica group, and each member stays a worker of its own.
 
-The model is sharded and stepped as that of a sharded site. But there are no keepers: a member's vector is a copy of its own rows,
-which it exchanges over its own link, with the workers at the same place in the other groups. So a payload depends on the size of
-the groups, and nothing that needs whole matrices in a round can work. Frozen parameters stay whole, and may have 4 bits.
+The model is sharded and stepped as in a sharded site. But there are no shard owners: a member's vector is a copy of its own rows.
+It exchanges them over its own link, with the workers that have the same rank in the other groups. So a payload depends on the
+size of the groups, and nothing that needs whole matrices in a round can work. Frozen parameters stay whole, and may have 4 bits.
 """
 
 import copy
@@ -38,6 +38,8 @@ from disttrain.worlds.world import World
 
 
 class _OwnRows(ModelPart):
+    """A member's own rows of every parameter. The length of a vector takes a collective over the group's ``members``."""
+
     has_all_rows = False
 
     def __init__(self, members: TorchWorld) -> None:
@@ -51,7 +53,7 @@ class _OwnRows(ModelPart):
 
 
 class _GroupsOfRows(Groups):
-    """Groups whose members have other rows each, and exchange them with the workers at the same place."""
+    """Groups whose members each have different rows, and exchange them with the workers of the same rank in the other groups."""
 
     @property
     def vectors(self) -> int:  # type: ignore[override]
@@ -68,11 +70,13 @@ class _GroupsOfRows(Groups):
 
 
 class ShardedAttachment(Attachment):
-    """A strategy at work on a module with a shard of every trainable parameter on each member of a group.
+    """A strategy that is attached to a module of which each member of a group has a shard of every trainable parameter.
 
-    All members must call the module equally often, in training and in evaluation.
-    ``module`` is sharded over ``lane``, and ``whole`` is its shell.
-    ``x [1, d]`` is a copy of this worker's shards, laid out by ``layout``.
+    All members must call the module equally often, in training and in evaluation. ``module`` is sharded over ``lane``. ``whole``
+    is an unsharded copy with empty trainable parameters, which :meth:`detach` fills.
+
+    Attributes:
+        x: ``[1, d]``, a copy of this worker's shards, laid out by ``layout``.
     """
 
     def __init__(self, module: nn.Module, strategy: LocalUpdates, lane: TorchWorld, whole: nn.Module) -> None:
@@ -135,7 +139,7 @@ class ShardedAttachment(Attachment):
         super()._close_step()
 
     def end_with(self, result: Callable[[], Tensor]) -> None:
-        """Weights that the script has loaded after the last step are the result if all groups have the same."""
+        """Ends with ``result``, or with weights that the script has loaded after the last step, if all groups have the same."""
         world = self.world
         was_written = self._has_a_script and bool(world.gather(torch.tensor([[self._writes.written]], device="cpu")).any())
         if are_the_result := was_written and self._groups_are_alike():
@@ -150,7 +154,7 @@ class ShardedAttachment(Attachment):
         super().restore_own(saved)
 
     def _groups_are_alike(self) -> bool:
-        """Brings ``x`` up to date, and compares it with that of the workers at the same place. All workers must call it."""
+        """Brings ``x`` up to date, and returns whether all groups have the same weights. All workers must call it."""
         with self.live():
             sums = self.world.gather(torch.tensor([[checksum(self.x)]], device="cpu")).view(-1, self._lane.size)
         return bool((sums == sums[0]).all())

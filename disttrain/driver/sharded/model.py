@@ -1,4 +1,4 @@
-"""The parameters of a module that torch's ``fully_shard`` has divided, as far as a strategy has to do with them."""
+"""Reads and writes the parameters of a module that ``fully_shard`` has sharded, and moves them to and from their shard owners."""
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
@@ -17,12 +17,19 @@ from disttrain.worlds.site_group import ShardGroup
 from disttrain.worlds.torch_world import TorchWorld
 
 MOVED_ENTRIES = 2**24
-"""About so many entries of the model move between shards and keepers at a time."""
+"""About this many entries of the model move between shards and shard owners at a time."""
 Shards = Mapping[str, Tensor]
 
 
 class ShardedModel:
-    """Raises a ValueError unless all trained parameters have one dtype, and are sharded over all processes of the ``site``."""
+    """The parameters of a sharded module. All processes must call :meth:`read`, :meth:`write` and :meth:`one_by_one` alike.
+
+    Raises a ValueError unless all trained parameters have one dtype, and are sharded over all processes of the ``site``.
+
+    Attributes:
+        like: an empty tensor with the dtype and device of the shards.
+        after_writing: is called whenever this class has changed the parameters' shards.
+    """
 
     def __init__(self, module: nn.Module, site: ShardGroup) -> None:
         self._module = module
@@ -44,7 +51,7 @@ class ShardedModel:
         reshard(self._module)
 
     def one_by_one(self, names: Collection[str]) -> Mapping[str, Tensor]:
-        """Returns whole parameters, each of which is gathered whenever it is looked at."""
+        """Returns a lazy mapping of whole parameters. Each lookup gathers one, so all processes must make the same lookups."""
         return _Fetched(names, lambda name: nn.Parameter(gathered(self.parameters[name].detach()), requires_grad=False))
 
     @torch.no_grad()
@@ -53,18 +60,22 @@ class ShardedModel:
         shard_of(self.trained[name]).copy_(self._cuts[name].parts(whole)[self.holders.rank])
         self.after_writing()
 
-    # --- between shards and keepers ----------------------------------------------------------------------------------
+    # --- between shards and shard owners -----------------------------------------------------------------------------
 
     def read(self, pieces: Sequence[Piece], x: Tensor, shards: Shards | None = None) -> None:
-        """Copies pieces from the shards into their keepers' vectors. Other ``shards`` than the parameters' have their shapes."""
-        for cuts, keepers, parts, kept in self._batches(pieces, x, shards):
-            for place, whole in zip(kept, self.holders.collect(cuts, keepers, parts), strict=True):
+        """Copies ``pieces`` from the shards into the vector ``x`` of their shard owners.
+
+        ``shards`` replaces the parameters as the source, by tensors of the same shapes, such as their gradients.
+        """
+        for cuts, shard_owners, parts, kept in self._batches(pieces, x, shards):
+            for place, whole in zip(kept, self.holders.collect(cuts, shard_owners, parts), strict=True):
                 place.copy_(whole)
 
     def write(self, pieces: Sequence[Piece], x: Tensor, shards: Shards | None = None) -> None:
+        """Copies ``pieces`` back from the shard owners' vectors ``x`` into the shards: the reverse of :meth:`read`."""
         self.reshard()
-        for cuts, keepers, parts, kept in self._batches(pieces, x, shards):
-            for place, part in zip(parts, self.holders.spread(cuts, keepers, kept, x), strict=True):
+        for cuts, shard_owners, parts, kept in self._batches(pieces, x, shards):
+            for place, part in zip(parts, self.holders.spread(cuts, shard_owners, kept, x), strict=True):
                 place.copy_(part)
         if shards is None:
             self.after_writing()
@@ -77,9 +88,9 @@ class ShardedModel:
             rows = [(piece.in_model.name, piece.rows) for piece in batch]
             yield (
                 [self._cuts[name].of_rows(*its) for name, its in rows],
-                [piece.keeper for piece in batch],
+                [piece.shard_owner for piece in batch],
                 [shard_of(shards[name])[self._cuts[name].rows_at(rank, *its)] for name, its in rows],
-                [piece.at_owner.of(x[0]) for piece in batch if piece.keeper == rank],
+                [piece.at_owner.of(x[0]) for piece in batch if piece.shard_owner == rank],
             )
 
     # --- this process's shards ---------------------------------------------------------------------------------------
@@ -100,7 +111,7 @@ class ShardedModel:
 
 
 def start_from_one_model(module: nn.Module, site: ShardGroup) -> None:
-    """Gives all processes of a worker the first one's buffers, and those of its parameters that are not sharded."""
+    """Gives all processes of a worker the leader's buffers and unsharded parameters."""
     reshard(module)
     named = [*module.named_parameters(), *module.named_buffers()]
     start_alike(module, TorchWorld(site.group), ignored={name for name, each in named if is_sharded(each) or each.is_meta})

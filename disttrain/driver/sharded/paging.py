@@ -1,8 +1,8 @@
 """Lets several processes run a model's own constructor, although none has the memory for all of its tensors.
 
-All run the same code. A large tensor is whole only while that code works on it. In between, each process keeps a part of its
-bytes, and the parts are gathered when it is needed again. So every initialisation, and every loader, gives the values that it
-gives in one process. On the meta device, a model would have to know how to initialise a shard.
+All processes run the same code. A large tensor is whole only while that code works on it. In between, each process keeps a part
+of its bytes, and the parts are gathered when it is needed again. So every initialisation, and every loader, gives the values that
+it gives in one process. On the meta device, a model would have to know how to initialise a shard.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -22,17 +22,20 @@ NEED_NO_VALUES = frozenset(
     | {"device", "is_meta", "is_cuda", "requires_grad", "requires_grad_", "grad", "grad_fn", "is_leaf", "data", "detach"}
     | {"untyped_storage", "storage_offset", "__hash__", "__len__"}
 )
-"""Methods and attributes of a tensor that do not look at its memory."""
+"""Methods and attributes of a tensor that do not read its memory."""
 
 
 class Paging(TorchFunctionMode):
-    """A context for the tensors that this thread makes on the CPU. All processes of the ``group`` must do the same in it."""
+    """A context that pages the large CPU tensors which this thread makes. It does not see the operations of other threads.
+
+    All processes of the ``group`` must run the same operations in it, because each may start broadcasts.
+    """
 
     def __init__(self, group: dist.ProcessGroup) -> None:
         super().__init__()
         self._group, self._rank, self._size = group, dist.get_rank(group), dist.get_world_size(group)
         self._whole: WeakKeyDictionary[UntypedStorage, None] = WeakKeyDictionary()  # a set's order would differ among processes
-        self._parts: WeakKeyDictionary[UntypedStorage, tuple[Tensor, int]] = WeakKeyDictionary()  # with the bytes of all
+        self._parts: WeakKeyDictionary[UntypedStorage, tuple[Tensor, int]] = WeakKeyDictionary()  # own part, and total bytes
 
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None

@@ -1,4 +1,4 @@
-"""The part of a model that one process of a sharded site keeps. Together, they answer a strategy as a whole model would."""
+"""The parameters that one process of a sharded site owns. Together, the parts give a strategy the view of a whole model."""
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -23,10 +23,12 @@ from disttrain.worlds.site_group import ShardGroup
 
 
 class ShardedPart(ModelPart):
-    """Divides a sharded ``module`` by the fragments of a strategy, or raises a ValueError. All processes make the same calls.
+    """Divides a sharded ``module`` among the processes, by the fragments of a strategy. Raises a ValueError if it cannot.
+
+    Most methods run collectives inside the site. So all processes must make the same calls, from the loop's thread.
 
     Attributes:
-        x: ``[1, d]``, a copy of the parameters that this process keeps, as of their last :meth:`read`.
+        x: ``[1, d]``, a copy of the parameters that this process owns, as of their last :meth:`read`.
     """
 
     is_joined = True
@@ -51,7 +53,7 @@ class ShardedPart(ModelPart):
 
     @contextmanager
     def live(self, fragment: Fragment | None = None) -> Iterator[None]:
-        """Moves the parameters to their keepers, and back if any of these has changed them."""
+        """Context that copies the parameters to their shard owners, and back at the end if any process has changed its vector."""
         if self._is_live:
             yield
             return
@@ -84,6 +86,7 @@ class ShardedPart(ModelPart):
     def at_their_momenta(
         self, deltas: Deltas, fragment: Fragment, owners: Mapping[Tensor, Sequence[int]], names: Mapping[Tensor, str]
     ) -> Deltas:
+        """Sends each parameter's own and mean delta from its shard owner to the ``owners`` of its inner momentum."""
         pieces = {piece.in_model.name: piece for piece in self.division.pieces_of(fragment.number)}
         like = self.x.new_empty(0, dtype=torch.promote_types(self.x.dtype, torch.float32))
         if self.site.size == 1:
@@ -91,7 +94,7 @@ class ShardedPart(ModelPart):
         cuts, receivers, parts, arriving = [], [], [], []
         for parameter, name in names.items():
             piece = pieces[name]
-            cut = Cut((2, *piece.in_model.shape), 0, tuple(2 * (rank == piece.keeper) for rank in range(self.site.size)))
+            cut = Cut((2, *piece.in_model.shape), 0, tuple(2 * (rank == piece.shard_owner) for rank in range(self.site.size)))
             for owner in sorted(set(owners.get(parameter, ()))):
                 both = [each.to(like) for each in deltas.get(parameter, ())]
                 parts.append(torch.stack(both) if both else like.view(cut.shape_at(self.site.rank)))
@@ -110,8 +113,8 @@ class ShardedPart(ModelPart):
         return self._sample(kept, range(whole.d)[places(whole.d)], vector.dtype)[None]
 
     def entries(self, vector: Tensor, places: slice) -> Tensor:
-        """Returns some entries of the whole model's vector, of which this process has its part ``[1, d]``."""
-        kept = ((each.in_model, each.at_owner.flat(vector[0])) for each in self.division.pieces_of(keeper=self.site.rank))
+        """Returns the entries at ``places`` of the whole model's vector. ``vector [1, d]`` is this process's part of it."""
+        kept = ((each.in_model, each.at_owner.flat(vector[0])) for each in self.division.pieces_of(shard_owner=self.site.rank))
         return self._sample(kept, range(self.division.layout.d)[places], vector.dtype)
 
     def _sample(self, kept: Iterable[tuple[Unit, Tensor]], places: range, dtype: torch.dtype) -> Tensor:

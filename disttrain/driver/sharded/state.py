@@ -1,4 +1,4 @@
-"""Finds the parameters in a strategy's state. So checkpoints and snapshots do not depend on which process keeps them."""
+"""Splits a strategy's state by parameter, so that checkpoints and snapshots do not depend on which process owns which."""
 
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
@@ -24,7 +24,7 @@ class Place(NamedTuple):
 
 
 def columns(fragments: Sequence[Fragment], blocks: Blocks | None) -> tuple[dict[Place, slice], int]:
-    """Returns where a state has each parameter, and its width. Without ``blocks``, it is laid out as the vector."""
+    """Returns each parameter's columns in a state, and its width. Without ``blocks``, the state is laid out as the vector."""
     if blocks is None:
         units = [(unit, fragment.number) for fragment in fragments for unit in fragment.units]
         places = {Place(unit.name, number, 0): slice(unit.offset, unit.offset + unit.numel) for unit, number in units}
@@ -41,7 +41,10 @@ def columns(fragments: Sequence[Fragment], blocks: Blocks | None) -> tuple[dict[
 
 
 class DividedState:
-    """The state of a ``strategy`` that has begun. Entries that grow with the model are *divided*, and the others *small*."""
+    """The state of a ``strategy`` that has begun. Entries that grow with the model are *divided*, and the others *small*.
+
+    All processes of the ``site`` must build it, and call :meth:`gather` and :meth:`overwrite`, together.
+    """
 
     def __init__(self, strategy: Strategy, division: Division, site: ShardGroup) -> None:
         self._strategy, self._division, self._site = strategy, division, site
@@ -62,7 +65,10 @@ class DividedState:
         return {name: each for name, each in states.items() if name not in divided and each.numel()}
 
     def pieces(self, states: States) -> dict[str, Tensor]:
-        """Returns views of the divided states, for each parameter that this process keeps. No division changes their names."""
+        """Returns views of the divided states, for each parameter that this process owns.
+
+        Their names are the same in any division.
+        """
         pieces = {}
         for name, blocks in self._divided(states).items():
             kind = name if blocks is None else name.partition(".")[0]  # the rest is the fragment's number
@@ -79,16 +85,19 @@ class DividedState:
         return {**states, **{name: states[name].new_empty(1, width, device="meta") for name, width in widths.items()}}
 
     def gather(self, states: States) -> dict[str, Tensor]:
-        """Returns whole copies in the host's memory. The result of a follower means nothing."""
+        """Returns the states for the whole model, with the divided ones in the host's memory.
+
+        Only the leader's result is valid.
+        """
         site, wholes = self._site, dict(states)
         for name, blocks in self._divided(states).items():
             if site.is_leader:
                 wholes[name] = states[name].new_zeros(1, columns(self._division.whole, blocks)[1], device="cpu")
-            for keeper, kept, place in self._moves(blocks):
+            for shard_owner, kept, place in self._moves(blocks):
                 if not site.is_leader:
                     site.send(states[name][:, kept], 0)
                 else:
-                    wholes[name][:, place] = site.receive(keeper) if keeper else states[name][:, kept]
+                    wholes[name][:, place] = site.receive(shard_owner) if shard_owner else states[name][:, kept]
         return wholes
 
     def overwrite(self, states: States, wholes: States) -> None:
@@ -98,16 +107,20 @@ class DividedState:
         for name, values in leaders.items():
             small[name].copy_(values)
         for name, blocks in self._divided(states).items():
-            for keeper, kept, place in self._moves(blocks):
+            for shard_owner, kept, place in self._moves(blocks):
                 values = wholes[name][:, place] if site.is_leader else site.receive(0)
-                if keeper == site.rank:
+                if shard_owner == site.rank:
                     states[name][:, kept].copy_(values)
                 else:
-                    site.send(values, keeper)
+                    site.send(values, shard_owner)
 
     def _moves(self, blocks: Blocks | None) -> list[tuple[int, slice, slice]]:
-        """Returns keeper, columns there, and columns in the whole, for the parameters whose moves this process has a part in."""
+        """Returns the shard owner, its columns and those in the whole, for each parameter that this process helps to move."""
         site, whole = self._site, columns(self._division.whole, blocks)[0]
-        keepers = range(site.size) if site.is_leader else [site.rank]
-        kept = ((keeper, *item) for keeper in keepers for item in columns(self._division.kept[keeper], blocks)[0].items())
-        return [(keeper, there, whole[place]) for keeper, place, there in kept if place.parameter != FILLER]
+        shard_owners = range(site.size) if site.is_leader else [site.rank]
+        kept = (
+            (shard_owner, *item)
+            for shard_owner in shard_owners
+            for item in columns(self._division.kept[shard_owner], blocks)[0].items()
+        )
+        return [(shard_owner, there, whole[place]) for shard_owner, place, there in kept if place.parameter != FILLER]

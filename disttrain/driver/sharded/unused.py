@@ -1,8 +1,9 @@
 """Lets the processes of a sharded module use different parameters of a block, such as experts.
 
 FSDP's reductions match only if each process sends zeros for what it has not used. A parameter that nobody has used would then get
-a gradient of zero, and momentum and weight decay would move it on. So a backward pass that reduces ends with one byte for each
-parameter, which says whether any process has used it. The others keep ``grad=None``, as under FSDP or DDP alone.
+a gradient of zero, and momentum and weight decay would move it on. So a backward pass that reduces ends with an all-reduce of one
+byte for each parameter, which says whether any process has used it. Unused parameters keep ``grad=None``, as under FSDP or DDP
+alone.
 """
 
 from collections.abc import Callable, Iterator
@@ -22,7 +23,7 @@ _HOOKED = WeakSet[nn.Module]()
 
 
 def reduce_unused_parameters(module: nn.Module) -> None:
-    """Does nothing for a single process, and with a torch that cannot send the zeros."""
+    """Installs the hooks, once for each module. Does nothing for a single process, or with a torch that cannot send the zeros."""
     reshard(module)
     trained: Any = next((each for each in module.parameters() if each.requires_grad and is_sharded(each)), None)
     parts = [part for part in sharded_parts(module) if hasattr(part, "set_reduce_scatter_unused_params")]
@@ -47,7 +48,7 @@ class _Parameter:
         self._after_backward: Any = None
 
     def watch(self, after_reduction: Callable[["_Parameter"], None]) -> None:
-        """Call it while the parameter is gathered."""
+        """Registers the gradient hooks, if they are missing. Call it while the parameter is gathered."""
         gathered = getattr(self._owner, self._name)
         if gathered is not self._gathered and gathered.requires_grad and self.sharded.requires_grad:
             gathered.register_post_accumulate_grad_hook(_weakly(self, lambda each: setattr(each, "is_used", True)))
@@ -63,6 +64,7 @@ class _Parameter:
         return None if self.sharded.grad is None else ref(self.sharded.grad)
 
     def end_pass(self, is_used_anywhere: bool) -> None:
+        """Drops the gradient if no process has used the parameter, unless the gradient is from an earlier pass of the step."""
         earlier = (self._before_forward, self._after_backward)  # they differ if accumulation has hidden the gradient meanwhile
         is_from_earlier = any(each is not None and each() is self.sharded.grad for each in earlier)
         if not is_used_anywhere and not is_from_earlier:
@@ -87,7 +89,11 @@ def _parameters_of(part: nn.Module) -> Iterator[_Parameter]:
 
 
 class _Uses:
-    """Collects the parameters that FSDP reduces in a backward pass. All processes have the same, in the same order."""
+    """Collects the parameters that FSDP reduces in a backward pass. All processes have the same, in the same order.
+
+    :meth:`before_forward` is a forward pre-hook, ``_after_reduction`` a gradient hook, and ``_end_pass`` a callback at the end of
+    backward. On a GPU, autograd runs the last two in its own thread, while the loop's thread waits. There is no lock.
+    """
 
     def __init__(self, mesh: Any) -> None:
         self._group, self._device = mesh.get_group(), mesh.device_type
@@ -114,7 +120,7 @@ class _Uses:
                 parameter.end_pass(is_used)
 
     def _used_anywhere(self, parameters: list[_Parameter]) -> list[bool]:
-        """A process that has used all parameters knows the answer, and does not wait for its GPU."""
+        """Returns for each parameter whether any process has used it. A process that has used all does not wait for its GPU."""
         flags = torch.ones(len(parameters), dtype=torch.uint8, device=self._device)
         unused = {place: each.sharded.grad for place, each in enumerate(parameters) if not each.is_used}
         for place, gradient in unused.items():

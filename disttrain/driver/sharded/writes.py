@@ -1,5 +1,4 @@
-"""Notices what a script writes into this process's shards of a model, as ``driver/model_state/loading.py`` does for a whole
-one."""
+"""Detects what a script writes into this process's shards, as ``driver/model_state/loading.py`` does for a whole model."""
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -38,7 +37,7 @@ class ShardWrites:
         self._numbers, places = sampled_places([shard.numel() for shard in shards()])
         self._places = places.to(shards()[0].device)
         self._overwrites = Overwrites(self._sample)
-        self._aside: list[Tensor] = []
+        self._stashed: list[Tensor] = []
         hook = UncopiedHook(lambda *_: setattr(self, "was_loaded", True))
         undo.callback(module.register_load_state_dict_post_hook(hook).remove)  # type: ignore[no-untyped-call]
 
@@ -52,7 +51,7 @@ class ShardWrites:
         self._overwrites.before_step(memory)
 
     def after_a_move(self) -> None:
-        """Takes the present shards for the optimizer's or the strategy's own."""
+        """Notes the present shards as the work of the optimizer or the strategy. Any later change is a write by the script."""
         self._overwrites.after_a_move()
 
     def begin_anew(self) -> None:
@@ -62,23 +61,24 @@ class ShardWrites:
 
     @property
     def written(self) -> Written:
-        """How the script has given this process other weights since the last step."""
+        """The way in which the script has given this process other weights since the last step."""
         return Written.LOADED if self.was_loaded else Written(self._overwrites.is_a_load())
 
     def set_aside(self) -> None:
-        self._aside = self._copy()
+        """Keeps a copy of the shards in the host's memory, for :meth:`take_back`."""
+        self._stashed = self._copy()
 
     def take_back(self, is_wanted: bool = True) -> None:
-        """Gives the shards the values of :meth:`set_aside`."""
-        aside, self._aside = self._aside, []
-        if is_wanted and aside:
-            self._put(aside)
+        """Drops the copy of :meth:`set_aside`. If it ``is_wanted``, the shards get its values first."""
+        stashed, self._stashed = self._stashed, []
+        if is_wanted and stashed:
+            self._put(stashed)
 
     @contextmanager
     def showing(self, show: Callable[[], None]) -> Iterator[None]:
         """Context in which the shards have the values that ``show`` gives them. What the script writes or loads there stays.
 
-        A state dict that it takes there keeps these values.
+        A state dict that the script takes in the context keeps these values.
         """
         own, sample = self._copy(), self._overwrites.own
         show()
